@@ -1,42 +1,42 @@
-"""The edge: ends TLS for published services, or passes it on by name, and picks a replica in turn.
+"""The HTTPS proxy: terminates TLS or routes it by SNI, and load-balances across replicas.
 
-A small process on each node. The daemon opens the ports and hands them over, with routes and
-certificates. The edge goes on when the daemon ends, and the next daemon finds it by its socket.
+The proxy is a sidecar on each node (see `dataplane.sidecar`). The daemon opens the listening
+sockets and passes them to it, together with the routes and certificates. On a rootless node it also
+relays published TCP and UDP ports.
 
-    daemon: client ──► unix socket ──► process ── proxy
-    a web client ──► admission ──► connector ──► relay ──► a replica
+    control: daemon's controller ── client ──► Unix socket ──► process ── proxy
+    data:    client ──► acceptor ──► connector ──► relay ──► replica
 
-Invariants: a client's connection has a replica's connection to itself; certificates and keys are in
-memory only. Pure are `answers`, `rewriter`, `hello`, `messages`, `proxy_protocol`, `routes`, `shares`,
-`table`.
+Invariants: each client connection has its own connection to a replica. Certificates and keys are
+kept only in memory.
 
 Modules:
-    acceptor: Admits clients: reads what they ask for, then ends TLS with the right certificate.
+    acceptor: Accepts client connections, selects their route by SNI, and performs the TLS
+        handshake.
     client: The daemon's connection to the HTTPS proxy.
-    client_hello: What a TLS ClientHello asks for, read without answering it (pure).
-    connections: The sockets of clients and replicas: one epoll set, and one time limit for each.
-    connector: Connects clients to replicas: to the next in turn, and past those that do not accept.
+    client_hello: Extracts the server name and the ALPN protocols from a TLS ClientHello (pure).
+    connections: The proxy's table of client and replica connections, with their epoll set and
+        timeouts.
+    connector: Connects clients to replicas in round-robin order, and fails over to the next on
+        errors.
     controller: Keeps the node's HTTPS proxy running, on the current code and with the current
         routes.
-    datagrams: Passes datagrams between clients and replicas, where the kernel cannot: on a node
-        without root.
+    datagrams: Relays UDP datagrams between clients and replicas on a rootless node.
     deadlines: Inactivity deadlines of established connections, as listed in `docs/guides/https.md`.
-    http1: Tells a replica who asks, and that it was by https: edits heads of HTTP/1.1 requests
+    http1: Adds forwarding headers to HTTP/1.1 requests and validates their framing (pure).
+    messages: JSON requests and replies between the daemon and the HTTPS proxy (pure).
+    process: Main loop of the HTTPS proxy: serves clients and the daemon's requests.
+    proxy: The proxy's core: owns the listening sockets and dispatches events to each stage.
+    proxy_protocol: Reads and writes PROXY protocol headers, which carry a client's original address
         (pure).
-    messages: What the daemon and its edge say to each other: JSON documents (pure).
-    process: The edge itself: serves clients, and does what a daemon asks.
-    proxy: The edge's sockets: one epoll set of its own, which is one descriptor in the loop of its
-        process.
-    proxy_protocol: The PROXY protocol: a header before all else names both ends of a client's
-        connection (pure).
-    relay: Passes on what a client and its replica send each other.
-    responses: Answers that the edge gives by itself to HTTP clients (pure).
-    routes: What the edge of a node serves: ports, names, replicas (pure).
+    relay: Copies data in both directions between a client and its replica.
+    responses: HTTP responses that the proxy generates itself: errors, redirects and ACME challenges
+        (pure).
+    routes: The proxy's configuration: ports, routes, backends and credentials (pure).
     scheduler: Shares the proxy's only thread equally among client addresses.
     shares: Tracks which client holds how much of a limited resource (pure).
-    table: Which route serves a name, and which replica is next (pure).
+    table: Looks up routes by hostname and selects replicas in round-robin order (pure).
     tls: Server-side TLS on a non-blocking socket, with a bound on the work of each call.
-    tls_contexts: What ends TLS for a credential, made when a client first needs it.
-    transparent: Sockets that speak to replicas from their clients' addresses (linux/in.h,
-        IP_TRANSPARENT).
+    tls_contexts: Creates and caches the `SSLContext` of each credential on first use.
+    transparent: Binds outgoing sockets to the client's IP address with IP_TRANSPARENT (see ip(7)).
 """

@@ -1,8 +1,8 @@
-"""Admits clients: reads what they ask for, then ends TLS with the right certificate.
+"""Accepts client connections, selects their route by SNI, and performs the TLS handshake.
 
-A hello is looked at and left where it is (MSG_PEEK). So the context, with its own certificate,
-clients' CA and protocols, is there before OpenSSL starts: one that is changed later, by
-`sni_callback`, does not enforce its clients' CA.
+The ClientHello is read with MSG_PEEK and left in the socket. The route's `SSLContext`, with its
+certificate, client CA and ALPN protocols, is therefore selected before OpenSSL starts. A context
+that is switched later with `sni_callback` would not enforce its client CA.
 """
 
 from __future__ import annotations
@@ -39,22 +39,23 @@ from dataplane.ingress.tls import TlsStream
 from dataplane.ingress.tls_contexts import TlsContexts
 
 ACCEPTS_MAX = 256
-"""New connections that are taken at once."""
+"""Maximum number of connections accepted per listener and event loop iteration."""
 HANDSHAKES_MAX = 4096
-"""Clients that have not passed the handshake. One more evicts from the address that has most."""
+"""Maximum number of incomplete handshakes. Beyond it, the address with the most loses one."""
 ADDRESS_HANDSHAKES_MAX = HANDSHAKES_MAX // 2
-"""The same of one client address, so that nobody alone can keep all others out. A whole company may
-come from one: at a tenth of a second each, these are 20,000 new connections a second, and a
-processor ends a thousand."""
+"""Maximum number of incomplete handshakes per client address, so that one address cannot lock out
+the others. It is ample for a large NAT: at 0.1 s per handshake it allows 20,000 connections per
+second, and a CPU core completes about 1,000.
+"""
 HELLO_S_MAX = HANDSHAKE_S_MAX = 5.0
 _ALERT = b"\x15\x03\x01\x00\x02\x02"
-"""A fatal one, of TLS (RFC 8446, 6)."""
+"""Prefix of a fatal TLS alert record (RFC 8446, 6)."""
 DECODE_ERROR, INTERNAL_ERROR = _ALERT + b"\x32", _ALERT + b"\x50"
 UNRECOGNIZED_NAME, NO_APPLICATION_PROTOCOL = _ALERT + b"\x70", _ALERT + b"\x78"
 
 
 class Acceptor:
-    """Clients that are not admitted yet."""
+    """Handles client connections from `accept` until their route is selected and TLS is set up."""
 
     def __init__(
         self,
@@ -64,19 +65,34 @@ class Acceptor:
         relay: Relay,
         scheduler: Scheduler,
     ) -> None:
-        """Pass clients on to the connector."""
+        """Initialize the acceptor.
+
+        Args:
+            connections: The proxy's connection table.
+            contexts: TLS contexts of the current credentials.
+            connector: Connects admitted clients to a replica.
+            relay: Sends the final response to rejected and redirected clients.
+            scheduler: Queues new connections for their first read.
+        """
         self._connections, self._contexts = connections, contexts
         self._connector, self._relay = connector, relay
         self._scheduler = scheduler
         self._buffer = bytearray(HEAD_BYTES_MAX)
 
     def accept(self, listener: socket.socket, table: RouteTable, clients_max: int) -> None:
-        """Queue new connections; beyond `clients_max`, evict from the address that has most."""
+        """Accept pending connections and queue them for reading.
+
+        Args:
+            listener: The listening socket.
+            table: The routes of its port.
+            clients_max: Connection limit. Beyond it, the address with the most connections loses
+                one.
+        """
         connections = self._connections
         for _ in range(ACCEPTS_MAX):
             try:
                 sock, (address, *_) = listener.accept()
-            except OSError:  # there is none, or it has gone
+            except OSError:  # no pending connection, or it was aborted
                 return
             sock.setblocking(False)
             is_balancer = table.is_balancer(address)
@@ -95,7 +111,7 @@ class Acceptor:
             connections.release()
 
     def read_proxy_header(self, balancer: Connection) -> None:
-        """Read for whom a balancer speaks, if it is whole."""
+        """Read the client's address from a load balancer's PROXY header, once it is complete."""
         try:
             data = bytes(self._peek(balancer)[:HEADER_BYTES_MAX])
             header = read_proxy_header_untrusted(data) if data else None
@@ -116,7 +132,7 @@ class Acceptor:
             self._scheduler.add(balancer, IN)  # the handshake uses the client's time slice
 
     def read_hello(self, client: Connection) -> None:
-        """Read what a client asks for, if it is whole."""
+        """Read the ClientHello or plain HTTP request, and route the client once it is complete."""
         if client.table.plain is not None:
             client.target = client.table.plain
             self._admit(client)
@@ -134,15 +150,21 @@ class Acceptor:
             self._refuse(client, Failure.MALFORMED_HELLO, DECODE_ERROR)
             return
         if hello is None:
-            # Edge-triggered: the part that is there would wake us again and again.
+            # The peeked data stays in the socket and would keep a level-triggered poll busy.
             self._connections.watch(client, IN | EDGE_TRIGGERED)
         else:
             self._route(client, hello)
 
     def continue_handshake(self, client: Connection) -> None:
-        """Go on with a TLS handshake."""
+        """Continue a client's TLS handshake, and connect it to a replica when that is done.
+
+        Raises:
+            OSError: If the handshake fails.
+        """
         if client.tls is None:
-            raise ConnectionAbortedError("no handshake without TLS")
+            raise ConnectionAbortedError(
+                "cannot continue the handshake: connection does not use TLS"
+            )
         try:
             client.tls.do_handshake()
         except AGAIN:
@@ -154,9 +176,9 @@ class Acceptor:
         self._admit(client)
 
     def close_unverified(self) -> None:
-        """Close the clients that were not verified against the current client CA of their name.
+        """Close the connections that were not verified against their hostname's current client CA.
 
-        A bundle that was only extended still vouches for the clients of the previous one.
+        Connections stay open if the CA bundle was only extended.
         """
         for client in list(self._connections.clients):
             target = client.table.find(client.server_name)
@@ -175,18 +197,18 @@ class Acceptor:
         return True
 
     def _peek(self, client: Connection) -> memoryview:
-        """Return what a client has sent, and leave it where it is; empty: nothing yet."""
+        """Return the client's pending data, which may be empty, without consuming it."""
         try:
             size = client.sock.recv_into(self._buffer, 0, socket.MSG_PEEK)
         except BlockingIOError:
             size = 0
         else:
             if not size:
-                raise ConnectionResetError("the client has gone")
+                raise ConnectionResetError("connection closed by client")
         return memoryview(self._buffer)[:size]
 
     def _route(self, client: Connection, hello: ClientHello) -> None:
-        """Choose what serves a client."""
+        """Select the route for a ClientHello, and start the handshake if it terminates TLS."""
         target = client.table.find(hello.route)
         if target is None:
             self._refuse(client, Failure.UNKNOWN_NAME, UNRECOGNIZED_NAME)
@@ -215,7 +237,7 @@ class Acceptor:
         self._connector.connect(client)
 
     def _redirect(self, client: Connection, data: bytes) -> None:
-        """Answer a request without TLS."""
+        """Respond to a plain HTTP request with a redirect, an ACME response or an error."""
         try:
             request = read_plain_untrusted(data)
         except MalformedRequestError:
@@ -239,7 +261,7 @@ class Acceptor:
         self._relay.answer(client, request.redirect())
 
     def _refuse(self, client: Connection, failure: Failure, answer: bytes) -> None:
-        """Tell a client why it is not served."""
+        """Count a failure and send the client a final error response."""
         client.target.failures[failure] += 1
         self._connections.admitted(client)
         self._relay.answer(client, answer)

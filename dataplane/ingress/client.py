@@ -109,7 +109,7 @@ class ProxyClient(SidecarClient[ProxyStatus]):
         return self.status().ports
 
     def stats(self) -> tuple[RouteStats, ...]:
-        """Return the counters of each route, sorted by port and hostname."""
+        """Return the connection, request and failure counters of each route."""
         return self.status().routes
 
     def _request_stop(self) -> None:

@@ -1,7 +1,7 @@
-"""The sockets of clients and replicas: one epoll set, and one time limit for each.
+"""The proxy's table of client and replica connections, with their epoll set and timeouts.
 
-**Invariants**: a socket is closed only after the events that were read with its own are queued:
-its number may go to a new one at once. Nobody waits for a peer that is gone.
+Invariants: a socket is closed only after all events from the same poll are queued, because its
+descriptor number may be reused immediately. Closing a connection also closes its peer.
 """
 
 from __future__ import annotations
@@ -26,32 +26,34 @@ from dataplane.ingress.table import RouteTable, Target
 from dataplane.ingress.tls import TlsStream
 
 IN, OUT, EDGE_TRIGGERED = select.EPOLLIN, select.EPOLLOUT, select.EPOLLET
-"""ONCE: for new data only, not as long as there is any."""
+"""Short names for the epoll event flags."""
 EVENTS_MAX = 256
-"""That are read at once."""
+"""Maximum number of events read per poll."""
 
 
 class State(Enum):
-    """What a side does."""
+    """The phase of a client's or a replica's connection."""
 
     PROXY_HEADER = auto()
-    """A balancer: its PROXY header is awaited."""
+    """Waiting for a load balancer's PROXY protocol header."""
     HELLO = auto()
-    """A client: its hello, or its request without TLS, is awaited."""
+    """Waiting for the client's ClientHello or plain HTTP request."""
     HANDSHAKE = auto()
     WAITING = auto()
-    """A client whose replica is CONNECTING."""
+    """The client is waiting while the proxy connects to a replica."""
     CONNECTING = auto()
     OPEN = auto()
     UNAVAILABLE = auto()
-    """A client for whom there is no replica: told so when it asks."""
+    """No replica is available. The client gets a 503 response when it sends its request."""
     LINGERING = auto()
-    """A client that has its last answer: closing at once could destroy that on its way."""
+    """The final response was sent. Closing now could reset the connection before the client reads
+    it.
+    """
     CLOSED = auto()
 
 
 class Connection:
-    """One socket of a client or of a replica."""
+    """The proxy's TCP connection to one client or one replica."""
 
     __slots__ = (
         "active_at",
@@ -80,44 +82,50 @@ class Connection:
     )  # fmt: skip
 
     def __init__(self, sock: socket.socket, state: State, table: RouteTable) -> None:
-        """Take over a socket that never waits."""
+        """Take ownership of a socket.
+
+        Args:
+            sock: Non-blocking TCP socket.
+            state: Initial state.
+            table: Routes of the port that the client connected to.
+        """
         self.sock, self.fd, self.state, self.table = sock, sock.fileno(), state, table
         self.target: Target = table.unrouted
         self.tls: TlsStream | None = None
         self.server_name = ""
         """The name that selected a TLS client's route (SNI)."""
         self.client_ca = b""
-        """The CAs that its handshake verifies a client against (PEM); empty: none."""
+        """PEM bundle that the client's certificate is verified against, or empty."""
         self.peer: Connection | None = None
         self.candidates: tuple[ProxyBackend, ...] = ()
-        """Of a replica: itself, then those to try after it."""
+        """For a replica connection, its backend followed by the backends to try next."""
         self.holder = ""
-        """The client whose share of resources this side uses; see `holder_of`."""
+        """The client whose share of resources this connection uses; see `holder_of`."""
         self.opened_at = self.active_at = 0.0
-        """When it became OPEN, and when its data last moved, in monotonic seconds; 0: never."""
+        """Monotonic times at which it became OPEN and last transferred data, or 0."""
         self.pending = 0
-        """Events that wait in the scheduler."""
+        """Mask of the epoll events that are queued in the scheduler."""
         self.is_suspended = False
         self.proxied_addresses: AddressPair | None = None
-        """What a balancer says of its client; None: it is the client itself."""
+        """Addresses from a load balancer's PROXY header, or None for a direct client."""
         self.failure = Failure.NO_REPLICA
-        """Of a client that is UNAVAILABLE: why."""
+        """For a client in state UNAVAILABLE, the reason."""
         self.rewriter: RequestRewriter | None = None
-        """Of a client that speaks HTTP."""
+        """For an HTTP/1.1 client, the rewriter of its requests."""
         self.held: memoryview | None = None
-        """What it has no room for yet; until it has, its peer is not read."""
+        """Output that did not fit the send buffer. The peer is not read until it is sent."""
         self.is_ended = False
-        """Whether it sends no more."""
+        """Whether the remote end has finished sending."""
         self.is_ending = False
-        """Whether its end has come with data that its peer does not have yet."""
+        """Whether close_notify arrived together with data that is not fully forwarded yet."""
         self.events = -1
-        """That are waited for; -1: it is not in the epoll set."""
+        """The registered epoll event mask, or -1 if the socket is not registered."""
         self.due = 0
-        """Number of its time limit; 0: it has none."""
+        """Sequence number of the active timeout, or 0 if there is none."""
 
     @property
     def ends(self) -> AddressPair:
-        """Return both ends of a client's connection. Raises OSError: it has gone."""
+        """The source and destination of a client's connection. Raises OSError if it is closed."""
         if self.proxied_addresses is not None:
             return self.proxied_addresses
         (client, client_port, *_), (server, server_port, *_) = (
@@ -128,12 +136,12 @@ class Connection:
 
     @property
     def has_tls(self) -> bool:
-        """Return whether TLS ends here."""
+        """Whether the proxy terminates TLS on this connection."""
         return self.tls is not None
 
 
 class Connections:
-    """All of them."""
+    """All TCP connections of the proxy, indexed by descriptor."""
 
     def __init__(self) -> None:
         self.epoll = select.epoll()
@@ -141,7 +149,7 @@ class Connections:
         """Start of the scheduler's current round."""
         self.clients = Shares[Connection]()
         self.handshaking = Shares[Connection]()
-        """Clients that are not admitted yet."""
+        """Clients that have not completed their handshake."""
         self.held_bytes = 0
         self._by_fd: dict[int, Connection] = {}
         self._closed: list[socket.socket] = []
@@ -152,22 +160,22 @@ class Connections:
         return len(self._by_fd)
 
     def add(self, connection: Connection) -> None:
-        """Own a side from now on."""
+        """Add a connection to the table, which takes ownership of it."""
         self._by_fd[connection.fd] = connection
 
     def charge(self, client: Connection, holder: str) -> None:
-        """Count a client that is not admitted yet toward the shares of `holder`."""
+        """Count a new client toward the connection and handshake shares of the address `holder`."""
         client.holder = holder
         self.clients.add(client, holder)
         self.handshaking.add(client, holder)
 
     def evict(self, connection: Connection) -> None:
-        """Close a connection to make room for others."""
+        """Close a connection because a resource limit is reached, and count the failure."""
         connection.target.failures[Failure.TOO_MANY] += 1
         self.close(connection)
 
     def shed_buffers(self, target_bytes: int) -> None:
-        """Evict connections of the holders that buffer most, until `target_bytes` remain."""
+        """Evict connections of the addresses that buffer most, until `target_bytes` remain."""
         sizes = Counter[str]()
         buffering: defaultdict[str, list[tuple[Connection, int]]] = defaultdict(list)
         for connection in reversed(self._by_fd.values()):
@@ -184,11 +192,11 @@ class Connections:
                 heappush(largest, (negated_size + size, holder))
 
     def get(self, fd: int) -> Connection | None:
-        """Return the side that has a socket."""
+        """Return the connection with this descriptor, or None if there is none."""
         return self._by_fd.get(fd)
 
     def watch(self, connection: Connection, events: int) -> None:
-        """Wait for these events. Hang-ups and errors are always reported: see `ignore`."""
+        """Set the epoll events to wait for. Hang-ups and errors are always reported."""
         if connection.events != events:
             if connection.events < 0:
                 self.epoll.register(connection.fd, events)
@@ -197,34 +205,34 @@ class Connections:
             connection.events = events
 
     def ignore(self, connection: Connection) -> None:
-        """Wait for nothing, not even a hang-up."""
+        """Remove a connection from the epoll set, so that not even a hang-up is reported."""
         if connection.events >= 0:
             self.epoll.unregister(connection.fd)
             connection.events = -1
 
     def suspend(self, connection: Connection) -> None:
-        """Stop reporting a side's events until `resume`, or until `watch` changes them."""
+        """Stop reporting a connection's events until `resume`, or until `watch` changes them."""
         if connection.events >= 0:
             self.epoll.modify(connection.fd, select.EPOLLONESHOT)
             connection.is_suspended = True
 
     def resume(self, connection: Connection) -> None:
-        """Undo `suspend`."""
+        """Report the events of a suspended connection again."""
         connection.is_suspended = False
         if connection.events >= 0:
             self.epoll.modify(connection.fd, connection.events)
 
     def limit(self, connection: Connection, seconds: float) -> None:
-        """Let `expired` return a side after this time; replaces an earlier limit."""
+        """Set a connection's timeout, replacing any earlier one (see `expired`)."""
         connection.due = next(self._numbers)
         heappush(self._limits, (monotonic() + seconds, connection.due, connection))
 
     def wake_at(self) -> float:
-        """Return when `expired` should be asked."""
+        """Return the monotonic time of the earliest timeout, or infinity if there is none."""
         return self._limits[0][0] if self._limits else inf
 
     def expired(self) -> Iterator[Connection]:
-        """Return the sides whose time is up."""
+        """Yield each connection whose timeout has expired, once."""
         now = monotonic()
         while self._limits and self._limits[0][0] <= now:
             _, number, connection = heappop(self._limits)
@@ -233,12 +241,12 @@ class Connections:
                 yield connection
 
     def admitted(self, client: Connection) -> None:
-        """Note that a client has passed the handshake, or needs none."""
+        """Mark a client as past the handshake phase, and cancel its handshake timeout."""
         self.handshaking.discard(client)
         client.state, client.due = State.WAITING, 0
 
     def close(self, connection: Connection) -> None:
-        """Close a side and its peer."""
+        """Close a connection and its peer. The sockets stay open until `release`."""
         for one in (connection, connection.peer):
             if one is None or one.state is State.CLOSED:
                 continue
@@ -246,7 +254,7 @@ class Connections:
             self.clients.discard(one)
             self.held_bytes -= len(one.held or b"")
             one.state, one.due, one.held = State.CLOSED, 0, None
-            one.rewriter = one.tls = None  # buffers must not live as long as a stale time limit
+            one.rewriter = one.tls = None  # a stale timeout must not keep buffers alive
             del self._by_fd[one.fd]
             self.ignore(one)
             self._closed.append(one.sock)
@@ -255,21 +263,21 @@ class Connections:
             peer.peer = None
 
     def close_peer(self, client: Connection) -> None:
-        """Close a client's replica, if it has one."""
+        """Close a client's replica connection, if it has one, and keep the client open."""
         replica, client.peer = client.peer, None
         if replica is not None:
             replica.peer = None
             self.close(replica)
 
     def release(self) -> None:
-        """Free the sockets of closed sides, once all polled events are queued."""
+        """Close the sockets of closed connections. Call this once all polled events are queued."""
         for sock in self._closed:
             with contextlib.suppress(OSError):
                 sock.close()
         self._closed.clear()
 
     def close_all(self) -> None:
-        """End every connection."""
+        """Close every connection and the epoll set."""
         for connection in list(self._by_fd.values()):
             self.close(connection)
         self.release()

@@ -1,4 +1,4 @@
-"""Connects clients to replicas: to the next in turn, and past those that do not accept."""
+"""Connects clients to replicas in round-robin order, and fails over to the next on errors."""
 
 from __future__ import annotations
 
@@ -17,28 +17,28 @@ from dataplane.ingress.transparent import bind_to_client_address
 from dataplane.sidecar.privileges import reset_connection
 
 CONNECT_S_MAX = 1.0
-"""For a replica to accept; the client waits meanwhile."""
+"""Timeout for connecting to one replica."""
 REQUEST_S_MAX = 15.0
-"""For a client without a replica to ask."""
+"""Time to wait for the request of a client that will get a 503 response."""
 _ERRORS = {
     Failure.NO_REPLICA: "destination_unavailable",
     Failure.CONNECTION_REFUSED: "connection_refused",
     Failure.CONNECTION_TIMEOUT: "connection_timeout",
 }
-"""What clients are told, in the words of RFC 9209 (2.3)."""
+"""The Proxy-Status error type for each failure (RFC 9209, 2.3)."""
 
 
 class Connector:
-    """Clients that are WAITING or UNAVAILABLE, and replicas that are CONNECTING."""
+    """Opens a connection to a replica for each admitted client."""
 
     def __init__(self, connections: Connections, relay: Relay) -> None:
-        """Pass pairs on to the relay."""
+        """Initialize the connector. Connected pairs are passed to `relay`."""
         self._connections, self._relay = connections, relay
         self.transparency: TproxyConfig | None = None
-        """Whose addresses replicas see."""
+        """Selects the clients whose source address is preserved, or None for no clients."""
 
     def connect(self, client: Connection) -> None:
-        """Find a replica for a client."""
+        """Start connecting a client to the next replica of its route."""
         client.failure = Failure.NO_REPLICA
         candidates = client.target.candidates(monotonic())
         if client.target.route.mode is ProtocolMode.FORWARD and self.transparency is not None:
@@ -49,27 +49,33 @@ class Connector:
         self._try(client, candidates)
 
     def handle(self, replica: Connection, client: Connection) -> None:
-        """Handle what came of a connection."""
+        """Handle the result of a connection attempt: start relaying, or try the next replica."""
         error = replica.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if error:
             self.fail_over(replica, client, error)
             return
         version = client.target.route.proxy_protocol
-        if version:  # the first bytes on a connection: there is room
+        if version:  # the send buffer of a new connection has enough space
             replica.sock.send(write_proxy_header(version, client.ends))
         self._relay.join(client, replica)
 
     def refuse(self, client: Connection) -> None:
-        """Tell a client that has asked why it is not served."""
+        """Send a 503 response with the failure's reason to a client that has no replica."""
         self._relay.answer(client, unavailable(_ERRORS[client.failure]))
 
     def fail_over(self, replica: Connection, client: Connection, error: int) -> None:
-        """Leave a replica out for a while, and try the next one; error: an `errno`."""
+        """Temporarily eject a replica that failed to connect, and try the next one.
+
+        Args:
+            replica: The failed connection.
+            client: The client that is waiting for it.
+            error: The errno of the failure.
+        """
         failed, *others = replica.candidates
         is_refused = error == errno.ECONNREFUSED
         client.failure = Failure.CONNECTION_REFUSED if is_refused else Failure.CONNECTION_TIMEOUT
         client.target.failures[Failure.PASSED_OVER] += 1
-        if error != errno.EADDRNOTAVAIL:  # a client that has used up its source ports
+        if error != errno.EADDRNOTAVAIL:  # out of source ports, which is not the replica's fault
             client.target.eject(failed, monotonic())
         self._connections.close_peer(client)
         self._try(client, tuple(others))
@@ -101,11 +107,11 @@ class Connector:
     def _give_up(self, client: Connection) -> None:
         client.target.failures[client.failure] += 1
         if client.target.route.mode is not ProtocolMode.HTTP or client.tls is None:
-            reset_connection(client.sock)  # so that the client knows that it has failed
+            reset_connection(client.sock)  # a FIN would look like a normal close
             self._connections.close(client)
         elif client.rewriter is not None or client.tls.has_input:
             self.refuse(client)
-        else:  # an answer before the request would confuse clients
+        else:  # a response before the request would confuse clients
             client.state = State.UNAVAILABLE
             self._connections.limit(client, REQUEST_S_MAX)
             self._connections.watch(client, IN)

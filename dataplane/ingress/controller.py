@@ -26,20 +26,22 @@ _DesiredState = tuple[Sequence[ProxyPort], Mapping[str, Credential], TproxyConfi
 
 
 class ProxyController(SidecarController):
-    """The edge of this node, as its daemon sees it."""
+    """Starts, updates and replaces the HTTPS proxy of this node."""
 
     def __init__(
         self, directory: Path, start: Callable[[Path], ProxyClient] = ProxyClient.start
     ) -> None:
-        """Use the run directory; nothing happens before `apply`.
+        """Initialize the controller. A proxy from a previous daemon is left alone until `apply`.
 
-        start: `ProxyClient.start`, in the network namespace that replicas are reached from.
+        Args:
+            directory: Run directory, which holds the control socket and the log.
+            start: Calls `ProxyClient.start` in the network namespace that can reach the replicas.
         """
         super().__init__(ProxyClient.name, directory / SOCKET, directory / LOG)
         self._directory = directory
         self._start = start
         self._unavailable: frozenset[int] = frozenset()
-        """Ports that other programs have."""
+        """Ports that could not be bound, usually because another program uses them."""
         self._desired: _DesiredState = ((), {}, None)
 
     async def apply(
@@ -48,22 +50,28 @@ class ProxyController(SidecarController):
         credentials: Mapping[str, Credential],
         transparency: TproxyConfig | None,
     ) -> None:
-        """Serve exactly these ports; credentials: by what the routes call them.
+        """Make the proxy serve exactly these ports, starting or stopping it as needed.
 
-        A port that another program listens on is left to it, and tried again with the next call.
+        A port that another program listens on is skipped, and tried again on the next call.
+
+        Args:
+            ports: All ports to serve, with their routes.
+            credentials: Certificates and keys, by the name that the routes use for them.
+            transparency: Selects the clients whose source address is preserved, or None for no
+                clients.
 
         Raises:
-            OSError: the process cannot be started or does not answer.
+            OSError: If the proxy cannot be started or does not reply.
         """
         self._desired = ports, credentials, transparency
         await self._execute(self._reconcile)
 
     async def stats(self) -> tuple[RouteStats, ...]:
-        """Return what the edge has counted; nothing where there is none, or no answer."""
+        """Return each route's counters, or nothing if the proxy is absent or does not reply."""
         try:
             return await asyncio.to_thread(self._stats)
         except OSError as error:
-            logger.warning("the edge does not say what it counts: %s", error)
+            logger.warning("failed to read the HTTPS proxy's counters: error=%s", error)
             return ()
 
     def _stats(self) -> tuple[RouteStats, ...]:
@@ -113,7 +121,9 @@ class ProxyController(SidecarController):
                 except OSError as error:
                     unavailable[port] = str(error)
             if unavailable.keys() - self._unavailable:
-                logger.warning("the edge cannot listen, will retry: %s", unavailable)
+                logger.warning(
+                    "failed to bind ports for the HTTPS proxy, retrying: errors=%s", unavailable
+                )
             self._unavailable = frozenset(unavailable)
             served = [
                 replace(
@@ -129,7 +139,7 @@ class ProxyController(SidecarController):
             proxy.apply(served, list(credentials.values()), listeners, transparency)
 
     def _retire_old(self, opened: ExitStack) -> dict[int, socket.socket]:
-        """Let an edge of another version go; return its listeners, in which clients wait."""
+        """Retire a proxy of another version and return its listening sockets."""
         found = ProxyClient.find(self._directory)
         if found is None:
             return {}
@@ -137,7 +147,7 @@ class ProxyController(SidecarController):
             if found.is_current():
                 return {}
             listeners = found.retire()
-        logger.info("edge of another version retired: ports=%s", sorted(listeners))
+        logger.info("retired the HTTPS proxy of another version: ports=%s", sorted(listeners))
         self._socket_path.unlink(missing_ok=True)
         return {port: opened.enter_context(it) for port, it in listeners.items()}
 
@@ -146,9 +156,9 @@ def _listen(port: int) -> socket.socket:
     kind = socket.SOCK_DGRAM if port & UDP else socket.SOCK_STREAM
     listener = socket.socket(socket.AF_INET, kind)
     try:
-        if kind is socket.SOCK_STREAM:  # else others could have the port as well
+        if kind is socket.SOCK_STREAM:  # on UDP it would let other programs share the port
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.bind(("0.0.0.0", port % UDP))  # noqa: S104  (published ports answer everywhere)
+        listener.bind(("0.0.0.0", port % UDP))  # noqa: S104  (ports are published on all addresses)
         if kind is socket.SOCK_STREAM:
             listener.listen(BACKLOG)
     except OSError:

@@ -1,9 +1,10 @@
-"""Passes datagrams between clients and replicas, where the kernel cannot: on a node without root.
+"""Relays UDP datagrams between clients and replicas on a rootless node.
 
-A client keeps its replica as long as either says something, as with the kernel's own balancing.
+The kernel cannot load-balance published ports there. As with conntrack, a client keeps its replica
+for as long as datagrams flow in either direction.
 
-**Invariant**: there are at most `flows_max` sockets towards replicas; one more ends the least
-recently used flow of the address that has most.
+Invariant: there are at most `flows_max` flows. A new flow beyond that evicts the least recently
+used flow of the address that has the most.
 """
 
 from __future__ import annotations
@@ -21,17 +22,17 @@ from dataplane.ingress.table import Target
 from dataplane.ingress.transparent import bind_to_client_address
 
 IDLE_S_MAX = 120.0
-"""Of a client that has a replica (Linux: nf_conntrack_udp_timeout_stream)."""
+"""Idle timeout of a UDP flow. It matches Linux's nf_conntrack_udp_timeout_stream."""
 DATAGRAMS_MAX = 64
-"""That are taken from one socket at once."""
+"""Maximum number of datagrams read from one socket per event."""
 _BYTES_MAX = 1 << 16
 
 _Client = tuple[str, int]
-"""Address and port."""
+"""A client's IP address and port."""
 
 
 class _Flow:
-    """A client's socket towards its replica."""
+    """One client's UDP flow, with the socket that is connected to its replica."""
 
     __slots__ = ("active_at", "backend", "client", "port", "sock")
 
@@ -43,26 +44,26 @@ class _Flow:
 
 
 class UdpRelay:
-    """All UDP ports of a node."""
+    """Relays all published UDP ports of a node."""
 
     def __init__(self, epoll: select.epoll, flows_max: int) -> None:
-        """Let `epoll` wait for its sockets; `handle` what it says."""
+        """Initialize the relay, which registers its sockets with `epoll` (see `handle`)."""
         self._epoll, self._flows_max = epoll, flows_max
         self.transparency: TproxyConfig | None = None
-        """Whose addresses replicas see."""
+        """Selects the clients whose source address is preserved, or None for no clients."""
         self._listeners: dict[int, socket.socket] = {}
         self._targets: dict[int, Target] = {}
-        """Both by port."""
+        """Like `_listeners`, keyed by port."""
         self._ports: dict[int, int] = {}
-        """By the listener's descriptor."""
+        """The port of each listener, by descriptor."""
         self._flows: OrderedDict[tuple[int, _Client], _Flow] = OrderedDict()
-        """By port and client; whoever has been silent for longest first."""
+        """Flows by port and client, least recently active first."""
         self._shares = Shares[_Flow]()
         self._by_fd: dict[int, _Flow] = {}
         self._buffer = memoryview(bytearray(_BYTES_MAX))
 
     def __contains__(self, fd: int) -> bool:
-        """Return whether a socket is one of these."""
+        """Return whether the descriptor belongs to one of the relay's sockets."""
         return fd in self._ports or fd in self._by_fd
 
     @property
@@ -71,13 +72,13 @@ class UdpRelay:
         return self._listeners
 
     def listen(self, port: int, listener: socket.socket) -> None:
-        """Take over a bound socket."""
+        """Take ownership of a bound UDP socket and start receiving on it."""
         listener.setblocking(False)
         self._listeners[port], self._ports[listener.fileno()] = listener, port
         self._epoll.register(listener.fileno(), select.EPOLLIN)
 
     def apply(self, port: ProxyPort) -> None:
-        """Serve exactly this at its port; clients of replicas that are gone get others."""
+        """Update a port's route, and close the flows to replicas that were removed."""
         (route,) = port.routes
         target = self._targets.setdefault(port.port, Target(route))
         target.route = route
@@ -86,7 +87,7 @@ class UdpRelay:
                 self._end(flow)
 
     def close(self, port: int) -> None:
-        """Free a port."""
+        """Close a port's socket and all its flows."""
         for flow in [it for it in self._flows.values() if it.port == port]:
             self._end(flow)
         listener = self._listeners.pop(port)
@@ -96,7 +97,7 @@ class UdpRelay:
         listener.close()
 
     def handle(self, fd: int) -> None:
-        """Pass on what has come at a socket."""
+        """Relay the datagrams that are waiting on the socket with this descriptor."""
         flow = self._by_fd.get(fd)
         if flow is None:
             self._forward_to_replicas(self._ports[fd])
@@ -104,7 +105,7 @@ class UdpRelay:
             self._forward_to_client(flow)
 
     def close_idle(self, now: float) -> None:
-        """Forget who has been silent for long; now: monotonic seconds."""
+        """Close the flows that have been idle for `IDLE_S_MAX` as of `now` (monotonic seconds)."""
         while self._flows:
             flow = next(iter(self._flows.values()))
             if flow.active_at > now - IDLE_S_MAX:
@@ -112,18 +113,17 @@ class UdpRelay:
             self._end(flow)
 
     def stats(self) -> Iterator[RouteStats]:
-        """Return the counters of each port."""
+        """Yield the counters of each UDP port."""
         for port, target in self._targets.items():
             failures = {str(failure): count for failure, count in target.failures.items()}
             yield RouteStats(port, target.route.name, target.connections, 0, failures)
 
     def _forward_to_replicas(self, port: int) -> None:
-        """Pass on what clients say."""
         listener = self._listeners[port]
         for _ in range(DATAGRAMS_MAX):
             try:
                 size, client = listener.recvfrom_into(self._buffer)
-            except OSError:  # nothing more
+            except OSError:  # no more datagrams
                 return
             flow = self._flows.get((port, client)) or self._begin(port, client)
             if flow is None:
@@ -132,12 +132,11 @@ class UdpRelay:
             try:
                 flow.sock.send(self._buffer[:size])
             except BlockingIOError:
-                continue  # as a full queue of the kernel's
+                continue  # drop it, as the kernel does when a queue is full
             except OSError:
                 self._fail(flow)
 
     def _forward_to_client(self, flow: _Flow) -> None:
-        """Pass on what a replica says."""
         listener = self._listeners[flow.port]
         for _ in range(DATAGRAMS_MAX):
             try:
@@ -154,7 +153,7 @@ class UdpRelay:
                 continue  # the client cannot be reached now
 
     def _begin(self, port: int, client: _Client) -> _Flow | None:
-        """Give a client the next replica; None: there is none."""
+        """Create a flow to the next replica, or return None if that is not possible."""
         target = self._targets[port]
         candidates = target.candidates(monotonic())
         if not candidates:
@@ -174,7 +173,7 @@ class UdpRelay:
             bind_to_client_address(sock, client[0], self.transparency)
         try:
             sock.connect((str(backend.address), backend.port))
-        except OSError:  # there is no way to it
+        except OSError:  # no route to the replica
             sock.close()
             target.eject(backend, monotonic())
             return None
@@ -191,7 +190,7 @@ class UdpRelay:
         self._flows.move_to_end((flow.port, flow.client))
 
     def _fail(self, flow: _Flow) -> None:
-        """Let a client have another replica: this one does not listen."""
+        """Eject an unreachable replica and close the flow, so that the client gets another."""
         target = self._targets[flow.port]
         target.failures[Failure.PASSED_OVER] += 1
         target.eject(flow.backend, monotonic())

@@ -13,9 +13,11 @@ FIRST_REQUEST_S_MAX = 30.0
 BODY_STALL_S_MAX = 50.0
 HTTP_IDLE_S_MAX = 3600.0
 STREAM_IDLE_S_MAX = 24 * 3600.0
-"""For WebSockets, HTTP/2, and protocols that the proxy does not know."""
+"""Idle timeout for WebSocket, HTTP/2 and other protocols that the proxy does not parse."""
 PUBLISHED_PORT_IDLE_S_MAX = 5 * 24 * 3600.0
-"""Matches nf_conntrack_tcp_timeout_established, which applies on nodes with root."""
+"""Idle timeout for published TCP ports on a rootless node. It matches
+nf_conntrack_tcp_timeout_established, which applies on other nodes.
+"""
 
 
 def deadline(client: Connection, replica: Connection) -> float:
@@ -35,6 +37,6 @@ def deadline(client: Connection, replica: Connection) -> float:
 def _has_started(client: Connection, replica: Connection) -> bool:
     if client.rewriter is not None:
         return client.rewriter.requests > 0
-    if client.target.route.mode is ProtocolMode.H2:  # servers send SETTINGS without being asked
+    if client.target.route.mode is ProtocolMode.H2:  # servers send SETTINGS unprompted
         return bool(client.active_at)
     return bool(client.active_at or replica.active_at)

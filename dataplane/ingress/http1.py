@@ -1,15 +1,16 @@
-"""Tells a replica who asks, and that it was by https: edits heads of HTTP/1.1 requests (pure).
+"""Adds forwarding headers to HTTP/1.1 requests and validates their framing (pure).
 
-The edge sets `X-Forwarded-For`, `-Proto`, `-Host`, `-Port` and `Forwarded`, and removes those that
-the client has sent, in trailers too. Bodies and all other fields pass as they are. A request for a
-host that the connection's service does not own is rejected (RFC 9110, 7.4).
+The proxy sets `X-Forwarded-For`, `-Proto`, `-Host`, `-Port` and `Forwarded`, and removes any that
+the client sent, including in trailers. Bodies and all other fields pass through unchanged. A
+request for a host that the connection's service does not own is rejected (RFC 9110, 7.4).
 
-**Invariants**: no request reaches the replica unedited; the way in which bytes are cut changes
-nothing; what two readers might frame differently is refused.
+Invariants: no request reaches the replica without being rewritten. The output does not depend on
+how the input is fragmented. Requests with ambiguous framing are rejected, to prevent request
+smuggling.
 
-A connection that changes its protocol (WebSockets) passes as it is from then on. That is safe only
-if the replica has agreed, so its answer decides. The answer is known for sure only if it is the
-first one on a connection: a later request that asks for an upgrade gets a new connection.
+After a protocol upgrade such as WebSocket, data passes through unchanged. That is safe only if the
+replica has agreed, so its response decides. Responses are not parsed, so only the first one on a
+connection can be identified. A later upgrade request therefore gets a new replica connection.
 
 Source: RFC 9112 (2.2, 3, 5, 6, 7.1), RFC 9110 (7.8), RFC 7239.
 """
@@ -21,21 +22,21 @@ from collections.abc import Callable
 from enum import Enum, auto
 
 HEAD_BYTES_MAX = 32 * 1024
-"""Of a request line and its fields, as nginx takes by default."""
+"""Maximum size of a request line and its header fields, the same as nginx's default."""
 _CHUNK_LINE_BYTES_MAX = 256
 EMPTY_LINES_MAX = 4
-"""Before a request; RFC 9112 (2.2) asks servers to tolerate one."""
+"""Maximum number of empty lines before a request. RFC 9112 (2.2) recommends tolerating one."""
 STEPS_MAX = 256
-"""Heads, lines and chunks that one call parses, which bounds its CPU time."""
+"""Maximum number of request heads, lines and chunks parsed per call, which bounds its CPU time."""
 STATUS_BYTES = len(b"HTTP/1.1 101")
-"""Of an answer: they tell whether the protocol changes."""
+"""Number of response bytes needed to recognize a 101 (Switching Protocols) status."""
 
 _FIELD = rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]++:[^\r\n\0]*+\r\n"
 _HEAD = re.compile(
     rb"(?!CONNECT )[!-~]++ (?:(?=/|\* )|(?i:https?)://(?P<authority>[^/? ]++))"
     rb"[!-~\x80-\xff]*+ HTTP/1\.[01]\r\n(?:" + _FIELD + rb")*+\r\n"
 )
-"""CONNECT would make the replica a proxy for any bytes."""
+"""A valid request head. CONNECT is excluded, because it would open a tunnel for unchecked data."""
 _TRAILER = re.compile(rb"(?:" + _FIELD + rb"|\r\n)")
 _CHUNK = re.compile(rb"([0-9a-fA-F]{1,15})(?:;[^\r\n\0]*)?\r\n")
 _REMOVED = re.compile(
@@ -53,7 +54,7 @@ _HOST = re.compile(rb"([\w-][\w.-]*+|\[[0-9a-fA-F:.]++\])(?::\d{0,5})?")
 
 
 class MalformedRequestError(Exception):
-    """A request that two readers might understand differently, or that is too large."""
+    """An HTTP request is invalid, too large, or has ambiguous framing."""
 
 
 class MisdirectedRequestError(Exception):
@@ -61,7 +62,7 @@ class MisdirectedRequestError(Exception):
 
 
 class _Stage(Enum):
-    """What comes next."""
+    """The part of the request stream that the parser expects next."""
 
     HEAD = auto()
     BODY = auto()
@@ -73,7 +74,7 @@ class _Stage(Enum):
 
 
 class RequestRewriter:
-    """The requests of one client's connection."""
+    """Rewrites the stream of HTTP/1.1 requests on one client connection."""
 
     __slots__ = (
         "_empty_lines", "_fields", "_held", "_host", "_is_first", "_left", "_owns", "_stage",
@@ -81,12 +82,12 @@ class RequestRewriter:
     )  # fmt: skip
 
     def __init__(self, client: str, port: int, owns: Callable[[str], bool]) -> None:
-        """Expect the first request.
+        """Initialize the rewriter for a new connection.
 
         Args:
-            client: its address.
-            port: that it has connected to.
-            owns: Returns whether a hostname (lower case, no port) belongs to the service.
+            client: The client's IP address.
+            port: The port that the client connected to.
+            owns: Returns whether a hostname (lowercase, without port) belongs to the service.
         """
         self._owns = owns
         self._host = b""
@@ -106,42 +107,45 @@ class RequestRewriter:
         self._is_first = True
         """Whether the next request is the first one on the replica's connection."""
         self._status: bytes | None = None
-        """Start of the answer to an upgrade; None: none is awaited."""
+        """The start of the response to an upgrade request, or None if none is expected."""
         self.needs_connection = False
-        """Whether the next request waits for a new connection to a replica: see `reconnected`."""
+        """Whether the next request needs a new replica connection; see `reconnected`."""
         self.requests = 0
 
     @property
     def is_partial(self) -> bool:
-        """Return whether a part of a request waits for the rest."""
+        """Whether input is buffered that has not been forwarded yet."""
         return bool(self._held)
 
     @property
     def awaits_head(self) -> bool:
-        """Return whether the client has yet to complete a request head that it has begun."""
+        """Whether the client has started a request head and not yet completed it."""
         return bool(self._held) and self._stage is _Stage.HEAD and not self.has_backlog
 
     @property
     def is_in_body(self) -> bool:
-        """Return whether a request body is incomplete."""
+        """Whether the parser is in the middle of a request body."""
         return self._stage not in (_Stage.HEAD, _Stage.OTHER_PROTOCOL)
 
     @property
     def is_upgraded(self) -> bool:
-        """Return whether the connection has switched to another protocol."""
+        """Whether the connection has switched to another protocol."""
         return self._stage is _Stage.OTHER_PROTOCOL
 
     @property
     def awaits_response(self) -> bool:
-        """Return whether `read_response` must see what the replica sends."""
+        """Whether the replica's output must be passed to `read_response` to decide an upgrade."""
         return self._status is not None
 
     def feed_untrusted(self, data: bytes) -> bytes:
-        """Return what to send on to the replica of `data` and of what was held.
+        """Parse data from the client and return the rewritten bytes to send to the replica.
+
+        Incomplete input is buffered for the next call.
 
         Raises:
-            MalformedRequest: answer 400 and close.
-            MisdirectedRequestError: answer 421 and close.
+            MalformedRequestError: If a request is invalid. The caller responds with 400 and closes.
+            MisdirectedRequestError: If a request is for another service's host. The caller responds
+                with 421 and closes.
         """
         if self._held:
             data, self._held = self._held + data, b""
@@ -156,15 +160,15 @@ class RequestRewriter:
             at += size
         self.has_backlog = steps > STEPS_MAX
         if len(self._held) > HEAD_BYTES_MAX and not self.has_backlog:
-            raise MalformedRequestError("too long")
+            raise MalformedRequestError(f"HTTP request head is longer than {HEAD_BYTES_MAX} bytes")
         return passed[0] if len(passed) == 1 else b"".join(passed)
 
     def reconnected(self) -> None:
-        """Go on with a new connection to a replica; what is held can be fed now."""
+        """Record that a new replica connection is open for the buffered request."""
         self.needs_connection, self._is_first = False, True
 
     def read_response(self, data: bytes) -> None:
-        """Learn from the first bytes of an answer whether the replica changes the protocol."""
+        """Check the first bytes of a response for whether the replica accepted the upgrade."""
         self._status = ((self._status or b"") + data)[:STATUS_BYTES]
         if len(self._status) == STATUS_BYTES:
             if self._status.startswith(b"HTTP/1.") and self._status.endswith(b" 101"):
@@ -172,7 +176,7 @@ class RequestRewriter:
             self._status = None
 
     def _take(self, data: bytes, at: int, passed: list[bytes]) -> int:
-        """Pass on the next part of a request; return how long it was, 0: it is not whole."""
+        """Append the next part of a request to `passed`. Return the bytes consumed, or 0."""
         match self._stage:
             case _Stage.HEAD:
                 return self._take_head(data, at, passed)
@@ -195,14 +199,14 @@ class RequestRewriter:
         if data.startswith(b"\r\n", at):
             self._empty_lines += 1
             if self._empty_lines > EMPTY_LINES_MAX:
-                raise MalformedRequestError("too many empty lines")
+                raise MalformedRequestError("too many empty lines before the HTTP request")
             return 2
         end = data.find(b"\r\n\r\n", at)
         if end < 0:
             return 0
         head = data[at : end + 4]
         if len(head) > HEAD_BYTES_MAX or (found := _HEAD.fullmatch(head)) is None:
-            raise MalformedRequestError("head")
+            raise MalformedRequestError("HTTP request head is malformed or too long")
         head = _REMOVED.sub(b"", head)
         fields = _read_fields(head)
         host = fields.get(b"host", b"")
@@ -227,7 +231,7 @@ class RequestRewriter:
     def _check_host(self, authority: bytes) -> None:
         found = _HOST.fullmatch(authority)
         if found is None:
-            raise MalformedRequestError("host")
+            raise MalformedRequestError("invalid host in HTTP request")
         if not self._owns(found[1].decode().lower().removesuffix(".")):
             raise MisdirectedRequestError
 
@@ -235,49 +239,53 @@ class RequestRewriter:
         coding, length = fields.get(b"transfer-encoding"), fields.get(b"content-length")
         if coding is not None:
             if coding.lower() != b"chunked" or length is not None:
-                raise MalformedRequestError("length of the body")
+                raise MalformedRequestError(
+                    "invalid or conflicting Content-Length or Transfer-Encoding"
+                )
             self._stage = _Stage.CHUNK
         elif length is not None:
             if not length.isdigit() or len(length) > 18:  # noqa: PLR2004  (fits 64 bits)
-                raise MalformedRequestError("length of the body")
+                raise MalformedRequestError(
+                    "invalid or conflicting Content-Length or Transfer-Encoding"
+                )
             self._left = int(length)
             self._stage = _Stage.BODY if self._left else _Stage.HEAD
 
     def _take_line(self, data: bytes, at: int, passed: list[bytes]) -> int:
-        """Take a line of a chunked body."""
+        """Consume a chunk size, chunk terminator or trailer line of a chunked body."""
         limit = self._left if self._stage is _Stage.TRAILER else _CHUNK_LINE_BYTES_MAX
         end = data.find(b"\n", at, at + limit) + 1
         if not end:
             if len(data) - at >= limit:
-                raise MalformedRequestError("line of a chunk")
+                raise MalformedRequestError("line in chunked HTTP body is too long")
             return 0
         line = data[at:end]
         match self._stage:
             case _Stage.CHUNK:
                 found = _CHUNK.fullmatch(line)
                 if found is None:
-                    raise MalformedRequestError("chunk")
+                    raise MalformedRequestError("invalid chunk size line in HTTP body")
                 size = int(found[1], 16)
                 self._left = size or HEAD_BYTES_MAX
                 self._stage = _Stage.CHUNK_DATA if size else _Stage.TRAILER
             case _Stage.TRAILER:
                 self._left -= len(line)
                 if _TRAILER.fullmatch(line) is None:
-                    raise MalformedRequestError("trailer")
+                    raise MalformedRequestError("invalid trailer field in HTTP body")
                 if line == b"\r\n":
                     self._stage = _Stage.HEAD
                 elif _REMOVED.match(b"\n" + line) or _READ.match(b"\n" + line):
                     line = b""  # some servers merge trailers into the header fields
             case _:
                 if line != b"\r\n":
-                    raise MalformedRequestError("end of a chunk")
+                    raise MalformedRequestError("missing CRLF after chunk in HTTP body")
                 self._stage = _Stage.CHUNK
         passed.append(line)
         return end - at
 
 
 def _read_fields(head: bytes) -> dict[bytes, bytes]:
-    """Return the fields that matter here, names in lower case."""
+    """Return the header fields that affect routing and framing, keyed by lowercase name."""
     fields: dict[bytes, bytes] = {}
     for found, value in _READ.findall(head):
         name = found.lower()
@@ -286,9 +294,12 @@ def _read_fields(head: bytes) -> dict[bytes, bytes]:
         elif name == b"connection":
             fields[name] += b"," + value
         else:
-            raise MalformedRequestError("field sent twice")
+            raise MalformedRequestError(
+                "duplicate Host, Upgrade, Content-Length or Transfer-Encoding header"
+            )
+    # A proxy behind this one would remove the headers that Connection lists.
     if b"forwarded" in fields.get(b"connection", b"").lower():
-        raise MalformedRequestError("a proxy behind this one would remove what is set here")
+        raise MalformedRequestError("Connection header must not list forwarding headers")
     if b"transfer-encoding" in fields and b" HTTP/1.0\r" in head[: head.index(b"\n")]:
-        raise MalformedRequestError("HTTP/1.0 has no chunks")
+        raise MalformedRequestError("Transfer-Encoding is not allowed in HTTP/1.0")
     return fields

@@ -1,7 +1,8 @@
-"""What the daemon and its edge say to each other: JSON documents (pure).
+"""JSON requests and replies between the daemon and the HTTPS proxy (pure).
 
-An edge outlives upgrades of the daemon. So fields may be added here, with a default for the side
-that does not send them; none may change or go.
+Compatibility: after an upgrade the daemon talks to a proxy of the previous release, until it has
+replaced it. Fields may be added, with a default for when they are absent, but not changed or
+removed.
 """
 
 from __future__ import annotations
@@ -25,14 +26,14 @@ from dataplane.sidecar import replies
 
 
 class Failure(StrEnum):
-    """Why a client was not served, or not at once."""
+    """The reason why the proxy rejected, closed or had to retry a client connection."""
 
     PROXY_HEADER = "proxy_header"
-    """A balancer's connection began without one, or with a malformed one."""
+    """A load balancer's connection had no valid PROXY protocol header."""
     MALFORMED_HELLO = "malformed_hello"
     UNKNOWN_NAME = "unknown_name"
     PROTOCOL = "protocol"
-    """The client does not speak what the replica does."""
+    """The client offered no ALPN protocol that the replica supports."""
     CREDENTIAL = "credential"
     """The certificate or its key cannot be used."""
     HANDSHAKE = "handshake"
@@ -40,18 +41,20 @@ class Failure(StrEnum):
     TOO_MANY = "too_many"
     """Evicted at the limit of connections, handshakes, UDP flows or buffered bytes."""
     TOO_MANY_OF_ADDRESS = "too_many_of_address"
-    """Handshakes at once of one client address."""
+    """One client address had too many concurrent handshakes."""
     MALFORMED_REQUEST = "malformed_request"
     MISDIRECTED_REQUEST = "misdirected_request"
     """The request's host does not belong to the service that SNI selected."""
     PASSED_OVER = "passed_over"
-    """A replica refused or did not answer; the next one was tried."""
+    """A replica refused the connection or timed out, so the next one was tried."""
     NO_REPLICA = "no_replica"
-    """None is there that serves."""
+    """The route has no replica that is serving."""
     CONNECTION_REFUSED = "connection_refused"
-    """By all replicas: nothing listens on the port that the service names."""
+    """Every replica that was tried failed, and the last refused the connection: nothing listens on
+    the service's target port.
+    """
     CONNECTION_TIMEOUT = "connection_timeout"
-    """No replica answers."""
+    """Every replica that was tried failed, and the last did not respond."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,51 +63,55 @@ class RouteStats:
 
     port: int
     name: str
-    """As in its `ProxyRoute`. The empty name also has the failures of clients without a route."""
+    """The route's name (see `ProxyRoute.name`). The empty name also counts the failures of clients
+    that matched no route.
+    """
     connections: int = 0
     requests: int = 0
-    """Of HTTP/1.1."""
+    """Number of HTTP/1.1 requests."""
     failures: Mapping[str, int] = field(default_factory=dict[str, int])
-    """By `Failure`."""
+    """Number of failures, keyed by the values of `Failure`."""
 
 
 class Command(StrEnum):
-    """What is asked for."""
+    """The operation that the daemon requests from the HTTPS proxy."""
 
     STATUS = "status"
     APPLY = "apply"
     RETIRE = "retire"
-    """Take no new connections, and end with the last one. The listeners come with the answer."""
+    """Stop accepting connections and exit after the last one. The reply carries the listening
+    sockets.
+    """
     STOP = "stop"
 
 
 @dataclass(frozen=True, slots=True)
 class ProxyRequest:
-    """One request; each is answered by a `ProxyStatus`."""
+    """A request from the daemon to the HTTPS proxy, which replies with a `ProxyStatus`."""
 
     command: Command
     ports: tuple[ProxyPort, ...] = ()
-    """Of APPLY: all there should be, as the credentials."""
+    """For APPLY, the complete list of ports. `credentials` is complete as well."""
     credentials: tuple[Credential, ...] = ()
     listeners: tuple[int, ...] = ()
-    """Of APPLY: the ports of the sockets that come along, in their order."""
+    """For APPLY, the port of each attached socket, in the same order."""
     transparency: TproxyConfig | None = None
-    """Of APPLY. None: replicas see the edge's address."""
+    """For APPLY, the transparent proxying settings. If None, replicas see the proxy's address."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProxyStatus:
-    """How an edge is."""
+    """The HTTPS proxy's reply to every request."""
 
     ports: frozenset[int]
-    """Those that it listens on. Listeners come in this order, sorted."""
+    """The ports that the proxy listens on. Sockets attached to the reply are sorted by port."""
     routes: tuple[RouteStats, ...] = ()
     version: str = ""
-    """Of its code."""
+    """Digest of the code that the proxy runs."""
 
 
 def encode_request(request: ProxyRequest) -> bytes:
-    """Return a request as a document."""
+    """Encode a request as JSON. The result contains private keys and must not be logged."""
     tproxy = request.transparency
     return json.dumps(
         {
@@ -122,7 +129,11 @@ def encode_request(request: ProxyRequest) -> bytes:
 
 
 def decode_request(document: bytes) -> ProxyRequest:
-    """Return the request in a document. Raises ValueError: there is none."""
+    """Decode a request from the daemon.
+
+    Raises:
+        ValueError: If the request is malformed. The message never quotes the request.
+    """
     try:
         read = json.loads(document)
         return ProxyRequest(
@@ -136,12 +147,12 @@ def decode_request(document: bytes) -> ProxyRequest:
             _transparency(read["transparency"]),
         )
     except (ValueError, LookupError, TypeError, AttributeError) as error:
-        # Errors may repeat what they could not read, and that has keys.
-        raise ValueError(f"no request: {type(error).__name__}") from None
+        # The original error may quote the input, which contains private keys.
+        raise ValueError(f"invalid request: {type(error).__name__}") from None
 
 
 def encode_status(status: ProxyStatus) -> bytes:
-    """Return a status as a document."""
+    """Encode the proxy's status as JSON."""
     routes = [
         [route.port, route.name, route.connections, route.requests, dict(route.failures)]
         for route in status.routes
@@ -151,10 +162,14 @@ def encode_status(status: ProxyStatus) -> bytes:
 
 
 def decode_status(document: bytes) -> ProxyStatus:
-    """Return the status in a document. Raises ValueError: there is none."""
+    """Decode and validate a reply from the proxy.
+
+    Raises:
+        ValueError: If the reply is malformed.
+    """
     try:
         read = json.loads(document)
-        # An edge of a later version may send more.
+        # A proxy of a later version may send additional fields.
         routes = tuple(
             RouteStats(
                 replies.integer(port),
@@ -168,7 +183,7 @@ def decode_status(document: bytes) -> ProxyStatus:
         ports = frozenset(map(replies.integer, read["ports"]))
         return ProxyStatus(ports, routes, replies.text(read.get("version", "")))
     except replies.DECODE_ERRORS as error:
-        raise ValueError(f"no status: {error!r:.200}") from error
+        raise ValueError(f"invalid status: {error!r:.200}") from error
 
 
 def _plain_port(port: ProxyPort) -> dict[str, object]:
@@ -190,14 +205,14 @@ def _plain(route: ProxyRoute) -> dict[str, object]:
     }
 
 
-def _transparency(plain: Any) -> TproxyConfig | None:  # noqa: ANN401  (of json)
+def _transparency(plain: Any) -> TproxyConfig | None:  # noqa: ANN401  (parsed JSON)
     if plain is None:
         return None
     nodes, pool = plain
     return TproxyConfig(frozenset(map(IPv4Address, nodes)), IPv4Network(pool))
 
 
-def _port(plain: Any) -> ProxyPort:  # noqa: ANN401  (of json; written by `_plain_port`)
+def _port(plain: Any) -> ProxyPort:  # noqa: ANN401  (JSON from `_plain_port`)
     return ProxyPort(
         plain["port"],
         tuple(map(_route, plain["routes"])),
@@ -206,7 +221,7 @@ def _port(plain: Any) -> ProxyPort:  # noqa: ANN401  (of json; written by `_plai
     )
 
 
-def _route(plain: Any) -> ProxyRoute:  # noqa: ANN401  (of json; written by `_plain`)
+def _route(plain: Any) -> ProxyRoute:  # noqa: ANN401  (JSON from `_plain`)
     backends = tuple(ProxyBackend(IPv4Address(host), port) for host, port in plain["backends"])
     return ProxyRoute(
         plain["name"],

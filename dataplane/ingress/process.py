@@ -1,8 +1,7 @@
-"""The edge itself: serves clients, and does what a daemon asks.
+"""Main loop of the HTTPS proxy: serves clients and the daemon's requests.
 
-Invariants: trouble with a request ends its connection, trouble with a client costs that client;
-the process gives up its ports when no daemon can find it any more; nothing of a credential is ever
-written.
+Invariants: a failed request or client connection affects only that connection. The process releases
+its ports once its control socket is deleted. Credentials are never written to disk or to the log.
 """
 
 from __future__ import annotations
@@ -20,11 +19,11 @@ from dataplane.sidecar.privileges import TLS_PROXY, drop_privileges
 from dataplane.sidecar.server import ORPHAN_CHECK_S, ControlServer, log, prepare_process
 
 GARBAGE_MAX = 50_000
-"""Objects between two collections."""
+"""Number of allocated objects between two runs of the garbage collector."""
 FILE_BYTES_MAX = 64 * 1024 * 1024
-"""Of the log, and of documents in memory."""
+"""Size limit for the log file and for each in-memory file."""
 RETIRED_S_MAX = 3600.0
-"""For connections that are left when the next edge has the ports."""
+"""Time for which a retired proxy keeps serving its remaining connections."""
 
 
 def run(listening: socket.socket, arguments: Sequence[str]) -> None:
@@ -40,15 +39,21 @@ def run(listening: socket.socket, arguments: Sequence[str]) -> None:
     drop_privileges(TLS_PROXY)
     gc.collect()
     gc.freeze()
-    gc.set_threshold(GARBAGE_MAX)  # connections leave none; looking at 100,000 of them takes 0.1 s
+    gc.set_threshold(GARBAGE_MAX)  # connections create no cycles, and scanning them is slow
     process.run()
 
 
 class ProxyProcess:
-    """The loop around a `Proxy`."""
+    """Runs a `Proxy` in an event loop and applies the daemon's requests to it."""
 
     def __init__(self, listening: socket.socket, proxy: Proxy, version: str) -> None:
-        """Take over both."""
+        """Take ownership of the control socket and the proxy.
+
+        Args:
+            listening: The listening control socket.
+            proxy: The proxy to run.
+            version: Code version to report to the daemon.
+        """
         self._control, self._proxy = ControlServer(listening, self._handle_request), proxy
         self._version = version
         self._check_at = 0.0
@@ -56,7 +61,7 @@ class ProxyProcess:
         self._is_stopping = False
 
     def run(self) -> None:
-        """Serve until told to stop, or retired and without connections."""
+        """Serve until the proxy is stopped, or is retired and has no connections left."""
         control, proxy = self._control, self._proxy
         with select.epoll() as epoll:
             epoll.register(proxy.fileno(), select.EPOLLIN)
@@ -70,7 +75,7 @@ class ProxyProcess:
                 if control.fileno() in ready:
                     control.handle_events()
                 self._tick(monotonic())
-        proxy.close()  # before daemons see that their connections end
+        proxy.close()  # free the ports before the daemon sees the disconnect
         control.close()
 
     def _tick(self, now: float) -> None:
@@ -81,7 +86,7 @@ class ProxyProcess:
             self._check_at = now + ORPHAN_CHECK_S
             proxy.close_idle()
             if self._retired_at is None and self._control.is_orphaned():
-                log("the socket has gone: ending with the last connection")
+                log("control socket was deleted; exiting after the last connection")
                 self._retired_at = now
         if self._retired_at is not None:
             proxy.stop_listening()
@@ -99,7 +104,7 @@ class ProxyProcess:
                     request.ports, request.credentials, listeners, request.transparency
                 )
             case Command.RETIRE:
-                attached = self._proxy.listeners()[:DESCRIPTORS_MAX]  # closed when they are sent
+                attached = self._proxy.listeners()[:DESCRIPTORS_MAX]  # closed after the reply
                 self._retired_at = monotonic()
             case Command.STOP:
                 self._is_stopping = True

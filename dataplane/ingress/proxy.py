@@ -1,7 +1,8 @@
-"""The edge's sockets: one epoll set of its own, which is one descriptor in the loop of its process.
+"""The proxy's core: owns the listening sockets and dispatches events to each stage.
 
-A client passes `admission`, then `connector`, then `relay`. Trouble with a connection ends that
-connection.
+A client passes through `acceptor`, `connector` and `relay`. An error on a connection closes only
+that connection. All sockets are in one epoll set, which is a single descriptor in the process's
+main loop.
 """
 
 from __future__ import annotations
@@ -26,14 +27,14 @@ from dataplane.ingress.table import RouteTable
 from dataplane.ingress.tls_contexts import TlsContexts
 
 CLIENTS_MAX = 100_000
-"""TCP connections of clients, in any state; that many take 2.2 GB."""
+"""Maximum number of client TCP connections in any state. That many use about 2.2 GB of memory."""
 FLOWS_MAX = 16_384
-"""Clients of UDP ports that have a replica."""
+"""Maximum number of UDP flows."""
 DESCRIPTORS_SPARE = 64
-"""For all but connections."""
+"""Number of file descriptors reserved for purposes other than connections."""
 KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S = 60, 15
 STALLED_MS_MAX = 60_000
-"""For a client that takes nothing of what it is sent."""
+"""Time after which a client that accepts no data is disconnected (TCP_USER_TIMEOUT)."""
 _OPTIONS = (
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
     (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_S),
@@ -41,11 +42,11 @@ _OPTIONS = (
     (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, STALLED_MS_MAX),
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
 )
-"""Accepted sockets have those of their listener."""
+"""Socket options for listeners. Accepted sockets inherit them."""
 
 
 class Proxy:
-    """All ports of a node."""
+    """Serves all proxied TCP and UDP ports of a node on one thread."""
 
     def __init__(self) -> None:
         descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -62,38 +63,38 @@ class Proxy:
         self._datagrams = UdpRelay(self._connections.epoll, self._flows_max)
         self._listeners: dict[int, socket.socket] = {}
         self._tables: dict[int, RouteTable] = {}
-        """Both by port."""
+        """Like `_listeners`, keyed by port."""
         self._ports: dict[int, int] = {}
-        """By descriptor."""
+        """The port of each listener, by descriptor."""
         self._route_credentials: set[tuple[str, str]] = set()
         """Name and credential digest of each route."""
 
     @property
     def ports(self) -> frozenset[int]:
-        """Return those that it listens on."""
+        """The ports that the proxy listens on. UDP ports include the `UDP` flag."""
         return frozenset(self._listeners) | self._datagrams.listeners.keys()
 
     @property
     def is_idle(self) -> bool:
-        """Return whether there is no connection."""
+        """Whether the proxy has no TCP connections."""
         return not len(self._connections)
 
     @property
     def has_work(self) -> bool:
-        """Return whether `handle_events` must be called even if `fileno` is not readable."""
+        """Whether `handle_events` must be called even if `fileno` is not readable."""
         return self._scheduler.has_work
 
     def listeners(self) -> list[int]:
-        """Return the descriptors of its listeners, by port."""
+        """Return the descriptors of the listening sockets, sorted by port."""
         found = {**self._listeners, **self._datagrams.listeners}
         return [found[port].fileno() for port in sorted(found)]
 
     def fileno(self) -> int:
-        """Return what is readable when `handle_events` has something to do."""
+        """Return a descriptor that is readable whenever `handle_events` has new events."""
         return self._connections.epoll.fileno()
 
     def wake_at(self) -> float:
-        """Return when `handle_timeouts` is due; monotonic seconds."""
+        """Return when `handle_timeouts` must be called next, in monotonic seconds."""
         return self._connections.wake_at()
 
     def apply(
@@ -103,10 +104,17 @@ class Proxy:
         listeners: Mapping[int, socket.socket],
         transparency: TproxyConfig | None = None,
     ) -> None:
-        """Have exactly these ports and credentials; connections under way go on.
+        """Replace the proxy's ports, routes and credentials.
 
-        The exception are connections that a new client CA has not verified: they are closed.
-        Takes over the listeners. A port that has none is not served; one too many is closed.
+        Established connections are kept, except those that a new client CA has not verified.
+
+        Args:
+            ports: All ports to serve. A port without a listening socket is skipped.
+            credentials: All credentials that the routes refer to.
+            listeners: Sockets for new ports, by port. The proxy takes ownership and closes those
+                that it does not need.
+            transparency: Selects the clients whose source address is preserved, or None for no
+                clients.
         """
         self._contexts.set_credentials(credentials)
         self._connector.transparency = self._datagrams.transparency = transparency
@@ -133,7 +141,7 @@ class Proxy:
         return (*found, *self._datagrams.stats())
 
     def handle_events(self) -> None:
-        """Do what sockets are ready for; a bounded part of it."""
+        """Process a bounded batch of socket events without blocking."""
         connections = self._connections
         accepting: list[int] = []
         for fd, events in connections.epoll.poll(0, EVENTS_MAX):
@@ -160,7 +168,7 @@ class Proxy:
         connections.release()
 
     def handle_timeouts(self) -> None:
-        """End what has taken too long."""
+        """Close or fail over the connections whose timeout has expired."""
         for connection in self._connections.expired():
             try:
                 self._handle_timeout(connection)
@@ -169,17 +177,17 @@ class Proxy:
         self._connections.release()
 
     def stop_listening(self) -> None:
-        """Free the ports; clients that were accepted keep their routes and credentials."""
+        """Close the listening sockets. Accepted clients keep their routes and credentials."""
         for port in self.ports:
             self._close(port)
 
     def close(self) -> None:
-        """End every connection and free the ports."""
+        """Close all connections and listening sockets."""
         self.stop_listening()
         self._connections.close_all()
 
     def _clients_max(self) -> int:
-        """Return how many clients fit, with a descriptor left for the replica of each."""
+        """Return the client limit, which reserves a descriptor for each client's replica."""
         free = self._descriptors - len(self._listeners)
         if udp_ports := len(self._datagrams.listeners):
             free -= udp_ports + self._flows_max
@@ -199,7 +207,8 @@ class Proxy:
             case State.CONNECTING if peer is not None:
                 self._connector.handle(connection, peer)
             case State.WAITING:
-                self._connections.ignore(connection)  # what it sends waits for the replica
+                # leave its data unread until a replica is connected
+                self._connections.ignore(connection)
             case State.UNAVAILABLE:
                 self._connector.refuse(connection)
             case State.LINGERING:
@@ -209,7 +218,7 @@ class Proxy:
 
     def _handle_timeout(self, connection: Connection) -> None:
         if connection.state is State.CONNECTING and connection.peer is not None:
-            if not connection.pending:  # otherwise the replica has answered, and the proxy is late
+            if not connection.pending:  # otherwise the result is only waiting in the queue
                 self._connector.fail_over(connection, connection.peer, errno.ETIMEDOUT)
             return
         if connection.state is not State.LINGERING:

@@ -1,9 +1,10 @@
-"""Passes on what a client and its replica send each other.
+"""Copies data in both directions between a client and its replica.
 
-One buffer serves all reads. Bytes are kept only for a side that has no room, and then its peer is
-not read. Request heads are edited on the way (`rewriter`).
+All reads share one buffer. Data is kept only when the receiver's send buffer is full, and the
+sender is then not read until it drains. HTTP/1.1 requests are rewritten on the way (see `http1`).
 
-TLS sockets and others are used in the same way; only the end differs: TLS ends with the replica.
+TLS and plain connections differ only at the end: a plain connection can be half-closed, whereas a
+TLS connection is closed when its replica finishes sending.
 """
 
 from __future__ import annotations
@@ -29,35 +30,37 @@ from dataplane.ingress.tls import TlsStream
 
 BUFFER_BYTES = 256 * 1024
 HELD_BYTES_MAX = 256 * 1024 * 1024
-"""Of all connections. Beyond it, the addresses that buffer most lose connections."""
+"""Maximum data buffered across all connections. Beyond it, the addresses with the most buffered
+data lose connections.
+"""
 _HELD_RATIO_AFTER_EVICTION = 0.9
 """Eviction scans all connections, so it frees more than is needed at once."""
 HEAD_S_MAX = 15.0
-"""Between the first and the last byte of a request head."""
+"""Maximum time between the first and the last byte of a request head."""
 LINGER_S_MAX = 2.0
-"""For a client to read its last answer."""
+"""Time that a client has to read the final response before its socket is closed."""
 AGAIN = (ssl.SSLWantReadError, ssl.SSLWantWriteError, BlockingIOError)
-"""Nothing has come, or there is no room."""
+"""Exceptions that mean a non-blocking read or write must be retried later."""
 
 
 class Relay:
-    """The pairs of sides that are OPEN, and clients that get a last answer."""
+    """Relays data for connected pairs, and sends final responses to clients."""
 
     def __init__(
         self, connections: Connections, scheduler: Scheduler, connect: Callable[[Connection], None]
     ) -> None:
-        """Work on `connections`.
+        """Initialize the relay.
 
         Args:
-            sides: all sockets.
-            scheduler: resumes clients whose input is only partly parsed.
-            connect: finds a new replica for a client.
+            connections: The proxy's connection table.
+            scheduler: Resumes clients whose input is only partly parsed.
+            connect: Opens a new replica connection for a client.
         """
         self._connections, self._scheduler, self._connect = connections, scheduler, connect
         self._buffer = memoryview(bytearray(BUFFER_BYTES))
 
     def join(self, client: Connection, replica: Connection) -> None:
-        """Begin with a replica that has accepted the connection."""
+        """Start relaying between a client and the replica that has just accepted its connection."""
         client.state = replica.state = State.OPEN
         client.due = replica.due = 0
         client.opened_at = self._connections.now
@@ -72,25 +75,31 @@ class Relay:
         if client.rewriter is not None and client.rewriter.is_partial:
             self._forward(client, replica, self._buffer[:0])
         else:
-            self._read(client, replica)  # its request is often there
+            self._read(client, replica)  # the request has often arrived already
 
     def handle(self, connection: Connection, peer: Connection, events: int) -> None:
-        """Handle what has happened to one side of a pair."""
+        """Process the epoll events of one end of a connected pair.
+
+        Args:
+            connection: The client or replica connection that is ready.
+            peer: The other end of the pair.
+            events: Mask of epoll events.
+        """
         if events & OUT and connection.held is not None:
             self._flush(connection, peer, connection.held)
-            if connection.peer is not peer:  # flushing has ended the connection
+            if connection.peer is not peer:  # flushing closed the connection
                 return
         if events & ~OUT:
             if peer.held is None and not connection.is_ended:
                 self._read(connection, peer)
-            elif events & ~(IN | OUT):  # it hangs up
+            elif events & ~(IN | OUT):  # hang-up or error
                 if connection.is_ended:
                     self._connections.close(connection)
                 else:
-                    self._connections.ignore(connection)  # until its peer has room
+                    self._connections.ignore(connection)  # until the peer's buffer drains
 
     def answer(self, client: Connection, response: bytes) -> None:
-        """Send a client its last answer."""
+        """Send a final response to a client and start closing its connection."""
         if client.held is not None:
             self._connections.close(client)
             return
@@ -99,7 +108,7 @@ class Relay:
         self._finish(client)
 
     def linger(self, client: Connection) -> None:
-        """Drop what a client sends after its last answer, until it closes."""
+        """Discard a client's input after the final response, and close when the client does."""
         with contextlib.suppress(*AGAIN):
             if not client.sock.recv_into(self._buffer):
                 self._connections.close(client)
@@ -130,11 +139,11 @@ class Relay:
         if connection.tls is None:
             return connection.sock.recv_into(self._buffer)
         size = connection.tls.recv_into(self._buffer)
-        connection.is_ending = connection.tls.is_ended  # no event will tell of it again
+        connection.is_ending = connection.tls.is_ended  # epoll will not report it again
         return size
 
     def _end(self, connection: Connection, peer: Connection) -> None:
-        """Tell the peer that a side sends no more."""
+        """Propagate the end of a connection's input to its peer."""
         connection.is_ending = False
         if peer.has_tls:
             self._finish(peer)
@@ -146,7 +155,7 @@ class Relay:
             self._watch(connection, peer)
 
     def _finish(self, client: Connection) -> None:
-        """Send a client no more, and wait until it closes."""
+        """Shut down the output to a client and wait for it to close."""
         self._connections.close_peer(client)
         if client.tls is not None:
             client.tls.send_close_notify()
@@ -156,7 +165,7 @@ class Relay:
         self._connections.watch(client, IN)
 
     def _forward(self, connection: Connection, peer: Connection, data: memoryview) -> None:
-        """Send what a side has sent to its peer."""
+        """Send data from a connection to its peer, rewriting HTTP requests."""
         rewriter = connection.rewriter
         if rewriter is not None:
             try:
@@ -191,7 +200,7 @@ class Relay:
         return memoryview(edited)
 
     def _send(self, connection: Connection, peer: Connection, data: memoryview) -> None:
-        """Send a side as much as it has room for; keep the rest."""
+        """Send as much as the socket accepts, and buffer the rest."""
         if connection.held is None:
             data = data[_send_some(connection.tls or connection.sock, data) :]
             if not data:
@@ -203,12 +212,12 @@ class Relay:
         if self._connections.held_bytes > HELD_BYTES_MAX:
             self._connections.shed_buffers(int(HELD_BYTES_MAX * _HELD_RATIO_AFTER_EVICTION))
             if connection.state is State.CLOSED:
-                raise ConnectionAbortedError("evicted to free buffer memory")
+                raise ConnectionAbortedError("connection evicted to free buffer memory")
         self._watch(connection, peer)
         self._watch(peer, connection)
 
     def _flush(self, connection: Connection, peer: Connection, held: memoryview) -> None:
-        """Send a side more of what was kept."""
+        """Send more of a connection's buffered output."""
         sent = _send_some(connection.tls or connection.sock, held)
         self._connections.held_bytes -= sent
         peer.active_at = self._connections.now
@@ -219,7 +228,7 @@ class Relay:
             self._continue(peer, connection)
 
     def _watch(self, connection: Connection, peer: Connection) -> None:
-        """Wait for data if they can be passed on, and for room if some is needed."""
+        """Poll for input if it can be forwarded, and for writability if output is buffered."""
         can_read = peer.held is None and not connection.is_ended
         self._connections.watch(
             connection, (IN if can_read else 0) | (0 if connection.held is None else OUT)
@@ -227,7 +236,7 @@ class Relay:
 
 
 def _send_some(sock: socket.socket | TlsStream, data: memoryview) -> int:
-    """Return how much of `data` there was room for."""
+    """Send without blocking and return the number of bytes sent."""
     sent = 0
     try:  # contextlib.suppress is measurably slower, and this runs twice per request
         while sent < len(data):

@@ -1,6 +1,7 @@
-"""What the edge of a node serves: ports, names, replicas (pure).
+"""The proxy's configuration: ports, routes, backends and credentials (pure).
 
-Credentials are handed over beside the routes, never in them: routes are compared and logged.
+Routes refer to credentials by digest and never contain them, because routes are compared and
+logged.
 """
 
 from __future__ import annotations
@@ -12,117 +13,136 @@ from ipaddress import IPv4Address, IPv4Network
 
 _DIGEST_BYTES = 16
 UDP = 1 << 16
-"""Added to the number of a UDP port: one number names a port of either protocol."""
+"""Flag that is added to a UDP port's number, so that one integer identifies protocol and port."""
 
 
 def protocol_and_port(number: int) -> tuple[str, int]:
-    """Return `tcp` or `udp`, and the port, that an `ProxyPort` names by one number."""
+    """Split a `ProxyPort.port` value into the protocol, `tcp` or `udp`, and the port number."""
     return ("udp", number - UDP) if number & UDP else ("tcp", number)
 
 
 class ProtocolMode(StrEnum):
-    """What a client and a replica speak with each other."""
+    """How the proxy treats the traffic of a route."""
 
     HTTP = "http"
-    """HTTP/1.1: the edge tells the replica the client's address, and that it used TLS."""
+    """HTTP/1.1. The proxy adds headers with the client's address and the original scheme."""
     H2 = "h2"
-    """HTTP/2 or gRPC, passed on as it is."""
+    """HTTP/2 or gRPC, relayed unchanged after TLS termination."""
     BYTES = "bytes"
     FORWARD = "forward"
     """TLS for which this node has no key. The backends are the nodes that terminate it."""
     PLAIN = "plain"
-    """Anything, without TLS: a client has its replica before it says a word. Alone on its port."""
+    """Any protocol, without TLS. The client is connected to a replica before it sends data, so this
+    must be the port's only route.
+    """
     REDIRECT = "redirect"
-    """HTTP without TLS: every request is sent to https. There are no replicas."""
+    """Plain HTTP. Every request is redirected to HTTPS, and there are no backends."""
     ACME = "acme-tls/1"
-    """Of who validates a name (RFC 8737): the certificate is the answer. There are no replicas."""
+    """An ACME TLS-ALPN-01 challenge (RFC 8737). The certificate is the response, and there are no
+    backends.
+    """
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class ProxyBackend:
-    """One replica."""
+    """The address and port of one replica that the proxy can connect to."""
 
     address: IPv4Address
-    """Its gateway address: reachable from the node's own namespace."""
+    """The replica's gateway address, which is reachable from the node's own network namespace."""
     port: int
 
 
 @dataclass(frozen=True, slots=True)
 class ProxyRoute:
-    """Where one name leads."""
+    """Maps one hostname to its backends, protocol mode and certificate."""
 
     name: str
-    """`app.example.com`; `*.example.com` for one label more; empty: any other name, and none.
+    """The route's key, in lowercase ASCII.
 
-    `acme-tls/1 app.example.com`: that name, for who validates it. `:8080/udp`: all of a PLAIN port.
-    In lower case and ASCII.
+    - `app.example.com` matches that hostname.
+    - `*.example.com` matches one additional label.
+    - The empty name matches all other hostnames, and clients without SNI.
+    - `acme-tls/1 app.example.com` matches TLS-ALPN-01 challenges for that hostname.
+    - `:8080/udp` names the only route of a PLAIN port.
     """
     backends: tuple[ProxyBackend, ...]
-    """Sorted. New connections go to each in turn."""
+    """Backends in sorted order. New connections are distributed round-robin."""
     mode: ProtocolMode
     credential: str = ""
-    """Digest of a `Credential`; empty: TLS is passed on to the replica, or it is REDIRECT."""
+    """Digest of the `Credential` to terminate TLS with. Empty if the route does not terminate TLS.
+    """
     proxy_protocol: int = 0
-    """Version of the header that connections to the replicas begin with; 0: with none."""
+    """Version of the PROXY protocol header to send to replicas, or 0 to send none."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProxyPort:
-    """One published port."""
+    """A port that the proxy listens on, with its routes."""
 
     port: int
-    """With `UDP` if it is one of UDP; then it has one route, which is PLAIN."""
+    """The port number, plus `UDP` for a UDP port. A UDP port has exactly one route, of mode PLAIN.
+    """
     routes: tuple[ProxyRoute, ...]
-    """Sorted by name; each name once."""
+    """Routes with unique names, sorted by name."""
     balancers: tuple[IPv4Network, ...] = ()
-    """Who must begin each connection with a PROXY header. Nobody else may."""
+    """Networks of trusted load balancers. Their connections must start with a PROXY protocol
+    header, and other connections must not.
+    """
     key_authorizations: tuple[str, ...] = ()
-    """Key authorizations `TOKEN.THUMBPRINT` that requests without TLS are answered with when they
-    ask for the token (RFC 8555, 8.3)."""
+    """Responses to pending ACME HTTP-01 challenges, in the form `TOKEN.THUMBPRINT` (RFC 8555, 8.3).
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class TproxyConfig:
-    """Whose addresses replicas see as if there were no edge (`kernel.ingress_rules` lets them).
+    """Settings for transparent proxying, in which replicas see the client's own source address.
 
-    Those of all clients but nodes and sandboxes.
+    It applies to all IPv4 clients except nodes and sandboxes. The rules in
+    `dataplane.kernel.rules.ingress_rules` route the replies back to the proxy.
     """
 
     nodes: frozenset[IPv4Address]
-    """All addresses of all nodes."""
+    """Every address of every node in the cluster."""
     pool: IPv4Network
-    """Of the nodes' gateway addresses."""
+    """The cluster's gateway pool."""
 
     def preserves_source(self, client: str) -> bool:
-        """Return whether replicas may see a client's address."""
+        """Return whether the proxy should connect to replicas from this client's IP address."""
         if ":" in client:
             return False
         address = IPv4Address(client)
         return not address.is_loopback and address not in self.pool and address not in self.nodes
 
     def may_forward(self, source: IPv4Address, local: IPv4Address, backend: IPv4Address) -> bool:
-        """Return whether a connection from `source` to `local` may be forwarded to another node.
+        """Return whether a client connection may be forwarded to another node.
 
         Nodes can disagree on which of them terminate TLS. To prevent loops, a connection takes at
         most one hop to an advertised address, followed by at most one through the ingress tunnel.
+
+        Args:
+            source: The connection's source address.
+            local: The address on this node that it connected to.
+            backend: The address of the node to forward it to.
         """
         return local not in self.pool and (backend in self.pool or source not in self.nodes)
 
 
 @dataclass(frozen=True, slots=True)
 class Credential:
-    """A certificate with its key. Lives in memory only."""
+    """A TLS certificate, its private key and an optional client CA. It is kept only in memory."""
 
     chain: bytes
-    """PEM: the certificate, then those of its issuers."""
+    """The certificate followed by its issuers, in PEM format."""
     key: bytes = field(repr=False)
-    """PEM, without a password."""
+    """The unencrypted private key in PEM format."""
     client_ca: bytes = b""
-    """PEM: clients must have a certificate from one of these; empty: they need none."""
+    """PEM bundle of the CAs that must have issued the client's certificate. If empty, none is
+    required.
+    """
 
     @property
     def digest(self) -> str:
-        """Return what routes name it by."""
+        """Hexadecimal hash of the chain, key and client CA, which routes use as a reference."""
         digest = blake2b(digest_size=_DIGEST_BYTES)
         for part in (self.chain, self.key, self.client_ca):
             digest.update(len(part).to_bytes(8, "big") + part)

@@ -3,7 +3,7 @@
 Ready sockets wait in one queue per address. In each round, every queue gets the same time slice,
 however many connections it has and however expensive their events are. No time is left unused.
 
-Invariant: a side is queued at most once, so the connection limit bounds the queues' open sides.
+Invariant: a connection is queued at most once, so the connection limit also bounds the queues.
 
 Source: J. Nagle, "On Packet Switches With Infinite Storage" (RFC 970).
 """
@@ -20,11 +20,11 @@ from dataplane.ingress.routes import ProtocolMode
 from dataplane.sidecar.privileges import reset_connection
 
 ROUND_S = 0.02
-"""Divided among the waiting addresses; each handles at least one event."""
+"""Duration of a round, divided among the waiting addresses. Each handles at least one event."""
 
 
 class Scheduler:
-    """The sides that have unhandled events."""
+    """Queues connections that have pending events, with one queue per client address."""
 
     def __init__(self, connections: Connections) -> None:
         self._connections = connections
@@ -32,20 +32,20 @@ class Scheduler:
 
     @property
     def has_work(self) -> bool:
-        """Return whether another round is needed even without new events."""
+        """Whether another round is needed even without new events."""
         return bool(self._queues)
 
     def add(self, connection: Connection, events: int) -> None:
-        """Queue epoll events for a side."""
+        """Queue epoll events for a connection."""
         if connection.pending:
-            # Level-triggered events of waiting sides would crowd others out of every poll.
+            # Level-triggered events of queued connections would crowd others out of every poll.
             self._connections.suspend(connection)
         else:
             self._queues[connection.holder].append(connection)
         connection.pending |= events
 
     def run_round(self, handle: Callable[[Connection, int], None]) -> None:
-        """Give every address one time slice; close the sides for which `handle` raises OSError."""
+        """Give every address one time slice. If `handle` raises OSError, close the connection."""
         queues, closed = self._queues, State.CLOSED
         slice_s = ROUND_S / (len(queues) or 1)
         now = self._connections.now = monotonic()

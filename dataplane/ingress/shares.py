@@ -24,7 +24,7 @@ def holder_of(address: str) -> str:
 
 
 class Shares(Generic[_Item]):
-    """A set of items, grouped by holder."""
+    """A set of items grouped by holder (a client address), for choosing which item to evict."""
 
     def __init__(self) -> None:
         self._holders: dict[_Item, str] = {}
@@ -40,7 +40,7 @@ class Shares(Generic[_Item]):
         return iter(self._holders)
 
     def count(self, holder: str) -> int:
-        """Return the number of items of a holder."""
+        """Return the number of items that belong to a holder."""
         return len(self._items.get(holder, ()))
 
     def add(self, item: _Item, holder: str) -> None:
@@ -63,14 +63,17 @@ class Shares(Generic[_Item]):
         self._recount(holder, len(items) + 1, len(items))
 
     def touch(self, item: _Item) -> None:
-        """Treat a present item as if it had just been added."""
+        """Mark an item as recently used, so that it is its holder's last to be evicted."""
         holder = self._holders[item]
         items = self._items[holder]
         items.move_to_end(item)
         self._by_count[len(items)].move_to_end(holder)
 
     def victim(self) -> _Item:
-        """Return the oldest item of the largest holder. The set must not be empty."""
+        """Return the item to evict: the oldest of the holder with the most items.
+
+        The set must not be empty.
+        """
         holder = next(iter(self._by_count[self._largest_count]))
         return next(iter(self._items[holder]))
 

@@ -1,7 +1,8 @@
-"""Which route serves a name, and which replica is next (pure).
+"""Looks up routes by hostname and selects replicas in round-robin order (pure).
 
-**Invariants**: replicas that work get new connections exactly in turn; one that has failed gets
-none for `EJECTED_S`, unless all have; changed routes leave counters and turns as they are.
+Invariants: healthy replicas receive new connections in strict rotation. A replica that failed
+receives none for `EJECTED_S`, unless all have failed. Updating a route keeps its counters and its
+position in the rotation.
 """
 
 from __future__ import annotations
@@ -16,21 +17,20 @@ from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, Prox
 
 EJECTED_S = 5.0
 TRIES_MAX = 5
-"""Replicas that a client waits for, one after the other."""
+"""Maximum number of replicas to try for one client connection."""
 
 
 class Target:
-    """A route with its turn and its counters."""
+    """A route with its runtime state: round-robin position, ejected replicas and counters."""
 
     __slots__ = ("_cursor", "_ejected", "connections", "failures", "requests", "route")
 
     def __init__(self, route: ProxyRoute) -> None:
-        """Begin with the first replica."""
         self.route = route
-        """May be replaced at any time: the next connection sees it."""
+        """The current route. A replacement takes effect for the next connection."""
         self._cursor = 0
         self._ejected: dict[ProxyBackend, float] = {}
-        """Until when."""
+        """Monotonic time at which each failed replica's ejection ends."""
         self.connections = 0
         self.requests = 0
         self.failures: Counter[Failure] = Counter()
@@ -48,7 +48,11 @@ class Target:
         return target
 
     def candidates(self, now: float) -> tuple[ProxyBackend, ...]:
-        """Return the replicas to try for a new connection, in order."""
+        """Advance the rotation and return the replicas to try for a new connection, in order.
+
+        Args:
+            now: Current time in monotonic seconds.
+        """
         usable = self.route.backends
         if self._ejected:
             self._ejected = {
@@ -61,12 +65,12 @@ class Target:
         return (usable[self._cursor :] + usable[: self._cursor])[:TRIES_MAX]
 
     def eject(self, backend: ProxyBackend, now: float) -> None:
-        """Leave out a replica that did not accept a connection."""
+        """Exclude a failed replica for `EJECTED_S`, starting at `now` (monotonic seconds)."""
         self._ejected[backend] = now + EJECTED_S
 
 
 class RouteTable:
-    """The routes of one port."""
+    """The routes of one TCP port, indexed by hostname."""
 
     __slots__ = (
         "_targets",
@@ -80,17 +84,17 @@ class RouteTable:
     def __init__(self) -> None:
         self._targets: dict[str, Target] = {}
         self.unrouted = Target(ProxyRoute("", (), ProtocolMode.BYTES))
-        """What clients have that got no route yet."""
+        """Placeholder target for clients that have no route yet."""
         self.has_redirects = False
-        """Whether HTTP without TLS is answered."""
+        """Whether the port responds to plain HTTP requests."""
         self.plain: Target | None = None
-        """What all clients are for."""
+        """The target for all clients, if the port has a PLAIN route."""
         self.balancers: tuple[IPv4Network, ...] = ()
         self.key_authorizations: dict[str, str] = {}
-        """By token; see `ProxyPort`."""
+        """ACME HTTP-01 responses by token; see `ProxyPort`."""
 
     def apply(self, port: ProxyPort) -> None:
-        """Serve exactly this."""
+        """Replace the routes with those of `port`. Routes that remain keep their counters."""
         routes, self.balancers = port.routes, port.balancers
         self.key_authorizations = {
             proof.partition(".")[0]: proof for proof in port.key_authorizations
@@ -105,18 +109,18 @@ class RouteTable:
         self.plain = next((it for it in targets if it.route.mode is ProtocolMode.PLAIN), None)
 
     def is_balancer(self, client: str) -> bool:
-        """Return whether a client must begin with a PROXY header."""
+        """Return whether an IP address is a trusted load balancer that sends PROXY headers."""
         return bool(self.balancers) and any(
             IPv4Address(client) in network for network in self.balancers
         )
 
     def find(self, name: str) -> Target | None:
-        """Return what serves a name: that name, else its wildcard, else the default."""
+        """Return a hostname's target: its exact route, else its wildcard, else the default."""
         targets = self._targets
         return targets.get(name) or targets.get("*." + name.partition(".")[2]) or targets.get("")
 
     def is_same_service(self, server_name: str, host: str) -> bool:
-        """Return whether a request's host has the tasks and credential of the TLS server name."""
+        """Return whether an HTTP host has the backends and credential of the TLS server name."""
         if host == server_name:
             return True
         one, other = self.find(server_name), self.find(host)
@@ -130,7 +134,7 @@ class RouteTable:
         )
 
     def stats(self, port: int) -> Iterator[RouteStats]:
-        """Return the counters of each route; those without one count for the empty name."""
+        """Yield the counters of each route. Clients without a route count under the empty name."""
         unrouted = self.unrouted.failures
         if unrouted and "" not in self._targets:
             yield RouteStats(port, "", failures=_plain(unrouted))

@@ -14,16 +14,20 @@ import socket
 import ssl
 
 RECORD_BYTES = 16 * 1024
-"""Maximum plaintext of a record."""
+"""Maximum plaintext size of a TLS record."""
 _READ_BYTES = 2 * RECORD_BYTES + 1024
-"""More would speed up uploads, but a BIO never shrinks."""
+"""Size of one socket read. A larger one would speed up uploads, but a memory BIO never shrinks."""
 _SEND_BYTES_MAX = 8 * RECORD_BYTES
 _UNSENT_BYTES_MAX = 2 * _SEND_BYTES_MAX
-"""Only a client that provokes alerts and does not read them exceeds this."""
+"""Limit of buffered ciphertext. Only a client that provokes alerts without reading them exceeds it.
+"""
 
 
 class TlsStream:
-    """One connection. Methods raise OSError if it fails; the caller closes the socket."""
+    """The server side of one TLS connection.
+
+    Methods raise OSError if the connection fails. The caller closes the socket.
+    """
 
     __slots__ = ("_incoming", "_outgoing", "_sock", "_taken_bytes", "_tls", "_unsent", "is_ended")
 
@@ -32,7 +36,7 @@ class TlsStream:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._unsent = b""
-        """Ciphertext that the socket had no room for."""
+        """Ciphertext that did not fit the socket's send buffer."""
         self._taken_bytes = 0
         """Plaintext that `send` has encrypted but not yet reported as sent."""
         self.is_ended = False
@@ -40,11 +44,11 @@ class TlsStream:
 
     @property
     def has_input(self) -> bool:
-        """Return whether data arrived with the end of the handshake; epoll will not report it."""
+        """Whether data arrived together with the end of the handshake. epoll will not report it."""
         return bool(self._incoming.pending)
 
     def do_handshake(self) -> None:
-        """Continue the handshake.
+        """Continue the TLS handshake with the data that has arrived.
 
         Raises:
             BlockingIOError, ssl.SSLWantReadError: If it needs more input.
@@ -56,7 +60,10 @@ class TlsStream:
             self._send_control_records()
 
     def recv_into(self, buffer: memoryview) -> int:
-        """Decrypt into a buffer of at least four records; return the size, 0 after close_notify.
+        """Decrypt incoming data into `buffer`, which must have space for four TLS records.
+
+        Returns:
+            The number of bytes written, or 0 after the client's close_notify.
 
         Raises:
             BlockingIOError: If there is no application data yet.
@@ -83,7 +90,7 @@ class TlsStream:
         raise BlockingIOError
 
     def send(self, data: bytes | memoryview) -> int:
-        """Send a prefix of `data` and return its size.
+        """Encrypt and send a prefix of `data`, and return the number of plaintext bytes sent.
 
         Raises:
             BlockingIOError: If the socket is full. As with SSL_write, retry with the same data.
@@ -105,7 +112,7 @@ class TlsStream:
         return taken
 
     def send_close_notify(self) -> None:
-        """End the output, without waiting for the client's close_notify."""
+        """Send a TLS close_notify alert, without waiting for the client's."""
         self._incoming.read()  # OpenSSL would treat unread data as an error
         with contextlib.suppress(ssl.SSLError):
             self._tls.unwrap()
@@ -114,7 +121,7 @@ class TlsStream:
     def _fill(self) -> int:
         data = self._sock.recv(_READ_BYTES)
         if not data:  # possibly a truncation attack, so not an orderly end
-            raise ConnectionResetError("connection closed without close_notify")
+            raise ConnectionResetError("TLS connection closed without close_notify")
         return self._incoming.write(data)
 
     def _decrypt(self, buffer: memoryview, size: int) -> int:

@@ -1,7 +1,7 @@
-"""What ends TLS for a credential, made when a client first needs it.
+"""Creates and caches the `SSLContext` of each credential on first use.
 
-An `SSLContext` takes 3 ms and 20 KiB. Python reads certificates only from files: these are in
-memory, and gone when they are read.
+Contexts are created lazily because each costs about 3 ms and 20 KiB. Python loads certificates only
+from files, so they are passed as in-memory files that are closed right afterward.
 """
 
 from __future__ import annotations
@@ -16,34 +16,34 @@ from dataplane.memfd import memfd_create
 from dataplane.sidecar.privileges import descriptor_path
 
 CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20"
-"""Of TLS 1.2; those of 1.3 are all sound."""
+"""Cipher suites for TLS 1.2. Those of TLS 1.3 are all secure and need no restriction."""
 PROTOCOLS = {
     ProtocolMode.HTTP: ("http/1.1",),
     ProtocolMode.H2: ("h2",),
     ProtocolMode.ACME: (ProtocolMode.ACME.value,),
 }
-"""ALPN: what is agreed on with clients that offer anything."""
+"""The ALPN protocols that the proxy negotiates in each protocol mode."""
 
 
 class TlsContexts:
-    """The contexts of all credentials."""
+    """A cache of TLS server contexts, by credential and protocol mode."""
 
     def __init__(self) -> None:
         self._credentials: dict[str, Credential] = {}
         self._made: dict[tuple[str, ProtocolMode], ssl.SSLContext | None] = {}
 
     def set_credentials(self, credentials: Sequence[Credential]) -> None:
-        """Have exactly these; connections under way keep theirs."""
+        """Replace the set of credentials. Established connections keep their contexts."""
         self._credentials = {one.digest: one for one in credentials}
         self._made = {key: it for key, it in self._made.items() if key[0] in self._credentials}
 
     def client_ca(self, digest: str) -> bytes:
-        """Return the client CA of a credential (PEM); empty if it has none or is unknown."""
+        """Return a credential's client CA bundle in PEM format, or empty if there is none."""
         credential = self._credentials.get(digest)
         return b"" if credential is None else credential.client_ca
 
     def get(self, digest: str, mode: ProtocolMode) -> ssl.SSLContext | None:
-        """Return the context for a credential; None: it is missing or cannot be used."""
+        """Return the TLS context for a credential, or None if it is unknown or invalid."""
         key = digest, mode
         if key not in self._made:
             credential = self._credentials.get(digest)
@@ -57,20 +57,20 @@ class TlsContexts:
 
 
 def server_context(credential: Credential, mode: ProtocolMode) -> ssl.SSLContext:
-    """Return what ends TLS with a credential.
+    """Create a TLS server context for a credential, with the ALPN protocols of `mode`.
 
     Raises:
-        OSError, ValueError: the certificate, its key or the clients' CA cannot be used.
+        OSError, ValueError: If the certificate, its key or the client CA is invalid.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_ciphers(CIPHERS)
     context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_CIPHER_SERVER_PREFERENCE
-    context.num_tickets = 1  # of TLS 1.3: a client resumes with the newest one
+    context.num_tickets = 1  # a TLS 1.3 client resumes with only the newest ticket
     if mode in PROTOCOLS:
         context.set_alpn_protocols(list(PROTOCOLS[mode]))
     with _in_memory(credential.chain) as chain, _in_memory(credential.key) as key:
-        # Without a password OpenSSL would ask for it at the terminal.
+        # Without this argument, OpenSSL would prompt for an encrypted key's password.
         context.load_cert_chain(_path(chain), _path(key), password="")
     if credential.client_ca:
         context.load_verify_locations(cadata=credential.client_ca.decode("ascii", "ignore"))

@@ -1,1 +1,1 @@
-"""The edge."""
+"""Tests of `dataplane.ingress`, the HTTPS proxy."""

@@ -26,7 +26,7 @@ class Authority:
         self.pem = certificate.sign(self._key, hashes.SHA256()).public_bytes(_PEM)
 
     def issue(self, *names: str, client_ca: bytes = b"") -> Credential:
-        """Return a certificate for names."""
+        """Issue a certificate and key for the given hostnames."""
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, names[0])])
         certificate = self._certificate(subject, key.public_key(), is_ca=False).add_extension(
@@ -75,5 +75,5 @@ _PEM = serialization.Encoding.PEM
 
 @cache
 def authority(name: str = "test") -> Authority:
-    """Return the authority of that name, which all tests share."""
+    """Return the test CA with this name. All tests share it."""
     return Authority(name)

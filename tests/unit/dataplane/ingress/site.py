@@ -1,4 +1,4 @@
-"""A real edge process on the loopback, with replicas in the test and real TLS clients."""
+"""Runs a real proxy process on loopback, with in-process replicas and real TLS clients."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
 class Site:
-    """One edge with one port."""
+    """A running proxy with one TCP port."""
 
     def __init__(self, proxy: ProxyClient) -> None:
         self.proxy = proxy
@@ -31,7 +31,7 @@ class Site:
         self._writers: list[asyncio.StreamWriter] = []
 
     def apply(self, *routes: ProxyRoute, credentials: tuple[Credential, ...] = ()) -> None:
-        """Serve these routes."""
+        """Replace the port's routes and credentials."""
         ordered = tuple(sorted(routes, key=lambda route: route.name))
         if self.port:
             self.proxy.apply((self._port(ordered),), credentials, {})
@@ -67,23 +67,23 @@ class Site:
         return client
 
     async def close(self) -> None:
-        """Let all clients go."""
+        """Close all client connections."""
         await _close(self._writers)
 
     async def ask(self, request: bytes, name: str = "app.test") -> bytes:
-        """Return all that a new connection answers."""
+        """Send a request on a new connection and return everything received until it closes."""
         reader, writer = await self.connect(name)
         writer.write(request)
         return await reader.read()
 
     def failures(self, name: str = "") -> dict[str, int]:
-        """Return what went wrong, by reason."""
+        """Return the failure counters of a route, by reason."""
         return dict(next(it.failures for it in self.proxy.stats() if it.name == name))
 
 
 @asynccontextmanager
 async def running_site(directory: Path) -> AsyncGenerator[Site]:
-    """Run an edge."""
+    """Start a proxy process, and stop it on exit."""
     site = Site(ProxyClient.start(directory))
     try:
         yield site
@@ -96,7 +96,7 @@ async def running_site(directory: Path) -> AsyncGenerator[Site]:
 async def replica(
     serve: Serve, context: ssl.SSLContext | None = None
 ) -> AsyncGenerator[ProxyBackend]:
-    """Run a replica."""
+    """Run a TCP server that handles each connection with `serve`, and yield it as a backend."""
     writers: list[asyncio.StreamWriter] = []
 
     async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -118,7 +118,7 @@ async def _close(writers: list[asyncio.StreamWriter]) -> None:
 
 
 def client_context(*, alpn: tuple[str, ...] = ()) -> ssl.SSLContext:
-    """Return what a client needs that trusts the tests' authority."""
+    """Return a TLS client context that trusts the test CA."""
     context = ssl.create_default_context(cadata=authority().pem.decode())
     if alpn:
         context.set_alpn_protocols(list(alpn))
@@ -126,7 +126,7 @@ def client_context(*, alpn: tuple[str, ...] = ()) -> ssl.SSLContext:
 
 
 def answering(text: str) -> Serve:
-    """Return a web server that answers each request with `text` and the head it got."""
+    """Return an HTTP handler that responds with `text` followed by the request head it received."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while True:

@@ -22,7 +22,7 @@ _T = TypeVar("_T")
 
 
 class SteppedProxy:
-    """One port with one replica; the test holds both ends of each connection."""
+    """An in-process proxy with one port and one replica, whose sockets the test controls."""
 
     def __init__(self, stack: contextlib.ExitStack) -> None:
         self.stack = stack
@@ -75,7 +75,7 @@ class SteppedProxy:
         return server
 
     def receive(self, sock: socket.socket) -> bytes:
-        """Return the next data; empty if the connection is closed."""
+        """Return the next data, or empty bytes if the connection is closed."""
         try:
             return self.until(lambda: sock.recv(1 << 16))
         except (ConnectionError, ssl.SSLEOFError):

@@ -1,4 +1,4 @@
-"""A balancer in front, and replicas that want to know who asks: both by the PROXY protocol."""
+"""The PROXY protocol, both from a load balancer in front of the proxy and toward replicas."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def site(tmp_path: Path) -> AsyncGenerator[Site]:
 
 
 async def echo_proxy_header(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Send back the PROXY header, in hexadecimal, and what came after it."""
+    """Respond with the addresses in the PROXY header and the data that followed it."""
     data = b""
     while (header := read_proxy_header_untrusted(data)) is None:
         data += await reader.read(1000)
@@ -69,7 +69,7 @@ async def echo_proxy_header(reader: asyncio.StreamReader, writer: asyncio.Stream
 
 
 async def ask(site: Site, *pieces: bytes) -> bytes:
-    """Return what the name answers when these come before the TLS handshake."""
+    """Send `pieces` before the TLS handshake, make a request, and return the response body."""
     reader, writer = await site.connect_plain()
     for piece in pieces:
         writer.write(piece)
@@ -85,7 +85,7 @@ async def _exchange(client: Streams) -> bytes:
 
 
 @pytest.mark.parametrize("version", [1, 2])
-async def test_replicas_know_the_client_of_a_balancer(site: Site, version: int) -> None:
+async def test_replica_sees_client_address_from_proxy_header(site: Site, version: int) -> None:
     async with replica(answering("one")) as one:
         route = ProxyRoute("app.test", (one,), ProtocolMode.HTTP, APP.digest)
         site.apply(route, credentials=(APP,))
@@ -99,7 +99,7 @@ async def test_replicas_know_the_client_of_a_balancer(site: Site, version: int) 
 
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("mode", [ProtocolMode.HTTP, ProtocolMode.BYTES])
-async def test_connections_to_replicas_begin_with_a_header(
+async def test_replica_connection_starts_with_proxy_header(
     site: Site, mode: ProtocolMode, version: int
 ) -> None:
     async with replica(echo_proxy_header) as one:
@@ -115,7 +115,7 @@ async def test_connections_to_replicas_begin_with_a_header(
         assert f"server_port={site.port})" in ends.decode()
 
 
-async def test_balancers_must_and_others_must_not(site: Site) -> None:
+async def test_proxy_header_is_required_from_balancers_and_rejected_from_others(site: Site) -> None:
     async with replica(answering("one")) as one:
         route = ProxyRoute("app.test", (one,), ProtocolMode.HTTP, APP.digest)
         site.apply(route, credentials=(APP,))
@@ -129,7 +129,7 @@ async def test_balancers_must_and_others_must_not(site: Site) -> None:
     assert site.failures() == {"proxy_header": 1, "malformed_hello": 1}
 
 
-async def test_redirects_behind_a_balancer(site: Site) -> None:
+async def test_redirect_requires_proxy_header_behind_balancer(site: Site) -> None:
     site.apply(ProxyRoute("", (), ProtocolMode.REDIRECT))
     for header, status in ((write_proxy_header(1, CLIENT), b" 301 "), (b"", b" 400 ")):
         reader, writer = await site.connect_plain()
@@ -139,7 +139,7 @@ async def test_redirects_behind_a_balancer(site: Site) -> None:
 
 @requires(program("haproxy"))
 @pytest.mark.parametrize(("version", "option"), [(1, "send-proxy-v2"), (2, "send-proxy")])
-async def test_haproxy_agrees_on_both_sides(
+async def test_proxy_protocol_interoperates_with_haproxy(
     site: Site, tmp_path: Path, version: int, option: str
 ) -> None:
     with ExitStack() as free:

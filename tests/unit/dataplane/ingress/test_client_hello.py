@@ -1,4 +1,4 @@
-"""Reading a ClientHello: sound ones, in any number of pieces, and others."""
+"""Parsing of complete, fragmented and malformed ClientHello messages."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dataplane.ingress.client_hello import (
 
 
 def hello_of(name: str | None, *protocols: str) -> bytes:
-    """Return what OpenSSL sends first."""
+    """Return the ClientHello that OpenSSL sends for a server name and ALPN protocols."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
@@ -28,21 +28,21 @@ def hello_of(name: str | None, *protocols: str) -> bytes:
 
 
 def in_records(hello: bytes, count: int) -> bytes:
-    """Return the same message in more records."""
+    """Split a ClientHello into `count` TLS records."""
     message = hello[5:]
     size = -(-len(message) // count)
     parts = [message[at : at + size] for at in range(0, len(message), size)]
     return b"".join(hello[:3] + len(part).to_bytes(2, "big") + part for part in parts)
 
 
-def test_reads_name_and_protocols() -> None:
+def test_server_name_and_protocols_are_parsed() -> None:
     hello = hello_of("App.Example.com", "h2", "http/1.1")
     assert read_hello_untrusted(hello) == ClientHello("app.example.com", (b"h2", b"http/1.1"))
     assert read_hello_untrusted(hello + b"more") == read_hello_untrusted(hello)
     assert read_hello_untrusted(hello_of(None)) == ClientHello()
 
 
-def test_waits_for_the_rest_wherever_it_is_cut() -> None:
+def test_incomplete_hello_returns_none_at_every_length() -> None:
     for hello in (hello_of("a.test"), in_records(hello_of("a.test"), RECORDS_MAX)):
         assert all(read_hello_untrusted(hello[:size]) is None for size in range(len(hello)))
         assert read_hello_untrusted(hello) == ClientHello("a.test")
@@ -63,6 +63,6 @@ def test_waits_for_the_rest_wherever_it_is_cut() -> None:
         hello_of("a.test").replace(b"a.test", b"a\0test"),
     ],
 )
-def test_refuses_what_is_none(data: bytes) -> None:
+def test_malformed_hello_is_rejected(data: bytes) -> None:
     with pytest.raises(MalformedHelloError):
         read_hello_untrusted(data)

@@ -1,4 +1,4 @@
-"""The daemon's keeper of its edge."""
+"""The controller restarts and replaces the HTTPS proxy."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def port() -> int:
     return free_port()
 
 
-async def test_an_edge_that_ends_is_replaced(tmp_path: Path, port: int) -> None:
+async def test_killed_proxy_is_restarted(tmp_path: Path, port: int) -> None:
     controller = ProxyController(tmp_path)
     async with replica(answering("one")) as one, asyncio.TaskGroup() as group:
         route = ProxyRoute("app.test", (one,), ProtocolMode.HTTP, "mine")
@@ -41,7 +41,7 @@ async def test_an_edge_that_ends_is_replaced(tmp_path: Path, port: int) -> None:
         await controller.apply((), {}, None)
 
 
-async def test_an_edge_of_another_version_is_replaced(tmp_path: Path, port: int) -> None:
+async def test_proxy_of_another_version_is_replaced(tmp_path: Path, port: int) -> None:
     old = ProxyClient.start_at(tmp_path / client.SOCKET, ["old"])
     controller = ProxyController(tmp_path)
     async with replica(answering("one")) as one:

@@ -1,4 +1,4 @@
-"""UDP ports that a real edge process serves, on the loopback."""
+"""UDP ports served by a real proxy process on loopback."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.unit.dataplane.ingress.site import LOOPBACK
 
 
 def bound(stack: ExitStack) -> socket.socket:
-    """Return a UDP socket at a free port."""
+    """Return a UDP socket bound to a free port."""
     made = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
     made.settimeout(5)
     made.bind((LOOPBACK, 0))
@@ -24,7 +24,7 @@ def bound(stack: ExitStack) -> socket.socket:
 
 
 class UdpSite:
-    """An edge with one UDP port, and replicas that are sockets of the test."""
+    """A proxy with one UDP port, whose replicas are sockets in the test."""
 
     def __init__(self, proxy: ProxyClient, stack: ExitStack) -> None:
         self.proxy, self.stack = proxy, stack
@@ -34,7 +34,7 @@ class UdpSite:
         self.apply(*self.replicas)
 
     def apply(self, *replicas: socket.socket) -> None:
-        """Serve with these."""
+        """Replace the port's backends."""
         ports = sorted(replica.getsockname()[1] for replica in replicas)
         backends = tuple(ProxyBackend(IPv4Address(LOOPBACK), port) for port in ports)
         route = ProxyRoute(":53/udp", backends, ProtocolMode.PLAIN)
@@ -42,7 +42,7 @@ class UdpSite:
         self.proxy.apply((ProxyPort(self.port + UDP, (route,)),), (), listeners)
 
     def client(self) -> socket.socket:
-        """Return another client."""
+        """Return a new client socket that is connected to the port."""
         made = bound(self.stack)
         made.connect((LOOPBACK, self.port))
         return made
@@ -56,7 +56,7 @@ def udp_site(tmp_path: Path) -> Generator[UdpSite]:
 
 
 def exchange(client: socket.socket, *replicas: socket.socket) -> socket.socket:
-    """Ask, let whoever hears it answer, and return that replica."""
+    """Send a datagram, reply from the replica that receives it, and return that replica."""
     client.send(b"question")
     for replica in replicas:
         replica.settimeout(0.5)
@@ -68,10 +68,10 @@ def exchange(client: socket.socket, *replicas: socket.socket) -> socket.socket:
         replica.sendto(b"answer", address)
         assert client.recv(100) == b"answer"
         return replica
-    raise AssertionError("nobody has heard it")
+    raise AssertionError("no replica received the datagram")
 
 
-def test_clients_get_replicas_in_turn_and_keep_them(udp_site: UdpSite) -> None:
+def test_clients_are_balanced_and_keep_their_replica(udp_site: UdpSite) -> None:
     one, two = udp_site.client(), udp_site.client()
     first, second = exchange(one, *udp_site.replicas), exchange(two, *udp_site.replicas)
     assert {first, second} == set(udp_site.replicas)
@@ -80,7 +80,7 @@ def test_clients_get_replicas_in_turn_and_keep_them(udp_site: UdpSite) -> None:
     assert (stats.name, stats.connections) == (":53/udp", 2)
 
 
-def test_a_client_moves_on_when_its_replica_goes(udp_site: UdpSite) -> None:
+def test_client_gets_another_replica_when_its_own_is_removed(udp_site: UdpSite) -> None:
     client = udp_site.client()
     left = exchange(client, *udp_site.replicas)
     (other,) = {*udp_site.replicas} - {left}
@@ -91,10 +91,10 @@ def test_a_client_moves_on_when_its_replica_goes(udp_site: UdpSite) -> None:
     assert exchange(udp_site.client(), other) is other
 
 
-def test_a_replica_that_does_not_listen_is_passed_over(udp_site: UdpSite) -> None:
+def test_replica_with_closed_port_is_skipped(udp_site: UdpSite) -> None:
     udp_site.replicas[0].close()
     client = udp_site.client()
-    for _ in range(3):  # the kernel tells of a closed port with the next datagram
+    for _ in range(3):  # the kernel reports a closed port on the next send
         client.send(b"lost")
     assert exchange_after_loss(client, udp_site.replicas[1]) == b"question"
 
@@ -112,7 +112,7 @@ def exchange_after_loss(client: socket.socket, replica: socket.socket) -> bytes:
     return b""
 
 
-def test_its_port_is_free_at_the_end(udp_site: UdpSite) -> None:
+def test_removed_port_is_released(udp_site: UdpSite) -> None:
     udp_site.listener.close()
     udp_site.proxy.apply((), (), {})
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:

@@ -1,4 +1,4 @@
-"""A real edge with real TLS clients: who is served, by whom, and what the others get."""
+"""A real proxy process with real TLS clients: routing, handover and error responses."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.unit.dataplane.ingress.site import (
 GET = b"GET / HTTP/1.1\r\nHost: app.test\r\n\r\n"
 APP = authority().issue("app.test")
 CLOSED_PORT = ProxyBackend(IPv4Address(LOOPBACK), 1)
-"""Refuses connections."""
+"""A backend that refuses connections."""
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ async def site(tmp_path: Path) -> AsyncGenerator[Site]:
 
 
 async def ask(client: Streams, request: bytes = GET) -> bytes:
-    """Return the body that a web server answers."""
+    """Send a request and return the response body."""
     reader, writer = client
     writer.write(request)
     head = await reader.readuntil(b"\r\n\r\n")
@@ -57,7 +57,7 @@ def web(*backends: ProxyBackend, name: str = "app.test") -> ProxyRoute:
     return ProxyRoute(name, tuple(sorted(backends)), ProtocolMode.HTTP, APP.digest)
 
 
-async def test_replicas_serve_in_turn_and_know_the_client(site: Site) -> None:
+async def test_replicas_are_balanced_and_see_client_address(site: Site) -> None:
     async with replica(answering("one")) as one, replica(answering("two")) as two:
         site.apply(web(one, two), credentials=(APP,))
         bodies = [await ask(await site.connect()) for _ in range(6)]
@@ -69,7 +69,7 @@ async def test_replicas_serve_in_turn_and_know_the_client(site: Site) -> None:
     assert (counted.connections, counted.requests, counted.failures) == (7, 9, {})
 
 
-async def test_the_edge_outlives_its_daemon(site: Site, tmp_path: Path) -> None:
+async def test_proxy_keeps_serving_after_daemon_disconnects(site: Site, tmp_path: Path) -> None:
     async with replica(answering("one")) as one:
         site.apply(web(one), credentials=(APP,))
         client = await site.connect()
@@ -83,10 +83,12 @@ async def test_the_edge_outlives_its_daemon(site: Site, tmp_path: Path) -> None:
         assert not found.ports()
         with pytest.raises(ConnectionError):
             await site.connect()
-        assert await ask(client)  # it goes on
+        assert await ask(client)  # the established connection still works
 
 
-async def test_the_next_edge_takes_over_without_a_gap(site: Site, tmp_path: Path) -> None:
+async def test_new_proxy_takes_over_listeners_without_refusing_a_client(
+    site: Site, tmp_path: Path
+) -> None:
     async with replica(answering("one")) as one:
         site.apply(web(one), credentials=(APP,))
         old = await site.connect()
@@ -102,20 +104,20 @@ async def test_the_next_edge_takes_over_without_a_gap(site: Site, tmp_path: Path
         assert await ask(old)
 
 
-async def test_a_retired_edge_serves_a_client_that_had_only_connected(
+async def test_retired_proxy_serves_client_that_has_not_sent_its_hello(
     site: Site, tmp_path: Path
 ) -> None:
     async with replica(answering("one")) as one:
         site.apply(web(one), credentials=(APP,))
         reader, writer = await site.connect_plain()
-        assert await ask(await site.connect())  # so the one before it was accepted, too
+        assert await ask(await site.connect())  # so the earlier connection was accepted too
         site.proxy.retire()[site.port].close()
         site.proxy = ProxyClient.start(tmp_path)
         await writer.start_tls(client_context(), server_hostname="app.test")
         assert await ask((reader, writer))
 
 
-async def test_new_certificates_and_replicas_drop_no_connection(site: Site) -> None:
+async def test_connections_survive_change_of_certificate_and_replicas(site: Site) -> None:
     async with replica(answering("one")) as one, replica(answering("two")) as two:
         site.apply(web(one), credentials=(APP,))
         old = await site.connect()
@@ -132,7 +134,7 @@ def _serial(client: Streams) -> object:
     return client[1].get_extra_info("peercert")["serialNumber"]
 
 
-async def test_failing_replicas_are_passed_over(site: Site) -> None:
+async def test_failing_replica_is_skipped(site: Site) -> None:
     async with replica(answering("one")) as one, replica(answering("two")) as two:
         site.apply(web(one, two, CLOSED_PORT), credentials=(APP,))
         bodies = [await ask(await site.connect()) for _ in range(20)]
@@ -140,7 +142,7 @@ async def test_failing_replicas_are_passed_over(site: Site) -> None:
     assert site.failures("app.test") == {"passed_over": 1}
 
 
-async def test_clients_without_a_replica_are_told(site: Site) -> None:
+async def test_client_gets_503_or_reset_without_replica(site: Site) -> None:
     site.apply(
         web(CLOSED_PORT),
         ProxyRoute("*.test", (), ProtocolMode.BYTES, APP.digest),
@@ -158,7 +160,7 @@ async def test_clients_without_a_replica_are_told(site: Site) -> None:
     assert site.failures("*.test") == {"no_replica": 1}
 
 
-async def test_names_choose_certificate_and_route(site: Site) -> None:
+async def test_server_name_selects_certificate_and_route(site: Site) -> None:
     any_name = authority().issue("*.app.test", "other.test")
     async with replica(answering("one")) as one, replica(answering("two")) as two:
         wild = ProxyRoute("*.app.test", (two,), ProtocolMode.HTTP, any_name.digest)
@@ -170,7 +172,9 @@ async def test_names_choose_certificate_and_route(site: Site) -> None:
     assert site.failures() == {"unknown_name": 1}
 
 
-async def test_client_certificates_are_demanded(site: Site, tmp_path: Path) -> None:
+async def test_client_certificate_is_required_when_client_ca_is_set(
+    site: Site, tmp_path: Path
+) -> None:
     closed = authority().issue("closed.test", client_ca=authority("staff").pem)
     async with replica(answering("one")) as one:
         route = ProxyRoute("closed.test", (one,), ProtocolMode.HTTP, closed.digest)
@@ -219,7 +223,7 @@ def _with_certificate(issuer: str, directory: Path) -> ssl.SSLContext:
     return context
 
 
-async def test_tls_passes_by_name(site: Site, tmp_path: Path) -> None:
+async def test_tls_passthrough_is_routed_by_server_name(site: Site, tmp_path: Path) -> None:
     file = tmp_path / "own"
     own = authority().issue("own.test")
     file.write_bytes(own.key + own.chain)
@@ -231,7 +235,7 @@ async def test_tls_passes_by_name(site: Site, tmp_path: Path) -> None:
     assert body == b"own\n" + GET
 
 
-async def test_http2_is_agreed_on_where_the_replica_speaks_it(site: Site) -> None:
+async def test_http2_is_negotiated_only_for_h2_routes(site: Site) -> None:
     async with replica(answering("one")) as one:
         site.apply(
             ProxyRoute("", (one,), ProtocolMode.H2, APP.digest), web(one), credentials=(APP,)
@@ -261,7 +265,7 @@ async def test_http2_is_agreed_on_where_the_replica_speaks_it(site: Site) -> Non
         (b"GET / HTTP/1.1\r\n\r\n", 400, None),
     ],
 )
-async def test_requests_without_tls_are_sent_to_https(
+async def test_plain_http_request_is_redirected_to_https(
     site: Site, request_: bytes, status: int, location: bytes | None
 ) -> None:
     site.apply(ProxyRoute("app.test", (), ProtocolMode.REDIRECT))
@@ -274,7 +278,7 @@ async def test_requests_without_tls_are_sent_to_https(
     assert location is None or b"\r\nLocation: " + location + b"\r\n" in answer
 
 
-async def test_authorities_get_their_proof_without_tls(site: Site) -> None:
+async def test_http01_challenge_is_answered_over_plain_http(site: Site) -> None:
     site.key_authorizations = ("token.print",)
     site.apply(ProxyRoute("", (), ProtocolMode.REDIRECT))
     for token, expected in (("token", b"\r\n\r\ntoken.print"), ("other", b" 301 ")):
@@ -284,7 +288,7 @@ async def test_authorities_get_their_proof_without_tls(site: Site) -> None:
         assert expected in await reader.read()
 
 
-async def test_malformed_requests_are_answered(site: Site) -> None:
+async def test_malformed_request_gets_400(site: Site) -> None:
     async with replica(answering("one")) as one:
         site.apply(web(one), credentials=(APP,))
         assert (await site.ask(b"GET / HTTP/1.1\nHost: a\r\n\r\n")).startswith(b"HTTP/1.1 400 ")
@@ -292,7 +296,7 @@ async def test_malformed_requests_are_answered(site: Site) -> None:
     assert site.failures("app.test") == {"malformed_request": 1}
 
 
-async def test_request_is_rejected_when_host_is_not_the_services(site: Site) -> None:
+async def test_request_is_rejected_when_host_belongs_to_another_service(site: Site) -> None:
     async with replica(answering("one")) as one:
         other = web(CLOSED_PORT, name="other.app.test")
         site.apply(web(one), web(one, name="*.app.test"), other, credentials=(APP,))
@@ -315,7 +319,7 @@ async def test_request_is_rejected_when_host_is_not_the_services(site: Site) -> 
     assert site.failures("app.test") == {"misdirected_request": 3, "malformed_request": 4}
 
 
-async def test_key_and_certificates_may_be_in_one(site: Site) -> None:
+async def test_key_and_certificate_are_accepted_in_one_pem_file(site: Site) -> None:
     both = APP.key + APP.chain
     credential = Credential(both, both)
     async with replica(answering("one")) as one:
@@ -324,7 +328,7 @@ async def test_key_and_certificates_may_be_in_one(site: Site) -> None:
         assert await ask(await site.connect())
 
 
-async def test_a_useless_credential_costs_only_its_name(site: Site) -> None:
+async def test_invalid_credential_affects_only_its_hostname(site: Site) -> None:
     broken = authority().issue("broken.test")
     mixed = Credential(broken.chain, APP.key)
     async with replica(answering("one")) as one:
@@ -337,7 +341,7 @@ async def test_a_useless_credential_costs_only_its_name(site: Site) -> None:
     assert site.failures("broken.test") == {"credential": 2}
 
 
-async def test_one_address_cannot_keep_the_others_out(site: Site) -> None:
+async def test_one_address_cannot_use_all_handshake_slots(site: Site) -> None:
     async with replica(answering("one")) as one:
         site.apply(web(one), credentials=(APP,))
         with ExitStack() as silent:

@@ -1,4 +1,4 @@
-"""Editing request heads: what a replica gets, however the bytes are cut."""
+"""Rewriting of HTTP/1.1 requests, for any fragmentation of the input."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ def rewriter() -> RequestRewriter:
 
 
 def edited(request: bytes) -> bytes:
-    """Return a sound request as a replica should get it."""
+    """Return a valid request as the replica should receive it."""
     line_end = request.index(b"\n") + 1
     return request[:line_end] + SET + request[line_end:]
 
 
-def test_says_who_asks_in_every_request() -> None:
+def test_forwarding_headers_are_added_to_every_request() -> None:
     requests = GET, POST, CHUNKED, GET
     sent = b"".join(requests)
     expected = b"".join(map(edited, requests))
@@ -44,7 +44,7 @@ def test_says_who_asks_in_every_request() -> None:
         assert not editor.is_partial
 
 
-def test_removes_what_clients_claim() -> None:
+def test_forwarding_headers_from_client_are_removed() -> None:
     claims = (
         b"X-Forwarded-For: 10.0.0.1\r\nx-forwarded-proto: http\r\nX_Forwarded_For: 10.0.0.1\r\n"
         b"X-Real-IP: 10.0.0.1\r\nForwarded: for=10.0.0.1\r\nX-FORWARDED-Client-Cert: x\r\n"
@@ -65,7 +65,7 @@ def test_reserved_field_is_removed_from_trailers(name: bytes) -> None:
     assert rewriter().feed_untrusted(CHUNKED[:-2] + name + b": 1\r\n\r\n") == edited(CHUNKED)
 
 
-def test_names_ipv6_clients_as_the_standards_want() -> None:
+def test_ipv6_client_is_quoted_in_forwarded_header() -> None:
     passed = RequestRewriter("2001:db8::1", 443, lambda _: True).feed_untrusted(GET)
     assert b"X-Forwarded-For: 2001:db8::1\r\n" in passed
     assert b'Forwarded: for="[2001:db8::1]";' in passed
@@ -100,12 +100,12 @@ def test_names_ipv6_clients_as_the_standards_want() -> None:
         b"GET / HTTP/1.1\r\nCookie: " + b"x" * HEAD_BYTES_MAX + b"\r\n\r\n",
     ],
 )
-def test_refuses_what_others_may_read_differently(request_: bytes) -> None:
+def test_ambiguous_or_malformed_request_is_rejected(request_: bytes) -> None:
     with pytest.raises(MalformedRequestError):
         rewriter().feed_untrusted(request_)
 
 
-def test_other_protocols_pass_once_the_replica_agrees() -> None:
+def test_data_passes_unchanged_after_accepted_upgrade() -> None:
     editor = rewriter()
     assert editor.feed_untrusted(UPGRADE + b"early") == edited(UPGRADE)
     assert editor.awaits_response
@@ -114,7 +114,7 @@ def test_other_protocols_pass_once_the_replica_agrees() -> None:
     assert editor.feed_untrusted(b"\x81\x00") == b"early\x81\x00"
 
 
-def test_a_declined_upgrade_leaves_later_requests_edited() -> None:
+def test_requests_are_still_rewritten_after_declined_upgrade() -> None:
     editor = rewriter()
     assert editor.feed_untrusted(UPGRADE + GET) == edited(UPGRADE)
     editor.read_response(b"HTTP/1.1 200 OK")
@@ -122,7 +122,7 @@ def test_a_declined_upgrade_leaves_later_requests_edited() -> None:
     assert editor.feed_untrusted(b"") == edited(GET)
 
 
-def test_a_later_upgrade_waits_for_a_connection_of_its_own() -> None:
+def test_upgrade_needs_new_connection_unless_it_is_the_first_request() -> None:
     editor = rewriter()
     assert editor.feed_untrusted(GET + UPGRADE) == edited(GET)
     assert editor.needs_connection
@@ -157,7 +157,7 @@ def test_trailers_are_bounded_in_total() -> None:
 
 
 def check_any_cut(data: bytes, rng: Random) -> None:
-    """Hold an editor to it: the same bytes in other pieces give the same requests."""
+    """Assert that random fragments of `data` give the same result as feeding it at once."""
     whole, pieces = rewriter(), rewriter()
     try:
         expected = feed_all(whole, data)
@@ -175,7 +175,7 @@ def check_any_cut(data: bytes, rng: Random) -> None:
         assert passed == expected
 
 
-def test_any_cut_gives_the_same() -> None:
+def test_output_is_independent_of_fragmentation() -> None:
     rng = Random(1)
     for data in (GET + POST + CHUNKED + GET, UPGRADE + GET, GET + UPGRADE):
         for _ in range(300):

@@ -39,7 +39,7 @@ def rig(monkeypatch: pytest.MonkeyPatch) -> Generator[SteppedProxy]:
 
 
 def flood(rig: SteppedProxy, sender: socket.socket) -> None:
-    """Send until every buffer on the way is full, or the connection is closed."""
+    """Send until every buffer along the path is full or the connection is closed."""
     for _ in range(200):
         with suppress(OSError):
             sender.send(bytes(1 << 18))

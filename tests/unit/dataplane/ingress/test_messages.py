@@ -1,4 +1,4 @@
-"""Documents between the daemon and its edge."""
+"""Messages between the daemon and the HTTPS proxy."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ ROUTE = ProxyRoute(
 TPROXY = TproxyConfig(frozenset({IPv4Address("192.0.2.1")}), IPv4Network("100.64.0.0/10"))
 
 
-def test_documents_come_back_as_they_were() -> None:
+def test_request_and_status_round_trip() -> None:
     port = ProxyPort(443, (ROUTE,), (TPROXY.pool,), ("token.print",))
     request = ProxyRequest(Command.APPLY, (port,), (CREDENTIAL,), (443,), TPROXY)
     assert decode_request(encode_request(request)) == request
@@ -43,7 +43,7 @@ def test_documents_come_back_as_they_were() -> None:
     assert decode_status(encode_status(status)) == status
 
 
-def test_others_are_refused_without_repeating_them() -> None:
+def test_malformed_request_is_rejected_without_quoting_keys() -> None:
     broken = encode_request(ProxyRequest(Command.APPLY, credentials=(CREDENTIAL,)))
     for document in (broken[:-9], broken.replace(b'"do"', b'"Do"'), b"[]", b"3", b"\xffsecret"):
         with pytest.raises(ValueError, match="request") as caught:
@@ -51,7 +51,7 @@ def test_others_are_refused_without_repeating_them() -> None:
         assert "secret" not in repr(caught.value)
 
 
-def test_a_digest_is_of_all_parts() -> None:
+def test_credential_digest_covers_every_field() -> None:
     changed = [
         replace(CREDENTIAL, chain=b"x"), replace(CREDENTIAL, key=b"x"),
         replace(CREDENTIAL, client_ca=b""), Credential(b"chainsecret", b"", b"ca"),
@@ -60,7 +60,7 @@ def test_a_digest_is_of_all_parts() -> None:
     assert "secret" not in repr(CREDENTIAL)
 
 
-def test_nodes_and_sandboxes_are_not_shown_to_replicas() -> None:
+def test_source_address_is_not_preserved_for_nodes_and_sandboxes() -> None:
     clients = "192.0.2.1", "100.64.1.2", "127.0.0.1", "::1", "192.0.2.2"
     assert [client for client in clients if TPROXY.preserves_source(client)] == ["192.0.2.2"]
 

@@ -1,4 +1,4 @@
-"""PROXY headers: both versions, cut anywhere, and others."""
+"""PROXY protocol headers of both versions: complete, fragmented and malformed."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ENDS = st.one_of(*(st.builds(AddressPair, each, _ports, each, _ports) for each i
 
 
 def check_any_cut(data: bytes, rng: Random) -> None:
-    """Hold that a header means the same wherever it is cut, and whatever follows."""
+    """Assert that a header's prefix parses as incomplete, and that trailing data has no effect."""
     try:
         header = read_proxy_header_untrusted(data)
     except MalformedProxyHeaderError:
@@ -49,13 +49,13 @@ def check_any_cut(data: bytes, rng: Random) -> None:
 
 
 @given(ENDS, st.sampled_from((1, 2)), st.randoms(use_true_random=False))
-def test_what_is_written_is_read(ends: AddressPair, version: int, rng: Random) -> None:
+def test_header_round_trips(ends: AddressPair, version: int, rng: Random) -> None:
     data = write_proxy_header(version, ends)
     assert read_proxy_header_untrusted(data + HELLO) == ProxyHeader(len(data), ends)
     check_any_cut(data, rng)
 
 
-def test_headers_are_those_of_the_specification() -> None:
+def test_encoding_matches_the_specification() -> None:
     assert write_proxy_header(1, V4) == b"PROXY TCP4 192.0.2.7 198.51.100.1 50000 443\r\n"
     assert write_proxy_header(1, V6) == b"PROXY TCP6 2001:db8::7 2001:db8::1 50000 443\r\n"
     rest = bytes.fromhex("2111 000c c0000207 c6336401 c350 01bb")
@@ -73,17 +73,17 @@ def test_headers_are_those_of_the_specification() -> None:
         SIGNATURE + bytes.fromhex("2131 00d8") + bytes(216),
     ],
 )
-def test_balancers_may_speak_for_nobody(data: bytes) -> None:
+def test_local_and_unknown_headers_have_no_addresses(data: bytes) -> None:
     assert read_proxy_header_untrusted(data + HELLO) == ProxyHeader(len(data), None)
 
 
-def test_more_than_addresses_is_skipped() -> None:
+def test_extensions_after_addresses_are_skipped() -> None:
     ends = bytes.fromhex("c0000207 c6336401 c350 01bb")
     data = SIGNATURE + bytes.fromhex("2111 0010") + ends + b"\x04\0\x01a"
     assert read_proxy_header_untrusted(data) == ProxyHeader(32, V4)
 
 
-def test_ipv4_on_sockets_of_ipv6_is_ipv4() -> None:
+def test_ipv4_mapped_addresses_are_converted_to_ipv4() -> None:
     mapped = AddressPair("::ffff:192.0.2.7", 50000, "::ffff:198.51.100.1", 443)
     for version in (1, 2):
         header = read_proxy_header_untrusted(write_proxy_header(version, mapped))
@@ -112,6 +112,6 @@ def test_ipv4_on_sockets_of_ipv6_is_ipv4() -> None:
         SIGNATURE + bytes.fromhex("2111 ffff"),
     ],
 )
-def test_others_are_refused(data: bytes) -> None:
+def test_malformed_header_is_rejected(data: bytes) -> None:
     with pytest.raises(MalformedProxyHeaderError):
         read_proxy_header_untrusted(data)

@@ -1,4 +1,4 @@
-"""What passes an open connection: much data past slow ends, other protocols, ends of all kinds."""
+"""Relaying on established connections: backpressure, protocol upgrades and shutdown."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ async def site(tmp_path: Path) -> AsyncGenerator[Site]:
 
 
 async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Send everything back, and end when the client does."""
+    """Echo all data until the client closes."""
     while data := await reader.read(1 << 16):
         writer.write(data)
         await writer.drain()
 
 
 async def send_slowly(client: Streams, data: bytes) -> None:
-    """Send in pieces of all sizes, with pauses."""
+    """Send in pieces of random size, with pauses."""
     rng, at = Random(2), 0
     while at < len(data):
         size = rng.randint(1, 1 << 20)
@@ -58,7 +58,7 @@ async def send_slowly(client: Streams, data: bytes) -> None:
 
 
 async def receive_slowly(client: Streams, size: int) -> bytes:
-    """Receive with pauses, so that everything on the way is full at times."""
+    """Receive with pauses that fill the buffers along the path, and return the data's SHA-256."""
     rng, digest = Random(3), sha256()
     while size:
         data = await client[0].read(1 << 17)
@@ -71,7 +71,9 @@ async def receive_slowly(client: Streams, size: int) -> bytes:
 
 
 @pytest.mark.parametrize("mode", [ProtocolMode.BYTES, ProtocolMode.HTTP])
-async def test_bulk_passes_both_ways_at_once(site: Site, mode: ProtocolMode) -> None:
+async def test_bulk_data_is_relayed_in_both_directions_concurrently(
+    site: Site, mode: ProtocolMode
+) -> None:
     async with replica(echo) as one:
         site.apply(ProxyRoute("app.test", (one,), mode, APP.digest), credentials=(APP,))
         client = await site.connect()
@@ -102,7 +104,7 @@ async def test_tiny_chunks_all_arrive_when_client_closes_at_once(site: Site) -> 
         assert await received == body
 
 
-async def test_a_slow_reader_gets_all_that_was_sent_before_the_end(site: Site) -> None:
+async def test_slow_reader_receives_all_data_after_replica_closes(site: Site) -> None:
     async def serve(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(BULK)
         await writer.drain()
@@ -117,7 +119,7 @@ async def test_a_slow_reader_gets_all_that_was_sent_before_the_end(site: Site) -
         assert await client[0].read() == b""
 
 
-async def test_without_tls_one_side_may_end_first(site: Site) -> None:
+async def test_half_close_is_propagated_without_tls_termination(site: Site) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         data = await reader.read()
         writer.write(sha256(data).digest())
@@ -144,7 +146,7 @@ def upgrading(status: bytes) -> Serve:
 
 
 @pytest.mark.parametrize("earlier", [b"", b"GET /1 HTTP/1.1\r\nHost: app.test\r\n\r\n"])
-async def test_other_protocols_pass_after_an_upgrade(site: Site, earlier: bytes) -> None:
+async def test_data_passes_unchanged_after_upgrade(site: Site, earlier: bytes) -> None:
     async with replica(upgrading(b"101 Switching Protocols")) as one:
         site.apply(
             ProxyRoute("app.test", (one,), ProtocolMode.HTTP, APP.digest), credentials=(APP,)
@@ -160,7 +162,7 @@ async def test_other_protocols_pass_after_an_upgrade(site: Site, earlier: bytes)
             assert await reader.readexactly(len(frame)) == frame
 
 
-async def test_a_declined_upgrade_lets_nobody_claim_an_address(site: Site) -> None:
+async def test_client_cannot_spoof_address_after_declined_upgrade(site: Site) -> None:
     async with replica(upgrading(b"200 OK")) as one:
         site.apply(
             ProxyRoute("app.test", (one,), ProtocolMode.HTTP, APP.digest), credentials=(APP,)
@@ -173,7 +175,7 @@ async def test_a_declined_upgrade_lets_nobody_claim_an_address(site: Site) -> No
         assert b"10.0.0.1" not in head
 
 
-async def test_an_early_answer_arrives_though_the_client_still_sends(site: Site) -> None:
+async def test_early_response_arrives_while_client_is_still_sending(site: Site) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 413 Too Large\r\nConnection: close\r\n\r\n")
@@ -187,7 +189,7 @@ async def test_an_early_answer_arrives_though_the_client_still_sends(site: Site)
         assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 413 ")
 
 
-async def test_a_killed_replica_ends_its_clients(site: Site) -> None:
+async def test_client_is_closed_when_replica_aborts(site: Site) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readexactly(1)
         writer.transport.abort()
@@ -201,7 +203,7 @@ async def test_a_killed_replica_ends_its_clients(site: Site) -> None:
         assert await reader.read() == b""
 
 
-async def test_slow_clients_are_ended_and_counted(site: Site) -> None:
+async def test_slow_handshake_is_closed_and_counted(site: Site) -> None:
     async with replica(answering("one")) as one:
         site.apply(
             ProxyRoute("app.test", (one,), ProtocolMode.HTTP, APP.digest), credentials=(APP,)
@@ -213,7 +215,7 @@ async def test_slow_clients_are_ended_and_counted(site: Site) -> None:
     assert site.failures() == {"too_slow": 1}
 
 
-async def test_an_end_that_comes_with_data_is_passed_on(site: Site) -> None:
+async def test_close_notify_is_propagated_when_it_arrives_with_data(site: Site) -> None:
     received = asyncio.get_running_loop().create_future()
 
     async def serve(reader: asyncio.StreamReader, _: asyncio.StreamWriter) -> None:
@@ -242,4 +244,4 @@ async def test_an_end_that_comes_with_data_is_passed_on(site: Site) -> None:
         writer.write(outgoing.read())  # the TCP connection stays open
         assert await asyncio.wait_for(received, 2) == RECORD_BYTES
         incoming.write(await reader.read())
-        tls.unwrap()  # the edge says that this is the end, too
+        tls.unwrap()  # the proxy sends close_notify too

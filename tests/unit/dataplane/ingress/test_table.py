@@ -1,4 +1,4 @@
-"""Names to routes, and replicas in turn."""
+"""Route lookup by hostname, and round-robin selection of replicas."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def found(table: RouteTable, name: str) -> str | None:
     return None if target is None else target.route.name
 
 
-def test_the_most_exact_name_serves() -> None:
+def test_most_specific_route_wins() -> None:
     table = RouteTable()
     table.apply(ProxyPort(443, (route("*.a.test"), route("b.a.test"))))
     assert found(table, "b.a.test") == "b.a.test"
@@ -31,14 +31,14 @@ def test_the_most_exact_name_serves() -> None:
     assert found(table, "b.a.test") == found(table, "") == ""
 
 
-def test_replicas_have_their_turn() -> None:
+def test_replicas_are_selected_round_robin() -> None:
     target = Target(route())
     firsts = Counter(target.candidates(0.0)[0] for _ in range(3 * len(REPLICAS)))
     assert firsts == dict.fromkeys(REPLICAS, 3)
     assert len(set(target.candidates(0.0))) == TRIES_MAX
 
 
-def test_a_failed_replica_is_left_out_for_a_while() -> None:
+def test_failed_replica_is_ejected_temporarily() -> None:
     target = Target(route(backends=REPLICAS[:3]))
     target.eject(REPLICAS[1], now=0.0)
     assert {target.candidates(EJECTED_S - 1) for _ in range(4)} == {
@@ -47,14 +47,14 @@ def test_a_failed_replica_is_left_out_for_a_while() -> None:
     assert len(target.candidates(EJECTED_S)) == 3
 
 
-def test_failed_replicas_are_tried_if_there_are_no_others() -> None:
+def test_ejected_replicas_are_tried_when_there_are_no_others() -> None:
     target = Target(route(backends=REPLICAS[:1]))
     target.eject(REPLICAS[0], now=0.0)
     assert target.candidates(1.0) == REPLICAS[:1]
     assert Target(route(backends=())).candidates(0.0) == ()
 
 
-def test_new_routes_keep_the_counters() -> None:
+def test_counters_survive_route_update() -> None:
     table = RouteTable()
     table.apply(ProxyPort(443, (route("a.test"),)))
     target = table.find("a.test")

@@ -1,4 +1,4 @@
-"""An authority that validates a name gets the proof; everybody else gets the site."""
+"""A TLS-ALPN-01 validator gets the challenge certificate, and other clients get the site's."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NAME = "app.test"
 
 
 def certificate_at(port: int, *protocols: str) -> tuple[bytes | None, str | None]:
-    """Return what a client is shown that speaks these, and what it agreed on."""
+    """Connect with these ALPN protocols, and return the certificate and the negotiated protocol."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols([*protocols])
@@ -29,7 +29,7 @@ def certificate_at(port: int, *protocols: str) -> tuple[bytes | None, str | None
         return client.getpeercert(binary_form=True), client.selected_alpn_protocol()
 
 
-def test_a_challenge_is_answered_beside_the_site(tmp_path: Path) -> None:
+def test_alpn_selects_challenge_or_site_certificate(tmp_path: Path) -> None:
     site, proof = (authority().issue(NAME) for _ in range(2))
     routes = (
         ProxyRoute(f"acme-tls/1 {NAME}", (), ProtocolMode.ACME, proof.digest),
