@@ -1,26 +1,27 @@
-"""The speaker: WireGuard in user space, for nodes whose kernel has no module for it.
+"""Userspace WireGuard, for nodes that cannot use the kernel's implementation.
 
-A small process on each such node. The daemon starts it with two opened descriptors: a TUN device,
-which has the sealed namespace's traffic, and a UDP socket, which reaches the other nodes. It speaks
-the protocol exactly; kernels are its peers. It goes on when the daemon ends, and the next daemon
-finds it by its socket.
+It runs as a sidecar (see `dataplane.sidecar`). The daemon starts it with two descriptors: a TUN
+device in the WireGuard namespace, and a UDP socket that reaches the other nodes. It implements the
+standard protocol and interoperates with kernel WireGuard.
 
-    daemon: client ──► unix socket ──► process ── device ── peer ── session, noise, macs, timers
+    daemon: client ──► Unix socket ──► process ── device ── peer ── session, noise, macs, timers
 
-Invariants: the private key is made in the process and never leaves it; the process has nothing of
-the daemon's but its log, `speaker.log` in the run directory; all but `client`, `process`
-and `udp` is pure.
+Invariants: the private key is generated in the process and never leaves it. An upgrade therefore
+does not replace the process, because the new key would interrupt traffic. All modules except
+`client`, `process` and `udp` are pure.
 
 Modules:
     client: The daemon's connection to the WireGuard sidecar.
-    device: All peers of one tunnel device (pure): packets on one side, datagrams on the other.
-    macs: The two MACs at the end of handshake messages, and cookies against floods (pure).
-    messages: What the daemon and its speaker say to each other: JSON documents (pure).
-    noise: The handshake: Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s, both sides (pure).
-    peer: One peer: its sessions, the handshake under way, and packets that wait for it (pure).
-    process: The speaker itself: moves packets between the tunnel and the wire, and does what a
-        daemon asks.
-    session: One session: the transport keys of a handshake, counters and the replay guard (pure).
-    timers: When a peer must be greeted again, or told that its packets arrive (pure).
-    udp: The UDP socket to the other nodes: many datagrams in one call, both ways.
+    device: A WireGuard interface with all its peers: turns IP packets into datagrams and back
+        (pure).
+    macs: The MACs of handshake messages, and the cookies that mitigate handshake floods (pure).
+    messages: JSON requests and replies between the daemon and the WireGuard sidecar (pure).
+    noise: Both sides of WireGuard's handshake, Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s (pure).
+    peer: The state of one WireGuard peer: sessions, pending handshake and queued packets (pure).
+    process: Main loop of the WireGuard sidecar: moves packets between the TUN device and the UDP
+        socket.
+    session: One WireGuard session: transport encryption, nonce counters and replay protection
+        (pure).
+    timers: The handshake, keepalive and key expiry timers of a WireGuard peer (pure).
+    udp: The WireGuard sidecar's UDP socket, which sends and receives datagrams in batches.
 """

@@ -1,13 +1,14 @@
-"""All peers of one tunnel device (pure): packets on one side, datagrams on the other.
+"""A WireGuard interface with all its peers: turns IP packets into datagrams and back (pure).
 
-Driven by `send` (packets that the tunnel device gave), `receive_untrusted` (datagrams) and `tick`,
-which is due at `wake_at`. After each call, `take_outgoing` returns what is to be sent.
+The caller invokes `send` for packets from the TUN device, `receive_untrusted` for UDP datagrams,
+and `tick` at `wake_at`. After each call, `take_outgoing` returns the datagrams to send.
 
-`now` is monotonic. It also makes the stamps of handshakes: these must grow as long as the private
-key is used, and that is as old as the process. So a clock that is set back does no harm.
+`now` is in monotonic seconds, and is also used for handshake timestamps. These must increase only
+for the lifetime of the private key, which is that of the process, so setting the system clock back
+does no harm.
 
-Invariants: a packet goes only to the peer that has its destination, and comes only from the one
-that has its source; datagrams that are not valid change nothing but counters.
+Invariants: a packet is sent only to the peer that owns its destination address, and accepted only
+from the peer that owns its source address. Invalid datagrams change nothing but counters.
 """
 
 from __future__ import annotations
@@ -49,19 +50,19 @@ _WITH_MACS = (
     (INITIATION, INITIATION_BYTES + MACS_BYTES),
     (RESPONSE, RESPONSE_BYTES + MACS_BYTES),
 )
-"""Types and sizes."""
+"""Type and size of the messages that end with MACs."""
 _IPV4 = 4
 _IPV4_HEADER_BYTES = 20
 
 
 class Device:
-    """The protocol's side of a tunnel device."""
+    """The WireGuard protocol state of one interface, without any I/O."""
 
     def __init__(self, random_bytes: Callable[[int], bytes]) -> None:
-        """Make a private key.
+        """Generate a private key.
 
         Args:
-            random_bytes: returns as many; fit for keys.
+            random_bytes: Returns the given number of cryptographically secure random bytes.
         """
         self._shared = DeviceState(Identity(random_bytes(KEY_BYTES)), random_bytes)
         self._checker = CookieChecker(self.public_key, random_bytes)
@@ -69,27 +70,29 @@ class Device:
         self._peers: dict[bytes, Peer] = {}
         self._by_address: dict[bytes, Peer] = {}
         self.wake_at = inf
-        """When `tick` is due."""
+        """Monotonic time at which `tick` must be called next."""
 
     @property
     def public_key(self) -> bytes:
-        """What others know this device by."""
+        """The interface's 32-byte public key."""
         return self._shared.identity.public
 
     @property
     def dropped(self) -> Mapping[str, int]:
-        """How many packets and datagrams were dropped, by reason."""
+        """Number of dropped packets and datagrams, by reason."""
         return {str(reason): count for reason, count in self._shared.dropped.items() if count}
 
     def take_outgoing(self) -> Sequence[Burst]:
-        """Return what is to be sent, once."""
+        """Return the datagrams that are waiting to be sent, and clear the queue."""
         outgoing, self._shared.outgoing = self._shared.outgoing, []
         return outgoing
 
     def set_peers(self, desired: Sequence[WireGuardPeer], now: float) -> None:
-        """Have exactly these peers; sessions of those that stay go on.
+        """Replace the set of peers. Peers that remain keep their sessions.
 
-        One whose key is none is left out: nobody could ever speak for it.
+        Args:
+            desired: All peers. One with an invalid public key is skipped and counted as a drop.
+            now: Current time in monotonic seconds.
         """
         keys = {peer.key for peer in desired}
         for key in self._peers.keys() - keys:
@@ -107,11 +110,16 @@ class Device:
         self._by_address = {peer.inside: peer for peer in self._peers.values()}
 
     def peers(self, now: float) -> list[PeerState]:
-        """Return how each peer is."""
+        """Return the status of each peer as of `now` (monotonic seconds)."""
         return [peer.state(now) for peer in self._peers.values()]
 
     def send(self, packets: Sequence[bytes], now: float) -> None:
-        """Send IP packets, each to the peer that has its destination."""
+        """Encrypt IP packets and queue each for the peer that owns its destination address.
+
+        Args:
+            packets: At least one packet from the TUN device.
+            now: Current time in monotonic seconds.
+        """
         by_address: dict[bytes, list[bytes]] = {}
         for packet in packets:
             destination = packet[16:20] if packet[0] >> 4 == _IPV4 else b""
@@ -129,13 +137,13 @@ class Device:
     def receive_untrusted(
         self, data: memoryview, size: int, source: Address, now: float
     ) -> list[bytes]:
-        """Return the IP packets in datagrams from one address.
+        """Process a batch of UDP datagrams and return the decrypted IP packets.
 
         Args:
-            data: datagrams without a gap, each of `size` bytes; the last one may be shorter.
-            size: of one datagram.
-            source: the address.
-            now: monotonic seconds.
+            data: Concatenated datagrams of `size` bytes each. The last one may be shorter.
+            size: Size of each datagram.
+            source: The sender's IP address and port.
+            now: Current time in monotonic seconds.
         """
         by_session: dict[int, list[EncryptedPacket]] = {}
         for start in range(0, len(data), size):
@@ -153,7 +161,7 @@ class Device:
         return packets
 
     def tick(self, now: float) -> None:
-        """Do what is due."""
+        """Run the peers' timers that have expired by `now` (monotonic seconds)."""
         self.wake_at = inf
         for peer in self._peers.values():
             if peer.timers.next_at <= now:
@@ -163,7 +171,7 @@ class Device:
     def _decrypt(
         self, index: int, group: Sequence[EncryptedPacket], source: Address, now: float
     ) -> list[bytes]:
-        """Return the packets in transport messages of one session."""
+        """Decrypt the transport messages of one session and return the valid packets."""
         dropped = self._shared.dropped
         peer, session = self._shared.sessions.get(index, (None, None))
         if peer is None or session is None or now - session.created_at >= REJECT_AFTER_S:
@@ -188,7 +196,7 @@ class Device:
         return packets
 
     def _receive_message(self, message: bytes, source: Address, now: float) -> None:
-        """Take a message of a handshake."""
+        """Process a handshake initiation, handshake response or cookie reply."""
         kind_and_size = (message[0], len(message))
         dropped = self._shared.dropped
         try:
@@ -210,10 +218,10 @@ class Device:
             dropped[DropReason.MALFORMED] += 1
 
     def _initiator_of(self, message: bytes, offset: int) -> Peer:
-        """Return the peer to which the handshake was begun whose index is at `offset`."""
+        """Return the peer of the pending handshake whose index is at `offset` in the message."""
         peer = self._shared.handshakes.get(int.from_bytes(message[offset : offset + 4], "little"))
         if peer is None:
-            raise MalformedMessageError("no such handshake is under way")
+            raise MalformedMessageError("receiver index matches no pending handshake")
         return peer
 
     def _receive_initiation(self, message: bytes, source: Address, now: float) -> None:
@@ -238,7 +246,7 @@ class Device:
 
 
 def _ipv4_packets(decrypted: Sequence[bytes], source: bytes) -> list[bytes]:
-    """Return those that are IPv4 from `source`, without their padding."""
+    """Return the IPv4 packets whose source address is `source`, with their padding removed."""
     packets: list[bytes] = []
     for packet in decrypted:
         if packet[12:16] == source and packet[0] >> 4 == _IPV4:

@@ -1,8 +1,8 @@
-"""The two MACs at the end of handshake messages, and cookies against floods (pure).
+"""The MACs of handshake messages, and the cookies that mitigate handshake floods (pure).
 
-The first MAC shows that the sender knows this speaker's public key. The second one is asked for
-under load only: it shows that the sender gets what is sent to its address. The key for it, a
-cookie, is sent there, sealed.
+mac1 proves that the sender knows the receiver's public key. mac2 is required only under load and
+proves that the sender can receive at its source address: its key is a cookie that was sent there in
+encrypted form.
 
 Source: the WireGuard whitepaper, 5.3, 5.4.4 and 5.4.7; draft-irtf-cfrg-xchacha, 2.2 and 2.3.
 """
@@ -27,11 +27,13 @@ COOKIE_REPLY_BYTES = 64
 MAC_BYTES = 16
 MACS_BYTES = 2 * MAC_BYTES
 COOKIE_S = 120.0
-"""How long a cookie holds."""
+"""Lifetime of a cookie."""
 HANDSHAKES_PER_S = 200
-"""That are answered without a cookie: a node that starts is greeted by all others at once."""
+"""Initiations per second that are processed without a cookie. A starting node receives one from
+every other node at once.
+"""
 HANDSHAKES_PER_S_MAX = 500
-"""That are answered at all."""
+"""Total number of initiations per second that are processed, with or without a cookie."""
 COOKIES_PER_S_MAX = 1000
 
 _NO_MAC = bytes(MAC_BYTES)
@@ -44,7 +46,7 @@ Address = tuple[str, int]
 
 
 class CookieGenerator:
-    """Puts the MACs on what is sent to one peer."""
+    """Appends mac1 and mac2 to the handshake messages for one peer."""
 
     def __init__(self, peer: bytes) -> None:
         self._mac_key = _labeled(b"mac1----", peer)
@@ -53,52 +55,71 @@ class CookieGenerator:
         self._cookie, self._cookie_until = b"", 0.0
 
     def put_macs(self, message: bytes, now: float) -> bytes:
-        """Return a handshake message with its MACs."""
+        """Return a handshake message with mac1 and mac2 appended.
+
+        mac2 is zero unless a cookie is valid at `now` (monotonic seconds).
+        """
         self._sent_mac = _mac(self._mac_key, message)
         stamped = message + self._sent_mac
         return stamped + (_mac(self._cookie, stamped) if now < self._cookie_until else _NO_MAC)
 
     def take_cookie_untrusted(self, reply: bytes, now: float) -> None:
-        """Use the cookie in a reply to the message sent last.
+        """Store the cookie from the peer's reply to the latest handshake message.
+
+        Args:
+            reply: The cookie reply message.
+            now: Current time in monotonic seconds.
 
         Raises:
-            MalformedMessage: the peer did not send it.
+            MalformedMessageError: If no reply is expected or it fails authentication.
         """
         if not self._sent_mac:
-            raise MalformedMessageError("no cookie reply")
+            raise MalformedMessageError("unexpected cookie reply")
         _, _, nonce, ciphertext = _REPLY.unpack(reply)
         try:
             cookie = _cipher(self._cookie_key, nonce).decrypt(
                 _rest(nonce), ciphertext, self._sent_mac
             )
         except InvalidTag as error:
-            raise MalformedMessageError("cookie reply was not sealed for this message") from error
+            raise MalformedMessageError("cookie reply failed authentication") from error
         self._cookie, self._cookie_until = cookie, now + COOKIE_S
-        self._sent_mac = b""  # one reply to a message
+        self._sent_mac = b""  # accept only one reply per message
 
 
 class CookieChecker:
-    """Checks the MACs of what is received, and gives cookies away."""
+    """Verifies the MACs of incoming handshake messages and issues cookies."""
 
     def __init__(self, public: bytes, random_bytes: Callable[[int], bytes]) -> None:
-        """Check what is sent to the speaker with this public key."""
+        """Initialize the checker for messages that are addressed to the public key `public`."""
         self._random_bytes = random_bytes
         self._mac_key = _labeled(b"mac1----", public)
         self._cookie_key = _labeled(b"cookie--", public)
         self._secret, self._secret_until = b"", 0.0
 
     def has_valid_mac1(self, message: bytes) -> bool:
-        """Return whether the first MAC is right."""
+        """Return whether mac1 is valid, proving that the sender knows this node's public key."""
         body, mac = message[:-MACS_BYTES], message[-MACS_BYTES:-MAC_BYTES]
         return hmac.compare_digest(mac, _mac(self._mac_key, body))
 
     def has_valid_mac2(self, message: bytes, source: Address, now: float) -> bool:
-        """Return whether the sender proves that it has a cookie for its address."""
+        """Return whether mac2 was computed with the current cookie for the sender's address.
+
+        Args:
+            message: A handshake message, including its MACs.
+            source: The sender's IP address and port.
+            now: Current time in monotonic seconds.
+        """
         expected = _mac(self._cookie_of(source, now), message[:-MAC_BYTES])
         return hmac.compare_digest(message[-MAC_BYTES:], expected)
 
     def cookie_reply(self, message: bytes, source: Address, now: float) -> bytes:
-        """Return the answer to a handshake message that sends its sender a cookie."""
+        """Return a cookie reply for the sender of a handshake message.
+
+        Args:
+            message: The handshake message, including its MACs.
+            source: The sender's IP address and port, to which the cookie is bound.
+            now: Current time in monotonic seconds.
+        """
         nonce = self._random_bytes(24)
         (index,) = struct.unpack_from("<I", message, 4)
         mac = message[-MACS_BYTES:-MAC_BYTES]
@@ -114,7 +135,7 @@ class CookieChecker:
 
 
 class InitiationAction(Enum):
-    """What to do with an initiation."""
+    """The rate limiter's decision for one handshake initiation."""
 
     ANSWER = auto()
     SEND_COOKIE = auto()
@@ -122,14 +143,19 @@ class InitiationAction(Enum):
 
 
 class HandshakeLimiter:
-    """Bounds the work that strangers cause in a second."""
+    """Rate-limits the handshakes and cookie replies that unauthenticated senders can cause."""
 
     def __init__(self) -> None:
         self._until = 0.0
         self._answered = self._cookies = 0
 
     def admit(self, now: float, *, has_cookie: bool) -> InitiationAction:
-        """Return what to do with an initiation, and count it."""
+        """Decide how to treat a handshake initiation, and count it toward the rate limits.
+
+        Args:
+            now: Current time in monotonic seconds.
+            has_cookie: Whether the initiation has a valid mac2.
+        """
         if now >= self._until:
             self._until, self._answered, self._cookies = now + 1.0, 0, 0
         if self._answered < (HANDSHAKES_PER_S_MAX if has_cookie else HANDSHAKES_PER_S):
@@ -142,10 +168,10 @@ class HandshakeLimiter:
 
 
 def hchacha20(key: bytes, nonce: bytes) -> bytes:
-    """Return the key that XChaCha20 derives from a key and the first 16 bytes of its nonce.
+    """Return the XChaCha20 subkey for a key and the first 16 bytes of a nonce (HChaCha20).
 
-    A block of ChaCha20 is the permuted state plus the state before; here the first half of the sum
-    is taken back.
+    A ChaCha20 block is the permuted state plus the initial state. HChaCha20 omits that addition, so
+    the initial state is subtracted again here.
     """
     block = Cipher(ChaCha20(key, nonce), None).encryptor().update(bytes(64))
     words = _WORDS.unpack(block[:16] + block[48:])
@@ -154,7 +180,7 @@ def hchacha20(key: bytes, nonce: bytes) -> bytes:
 
 
 def _cipher(key: bytes, nonce: bytes) -> ChaCha20Poly1305:
-    """Return the cipher that XChaCha20-Poly1305 uses for a nonce, with `_rest` of it."""
+    """Return the cipher that, with `_rest(nonce)` as its nonce, implements XChaCha20-Poly1305."""
     return ChaCha20Poly1305(hchacha20(key, nonce[:16]))
 
 

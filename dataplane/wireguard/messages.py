@@ -1,7 +1,7 @@
-"""What the daemon and its speaker say to each other: JSON documents (pure).
+"""JSON requests and replies between the daemon and the WireGuard sidecar (pure).
 
-A speaker outlives upgrades of the daemon. So fields may be added here, with a default for the side
-that does not send them; none may change or go.
+Compatibility: the sidecar keeps running its old code after an upgrade of the daemon. Fields may be
+added, with a default for when they are absent, but not changed or removed.
 """
 
 from __future__ import annotations
@@ -17,37 +17,37 @@ from dataplane.sidecar import replies
 
 _KEY_BYTES = 32
 Endpoint = tuple[IPv4Address, int]
-"""An address and UDP port."""
+"""A peer's outer IP address and UDP port."""
 
 
 @dataclass(frozen=True, slots=True)
 class WireGuardPeer:
-    """A peer as the daemon wants it."""
+    """The desired configuration of one WireGuard peer."""
 
     key: bytes
-    """Its public key, 32 bytes."""
+    """The peer's 32-byte public key."""
     inside: IPv4Address
-    """The one address that it may send from and that is sent to it."""
+    """The peer's address inside the tunnel, which is its only allowed IP."""
     endpoint: Endpoint | None = None
-    """None: wait until it is heard."""
+    """Where to reach the peer, or None to wait until the peer makes contact."""
     keepalive_s: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class PeerState:
-    """A peer as it is."""
+    """The current status of one WireGuard peer."""
 
     key: bytes
     endpoint: Endpoint | None
-    """Where the last valid datagram came from."""
+    """Source of the latest authenticated datagram, otherwise the configured endpoint."""
     last_handshake_s_ago: float | None
-    """None: there was none."""
+    """Seconds since the latest handshake, or None if there has been none."""
     received_bytes: int
     sent_bytes: int
 
 
 class Command(StrEnum):
-    """What is asked for."""
+    """The operation that the daemon requests from the WireGuard sidecar."""
 
     STATUS = "status"
     SET_PEERS = "set_peers"
@@ -56,26 +56,26 @@ class Command(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class WireGuardRequest:
-    """One request; each is answered by a `WireGuardStatus`."""
+    """A request from the daemon to the WireGuard sidecar."""
 
     command: Command
     peers: tuple[WireGuardPeer, ...] = ()
-    """Of SET_PEERS: all there should be."""
+    """For SET_PEERS, the complete list of peers."""
 
 
 @dataclass(frozen=True, slots=True)
 class WireGuardStatus:
-    """How a speaker is."""
+    """The WireGuard sidecar's reply to every request."""
 
     key: bytes
-    """Its public key."""
+    """The sidecar's 32-byte public key."""
     peers: tuple[PeerState, ...] = ()
     dropped: Mapping[str, int] = field(default_factory=dict[str, int])
-    """Packets and datagrams that were dropped, by reason."""
+    """Number of dropped packets, by reason."""
 
 
 def encode_request(request: WireGuardRequest) -> bytes:
-    """Return a request as a document."""
+    """Encode a request to the sidecar as JSON."""
     peers = [
         [peer.key.hex(), str(peer.inside), _plain(peer.endpoint), peer.keepalive_s]
         for peer in request.peers
@@ -84,7 +84,11 @@ def encode_request(request: WireGuardRequest) -> bytes:
 
 
 def decode_request(document: bytes) -> WireGuardRequest:
-    """Return the request in a document. Raises ValueError: there is none."""
+    """Decode a request from the daemon.
+
+    Raises:
+        ValueError: If the request is malformed.
+    """
     try:
         read = json.loads(document)
         peers = tuple(
@@ -93,11 +97,11 @@ def decode_request(document: bytes) -> WireGuardRequest:
         )
         return WireGuardRequest(Command(read["do"]), peers)
     except replies.DECODE_ERRORS as error:
-        raise ValueError(f"no request: {error!r}") from error
+        raise ValueError(f"invalid request: {error!r}") from error
 
 
 def encode_status(status: WireGuardStatus) -> bytes:
-    """Return a status as a document."""
+    """Encode the sidecar's status as JSON."""
     peers: Iterable[dict[str, object]] = (
         {
             "key": peer.key.hex(),
@@ -119,7 +123,11 @@ def encode_status(status: WireGuardStatus) -> bytes:
 
 
 def decode_status(document: bytes) -> WireGuardStatus:
-    """Return the status in a document. Raises ValueError: there is none."""
+    """Decode and validate a reply from the sidecar.
+
+    Raises:
+        ValueError: If the reply is malformed.
+    """
     try:
         read = json.loads(document)
         peers = tuple(
@@ -134,7 +142,7 @@ def decode_status(document: bytes) -> WireGuardStatus:
         )
         return WireGuardStatus(_key(read["key"]), peers, replies.counters(read["dropped"]))
     except replies.DECODE_ERRORS as error:
-        raise ValueError(f"no status: {error!r:.200}") from error
+        raise ValueError(f"invalid status: {error!r:.200}") from error
 
 
 def _key(digits: str) -> bytes:
@@ -148,5 +156,5 @@ def _plain(endpoint: Endpoint | None) -> tuple[str, int] | None:
     return None if endpoint is None else (str(endpoint[0]), endpoint[1])
 
 
-def _endpoint(plain: Any) -> Endpoint | None:  # noqa: ANN401  (of json; written by `_plain`)
+def _endpoint(plain: Any) -> Endpoint | None:  # noqa: ANN401  (JSON from `_plain`)
     return None if plain is None else (IPv4Address(plain[0]), replies.integer(plain[1]))

@@ -1,12 +1,12 @@
-"""The handshake: Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s, both sides (pure).
+"""Both sides of WireGuard's handshake, Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s (pure).
 
-The initiator makes an `Initiation` and sends its `message`. The responder reads it with
-`read_initiation_untrusted`, looks the sender's key up, and answers with `respond`. The initiator
-gives the answer to `Initiation.finish_untrusted`. Both then have the same `TransportKeys`.
+The initiator creates an `Initiation` and sends its `message`. The responder decrypts it with
+`read_initiation_untrusted`, looks up the sender's key, and calls `respond`. The initiator passes
+the response to `Initiation.finish_untrusted`. Both then have matching `TransportKeys`. Messages
+here exclude the two trailing MACs, which `macs` handles.
 
-Messages are without their two MACs here: `macs` puts them on.
+Invariant: a rejected message changes no state, so the valid one is still accepted afterward.
 
-Invariant: a message that is refused changes nothing; the right one may still come.
 Source: the WireGuard whitepaper, 5.4.2 to 5.4.5.
 """
 
@@ -22,14 +22,14 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 INITIATION, RESPONSE = 1, 2
-"""Types of messages; `macs` and `session` have the other two."""
+"""Message type numbers. `macs` and `session` define the other two."""
 KEY_BYTES = 32
 INITIATION_BYTES, RESPONSE_BYTES = 116, 60
-"""Of the messages without their MACs."""
+"""Sizes of the handshake messages, excluding their MACs."""
 
 _NO_PRESHARED_KEY = bytes(KEY_BYTES)
 _NONCE = bytes(12)
-"""Every key of a handshake seals one text."""
+"""The nonce is always zero, because each handshake key encrypts only one message."""
 _INITIATION = struct.Struct("<II32s48s28s")
 _RESPONSE = struct.Struct("<III32s16s")
 _STAMP = struct.Struct("!QI")
@@ -37,57 +37,58 @@ _TAI64_EPOCH = 1 << 62
 
 
 class MalformedMessageError(Exception):
-    """A datagram that no honest peer sends to this one: drop it."""
+    """A WireGuard message is malformed, unexpected or fails authentication, and must be dropped."""
 
 
 class ReplayError(MalformedMessageError):
-    """It was valid once: somebody repeats it."""
+    """An authentic WireGuard message is a duplicate or too old, and must be dropped."""
 
 
 class Identity:
-    """The private key of this speaker, and what follows from it."""
+    """An X25519 key pair."""
 
     def __init__(self, private: bytes) -> None:
-        """Take 32 random bytes as the key."""
+        """Create the key pair from 32 random bytes."""
         self._private = X25519PrivateKey.from_private_bytes(private)
         self.public = self._private.public_key().public_bytes_raw()
 
     def shared_secret(self, key: bytes) -> bytes:
-        """Return the secret that this key and another's private one have in common.
+        """Return the Diffie-Hellman shared secret of this private key and a peer's public key.
 
         Raises:
-            MalformedMessage: `key` is not a point that has one.
+            MalformedMessageError: If `key` has the wrong length or is a low-order point.
         """
         try:
             return self._private.exchange(X25519PublicKey.from_public_bytes(key))
         except ValueError as error:
-            raise MalformedMessageError("degenerate key") from error
+            raise MalformedMessageError("invalid X25519 public key") from error
 
 
 @dataclass(frozen=True, slots=True)
 class TransportKeys:
-    """What both sides have after a handshake."""
+    """The session keys that result from a handshake."""
 
     send: bytes
     receive: bytes
     remote_index: int
-    """How the other side names this session."""
+    """The index by which the peer identifies this session."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReceivedInitiation:
-    """The first message of a handshake, opened: the sender has the private key of `key`."""
+    """A decrypted handshake initiation, created by the owner of the public key `key`."""
 
     key: bytes
     stamp: bytes
-    """Grows with each handshake of the sender; otherwise somebody repeats an old message."""
+    """The sender's TAI64N timestamp. Unless it exceeds the previous one, the message is a replay.
+    """
     index: int
     ephemeral: bytes
     state: _State
 
 
 class _State:
-    """The chaining key and the hash of all that was sent."""
+    """Noise's symmetric state: the chaining key and the transcript hash."""
 
     __slots__ = ("_chain", "_hash")
 
@@ -111,7 +112,7 @@ class _State:
         (self._chain,) = _derive(self._chain, secret, 1)
 
     def mix_preshared(self, key: bytes) -> bytes:
-        """Return the key that seals the end of the response."""
+        """Mix in the preshared key and return the key that encrypts the response's payload."""
         self._chain, mixed, encryption_key = _derive(self._chain, key, 3)
         self._hash = _hash(self._hash + mixed)
         return encryption_key
@@ -133,29 +134,32 @@ class _State:
         try:
             text = ChaCha20Poly1305(key).decrypt(_NONCE, ciphertext, self._hash)
         except InvalidTag as error:
-            raise MalformedMessageError("handshake was not sealed for this key") from error
+            raise MalformedMessageError("handshake message failed authentication") from error
         self._hash = _hash(self._hash + ciphertext)
         return text
 
     def transport_keys(self) -> list[bytes]:
-        """Return the initiator's sending key and the responder's."""
+        """Return the sending keys of the initiator and of the responder, in that order."""
         return _derive(self._chain, b"", 2)
 
 
 class Initiation:
-    """A handshake that this side has begun."""
+    """A pending handshake that this node has initiated."""
 
     def __init__(
         self, identity: Identity, responder: bytes, *, index: int, ephemeral: bytes, stamp: bytes
     ) -> None:
-        """Compose the first message.
+        """Build the handshake initiation message.
 
         Args:
-            identity: of this side.
-            responder: the other side's public key. Raises MalformedMessage: it is none.
-            index: names the handshake, and the session that comes of it.
-            ephemeral: 32 random bytes, for this handshake only.
-            stamp: see `tai64n`.
+            identity: This node's static key pair.
+            responder: The peer's public key.
+            index: Local identifier of the handshake and of the resulting session.
+            ephemeral: 32 random bytes, used for this handshake only.
+            stamp: Timestamp from `tai64n`.
+
+        Raises:
+            MalformedMessageError: If `responder` is not a valid public key.
         """
         self.index = index
         self._identity, self._ephemeral = identity, Identity(ephemeral)
@@ -169,16 +173,20 @@ class Initiation:
         )
 
     def finish_untrusted(self, response: bytes) -> TransportKeys:
-        """Return the keys of the session from the peer's answer.
+        """Verify the peer's handshake response and return the session keys.
 
         Raises:
-            MalformedMessage: nobody with the peer's private key answered this handshake.
+            MalformedMessageError: If it is not the peer's authentic response to this initiation.
         """
         if len(response) != RESPONSE_BYTES:
-            raise MalformedMessageError("response has a wrong length")
+            raise MalformedMessageError(
+                f"invalid handshake response: expected {RESPONSE_BYTES} bytes"
+            )
         kind, remote_index, index, ephemeral, empty = _RESPONSE.unpack(response)
         if kind != RESPONSE or index != self.index:
-            raise MalformedMessageError("no response to this handshake")
+            raise MalformedMessageError(
+                "invalid handshake response: wrong message type or receiver index"
+            )
         state = self._state.copy()
         state.mix_ephemeral(ephemeral)
         state.mix(self._ephemeral.shared_secret(ephemeral))
@@ -189,16 +197,18 @@ class Initiation:
 
 
 def read_initiation_untrusted(identity: Identity, message: bytes) -> ReceivedInitiation:
-    """Return what the first message of a handshake says.
+    """Decrypt a handshake initiation that is addressed to `identity`.
 
     Raises:
-        MalformedMessage: it is none, or not for this key.
+        MalformedMessageError: If the message is malformed or fails authentication.
     """
     if len(message) != INITIATION_BYTES:
-        raise MalformedMessageError("initiation has a wrong length")
+        raise MalformedMessageError(
+            f"invalid handshake initiation: expected {INITIATION_BYTES} bytes"
+        )
     kind, index, ephemeral, encrypted_key, encrypted_stamp = _INITIATION.unpack(message)
     if kind != INITIATION:
-        raise MalformedMessageError("no initiation")
+        raise MalformedMessageError("invalid handshake initiation: wrong message type")
     state = _State.start(identity.public)
     state.mix_ephemeral(ephemeral)
     key = state.mix_and_decrypt(identity.shared_secret(ephemeral), encrypted_key)
@@ -209,15 +219,15 @@ def read_initiation_untrusted(identity: Identity, message: bytes) -> ReceivedIni
 def respond(
     received: ReceivedInitiation, *, index: int, ephemeral: bytes
 ) -> tuple[bytes, TransportKeys]:
-    """Return the answer to an initiation, and the keys of the session.
+    """Return the handshake response to an initiation, and the session keys.
 
     Args:
-        received: from a peer that is known, with a stamp that has grown.
-        index: names the session.
-        ephemeral: 32 random bytes, for this handshake only.
+        received: An initiation from a known peer, with a timestamp newer than its last.
+        index: Local identifier of the new session.
+        ephemeral: 32 random bytes, used for this handshake only.
 
     Raises:
-        MalformedMessage: the sender has the private key, but sent nonsense for a point.
+        MalformedMessageError: If the initiation contains an invalid public key.
     """
     state, own = received.state.copy(), Identity(ephemeral)
     state.mix_ephemeral(own.public)
@@ -230,7 +240,7 @@ def respond(
 
 
 def tai64n(seconds: float) -> bytes:
-    """Return a moment as TAI64N: stamps compare as bytes."""
+    """Encode a time in seconds as a TAI64N timestamp, whose bytes sort chronologically."""
     whole = int(seconds)
     return _STAMP.pack(_TAI64_EPOCH + whole, int((seconds - whole) * 1e9))
 

@@ -1,7 +1,8 @@
-"""One peer: its sessions, the handshake under way, and packets that wait for it (pure).
+"""The state of one WireGuard peer: sessions, pending handshake and queued packets (pure).
 
-There are up to three sessions: `current` seals; `previous` still opens what is late; `next` was
-answered by this side and takes over once the peer has used it.
+A peer has up to three sessions. `current` encrypts outgoing packets. `previous` still decrypts late
+ones. `next` results from a handshake that this node responded to, and becomes current once the peer
+has used it.
 
 Source: the WireGuard whitepaper, 6; Linux, drivers/net/wireguard/noise.c (`add_new_keypair`).
 """
@@ -38,34 +39,36 @@ from dataplane.wireguard.timers import (
 )
 
 QUEUED_MAX = 128
-"""Packets that wait for a handshake; newer ones push out the oldest."""
+"""Maximum number of packets queued during a handshake. New packets displace the oldest."""
 REKEY_DELAY_S = 1.0
-"""How much later one of two sides begins the next handshake, where both have begun the last one;
-else both would go on doing so."""
+"""Extra delay before the node with the smaller public key rekeys. Without it, two nodes that once
+initiated simultaneously would keep doing so.
+"""
 INITIATION_S_MIN = 0.02
-"""Between two initiations that are taken from a peer."""
+"""Minimum interval between two accepted initiations from one peer."""
 _KEEPALIVE = (b"",)
 
 
 class DropReason(StrEnum):
-    """Why a packet or datagram was dropped."""
+    """The reason why the WireGuard sidecar dropped a packet or datagram."""
 
     MALFORMED = "malformed"
     MAC = "mac"
-    """Of a handshake message: the sender does not know this speaker."""
+    """A handshake message has an invalid mac1, so its sender does not know this node's public key.
+    """
     LOAD = "load"
-    """Of a handshake message: too many, and this one came without a cookie."""
+    """A handshake initiation exceeded the rate limit."""
     UNKNOWN_KEY = "unknown_key"
     UNKNOWN_SESSION = "unknown_session"
     REPLAYED = "replayed"
     FOREIGN_SOURCE = "foreign_source"
-    """Inside, a peer used an address that is not its own."""
+    """A decrypted packet has a source address that does not belong to its peer."""
     NO_PEER = "no_peer"
-    """Nobody has the address that a packet is for."""
+    """No peer owns the packet's destination address."""
     NO_ENDPOINT = "no_endpoint"
-    """The peer has not been heard yet."""
+    """The peer's endpoint is not known yet."""
     QUEUE = "queue"
-    """Packets that waited for a handshake too long, or were too many."""
+    """The packet waited too long for a handshake, or the queue was full."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +81,7 @@ class Burst:
 
 @dataclass(slots=True)
 class DeviceState:
-    """What the peers of one device share."""
+    """The keys, tables and output queue that all peers of one device share."""
 
     identity: Identity
     random_bytes: Callable[[int], bytes]
@@ -86,14 +89,14 @@ class DeviceState:
         default_factory=dict[int, "tuple[Peer, Session]"]
     )
     handshakes: dict[int, Peer] = field(default_factory=dict[int, "Peer"])
-    """Those that this side has begun. No index is in both tables."""
+    """Pending handshakes that this node initiated, by index. No index is also in `sessions`."""
     outgoing: list[Burst] = field(default_factory=list[Burst])
     dropped: Counter[DropReason] = field(default_factory=Counter[DropReason])
     longest: int = 0
-    """Of the packets that the tunnel sent."""
+    """Size of the largest packet read from the TUN device so far, which limits padding."""
 
     def new_index(self) -> int:
-        """Return an index that names nothing yet."""
+        """Return a random 32-bit index that no session or handshake is using."""
         while True:
             index = int.from_bytes(self.random_bytes(4), "little")
             if index not in self.sessions and index not in self.handshakes:
@@ -105,13 +108,13 @@ class DeviceState:
 
 
 class Peer:
-    """A peer as this side sees it."""
+    """The protocol state machine for one remote WireGuard peer."""
 
     def __init__(self, desired: WireGuardPeer, shared: DeviceState) -> None:
-        """Know the peer; nothing is sent before `configure`.
+        """Create the peer. Nothing is sent before `configure`.
 
         Raises:
-            MalformedMessage: its key is none.
+            MalformedMessageError: If its public key is invalid.
         """
         shared.identity.shared_secret(desired.key)
         self.key = desired.key
@@ -134,7 +137,12 @@ class Peer:
         self._received_bytes, self._sent_bytes = 0, 0
 
     def configure(self, desired: WireGuardPeer, now: float) -> None:
-        """Be as wanted; a change is followed by a handshake, if it is known where to."""
+        """Apply the peer's configuration. A change starts a handshake if the endpoint is known.
+
+        Args:
+            desired: The peer's configuration.
+            now: Current time in monotonic seconds.
+        """
         if desired == self._desired:
             return
         self._desired = desired
@@ -145,10 +153,10 @@ class Peer:
             self._initiated_at = -inf
             self._initiate(now)
         elif desired.keepalive_s:
-            self._keep_alive(now)  # from which the next one follows
+            self._keep_alive(now)  # sending it starts the keepalive timer
 
     def close(self) -> None:
-        """Forget all keys."""
+        """Discard all session keys, the pending handshake and the queued packets."""
         self._end_initiation()
         for session in (self._previous, self._current, self._next):
             self._delete_session(session)
@@ -156,7 +164,7 @@ class Peer:
         self._drop_queue()
 
     def state(self, now: float) -> PeerState:
-        """Return how the peer is."""
+        """Return the peer's endpoint, counters and handshake age at `now` (monotonic seconds)."""
         return PeerState(
             self.key,
             None if self._address is None else (IPv4Address(self._address[0]), self._address[1]),
@@ -166,7 +174,12 @@ class Peer:
         )
 
     def send(self, packets: Sequence[bytes], now: float) -> None:
-        """Send packets to the peer, now or after a handshake."""
+        """Encrypt packets for the peer, or queue them and start a handshake if there is no session.
+
+        Args:
+            packets: IP packets.
+            now: Current time in monotonic seconds.
+        """
         session = self._current
         if self._address is None:
             self._shared.dropped[DropReason.NO_ENDPOINT] += len(packets)
@@ -184,7 +197,15 @@ class Peer:
     def received(
         self, session: Session, source: Address, size: int, now: float, *, has_data: bool
     ) -> None:
-        """Note that valid datagrams of a session came, from `source`."""
+        """Update the endpoint, timers and sessions after authenticated transport messages.
+
+        Args:
+            session: The session that decrypted them.
+            source: The sender's IP address and port, which becomes the peer's endpoint.
+            size: Their total size in bytes.
+            now: Current time in monotonic seconds.
+            has_data: Whether any of them is more than a keepalive.
+        """
         self._address = source
         self._received_bytes += size
         self.timers.received(now)
@@ -200,15 +221,20 @@ class Peer:
             self._initiate(now)
 
     def respond(self, received: ReceivedInitiation, source: Address, now: float) -> None:
-        """Answer a handshake that the peer has begun.
+        """Respond to the peer's handshake initiation and create the next session.
+
+        Args:
+            received: The decrypted initiation.
+            source: The sender's IP address and port, which becomes the peer's endpoint.
+            now: Current time in monotonic seconds.
 
         Raises:
-            Replayed: somebody repeats an old message, or the peer sends too many.
+            ReplayError: If the initiation is a replay, or follows the previous one too closely.
         """
         if received.stamp <= self._latest_stamp:
-            raise ReplayError("initiation is not newer than the last one")
+            raise ReplayError("handshake initiation is not newer than the previous one")
         if now - self._stamp_taken_at < INITIATION_S_MIN:
-            raise ReplayError("too many initiations")
+            raise ReplayError("peer sends handshake initiations too frequently")
         index = self._shared.new_index()
         message, keys = respond(received, index=index, ephemeral=self._shared.random_bytes(32))
         self._latest_stamp, self._stamp_taken_at = received.stamp, now
@@ -221,13 +247,18 @@ class Peer:
         self._send_message(message, now)
 
     def finish_untrusted(self, response: bytes, source: Address, now: float) -> None:
-        """Take the answer to the handshake that this side has begun.
+        """Complete the pending handshake with the peer's response, and send the queued packets.
+
+        Args:
+            response: The handshake response, without its MACs.
+            source: The sender's IP address and port, which becomes the peer's endpoint.
+            now: Current time in monotonic seconds.
 
         Raises:
-            MalformedMessage: the peer did not send it.
+            MalformedMessageError: If no handshake is pending or the response fails authentication.
         """
         if self._initiation is None:
-            raise MalformedMessageError("no handshake is under way")
+            raise MalformedMessageError("unexpected handshake response: no handshake is pending")
         keys = self._initiation.finish_untrusted(response)
         index = self._initiation.index
         self._end_initiation()
@@ -244,16 +275,22 @@ class Peer:
         self._handshake_at = now
         self.timers.handshake_ended()
         if not self._send_queued(now):
-            self._send_encrypted(
-                self._current, _KEEPALIVE, now
-            )  # the peer may use the session from now on
+            self._send_encrypted(self._current, _KEEPALIVE, now)  # confirms the session to the peer
 
     def take_cookie_untrusted(self, reply: bytes, now: float) -> None:
-        """Use a cookie for the next message. Raises MalformedMessage: the peer did not send it."""
+        """Store the cookie from a cookie reply, for use in the next handshake message.
+
+        Args:
+            reply: The cookie reply message.
+            now: Current time in monotonic seconds.
+
+        Raises:
+            MalformedMessageError: If no reply is expected or it fails authentication.
+        """
         self._cookies.take_cookie_untrusted(reply, now)
 
     def tick(self, now: float) -> None:
-        """Do what is due."""
+        """Run the peer's timers that have expired by `now` (monotonic seconds)."""
         for timer in self.timers.expired(now):
             match timer:
                 case Timer.RETRY:
@@ -280,7 +317,7 @@ class Peer:
             self._drop_queue()
 
     def _initiate(self, now: float, *, is_retry: bool = False) -> None:
-        """Begin a handshake, unless one was begun just now."""
+        """Start a handshake, unless one was started within `REKEY_TIMEOUT_S`."""
         if self._address is None or now - self._initiated_at < REKEY_TIMEOUT_S:
             return
         self.timers.attempts = self.timers.attempts + 1 if is_retry else 0
@@ -316,7 +353,7 @@ class Peer:
             del self._shared.sessions[session.index]
 
     def _send_queued(self, now: float) -> bool:
-        """Send what has waited; return whether there was anything."""
+        """Send the queued packets and return whether there were any."""
         packets = list(self._queue)
         self._queue.clear()
         if packets:
@@ -335,7 +372,7 @@ class Peer:
 
     def _emit(self, datagrams: list[bytes], now: float) -> None:
         if self._address is None:
-            raise AssertionError("nothing is sealed before it is known where to")
+            raise AssertionError("cannot send to a peer without an endpoint")
         self._sent_bytes += sum(map(len, datagrams))
         self._shared.outgoing.append(Burst(self._address, datagrams))
         self.timers.sent(now)

@@ -1,10 +1,10 @@
-"""The speaker itself: moves packets between the tunnel and the wire, and does what a daemon asks.
+"""Main loop of the WireGuard sidecar: moves packets between the TUN device and the UDP socket.
 
-One thread, one epoll set. Each wake-up takes a bounded number of packets from each side, so a large
-burst delays a request by milliseconds.
+It uses one thread and one epoll set. Each wake-up reads a bounded number of packets from each side,
+so a burst delays a request from the daemon by only milliseconds.
 
-Invariants: trouble with a request ends its connection, trouble with a packet costs that packet;
-the process ends with its tunnel device, and when no daemon can find it any more.
+Invariants: a failed request closes only its connection, and a bad packet is only dropped. The
+process exits when its TUN device or its control socket is deleted.
 """
 
 from __future__ import annotations
@@ -23,11 +23,13 @@ from dataplane.wireguard.messages import Command, WireGuardStatus, decode_reques
 from dataplane.wireguard.udp import UdpSocket
 
 FILE_BYTES_MAX = 16 * 1024 * 1024
-"""Of the log, and of an answer: thousands of peers."""
+"""Size limit for the log file and for each reply, which may list thousands of peers."""
 PACKETS_MAX = 44
-"""That are read from the tunnel at once: as many full ones make one bundle for the wire."""
+"""Maximum number of packets read from the TUN device at once. That many full-size packets fill one
+UDP batch.
+"""
 RECEIVES_MAX = 8
-"""Bundles that are taken from the wire at once."""
+"""Maximum number of batches read from the UDP socket at once."""
 _PACKET_BYTES_MAX = 65535
 
 
@@ -48,17 +50,23 @@ def run(listening: socket.socket, arguments: Sequence[str]) -> None:
 
 
 class WireGuardProcess:
-    """The loop around a `Device`."""
+    """Runs a `Device` in an event loop and applies the daemon's requests to it."""
 
     def __init__(self, listening: socket.socket, tunnel: int, udp: UdpSocket) -> None:
-        """Take over the descriptors."""
+        """Generate a private key and take ownership of the descriptors.
+
+        Args:
+            listening: The listening control socket.
+            tunnel: Descriptor of the TUN device.
+            udp: The socket that reaches the other nodes.
+        """
         self._device = Device(os.urandom)
         self._control = ControlServer(listening, self._handle_request)
         self._tunnel, self._udp = tunnel, udp
         self._check_at = 0.0
         self._is_stopping = False
         self._refused = 0
-        """Packets that the tunnel device did not take."""
+        """Number of packets that could not be written to the TUN device."""
         self._epoll = select.epoll()
         self._handlers: dict[int, Callable[[], None]] = {}
         os.set_blocking(tunnel, False)
@@ -67,7 +75,7 @@ class WireGuardProcess:
         self._watch(self._control.fileno(), self._control.handle_events)
 
     def run(self) -> None:
-        """Serve until told to stop."""
+        """Forward packets until the sidecar is stopped, or its device or socket is deleted."""
         device, poll, handlers = self._device, self._epoll.poll, self._handlers
         while not self._is_stopping:
             for descriptor, _ in poll(max(0.0, min(device.wake_at, self._check_at) - monotonic())):
@@ -81,7 +89,7 @@ class WireGuardProcess:
                 self._check_at = now + ORPHAN_CHECK_S
                 self._stop_if_orphaned()
         os.close(self._tunnel)
-        self._udp.close()  # before daemons see that their connections end
+        self._udp.close()  # free the port before the daemon sees the disconnect
         self._control.close()
 
     def _watch(self, descriptor: int, handler: Callable[[], None]) -> None:
@@ -89,9 +97,9 @@ class WireGuardProcess:
         self._epoll.register(descriptor, select.EPOLLIN)
 
     def _stop_if_orphaned(self) -> None:
-        """End if nobody can find this process: it would keep the device from the next one."""
+        """Exit if no daemon can find this process, so that a successor can use the device."""
         if self._control.is_orphaned():
-            log("the socket has gone, ending")
+            log("control socket was deleted; exiting")
             self._is_stopping = True
 
     def _flush(self) -> None:
@@ -106,7 +114,7 @@ class WireGuardProcess:
         except BlockingIOError:
             pass
         except OSError as error:
-            log(f"the tunnel device has gone, ending: {error!r}")
+            log(f"failed to read from the TUN device; exiting: error={error!r}")
             self._is_stopping = True
         if packets:
             self._device.send(packets, monotonic())

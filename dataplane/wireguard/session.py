@@ -1,7 +1,8 @@
-"""One session: the transport keys of a handshake, counters and the replay guard (pure).
+"""One WireGuard session: transport encryption, nonce counters and replay protection (pure).
 
-Invariants: no counter is used twice with a key; no datagram is accepted twice; a session that is
-too old or has sent too much neither seals nor opens.
+Invariants: no counter is used twice with the same key, and no datagram is accepted twice. A session
+that is too old or has sent too many messages is not used.
+
 Source: the WireGuard whitepaper, 5.4.6 and 6.1 to 6.2.
 """
 
@@ -17,38 +18,38 @@ from dataplane.wireguard.noise import MalformedMessageError, ReplayError, Transp
 
 TRANSPORT = 4
 HEADER = struct.Struct("<IIQ")
-"""Of a transport message: type, receiver's index, counter."""
+"""Header of a transport message: type, receiver index and counter."""
 RECEIVED_HEADER = struct.Struct("<II8s")
-"""The same, with the counter as it is in the nonce."""
+"""Like `HEADER`, but with the counter as raw bytes for use in the nonce."""
 TRANSPORT_BYTES_MIN = HEADER.size + 16
-"""A keepalive: header and tag."""
+"""Size of the smallest transport message, a keepalive with only header and authentication tag."""
 REKEY_AFTER_S = 120.0
 REKEY_AFTER_MESSAGES = 1 << 60
 REJECT_AFTER_S = 180.0
 REJECT_AFTER_MESSAGES = (1 << 64) - (1 << 13) - 1
 REPLAY_WINDOW = 2048
-"""How far a datagram may be behind the newest one."""
+"""Maximum distance by which an accepted counter may lag behind the highest one seen."""
 _PADDED_TO = 16
 
 EncryptedPacket = tuple[bytes, memoryview]
-"""Counter and content of a transport message."""
+"""The counter and the ciphertext of a transport message."""
 
 
 class Session:
-    """A pair of keys with one peer."""
+    """The sending and the receiving key from one handshake with a peer, and their counters."""
 
     __slots__ = (
         "_accept", "_decrypt", "_encrypt", "_remote", "created_at", "index", "is_initiator", "sent",
     )  # fmt: skip
 
     def __init__(self, keys: TransportKeys, index: int, now: float, *, is_initiator: bool) -> None:
-        """Take the keys of a handshake that ended at `now`.
+        """Create a session from a completed handshake.
 
         Args:
-            keys: of the handshake.
-            index: how this side names the session.
-            now: monotonic seconds.
-            is_initiator: whether this side began the handshake; it begins the next one as well.
+            keys: The keys that the handshake derived.
+            index: Local identifier of the session.
+            now: Current time in monotonic seconds.
+            is_initiator: Whether this node initiated the handshake, and so initiates the rekeying.
         """
         self.index, self._remote = index, keys.remote_index
         self.created_at, self.is_initiator = now, is_initiator
@@ -58,22 +59,22 @@ class Session:
         self._decrypt = ChaCha20Poly1305(keys.receive).decrypt
 
     def is_usable(self, now: float) -> bool:
-        """Return whether it may still seal and open."""
+        """Return whether the age and message limits permit use at `now` (monotonic seconds)."""
         return now - self.created_at < REJECT_AFTER_S and self.sent < REJECT_AFTER_MESSAGES
 
     def needs_rekey(self, now: float) -> bool:
-        """Return whether what is sent now should be followed by a new handshake."""
+        """Return whether sending at `now` (monotonic seconds) should trigger a new handshake."""
         return self.sent > REKEY_AFTER_MESSAGES or (
             self.is_initiator and now - self.created_at > REKEY_AFTER_S
         )
 
     def encrypt(self, packets: Sequence[bytes], longest: int) -> list[bytes]:
-        """Return the datagrams that carry packets; an empty packet keeps the session alive.
+        """Encrypt IP packets and return one transport message for each.
 
         Args:
-            packets: IP packets, or empty ones. Together with those before they are far fewer than
-                2^13, the room above `REJECT_AFTER_MESSAGES`.
-            longest: no packet is padded beyond this: the path may not take more.
+            packets: IP packets; an empty one is a keepalive. There must be far fewer than 2^13,
+                which is the counter's margin above `REJECT_AFTER_MESSAGES`.
+            longest: Size in bytes beyond which no packet is padded, so that it still fits the MTU.
         """
         encrypt, remote, pack = self._encrypt, self._remote, HEADER.pack
         datagrams: list[bytes] = []
@@ -87,25 +88,26 @@ class Session:
         return datagrams
 
     def decrypt_untrusted(self, counter: bytes, ciphertext: memoryview) -> bytes:
-        """Return the packet in a transport message for this session, still padded.
+        """Decrypt a transport message and return its packet, including the padding.
 
         Raises:
-            MalformedMessage: the peer did not send it.
-            Replayed: it has come before, or comes far too late.
+            MalformedMessageError: If the message fails authentication.
+            ReplayError: If its counter was already seen or is outside the replay window.
         """
         try:
             packet = self._decrypt(b"\0\0\0\0" + counter, ciphertext, None)
         except InvalidTag as error:
-            raise MalformedMessageError("datagram was not sealed for this session") from error
+            raise MalformedMessageError("transport message failed authentication") from error
         if not self._accept(int.from_bytes(counter, "little")):
-            raise ReplayError("counter was used before")
+            raise ReplayError("transport message is a duplicate or too old")
         return packet
 
 
 class ReplayGuard:
-    """Which counters have come, of the last `REPLAY_WINDOW`.
+    """A sliding window that detects replayed counters among the last `REPLAY_WINDOW`.
 
-    Datagrams mostly come in order; so it keeps the few that have not come instead of all that have.
+    Datagrams usually arrive in order, so it stores the few missing counters instead of all received
+    ones.
     """
 
     __slots__ = ("_missing", "_next")
@@ -115,7 +117,7 @@ class ReplayGuard:
         self._missing: set[int] = set()
 
     def accept(self, counter: int) -> bool:
-        """Return whether a counter comes for the first time, and remember it."""
+        """Record a counter and return whether it is new and within the window."""
         if counter == self._next:
             self._next += 1
             return True

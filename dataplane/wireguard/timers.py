@@ -1,9 +1,9 @@
-"""When a peer must be greeted again, or told that its packets arrive (pure).
+"""The handshake, keepalive and key expiry timers of a WireGuard peer (pure).
 
-Methods are named for what has happened; `expired` returns which timers have run out, once each.
+Each method is named for the event that it records. `expired` reports each timer once. All times are
+in monotonic seconds.
 
-Source: the WireGuard whitepaper, 6; names and jitter are those of Linux
-(drivers/net/wireguard/timers.c).
+Source: the WireGuard whitepaper, 6. Names and jitter follow Linux's drivers/net/wireguard/timers.c.
 """
 
 from __future__ import annotations
@@ -15,86 +15,86 @@ from math import inf
 from dataplane.wireguard.session import REJECT_AFTER_S
 
 REKEY_TIMEOUT_S = 5.0
-"""Between two initiations to a peer, at least."""
+"""Minimum interval between two handshake initiations to a peer."""
 KEEPALIVE_TIMEOUT_S = 10.0
 HANDSHAKE_ATTEMPT_S = 90.0
 ATTEMPTS_MAX = int(HANDSHAKE_ATTEMPT_S / REKEY_TIMEOUT_S)
 JITTER_S_MAX = 1 / 3
-"""Two sides that began at the same moment must not do so again."""
+"""Maximum random delay, which keeps two peers from repeatedly initiating at the same moment."""
 
 
 class Timer(IntEnum):
-    """What may run out."""
+    """The kinds of timer that a WireGuard peer has."""
 
     RETRY = auto()
-    """An initiation was not answered."""
+    """A handshake initiation got no response."""
     NEW_HANDSHAKE = auto()
-    """Packets were sent, and nothing has come back: the peer may have lost the session."""
+    """Data was sent and nothing was received since, so the peer may have lost the session."""
     KEEPALIVE = auto()
-    """Packets were received, and nothing was sent back."""
+    """Data was received and nothing was sent since."""
     PERSISTENT_KEEPALIVE = auto()
     ERASE_KEYS = auto()
 
 
 class Timers:
-    """The timers of one peer."""
+    """The timer deadlines of one WireGuard peer."""
 
     __slots__ = ("_deadlines", "_jitter_s", "_received_since", "attempts", "keepalive_s", "next_at")
 
     def __init__(self, jitter_s: Callable[[], float]) -> None:
-        """Start none.
+        """Initialize with no timer running.
 
         Args:
-            jitter_s: returns a random delay, up to `JITTER_S_MAX`.
+            jitter_s: Returns a random delay of up to `JITTER_S_MAX`.
         """
         self._jitter_s = jitter_s
         self._deadlines: dict[Timer, float] = {}
         self._received_since = False
-        """Whether data came after that for which KEEPALIVE runs."""
+        """Whether more data arrived after the KEEPALIVE timer was started."""
         self.keepalive_s = 0
         self.attempts = 0
-        """Initiations in a row without an answer."""
+        """Number of consecutive handshake retries without a response."""
         self.next_at = inf
-        """No timer runs out before."""
+        """Lower bound on the time at which the next timer expires."""
 
     def data_sent(self, now: float) -> None:
-        """Note that packets, not only a keepalive, went to the peer."""
+        """Record that data, other than a keepalive, was sent at `now` (monotonic seconds)."""
         if Timer.NEW_HANDSHAKE not in self._deadlines:
             delay_s = KEEPALIVE_TIMEOUT_S + REKEY_TIMEOUT_S + self._jitter_s()
             self._set(Timer.NEW_HANDSHAKE, now + delay_s)
 
     def data_received(self, now: float) -> None:
-        """Note that packets, not only a keepalive, came from the peer."""
+        """Record that data, other than a keepalive, was received at `now` (monotonic seconds)."""
         if Timer.KEEPALIVE in self._deadlines:
             self._received_since = True
         else:
             self._set(Timer.KEEPALIVE, now + KEEPALIVE_TIMEOUT_S)
 
     def sent(self, now: float) -> None:
-        """Note that anything went to the peer."""
+        """Record that a message of any type was sent to the peer at `now` (monotonic seconds)."""
         self._deadlines.pop(Timer.KEEPALIVE, None)
         self._traversed(now)
 
     def received(self, now: float) -> None:
-        """Note that anything valid came from the peer."""
+        """Record that an authenticated message of any type arrived at `now` (monotonic seconds)."""
         self._deadlines.pop(Timer.NEW_HANDSHAKE, None)
         self._traversed(now)
 
     def initiation_sent(self, now: float) -> None:
-        """Note that this side has begun a handshake."""
+        """Start the retry timer for a handshake initiation sent at `now` (monotonic seconds)."""
         self._set(Timer.RETRY, now + REKEY_TIMEOUT_S + self._jitter_s())
 
     def handshake_ended(self) -> None:
-        """Note that the handshake of this side has led to a session, or is given up."""
+        """Stop the retry timer, because this node's handshake succeeded or was abandoned."""
         self._deadlines.pop(Timer.RETRY, None)
         self.attempts = 0
 
     def session_derived(self, now: float) -> None:
-        """Note that there are new keys."""
+        """Restart the key expiry timer for session keys derived at `now` (monotonic seconds)."""
         self._set(Timer.ERASE_KEYS, now + 3 * REJECT_AFTER_S)
 
     def expired(self, now: float) -> list[Timer]:
-        """Return which timers have run out, and stop them."""
+        """Return and clear the timers that have expired by `now` (monotonic seconds)."""
         expired = [timer for timer, at in self._deadlines.items() if at <= now]
         for timer in expired:
             del self._deadlines[timer]

@@ -1,7 +1,8 @@
-"""The UDP socket to the other nodes: many datagrams in one call, both ways.
+"""The WireGuard sidecar's UDP socket, which sends and receives datagrams in batches.
 
-The kernel cuts what is sent into datagrams (`UDP_SEGMENT`), and joins what arrives from one address
-(`UDP_GRO`); all but the last one of a bundle have the same length.
+The kernel splits an outgoing batch into datagrams (UDP_SEGMENT), and coalesces incoming datagrams
+from one sender (UDP_GRO). All datagrams in a batch have the same size, except that the last may be
+shorter.
 
 Source: udp(7), linux/udp.h.
 """
@@ -18,42 +19,45 @@ from dataclasses import dataclass
 from dataplane.wireguard.macs import Address
 
 SEGMENTS_MAX, BATCH_BYTES_MAX = 64, 65507
-"""Of one bundle."""
+"""The kernel's limits on the number of datagrams and bytes in one batch."""
 BUFFER_BYTES = 4 * 1024 * 1024
-"""Of the socket: what arrives while the process waits for a processor."""
+"""Socket buffer size, large enough for the traffic that arrives while the process waits for a CPU.
+"""
 
 _SOL_UDP, _UDP_SEGMENT, _UDP_GRO = 17, 103, 104
 _IP_MTU_DISCOVER, _IP_PMTUDISC_DONT = 10, 0
-"""linux/in.h."""
+"""Constants from linux/in.h."""
 _BUFFERS = ((socket.SO_SNDBUF, 32), (socket.SO_RCVBUF, 33))
-"""Options that obey the system's limits, and those that do not but need a privilege."""
+"""Buffer size options, each with its FORCE variant, which ignores the system's limit but needs
+CAP_NET_ADMIN.
+"""
 _SENT_SIZE, _RECEIVED_SIZE = struct.Struct("=H"), struct.Struct("=i")
 
 
 @dataclass(frozen=True, slots=True)
 class ReceivedBatch:
-    """Datagrams from one address."""
+    """Concatenated UDP datagrams from one sender."""
 
     data: memoryview
-    """Good until the next call."""
+    """A view of the receive buffer, valid only until the next call to `receive`."""
     size: int
-    """Of each; the last one may be shorter."""
+    """Size of each datagram in bytes. The last one may be shorter."""
     source: Address
 
 
 class UdpSocket:
-    """The socket."""
+    """A UDP socket that uses segmentation and receive offload (GSO and GRO)."""
 
     def __init__(self, bound: socket.socket) -> None:
-        """Take over a bound UDP socket."""
+        """Take ownership of a bound UDP socket and set its options."""
         self._socket = bound
         self._buffer = memoryview(bytearray(1 << 16))
         self._has_segmentation = True
         self.failed = 0
-        """Datagrams that could not be sent."""
-        bound.setblocking(True)  # sending waits for the network card; receiving never waits
+        """Number of datagrams that could not be sent."""
+        bound.setblocking(True)  # sends block for backpressure; receives use MSG_DONTWAIT
         bound.setsockopt(_SOL_UDP, _UDP_GRO, 1)
-        # Datagrams that are too long for a path go in fragments, as the kernel's WireGuard does.
+        # Fragment datagrams that exceed the path MTU, as kernel WireGuard does.
         bound.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_DONT)
         for option, forced in _BUFFERS:
             bound.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
@@ -61,26 +65,26 @@ class UdpSocket:
                 bound.setsockopt(socket.SOL_SOCKET, forced, BUFFER_BYTES)
 
     def fileno(self) -> int:
-        """Return the descriptor."""
+        """Return the socket's file descriptor."""
         return self._socket.fileno()
 
     def close(self) -> None:
-        """Free the port."""
+        """Close the socket and release its port."""
         self._socket.close()
 
     def receive(self) -> ReceivedBatch | None:
-        """Return what has arrived from one address; None: nothing."""
+        """Return the next batch of datagrams without blocking, or None if there is none."""
         try:
             size, ancillary, _, source = self._socket.recvmsg_into(
                 [self._buffer], socket.CMSG_SPACE(_RECEIVED_SIZE.size), socket.MSG_DONTWAIT
             )
-        except OSError:  # nothing, or a wrong checksum
+        except OSError:  # no data, or a bad checksum
             return None
         (each,) = _RECEIVED_SIZE.unpack(ancillary[0][2]) if ancillary else (size,)
         return ReceivedBatch(self._buffer[:size], each, source) if size else None
 
     def send(self, datagrams: Sequence[bytes], address: Address) -> None:
-        """Send datagrams, in order; what cannot be sent is lost, as on the way."""
+        """Send datagrams in order. Those that fail are dropped and counted in `failed`."""
         for batch in batches(datagrams):
             if len(batch) == 1 or not self._send_batch(batch, address):
                 for datagram in batch:
@@ -90,21 +94,21 @@ class UdpSocket:
                         self.failed += 1
 
     def _send_batch(self, batch: Sequence[bytes], address: Address) -> bool:
-        """Send a bundle at once; return whether that was possible."""
+        """Send a batch in one system call and return whether that succeeded."""
         if not self._has_segmentation:
             return False
         ancillary = [(_SOL_UDP, _UDP_SEGMENT, _SENT_SIZE.pack(len(batch[0])))]
         try:
             self._socket.sendmsg(batch, ancillary, 0, address)
-        except OSError as error:  # also: a path that takes less than one datagram
-            if error.errno == errno.EIO:  # the network card computes no checksums
+        except OSError as error:  # for example, a datagram exceeds the path MTU
+            if error.errno == errno.EIO:  # the NIC has no checksum offload
                 self._has_segmentation = False
             return False
         return True
 
 
 def batches(datagrams: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
-    """Split datagrams into bundles: equally long, but for a shorter last one."""
+    """Split datagrams into batches for UDP_SEGMENT, in which only the last may be shorter."""
     start = 0
     while start < len(datagrams):
         size = len(datagrams[start])

@@ -147,7 +147,7 @@ def test_a_speaker_ends_with_its_tunnel_device(nodes: Nodes) -> None:
         ask_for(speaker, seconds=5)
     speaker.close()
     assert WireGuardClient.find(one.directory) is None
-    assert "has gone" in (one.directory / "speaker.log").read_text()
+    assert "failed to read from the TUN device" in (one.directory / "speaker.log").read_text()
 
 
 def test_a_speaker_that_nobody_can_find_ends(nodes: Nodes) -> None:

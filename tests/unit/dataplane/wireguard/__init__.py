@@ -1,1 +1,1 @@
-"""Tests of WireGuard in user space."""
+"""Tests of `dataplane.wireguard`."""

@@ -1,4 +1,4 @@
-"""Two handshakes with wireguard-go 0.0.20220316 (Debian 12), one begun by each side, recorded."""
+"""Two recorded handshakes with wireguard-go 0.0.20220316 (Debian 12), one from each side."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ THEIRS = X25519PrivateKey.from_private_bytes(bytes(range(32))).public_key().publ
 """The public key of wireguard-go."""
 OURS = Identity(bytes.fromhex("38b4e652e44da7f2370d9e260e27136550a4a3a6d07f5c0c332f8b1224083fd2"))
 
-# Begun by us, at second 100.
+# Initiated by this implementation, with timestamp 100.
 INDEX = 0x892F902B
 EPHEMERAL = bytes.fromhex("11e81818f8c99d5d5d9831957504d90e945de2e8f54ee781cc75f636d8509909")
 INITIATION = bytes.fromhex(
@@ -25,14 +25,14 @@ RESPONSE = bytes.fromhex(
     "c4c710720ea11b1ba29c071c5d9158e54651aa4c5e6e028f31ebe6cf4b6000000000000000000000000000000000"
 )
 KEEPALIVE = bytes.fromhex("0400000058563a130000000000000000c75620bb18c64fc3dbcf300490592fa8")
-"""Ours."""
+"""Sent by this implementation."""
 HELLO = bytes.fromhex(
     "040000002b902f89000000000000000088f88bca8f5d0c5d58e3dbc52fa6571dc5b508f08a63e7d3fed379cd099a"
     "94f33e9725e876fe3a6c021375bf97a552a1bee8997d835c31fecff4670369dd777b"
 )
-"""Theirs: a UDP packet from 10.255.0.1 to 10.255.0.2 that says `hello`."""
+"""Sent by wireguard-go: a UDP packet from 10.255.0.1 to 10.255.0.2 with the payload `hello`."""
 
-# Begun by them.
+# Initiated by wireguard-go.
 THEIR_INITIATION = bytes.fromhex(
     "0100000079ab346894d641074f897fc055d7b7d10882c205a2b076853a27a0bb06e2665ffdfd883242547f37d012"
     "c60184d18e9817b9c821b29f9acacab5b1b95a44ed596a973674bb4f87f5fda35232e319a67babd500a42fa9c705"
@@ -51,19 +51,19 @@ AGAIN = bytes.fromhex(
     "04000000af94acd300000000000000007bb8c65feee096cd581d654f59318aa3506e401cb951c889203d1871afb0"
     "34e8efc8a681ecafe3e82670d9f70f62d82ac33b9410476f078d944ac743d3803e63"
 )
-"""Theirs: the same that says `again`."""
+"""Sent by wireguard-go: like `HELLO`, with the payload `again`."""
 
-# Under a flood: what they answered to an initiation of another key of ours, and what that was.
+# Recorded under load: the keys of an initiation, and wireguard-go's cookie reply to it.
 FLOODER = Identity(bytes(range(100, 132)))
 FLOODER_EPHEMERAL = bytes(range(50, 82))
 COOKIE_REPLY = bytes.fromhex(
     "030000000700000020bf83c1a24d57aef6147774429614efd556a43d87f7c9e4f1282d5cfb2672ab63d7426352e6"
     "936e636d656e0b074a41722fee490370a47d"
 )
-"""To index 7, stamped with second 100."""
+"""The reply to an initiation with index 7 and timestamp 100."""
 
 
 def decrypted(session: Session, datagram: bytes) -> bytes:
-    """Return what a transport message has for a session."""
+    """Decrypt a transport message with a session."""
     _, _, counter = RECEIVED_HEADER.unpack_from(datagram)
     return session.decrypt_untrusted(counter, memoryview(datagram)[RECEIVED_HEADER.size :])

@@ -1,4 +1,4 @@
-"""Devices that send each other datagrams in virtual time, over a network that tests can spoil."""
+"""Simulates a network of WireGuard devices in virtual time, with loss, delay and partitions."""
 
 from __future__ import annotations
 
@@ -23,29 +23,29 @@ def packet(source: int, destination: int, text: bytes = b"") -> bytes:
 
 
 def inner(number: int) -> IPv4Address:
-    """Return the address of an end inside."""
+    """Return an end's address inside the tunnel."""
     return IPv4Address("10.255.0.0") + number
 
 
 class End:
-    """A device and where it is."""
+    """A WireGuard device and its outer address."""
 
     def __init__(self, number: int, seed: int) -> None:
         self.number = number
         self.device = Device(Random(f"{seed} {number}").randbytes)
         self.address: Address = (f"198.18.0.{number}", 51900)
         self.received: list[bytes] = []
-        """What its tunnel was given: the texts of packets."""
+        """Payloads of the packets that the device has decrypted."""
 
     def as_peer(self, *, is_found: bool = True, keepalive_s: int = 0) -> WireGuardPeer:
-        """Return what others know of it."""
+        """Return the peer configuration that other ends use for this end."""
         host, port = self.address
         endpoint = (IPv4Address(host), port) if is_found else None
         return WireGuardPeer(self.device.public_key, inner(self.number), endpoint, keepalive_s)
 
 
 class Link:
-    """A network of ends."""
+    """A simulated network that connects several ends."""
 
     def __init__(self, ends: int = 2, seed: int = 0) -> None:
         self.now = 1000.0
@@ -55,23 +55,23 @@ class Link:
         """Whether the next datagram is lost."""
         self.delay_s: Callable[[], float] = lambda: DELAY_S
         self.sent: list[tuple[float, End, bytes]] = []
-        """Every datagram."""
+        """Time, sender and content of every datagram, including lost ones."""
         self._in_flight: list[tuple[float, int, Address, Address, bytes]] = []
 
     def introduce(self, keepalive_s: int = 0) -> None:
-        """Let all ends know each other."""
+        """Configure every end with all other ends as its peers."""
         for end in self.ends:
             others = [o.as_peer(keepalive_s=keepalive_s) for o in self.ends if o is not end]
             end.device.set_peers(others, self.now)
             self.collect()
 
     def send(self, source: End, destination: End, text: bytes = b"") -> None:
-        """Let the tunnel of one end send a packet to another."""
+        """Send an IP packet from one end to another through the tunnel."""
         source.device.send([packet(source.number, destination.number, text)], self.now)
         self.collect()
 
     def inject(self, target: End, datagram: bytes, source: Address) -> None:
-        """Deliver a datagram at once."""
+        """Deliver a datagram immediately."""
         for received in target.device.receive_untrusted(
             memoryview(datagram), len(datagram), source, self.now
         ):
@@ -79,7 +79,7 @@ class Link:
         self.collect()
 
     def run(self, seconds: float) -> None:
-        """Let time pass."""
+        """Advance virtual time, delivering datagrams and running timers."""
         end_at = self.now + seconds
         while True:
             arrival = self._in_flight[0][0] if self._in_flight else end_at
@@ -97,7 +97,7 @@ class Link:
             self.collect()
 
     def collect(self) -> None:
-        """Put on the way what devices want to send."""
+        """Move the devices' outgoing datagrams into the network."""
         for end in self.ends:
             for burst in end.device.take_outgoing():
                 for datagram in burst.datagrams:
@@ -108,5 +108,5 @@ class Link:
                         heappush(self._in_flight, way)
 
     def state(self, end: End) -> PeerState:
-        """Return how the first peer of an end is."""
+        """Return the status of an end's first peer."""
         return end.device.peers(self.now)[0]

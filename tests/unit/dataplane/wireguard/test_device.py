@@ -1,4 +1,4 @@
-"""Two devices in virtual time: what the protocol promises when networks do not."""
+"""WireGuard devices in virtual time, on networks that lose, delay and replay datagrams."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.unit.dataplane.wireguard.link import DELAY_S, End, Link, inner, packe
 
 
 def connected() -> tuple[Link, End, End]:
-    """Return two ends that have a session."""
+    """Return a link and its two ends, which have an established session."""
     link = Link()
     link.introduce()
     link.run(1)
@@ -29,7 +29,7 @@ def count(link: Link, kind: int, since: float = 0) -> int:
     return sum(datagram[0] == kind for at, _, datagram in link.sent if at >= since)
 
 
-def test_peers_that_know_each_other_meet_at_once() -> None:
+def test_handshake_starts_as_soon_as_peers_are_configured() -> None:
     link, one, two = connected()
     link.send(one, two, b"hello")
     link.send(two, one, b"you too")
@@ -41,7 +41,7 @@ def test_peers_that_know_each_other_meet_at_once() -> None:
     assert not two.device.dropped
 
 
-def test_packets_wait_for_the_handshake() -> None:
+def test_packets_are_queued_during_handshake() -> None:
     link = Link()
     one, two = link.ends
     two.device.set_peers([one.as_peer(is_found=False)], link.now)
@@ -60,7 +60,7 @@ def test_packets_wait_for_the_handshake() -> None:
     assert one.received == [b"now it is known"]
 
 
-def test_lost_handshake_messages_are_sent_again_for_90_seconds() -> None:
+def test_lost_initiation_is_retried_for_90_seconds() -> None:
     link = Link()
     one, two = link.ends
     link.is_cut = True
@@ -77,7 +77,7 @@ def test_lost_handshake_messages_are_sent_again_for_90_seconds() -> None:
     assert two.received == [b"new"]
 
 
-def test_a_session_in_use_is_renewed_every_two_minutes_and_loses_nothing() -> None:
+def test_active_session_is_rekeyed_every_two_minutes_without_loss() -> None:
     link, one, two = connected()
     began = link.now
     for second in range(1000):
@@ -91,7 +91,7 @@ def test_a_session_in_use_is_renewed_every_two_minutes_and_loses_nothing() -> No
     assert link.state(one).last_handshake_s_ago is not None
 
 
-def test_an_idle_session_is_silent_and_then_forgotten() -> None:
+def test_idle_session_sends_nothing_and_recovers_after_expiry() -> None:
     link, one, two = connected()
     link.run(60)
     before = len(link.sent)
@@ -103,7 +103,7 @@ def test_an_idle_session_is_silent_and_then_forgotten() -> None:
     assert two.received == [b"after an hour"]
 
 
-def test_packets_that_are_not_answered_are_confirmed_after_10_seconds() -> None:
+def test_keepalive_is_sent_10_seconds_after_one_way_traffic() -> None:
     link, one, two = connected()
     link.run(30)
     link.send(one, two, b"only this")
@@ -115,7 +115,7 @@ def test_packets_that_are_not_answered_are_confirmed_after_10_seconds() -> None:
     assert (sender, len(keepalive)) == (two, 32)
 
 
-def test_persistent_keepalives_keep_a_path_open() -> None:
+def test_persistent_keepalives_are_sent_periodically() -> None:
     link = Link()
     link.introduce(keepalive_s=25)
     link.run(1000)
@@ -123,7 +123,7 @@ def test_persistent_keepalives_keep_a_path_open() -> None:
     assert all(link.state(end).last_handshake_s_ago is not None for end in link.ends)
 
 
-def test_a_keepalive_that_is_set_later_begins_at_once() -> None:
+def test_persistent_keepalive_starts_when_configured_later() -> None:
     link, one, two = connected()
     link.run(60)
     before = len(link.sent)
@@ -132,21 +132,21 @@ def test_a_keepalive_that_is_set_later_begins_at_once() -> None:
     assert len(link.sent) == before + 5
 
 
-def test_a_peer_that_has_lost_its_session_is_greeted_after_15_seconds() -> None:
+def test_handshake_restarts_after_15_seconds_when_peer_lost_session() -> None:
     link, one, two = connected()
     link.run(10)
-    two.device.set_peers([], link.now)  # all keys are gone ...
+    two.device.set_peers([], link.now)  # discards all session keys
     two.device.set_peers([one.as_peer(is_found=False)], link.now)
     link.send(one, two, b"lost")
     link.run(14.9)
     link.send(one, two, b"lost too")
     link.run(1)
-    link.send(one, two, b"heard")
+    link.send(one, two, b"delivered")
     link.run(1)
-    assert two.received == [b"heard"]
+    assert two.received == [b"delivered"]
 
 
-def test_a_peer_is_answered_where_it_was_heard_last() -> None:
+def test_endpoint_follows_roaming_peer() -> None:
     link, one, two = connected()
     one.address = ("198.18.7.7", 1234)
     link.send(two, one, b"lost")
@@ -159,7 +159,7 @@ def test_a_peer_is_answered_where_it_was_heard_last() -> None:
     assert link.state(two).endpoint == (IPv4Address("198.18.7.7"), 1234)
 
 
-def test_a_repeated_datagram_neither_arrives_nor_moves_the_peer() -> None:
+def test_replayed_datagram_is_dropped_and_keeps_endpoint() -> None:
     link, one, two = connected()
     link.send(one, two, b"once")
     link.run(1)
@@ -173,7 +173,7 @@ def test_a_repeated_datagram_neither_arrives_nor_moves_the_peer() -> None:
     assert two.device.dropped["replayed"] >= 2
 
 
-def test_a_peer_speaks_only_for_its_own_address() -> None:
+def test_packets_outside_allowed_ips_are_dropped() -> None:
     link, one, two = connected()
     one.device.send([packet(9, two.number, b"not mine")], link.now)
     one.device.send([b"\x60" + packet(1, two.number, b"version 6")[1:]], link.now)
@@ -186,7 +186,7 @@ def test_a_peer_speaks_only_for_its_own_address() -> None:
     assert one.device.dropped == {"no_peer": 2}
 
 
-def test_unknown_keys_are_not_answered() -> None:
+def test_initiation_from_unknown_key_gets_no_response() -> None:
     link = Link(3)
     one, two, three = link.ends
     one.device.set_peers([two.as_peer(is_found=False)], link.now)
@@ -196,7 +196,7 @@ def test_unknown_keys_are_not_answered() -> None:
     assert count(link, RESPONSE) == 0
     assert one.device.dropped == {"unknown_key": 1}
 
-    # A wrong key for the right address: the first MAC is wrong already.
+    # With the right address but the wrong public key, mac1 is already invalid.
     wrong = WireGuardPeer(two.device.public_key, inner(1), one.as_peer().endpoint)
     three.device.set_peers([wrong], link.now)
     link.collect()
@@ -204,7 +204,7 @@ def test_unknown_keys_are_not_answered() -> None:
     assert one.device.dropped == {"unknown_key": 1, "mac": 1}
 
 
-def test_a_clock_that_went_back_is_refused_until_it_has_caught_up() -> None:
+def test_initiation_with_older_timestamp_is_rejected() -> None:
     link, one, two = connected()
     late = Link()
     late.now = link.now - 500
@@ -215,7 +215,7 @@ def test_a_clock_that_went_back_is_refused_until_it_has_caught_up() -> None:
     assert two.device.dropped == {"replayed": 1}
 
 
-def test_set_peers_again_changes_nothing_and_a_change_greets_at_once() -> None:
+def test_set_peers_starts_handshake_only_after_a_change() -> None:
     link, one, two = connected()
     before = len(link.sent)
     one.device.set_peers([two.as_peer()], link.now)
@@ -232,14 +232,14 @@ def test_set_peers_again_changes_nothing_and_a_change_greets_at_once() -> None:
     assert two.received == [b"there you are"]
 
 
-def test_a_key_that_is_none_does_not_hinder_others() -> None:
+def test_invalid_public_key_does_not_affect_other_peers() -> None:
     link = Link()
     one, two = link.ends
     one.device.set_peers([WireGuardPeer(bytes(32), inner(5)), two.as_peer()], link.now)
     assert [peer.key for peer in one.device.peers(link.now)] == [two.device.public_key]
 
 
-def test_under_load_known_peers_get_through_by_a_cookie() -> None:
+def test_known_peer_connects_with_cookie_under_load() -> None:
     link, one, two = connected()
     three = Link(3, seed=5).ends[2]
     link.ends.append(three)
@@ -262,7 +262,7 @@ def test_under_load_known_peers_get_through_by_a_cookie() -> None:
 
 
 @given(st.integers(0, 10**6), st.sampled_from([0.0, 0.1, 0.4]))
-def test_whatever_the_network_does_packets_arrive_once_and_peers_meet_again(
+def test_packets_arrive_at_most_once_and_peers_recover_on_lossy_network(
     seed: int, loss: float
 ) -> None:
     rng = Random(seed)
@@ -285,7 +285,7 @@ def test_whatever_the_network_does_packets_arrive_once_and_peers_meet_again(
         assert set(end.received) <= sent[end]
 
     link.loses = lambda: False
-    for _ in range(30):  # sessions that one side has lost are noticed by silence
+    for _ in range(30):  # a lost session is detected by the lack of replies
         for end in link.ends:
             for other in link.ends:
                 if other is not end:
@@ -296,7 +296,7 @@ def test_whatever_the_network_does_packets_arrive_once_and_peers_meet_again(
 
 
 @pytest.mark.parametrize("size", [0, 1, 15, 31, 32, 64, 92, 148])
-def test_junk_is_counted_and_changes_nothing(size: int) -> None:
+def test_malformed_datagram_is_counted_and_ignored(size: int) -> None:
     link, one, two = connected()
     rng = Random(size)
     for kind in range(6):

@@ -1,4 +1,4 @@
-"""What daemon and speaker say to each other, and how datagrams are put together."""
+"""Messages between the daemon and the WireGuard sidecar, and batching of datagrams."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from dataplane.wireguard.udp import BATCH_BYTES_MAX, SEGMENTS_MAX, batches
 KEY, HOST = bytes(range(32)), IPv4Address("198.18.0.1")
 
 
-def test_everything_comes_back_as_it_was() -> None:
+def test_requests_and_status_round_trip() -> None:
     peers = (WireGuardPeer(KEY, HOST, (HOST, 51900), 25), WireGuardPeer(KEY, HOST))
     for request in (
         WireGuardRequest(Command.SET_PEERS, peers),
@@ -38,15 +38,15 @@ def test_everything_comes_back_as_it_was() -> None:
 
 
 @pytest.mark.parametrize("document", [b"{}", b"[]"])
-def test_junk_is_no_message(document: bytes) -> None:
-    with pytest.raises(ValueError, match="no request"):
+def test_malformed_message_is_rejected(document: bytes) -> None:
+    with pytest.raises(ValueError, match="invalid request"):
         decode_request(document)
-    with pytest.raises(ValueError, match="no status"):
+    with pytest.raises(ValueError, match="invalid status"):
         decode_status(document)
 
 
 @given(st.lists(st.sampled_from([32, 96, 1472, 9000, 65507]), max_size=200))
-def test_trains_keep_order_and_the_kernels_limits(sizes: list[int]) -> None:
+def test_batches_keep_order_and_respect_kernel_limits(sizes: list[int]) -> None:
     datagrams = [bytes(size) for size in sizes]
     made = list(batches(datagrams))
     assert [datagram for batch in made for datagram in batch] == datagrams

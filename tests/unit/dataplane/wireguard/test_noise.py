@@ -1,4 +1,4 @@
-"""The handshake and its MACs, against recorded bytes and against itself."""
+"""The handshake and its MACs, checked against recordings of wireguard-go and by round trips."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def begin(identity: Identity = known.OURS, index: int = known.INDEX) -> Initiati
     return Initiation(identity, known.THEIRS, index=index, ephemeral=ephemeral, stamp=tai64n(100.0))
 
 
-def test_an_initiator_speaks_as_recorded() -> None:
+def test_initiator_matches_recorded_handshake() -> None:
     initiation = begin()
     assert CookieGenerator(known.THEIRS).put_macs(initiation.message, 0) == known.INITIATION
 
@@ -50,7 +50,7 @@ def test_an_initiator_speaks_as_recorded() -> None:
     assert b"hello" in known.decrypted(session, known.HELLO)
 
 
-def test_a_responder_speaks_as_recorded() -> None:
+def test_responder_matches_recorded_handshake() -> None:
     received = read_initiation_untrusted(known.OURS, known.THEIR_INITIATION[:-MACS_BYTES])
     assert received.key == known.THEIRS
     message, keys = respond(
@@ -62,7 +62,7 @@ def test_a_responder_speaks_as_recorded() -> None:
     assert b"again" in known.decrypted(session, known.AGAIN)
 
 
-def test_a_recorded_cookie_is_used_until_it_is_old() -> None:
+def test_recorded_cookie_is_used_until_it_expires() -> None:
     generator = CookieGenerator(known.THEIRS)
     message = begin(known.FLOODER, 7).message
     generator.put_macs(message, 0)
@@ -72,14 +72,14 @@ def test_a_recorded_cookie_is_used_until_it_is_old() -> None:
     assert generator.put_macs(message, 120)[-16:] == bytes(16)
 
 
-def test_hchacha20_as_in_the_draft() -> None:
+def test_hchacha20_matches_the_draft_test_vector() -> None:
     nonce = bytes.fromhex("000000090000004a0000000031415927")
     assert hchacha20(bytes(range(32)), nonce).hex() == (
         "82413b4227b27bfed30e42508a877d73a0f9e4d58a74a853c12ec41326d3ecdc"
     )
 
 
-def test_a_cookie_is_for_one_address_and_one_message() -> None:
+def test_cookie_is_bound_to_one_address_and_one_message() -> None:
     rng = Random(2)
     them = Identity(rng.randbytes(32))
     checker, generator = CookieChecker(them.public, rng.randbytes), CookieGenerator(them.public)
@@ -96,11 +96,11 @@ def test_a_cookie_is_for_one_address_and_one_message() -> None:
     assert checker.has_valid_mac2(second, SOURCE, 1)
     assert not checker.has_valid_mac2(second, ("198.18.0.1", 51901), 1)
     assert not checker.has_valid_mac2(second, SOURCE, 121)
-    with pytest.raises(MalformedMessageError):  # the reply was to the message before
+    with pytest.raises(MalformedMessageError):  # the reply belongs to the previous message
         generator.take_cookie_untrusted(reply, 1)
 
 
-def test_work_of_a_second_is_bounded() -> None:
+def test_handshakes_and_cookie_replies_are_rate_limited() -> None:
     limiter = HandshakeLimiter()
     verdicts = [limiter.admit(0.5, has_cookie=False) for _ in range(5000)]
     assert verdicts.count(InitiationAction.ANSWER) == HANDSHAKES_PER_S
@@ -111,7 +111,7 @@ def test_work_of_a_second_is_bounded() -> None:
     assert limiter.admit(1.5, has_cookie=False) == InitiationAction.ANSWER
 
 
-def test_changed_messages_are_refused_and_the_right_one_still_counts() -> None:
+def test_modified_message_is_rejected_and_original_still_accepted() -> None:
     rng = Random(3)
     initiation = begin()
     reads: list[tuple[bytes, Callable[[bytes], object]]] = [
@@ -122,13 +122,13 @@ def test_changed_messages_are_refused_and_the_right_one_still_counts() -> None:
         for _ in range(40):
             changed = bytearray(message)
             changed[rng.randrange(12, len(changed))] ^= 1 << rng.randrange(8)
-            if changed[43] & 0x80 == message[43] & 0x80:  # the top bit of a point has no meaning
+            if changed[43] & 0x80 == message[43] & 0x80:  # X25519 ignores a key's top bit
                 with pytest.raises(MalformedMessageError):
                     read(bytes(changed))
         read(message)
 
 
 @pytest.mark.parametrize("key", [bytes(32), b"\x01" + bytes(31), b"short"])
-def test_a_key_that_shares_no_secret_is_refused(key: bytes) -> None:
+def test_invalid_public_key_is_rejected(key: bytes) -> None:
     with pytest.raises(MalformedMessageError):
         known.OURS.shared_secret(key)

@@ -27,7 +27,7 @@ def pair() -> tuple[Session, Session]:
 
 
 @given(st.lists(st.binary(max_size=100), max_size=10))
-def test_packets_come_out_as_they_went_in_but_for_padding(packets: list[bytes]) -> None:
+def test_packets_round_trip_with_padding(packets: list[bytes]) -> None:
     sender, receiver = pair()
     for packet, datagram in zip(packets, sender.encrypt(packets, 1440), strict=True):
         text = decrypted(receiver, datagram)
@@ -35,15 +35,15 @@ def test_packets_come_out_as_they_went_in_but_for_padding(packets: list[bytes]) 
         assert len(text) == -(-len(packet) // 16) * 16
 
 
-def test_nothing_is_padded_beyond_the_longest_packet() -> None:
+def test_padding_does_not_exceed_the_longest_packet() -> None:
     sender, _ = pair()
     assert [len(d) - 32 for d in sender.encrypt([bytes(1385), bytes(1390)], 1390)] == [1390, 1390]
 
 
-def test_a_repeated_or_changed_datagram_is_refused() -> None:
+def test_replayed_or_modified_datagram_is_rejected() -> None:
     sender, receiver = pair()
     (datagram,) = sender.encrypt([b"packet"], 16)
-    for at in range(8, len(datagram)):  # the index was looked up before
+    for at in range(8, len(datagram)):  # the device, not the session, checks the index
         changed = bytearray(datagram)
         changed[at] ^= 1
         with pytest.raises(MalformedMessageError):
@@ -61,7 +61,7 @@ counters = st.one_of(
 
 
 @given(st.lists(counters, max_size=200))
-def test_the_replay_guard_accepts_each_counter_of_the_window_once(arriving: list[int]) -> None:
+def test_replay_guard_accepts_each_counter_in_window_once(arriving: list[int]) -> None:
     guard, accepted, newest = ReplayGuard(), set[int](), -1
     for counter in arriving:
         is_new = counter not in accepted and counter > newest - REPLAY_WINDOW
@@ -71,11 +71,11 @@ def test_the_replay_guard_accepts_each_counter_of_the_window_once(arriving: list
             newest = max(newest, counter)
 
 
-def test_sessions_end() -> None:
+def test_session_is_rekeyed_and_expires_at_its_limits() -> None:
     sender, receiver = pair()
     assert not sender.needs_rekey(120)
     assert sender.needs_rekey(120.1)
-    assert not receiver.needs_rekey(170)  # who began the handshake begins the next one
+    assert not receiver.needs_rekey(170)  # only the initiator rekeys by age
     assert sender.is_usable(179.9)
     assert not sender.is_usable(180)
 
