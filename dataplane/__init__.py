@@ -1,22 +1,21 @@
-"""The data plane of one node: it makes the kernel (or user space) match a NodePlan.
+"""The data plane of one node: configures the kernel and the sidecars to match a `NodePlan`.
 
-This room knows networks, endpoints, peers and services as *addresses*; it knows nothing of Raft,
-tasks, gossip or who decided the plan.
+This package treats networks, endpoints, peers and services as plain addresses. It does not depend
+on Raft, tasks, gossip or the planner.
 
 Modules:
-    addressing: Addresses that follow from a node's index: the same on every node without any
-        exchange (pure).
-    balance: Chooses a backend for a new connection, as the kernel's rules do (pure).
-    diff: Compares two states of a node and returns the operations between them, in order (pure).
-    dns: The DNS server of every sandbox: names of services and tasks, and everything else upstream.
-    driver: The interface of every data-plane driver (kernel, user space, memory).
-    ingress: The edge: ends TLS for published services, or passes it on by name, and picks a replica
-        in turn.
+    addressing: Derives a node's addresses from its index, identically on every node (pure).
+    balance: Round-robin backend selection, equivalent to the kernel's load-balancing rules (pure).
+    diff: Computes the ordered operations that take a node from one state to another (pure).
+    dns: The embedded DNS server: resolves service and task names, and forwards all other queries.
+    driver: The interface that every data-plane driver implements, and its result types.
+    ingress: The HTTPS proxy: terminates TLS or routes it by SNI, and load-balances across replicas.
     kernel: The kernel driver: namespaces, bridges, VXLAN devices and nftables match the plan.
     libseccomp: The binding to libseccomp, which compiles system call rules into a BPF filter.
     memfd: Anonymous files in memory, for data that must not reach a disk.
-    plan: The desired state of one node's data plane, as plain immutable values (pure).
-    sidecar: Starts, confines and controls the helper processes that outlive the daemon.
-    state: Derives a node's wanted state from its plan: networks, sandboxes and ingress (pure).
-    wireguard: The speaker: WireGuard in user space, for nodes whose kernel has no module for it.
+    plan: The desired state of one node's data plane, as immutable values (pure).
+    sidecar: Starts, confines and controls the sidecars: processes that keep running without the
+        daemon.
+    state: Derives the desired state of a node's devices and rules from its plan (pure).
+    wireguard: Userspace WireGuard, for nodes that cannot use the kernel's implementation.
 """

@@ -1,4 +1,4 @@
-"""Chooses a backend for a new connection, as the kernel's rules do (pure)."""
+"""Round-robin backend selection, equivalent to the kernel's load-balancing rules (pure)."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ T = TypeVar("T", bound=_Ordered)
 
 
 class RoundRobin(Generic[T]):
-    """Hands out the backends of one service in turn.
+    """Selects the backends of one service in round-robin order.
 
-    `replace` keeps the turn: after a change, the next pick is the backend that follows the last one
-    picked, so that scaling does not send a burst to the first backend.
+    The position survives `replace`: the next pick is the backend that sorts after the last one
+    picked, so scaling does not send a burst of connections to the first backend.
     """
 
     def __init__(self, backends: tuple[T, ...] = ()) -> None:
@@ -24,7 +24,7 @@ class RoundRobin(Generic[T]):
         self._last: T | None = None
 
     def replace(self, backends: tuple[T, ...]) -> None:
-        """Set the live backends, sorted."""
+        """Replace the list of backends, which must be sorted."""
         self._backends = backends
 
     def pick(self) -> T | None:

@@ -1,12 +1,19 @@
-"""Compares two states of a node and returns the operations between them, in order (pure).
+"""Computes the ordered operations that take a node from one state to another (pure).
 
-`operations(found, wanted)` first makes room where something new needs what something old holds,
-then makes what is missing, then turns rules over to it, then forgets the flows of what went away
-(`FlushRemovedBackends` and `FlushUnbalanced` may come later), and only then removes. So a backend exists
-before the first rule names it and is out of every rule before it goes.
+`operations(found, desired)` returns them in this order:
 
-Invariants: `operations(s, s) == ()`; every operation may be performed again, and over what an
-interrupted performance left.
+1. Remove old objects that hold an address or VNI that a new object needs.
+2. Create missing objects.
+3. Update the load-balancing and firewall rules.
+4. Flush the conntrack entries of removed backends. The driver may defer `FlushRemovedBackends` and
+   `FlushUnbalanced`.
+5. Remove the remaining old objects.
+
+A backend therefore exists before any rule refers to it, and is removed from all rules before it is
+deleted.
+
+Invariants: `operations(s, s) == ()`. Every operation is idempotent, and can be repeated after it
+was interrupted.
 """
 
 from __future__ import annotations
@@ -30,19 +37,19 @@ from dataplane.state import (
 
 @dataclass(frozen=True, slots=True)
 class CreateBase:
-    """Make the gateway device, the ingress tunnel device and their routing."""
+    """Create the node's gateway device, its ingress VXLAN device and their routes."""
 
     base: Base
 
 
 @dataclass(frozen=True, slots=True)
 class RemoveBase:
-    """Remove what `CreateBase` and `SetRules` made."""
+    """Remove the devices, routes and rules that `CreateBase` and `SetRules` created."""
 
 
 @dataclass(frozen=True, slots=True)
 class AddPeers:
-    """Make nodes reachable through the ingress tunnel, or follow them to another address."""
+    """Make other nodes reachable over the ingress VXLAN, or update their addresses."""
 
     base: Base
     peers: tuple[Peer, ...]
@@ -50,7 +57,10 @@ class AddPeers:
 
 @dataclass(frozen=True, slots=True)
 class DropPeers:
-    """Reset the connections to peers and undo `AddPeers`; a peer that only moved is not dropped."""
+    """Remove nodes from the ingress VXLAN and reset the connections to them.
+
+    A node whose address merely changed is not dropped.
+    """
 
     base: Base
     peers: tuple[Peer, ...]
@@ -58,28 +68,28 @@ class DropPeers:
 
 @dataclass(frozen=True, slots=True)
 class SetEncryption:
-    """Make this node's end of the encrypted tunnels as wanted; its key stays, if it has one."""
+    """Create or update this node's WireGuard device and peers. An existing key is kept."""
 
     before: EncryptionState | None
-    """None: unknown, or there is none."""
+    """The current configuration, or None if it is unknown or absent."""
     after: EncryptionState
 
 
 @dataclass(frozen=True, slots=True)
 class RemoveEncryption:
-    """Undo `SetEncryption`."""
+    """Remove this node's WireGuard device and its namespace."""
 
 
 @dataclass(frozen=True, slots=True)
 class CreateNetwork:
-    """Make a network's namespace and bridge."""
+    """Create an overlay network's namespace and bridge."""
 
     network: str
 
 
 @dataclass(frozen=True, slots=True)
 class SetSegment:
-    """Make, or replace, a network's tunnel device; it starts without remotes."""
+    """Create or replace an overlay network's VXLAN device. It starts without remote endpoints."""
 
     network: str
     segment: Segment
@@ -87,14 +97,14 @@ class SetSegment:
 
 @dataclass(frozen=True, slots=True)
 class RemoveNetwork:
-    """Remove a network's namespace with everything in it."""
+    """Remove an overlay network's namespace and all devices in it."""
 
     network: str
 
 
 @dataclass(frozen=True, slots=True)
 class AddRemotes:
-    """Make endpoints on other nodes reachable, or follow them to another node."""
+    """Make endpoints on other nodes reachable, or update the node that they are on."""
 
     network: str
     remotes: tuple[RemoteEndpoint, ...]
@@ -102,7 +112,7 @@ class AddRemotes:
 
 @dataclass(frozen=True, slots=True)
 class DropRemotes:
-    """Forget addresses and MACs of endpoints on other nodes."""
+    """Delete the neighbor and forwarding entries of endpoints on other nodes."""
 
     network: str
     addresses: tuple[Address, ...]
@@ -111,14 +121,14 @@ class DropRemotes:
 
 @dataclass(frozen=True, slots=True)
 class CreateSandbox:
-    """Make a sandbox's namespace, with loopback only."""
+    """Create a task's network namespace with only a loopback interface."""
 
     sandbox: str
 
 
 @dataclass(frozen=True, slots=True)
 class Attach:
-    """Make, or replace, one interface of a sandbox."""
+    """Create or replace one network interface of a sandbox."""
 
     sandbox: str
     number: int
@@ -135,62 +145,62 @@ class Detach:
 
 @dataclass(frozen=True, slots=True)
 class RemoveSandboxes:
-    """Unplug sandboxes and forget their namespaces, which end with their last processes."""
+    """Detach sandboxes and unpin their namespaces, which last until their processes exit."""
 
     sandboxes: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class SetServices:
-    """Make a sandbox's virtual addresses balance as wanted."""
+    """Update the rules that load-balance service VIPs in one sandbox."""
 
     sandbox: str
     before: tuple[VirtualService, ...] | None
-    """None: unknown, replace everything."""
+    """The current services, or None if they are unknown and all rules must be replaced."""
     after: tuple[VirtualService, ...]
     is_new: bool
-    """Nothing was balanced in the sandbox so far."""
+    """Whether the sandbox has had no load-balancing rules until now."""
 
 
 @dataclass(frozen=True, slots=True)
 class SetRules:
-    """Make the node's ports balance as wanted."""
+    """Update the node's firewall rules and the load balancing of its published ports."""
 
     before: IngressRules | None
-    """None: unknown, replace everything."""
+    """The current rules, or None if they are unknown and must all be replaced."""
     after: IngressRules
     is_new: bool
-    """Nothing was balanced on the node so far."""
+    """Whether the node has had no load-balancing rules until now."""
 
 
 @dataclass(frozen=True, slots=True)
 class Flow:
-    """A set of tracked connections: those that were balanced to one backend."""
+    """A filter that selects the conntrack entries of connections to one backend."""
 
     backend: Address
     vip: Address | None = None
-    """None: whatever address the client asked for."""
+    """The VIP that the client connected to, or None to match any destination."""
     protocol: Protocol | None = None
-    """None: all."""
+    """The transport protocol, or None to match all protocols."""
     port: int | None = None
-    """Port of the backend; None: all. Needs `protocol`."""
+    """The backend's port, or None to match all ports. Requires `protocol`."""
 
 
 @dataclass(frozen=True, slots=True)
 class FlushFlows:
-    """Let the next packet of these connections be balanced anew."""
+    """Delete conntrack entries, so that the next packet of each flow is load-balanced again."""
 
     sandbox: str | None
-    """Where they are tracked; None: on the node itself."""
+    """ID of the sandbox that tracks the flows, or None for the node's own namespace."""
     flows: tuple[Flow, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class FlushRemovedBackends:
-    """Reset a sandbox's connections to endpoints that are gone.
+    """Reset a sandbox's connections to endpoints that no longer exist.
 
-    There is no hurry, it may come after all else: where an endpoint's task ended, not its node,
-    the task's own kernel has closed them.
+    This operation may be deferred: if only the task exited and its node is still up, that node's
+    kernel has already closed the connections.
     """
 
     sandbox: str
@@ -199,17 +209,18 @@ class FlushRemovedBackends:
 
 @dataclass(frozen=True, slots=True)
 class FlushUnbalanced:
-    """Let datagrams be balanced whose flows began while there was no backend, or no rule yet.
+    """Delete UDP conntrack entries that were created while there was no backend or no rule.
 
-    Whoever goes on sending would keep such a flow for ever. There is no need to wait for it.
+    A client that keeps sending would otherwise keep such an entry alive forever and never reach a
+    backend. This operation may be deferred.
     """
 
     sandbox: str | None
-    """Where they are tracked; None: on the node itself."""
+    """ID of the sandbox that tracks the flows, or None for the node's own namespace."""
     vips: frozenset[Address] = frozenset()
-    """Virtual addresses that a sandbox can reach now."""
+    """VIPs that have just gained their first backend."""
     ports: frozenset[int] = frozenset()
-    """UDP ports that the node answers on now."""
+    """Published UDP ports that have just gained their first backend."""
 
 
 Operation = (
@@ -237,7 +248,7 @@ Operation = (
 
 
 def operations(found: NodeState, desired: NodeState) -> tuple[Operation, ...]:
-    """Return what leads from `found` to `desired`, in order."""
+    """Return the operations that turn the state `found` into `desired`, in execution order."""
     early, late = _removals(found, desired)
     return (
         *early,
@@ -268,7 +279,8 @@ def _base(found: NodeState, desired: NodeState) -> list[Operation]:
 def _encryption(found: NodeState, desired: NodeState) -> list[Operation]:
     if desired.encryption is None or desired.encryption == found.encryption:
         return []
-    # One that was found otherwise than wanted is not known: it says another address.
+    # A device that was observed with an unexpected configuration is reported with a different
+    # address. Treat it as unknown.
     is_known = (
         found.encryption is not None and found.encryption.address == desired.encryption.address
     )
@@ -299,7 +311,7 @@ def _sandboxes(found: NodeState, desired: NodeState) -> list[Operation]:
             made.append(CreateSandbox(name))
             current = SandboxState()
         surplus = current.interfaces.keys() - sandbox.interfaces.keys()
-        # Before the new ones: an address or a default route may only be there once.
+        # Detach first, because an address or a default route can exist only once.
         made.extend(Detach(name, number) for number in sorted(surplus))
         for number, interface in sandbox.interfaces.items():
             if current.interfaces.get(number) != interface:
@@ -319,8 +331,8 @@ def _services(found: NodeState, desired: NodeState) -> list[Operation]:
 
 
 def _rules(found: NodeState, desired: NodeState) -> list[Operation]:
-    # Making the base anew may take a device with it, and that the rules that hang on it (before
-    # Linux 6.16): then they are written as a whole, though what was found is as wanted.
+    # Re-creating the base may delete a device, and before Linux 6.16 that also deletes the rules
+    # attached to it. Rewrite all rules in that case, even if they were found to be correct.
     is_same_base = found.base == desired.base
     if desired.rules is None or (is_same_base and found.rules == desired.rules):
         return []
@@ -380,19 +392,19 @@ def _served_ports(rules: IngressRules | None) -> frozenset[int]:
 
 
 def _gone_endpoints(found: NodeState, desired: NodeState) -> set[tuple[str, Address]]:
-    """Return network and address of the endpoints that no node has any more."""
+    """Return the (network ID, address) pairs of the endpoints that no longer exist on any node."""
     gone = _local_endpoints(found) - _local_endpoints(desired)
     for name, network in found.networks.items():
         kept = desired.networks.get(name, NetworkState(None)).remotes
         gone |= {(name, remote.address) for remote in network.remotes - kept}
     if not gone:
         return gone
-    # What only moved to another node is not gone.
+    # An endpoint that moved to another node still exists.
     return gone - endpoints(desired)
 
 
 def endpoints(state: NodeState) -> set[tuple[str, Address]]:
-    """Return network and address of the endpoints that this node has or knows on others."""
+    """Return the (network ID, address) pairs of all local and remote endpoints in a state."""
     remotes = {
         (name, remote.address)
         for name, network in state.networks.items()
@@ -413,7 +425,7 @@ def _local_endpoints(state: NodeState) -> set[tuple[str, Address]]:
 def _datagram_flows(
     before: tuple[VirtualService, ...], after: tuple[VirtualService, ...]
 ) -> list[Flow]:
-    """Return the UDP flows to leave their backend: TCP's may finish while it drains."""
+    """Return the UDP flows to removed backends. TCP connections may finish during the drain."""
     if before is after:
         return []
     left = {service.vip: service.backends for service in after}
@@ -439,7 +451,7 @@ def _port_flows(before: IngressRules | None, after: IngressRules | None) -> list
 
 
 def _removals(found: NodeState, desired: NodeState) -> tuple[list[Operation], list[Operation]]:
-    """Return the removals that must come first (their VNI or address is wanted anew) and last."""
+    """Return the removals to run first, because their VNI or address is reused, and last."""
     claimed = {
         interface.address
         for name, sandbox in desired.sandboxes.items()

@@ -1,4 +1,4 @@
-"""The interface of every data-plane driver (kernel, user space, memory)."""
+"""The interface that every data-plane driver implements, and its result types."""
 
 from __future__ import annotations
 
@@ -14,87 +14,89 @@ T = TypeVar("T")
 
 
 class DriverError(Exception):
-    """A driver could not make the node match a plan; applying again may succeed."""
+    """A driver failed to apply a plan to the node. A retry may succeed."""
 
 
 @dataclass(frozen=True, slots=True)
 class ApplyResult:
-    """What an application could not do; the rest of the plan is in effect."""
+    """The parts of a plan that could not be applied. Everything else is in effect."""
 
     broken: Mapping[str, str] = field(default_factory=dict[str, str])
-    """Sandbox of the plan -> why it is not as planned."""
+    """Error message for each sandbox that does not match the plan, by sandbox ID."""
     leftovers: tuple[str, ...] = ()
-    """What is not wanted any more and could not be removed, an error each."""
+    """One error message for each obsolete object that could not be removed."""
 
     @property
     def is_complete(self) -> bool:
-        """Whether the node matches the plan."""
+        """Whether the whole plan was applied without errors."""
         return not self.broken and not self.leftovers
 
 
 @dataclass(frozen=True, slots=True)
 class DriverStats:
-    """What a driver did since it started."""
+    """Counters of a data-plane driver since the daemon started."""
 
     applications: int = 0
     operations: int = 0
-    """Changes to the node, all applications together."""
+    """Total number of changes made to the node's network configuration."""
     failures: int = 0
     observations: int = 0
-    """How often the driver read back what the node holds."""
+    """Number of times the driver read the current state back from the kernel."""
     last_apply_ms: float = 0.0
     forgotten: int = 0
-    """Flows that the kernel was asked to forget: each time it looks at all connections."""
+    """Number of conntrack flush requests sent to the kernel. Each one scans the whole table."""
     dropped: int = 0
-    """Flows to endpoints that are gone which it was not asked to forget: there were too many."""
+    """Number of conntrack flushes for removed endpoints that were skipped because too many were
+    pending.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Tunnel:
-    """The encrypted tunnel to another node."""
+    """Status of the WireGuard tunnel to one other node."""
 
     key: bytes
-    """The other's public key."""
+    """The peer's WireGuard public key."""
     handshake_at: float | None
-    """Unix time of the last one; None: the other has never answered."""
+    """Unix time of the latest handshake, or None if the peer has never responded."""
     received_bytes: int
     sent_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
 class TunnelStats:
-    """This node's end of the encrypted tunnels."""
+    """Status of this node's WireGuard device and its tunnels."""
 
     is_kernel: bool
-    """Whether the kernel encrypts; else the speaker."""
+    """True for kernel WireGuard, false for the userspace WireGuard sidecar."""
     tunnels: tuple[Tunnel, ...] = ()
     dropped: Mapping[str, int] = field(default_factory=dict[str, int])
-    """Packets and datagrams that the speaker dropped, by reason; the kernel tells of none."""
+    """Packets that the WireGuard sidecar dropped, by reason. Empty for kernel WireGuard."""
 
 
 @dataclass(frozen=True, slots=True)
 class PathMtus:
-    """How long datagrams may be between this node and others, in bytes with their IP headers."""
+    """Result of probing the path MTU to other nodes. Sizes are in bytes, including IP headers."""
 
     required: int
-    """What this node's tunnels send at most."""
+    """Size of the largest packet that this node's tunnels send."""
     measured: Mapping[int, int] = field(default_factory=dict[int, int])
-    """By the other's index, what came back of that; 0: nothing."""
+    """Size of the largest probe that was answered, by node index. 0 means that none was."""
 
 
 def vip_target(network: str, vip: str) -> str:
-    """Return the name of a virtual IP as a target of balancing."""
+    """Return the key that identifies a VIP in load-balancing counters: `NETWORK/VIP`."""
     return f"{network}/{vip}"
 
 
 def port_target(protocol: str, port: int) -> str:
-    """Return the name of a published port as a target of balancing."""
+    """Return a published port's key in the load-balancing counters, such as `tcp/80`."""
     return f"{protocol}/{port}"
 
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """The counters of one network device."""
+    """The byte counters of one network device."""
 
     received_bytes: int = 0
     sent_bytes: int = 0
@@ -102,122 +104,126 @@ class Transfer:
 
 @dataclass(frozen=True, slots=True)
 class NamespaceCounters:
-    """The counters of a node or a sandbox. A repair may reset them."""
+    """Traffic counters of the node's or a sandbox's network namespace. A repair may reset them."""
 
     transfers: Mapping[str, Transfer] = field(default_factory=dict[str, Transfer])
-    """By network id; empty id: ingress, and the way out. A node's are of its VXLAN devices."""
+    """Byte counters by network ID; the empty ID covers ingress and egress traffic. For a node,
+    these are the counters of its VXLAN devices.
+    """
     balanced: Mapping[str, int] = field(default_factory=dict[str, int])
-    """Connections by target: a node's published ports, the virtual IPs that a sandbox calls."""
+    """Number of load-balanced connections, by published port for a node and by VIP for a sandbox.
+    """
     refused: Mapping[str, int] = field(default_factory=dict[str, int])
-    """Likewise, while the target had no backend."""
+    """Number of connections that were refused for lack of a backend, keyed like `balanced`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Counters:
-    """The traffic counters of one node."""
+    """The traffic counters of one node and of each of its sandboxes."""
 
     node: NamespaceCounters = NamespaceCounters()
     sandboxes: Mapping[str, NamespaceCounters] = field(default_factory=dict[str, NamespaceCounters])
 
 
 class Meter(Protocol):
-    """Reads a node's data plane for people who watch it. Both calls raise OSError."""
+    """Reads a node's traffic counters and backends for monitoring. Both methods raise OSError."""
 
     async def counters(self) -> Counters:
-        """Return the traffic counters now."""
+        """Return the current traffic counters."""
         ...
 
     async def backends(self, targets: Collection[str]) -> Mapping[str, set[frozenset[str]]]:
-        """Return the addresses that each target is really balanced over, whatever the plan says.
+        """Return the backend addresses that are actually installed for each VIP or published port.
 
-        Every sandbox balances virtual IPs itself: a target has several sets if they disagree, and
-        is left out if no sandbox here is on its network.
+        Each sandbox load-balances VIPs itself, so a VIP maps to several sets if the sandboxes
+        disagree. It is omitted if no local sandbox is attached to its network.
         """
         ...
 
 
 class Driver(Protocol):
-    """Makes the node match a plan."""
+    """Configures a node's networking to match a plan."""
 
     @property
     def has_reachable_ports(self) -> bool:
-        """Whether clients reach the published ports of a plan; else others must take them there."""
+        """Whether clients can reach published ports directly, without a userspace proxy."""
         ...
 
     @property
     def tunnel_key(self) -> bytes:
-        """Public key of this node's encrypted tunnels, 32 bytes; empty: the plan has none."""
+        """This node's 32-byte WireGuard public key, or empty if the plan uses no encryption."""
         ...
 
     async def tunnels(self, now: float) -> TunnelStats | None:
-        """Return how the encrypted tunnels are; None: the plan has none.
+        """Return the status of the WireGuard tunnels, or None if the plan uses no encryption.
 
-        now: Unix time, seconds.
+        Args:
+            now: Current Unix time in seconds.
 
         Raises:
-            OSError: whoever encrypts does not answer.
+            OSError: If the kernel or the WireGuard sidecar does not respond.
         """
         ...
 
     async def probe_tunnels(self) -> None:
-        """Send something through each encrypted tunnel, so that `tunnels` shows if it holds."""
+        """Send a packet through each WireGuard tunnel, so that `tunnels` shows whether it works."""
         ...
 
     async def measure_paths(self) -> PathMtus | None:
-        """Return what the way to each peer of the plan carries; None: nobody can tell.
+        """Probe the path MTU to each peer in the plan. Return None if it cannot be measured.
 
-        Takes some seconds where datagrams are lost.
+        This takes several seconds if probes are lost.
         """
         ...
 
     async def run(self) -> None:
-        """Do what waits for no plan, such as repairs, until cancelled; runs beside `apply`."""
+        """Run background work such as drift repair until cancelled, concurrently with `apply`."""
         ...
 
     async def apply(self, plan: NodePlan) -> ApplyResult:
-        """Make the node match `plan`, from whatever state it is in.
+        """Configure the node to match `plan`, starting from any state.
 
-        Idempotent: an equal plan applied twice does nothing the second time. The first call after
-        a start reconciles what a killed predecessor left, without interrupting its traffic. When
-        it returns, traffic flows as planned and every sandbox of the plan exists, but for what the
-        outcome names: trouble with one sandbox, or one network, is that of its sandboxes alone.
-        Applying again tries again.
+        This is idempotent. The first call after a restart adopts the previous daemon's
+        configuration without interrupting traffic. On return, every sandbox of the plan exists and
+        traffic flows as planned, except as listed in the result. A failure in one sandbox or
+        network affects only the sandboxes concerned, and the next call retries it.
 
         Raises:
-            DriverError: the node itself could not be made as planned; it may be between two plans.
+            DriverError: If the node-wide configuration failed. It may be partially applied.
         """
         ...
 
     async def invalidate(self) -> None:
-        """Let the next application read back what the node holds, and repair what others broke."""
+        """Make the next `apply` read the node's actual state and repair any external changes."""
         ...
 
     def sandbox_path(self, sandbox_id: str) -> Path:
-        """Return the path that a process enters the sandbox's network namespace by."""
+        """Return the path of the sandbox's network namespace, for use with setns(2)."""
         ...
 
     def run_in_sandbox(self, sandbox_id: str, call: Callable[[], T]) -> T:
-        """Return what `call` returns in the sandbox's network namespace; blocks.
+        """Run `call` in the sandbox's network namespace and return its result. This blocks.
 
         Raises:
-            OSError: there is no such sandbox.
+            OSError: If the sandbox does not exist.
         """
         ...
 
     def open_ports(self, sandbox_id: str | None) -> AbstractSet[tuple[str, int]]:
-        """Return the ports (protocol, number) that programs listen on; blocks, for milliseconds.
+        """Return the (protocol, port) pairs that have a listening socket. This blocks briefly.
 
-        sandbox_id: None is the node itself.
+        Args:
+            sandbox_id: The sandbox to inspect, or None for the node's own namespace.
 
         Raises:
-            OSError: there is no such sandbox, or nobody can tell.
+            OSError: If the sandbox does not exist or its sockets cannot be listed.
         """
         ...
 
     def stats(self) -> DriverStats:
-        """Return what was counted."""
+        """Return the driver's counters."""
         ...
 
     async def close(self) -> None:
-        """Forget the node without touching it: what runs keeps running and being reached."""
+        """Release the driver's resources. The node's networking keeps working."""
         ...

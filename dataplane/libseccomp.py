@@ -71,7 +71,15 @@ def export_filter(rules: Iterable[Rule], default_errno: int, extra_architecture:
 
 
 def load_filter(rules: Iterable[Rule], default_errno: int) -> None:
-    """Set no_new_privs and apply a filter to all threads of this process; see `export_filter`."""
+    """Set no_new_privs and apply a seccomp filter to all threads of this process.
+
+    Args:
+        rules: Exceptions to the default action.
+        default_errno: Error for calls that match no rule.
+
+    Raises:
+        OSError: If the library is missing, or the library or the kernel rejects the filter.
+    """
     with _build(rules, default_errno, 0) as (library, context):
         _check(library.seccomp_attr_set(context, _CTL_TSYNC, 1), "filter all threads")
         # Before Linux 5.16, a filter otherwise turns on a slow Spectre v4 mitigation.

@@ -1,9 +1,9 @@
-"""The desired state of one node's data plane, as plain immutable values (pure).
+"""The desired state of one node's data plane, as immutable values (pure).
 
-The planner builds a `NodePlan`, a driver makes the node match it, and the DNS server answers from
-the same value, so that names and addresses never disagree.
+The planner builds a `NodePlan` and a driver applies it. The DNS server answers from the same plan,
+so names and addresses are always consistent.
 
-Invariant: a plan is complete. What is absent from it must not exist on the node.
+Invariant: a plan is complete. Anything that it does not list must not exist on the node.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from ipaddress import IPv4Network
 from dataplane.addressing import GATEWAY_POOL, Address
 
 VXLAN_PORT = 4789
-"""UDP port of every tunnel (RFC 7348)."""
+"""Default UDP port for VXLAN (RFC 7348)."""
 OVERLAY_MTU = 1450
-"""Bytes: an Ethernet MTU of 1500 less the 50 bytes of VXLAN over IPv4 (RFC 7348)."""
+"""Default overlay MTU in bytes: Ethernet's 1500 minus 50 for VXLAN over IPv4 (RFC 7348)."""
 WIREGUARD_OVERHEAD_BYTES = 60
-"""What an encrypted tunnel over IPv4 adds to each packet: IP 20, UDP 8, WireGuard 32."""
+"""Size that WireGuard over IPv4 adds to each packet: 20 for IP, 8 for UDP and 32 of its own."""
 
 
 class Protocol(StrEnum):
@@ -31,118 +31,130 @@ class Protocol(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Underlay:
-    """How this node is reached by the other nodes of the cluster."""
+    """This node's identity and addressing on the network that connects the cluster's nodes."""
 
     index: int
-    """Number of the node in its cluster, 1..4094, allocated by the managers, never reused while
-    the node exists. Fixes the node's gateway subnet and MAC (see `dataplane.addressing`)."""
+    """The node's number in the cluster, from 1 to 4094. The managers allocate it and do not reuse
+    it while the node exists. It determines the node's gateway subnet and MAC address (see
+    `dataplane.addressing`).
+    """
     address: Address
-    """Data-path address: source of everything that this node encapsulates."""
+    """The data-path address, which is the source of all packets that this node encapsulates."""
     vxlan_port: int = VXLAN_PORT
     pool: IPv4Network = GATEWAY_POOL
     """The cluster's gateway pool, the same on every node."""
     is_ingress_encrypted: bool = False
-    """What enters at one node for a sandbox of another goes through the encrypted tunnels; needs
-    `NodePlan.encryption`."""
+    """Whether ingress traffic between nodes uses the WireGuard tunnels. Requires
+    `NodePlan.encryption`.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """Another node of the cluster that ingress traffic may go to or come from."""
+    """Another node with which this node may exchange ingress traffic."""
 
     index: int
     address: Address
-    """Data-path address."""
+    """The peer's data-path address."""
 
 
 @dataclass(frozen=True, slots=True)
 class EncryptedPeer:
-    """Another node that this one has an encrypted tunnel with."""
+    """Another node to which this node has a WireGuard tunnel."""
 
     index: int
     address: Address
-    """Data-path address."""
+    """The peer's data-path address."""
     key: bytes
-    """Its public key, 32 bytes."""
+    """The peer's 32-byte WireGuard public key."""
 
 
 @dataclass(frozen=True, slots=True)
 class WireGuardConfig:
-    """This node's encrypted tunnels: WireGuard, with each node that has told its key."""
+    """This node's WireGuard tunnels, one to each node that has published its public key."""
 
     port: int
-    """UDP port, here and on every peer."""
+    """WireGuard's UDP port, which is the same on every node."""
     peers: tuple[EncryptedPeer, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class RemoteEndpoint:
-    """A sandbox on another node, in one network."""
+    """The overlay network interface of a task that runs on another node."""
 
     address: Address
     mac: str
     tunnel: Address
-    """Data-path address of its node; in an encrypted network its `sealed_address`."""
+    """VXLAN destination: the node's data-path address, or its `wireguard_address` if the network is
+    encrypted.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Name:
-    """One DNS name of one network and what it resolves to."""
+    """A DNS name in one overlay network, and the addresses that it resolves to."""
 
     name: str
-    """Lower case, without the network's name: `web`, `tasks.web`, `web.1.abc`."""
+    """The name in lowercase, without the network suffix, such as `web`, `tasks.web` or `web.1.abc`.
+    """
     addresses: tuple[Address, ...]
     is_standalone: bool = False
     """Whether it names standalone containers; any matching name of a service takes precedence."""
     starting: tuple[Address, ...] = ()
-    """Further tasks with this name that do not serve yet. Only these tasks get them as answers."""
+    """Addresses of tasks with this name that are not serving yet. They are returned only to those
+    tasks.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Pointer:
-    """Reverse name of an address."""
+    """A reverse DNS (PTR) record."""
 
     address: Address
     name: str
-    """`<task name>.<network name>`."""
+    """The name that the address resolves to, in the form `TASK.NETWORK`."""
 
 
 @dataclass(frozen=True, slots=True)
 class VirtualService:
-    """A virtual IP and the endpoints it is balanced over, round robin, any port."""
+    """A service's VIP and the endpoints that it is load-balanced to, round-robin on all ports."""
 
     vip: Address
     backends: tuple[Address, ...]
-    """Sorted. Endpoints that drain or are unhealthy are absent."""
+    """Endpoint addresses in sorted order, excluding those that are draining or unhealthy."""
 
 
 @dataclass(frozen=True, slots=True)
 class Network:
-    """One overlay network that has a sandbox on this node."""
+    """An overlay network to which at least one sandbox on this node is attached."""
 
     id: str
     name: str
     vni: int
     subnet: IPv4Network
     gateway: Address
-    """Address of the subnet that no task gets; the bridge itself carries none."""
+    """The subnet's reserved gateway address. No task gets it, and the bridge has no address."""
     remotes: tuple[RemoteEndpoint, ...] = ()
     services: tuple[VirtualService, ...] = ()
     names: tuple[Name, ...] = ()
     pointers: tuple[Pointer, ...] = ()
     mtu: int = OVERLAY_MTU
     internal: bool = False
-    """Sandboxes only on internal networks get no gateway interface."""
+    """Whether the network is internal. A sandbox with only internal networks has no gateway
+    interface.
+    """
     is_encrypted: bool = False
-    """It has no way to other nodes but the encrypted tunnels; needs `NodePlan.encryption`."""
+    """Whether traffic to other nodes can use only the WireGuard tunnels. Requires
+    `NodePlan.encryption`.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Interface:
-    """A sandbox's port in one network."""
+    """A sandbox's network interface in one overlay network."""
 
     network: str
-    """Id of a `Network` of the same plan."""
+    """ID of a `Network` in the same plan."""
     address: Address
     mac: str
 
@@ -152,14 +164,16 @@ class Sandbox:
     """The network namespace of one task."""
 
     id: str
-    """The task's id."""
+    """The task's ID."""
     interfaces: tuple[Interface, ...] = ()
-    """eth0, eth1, ... in this order."""
+    """The overlay interfaces, in the order eth0, eth1 and so on."""
     gateway_address: Address | None = None
-    """Address in this node's gateway subnet: the way out and in of the overlay (default route,
-    ingress); None for none."""
+    """The sandbox's address in this node's gateway subnet, used for the default route and for
+    ingress. None if the sandbox has no gateway interface.
+    """
     resolvers: tuple[Address, ...] = ()
-    """DNS servers that are asked about what the cluster does not know; empty: the machine's."""
+    """Upstream DNS servers for names outside the cluster. If empty, the host's resolvers are used.
+    """
     ingress_ports: frozenset[tuple[Protocol, int]] = frozenset()
     """The only ports of `gateway_address` that other nodes may connect to."""
     allows_link_local: bool = False
@@ -172,33 +186,33 @@ class IngressBackend:
 
     node_index: int
     address: Address
-    """The replica's gateway address, on whatever node it runs."""
+    """The replica's gateway address on the node that runs it."""
     port: int
     """Target port in the sandbox."""
 
 
 @dataclass(frozen=True, slots=True)
 class PublishedPort:
-    """A port that this node answers on for a service."""
+    """A service's published port on this node, with the replicas behind it."""
 
     protocol: Protocol
     port: int
     backends: tuple[IngressBackend, ...]
-    """Sorted; empty: connections are refused."""
+    """Replicas in sorted order. If there are none, connections are refused."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodePlan:
-    """Everything this node forwards."""
+    """The complete desired state of one node's networks, sandboxes and published ports."""
 
     underlay: Underlay | None = None
-    """None before the node has joined a cluster: then everything else is empty."""
+    """None until the node has joined a cluster. All other fields are empty in that case."""
     peers: tuple[Peer, ...] = ()
     networks: tuple[Network, ...] = ()
     sandboxes: tuple[Sandbox, ...] = ()
     ports: tuple[PublishedPort, ...] = ()
     encryption: WireGuardConfig | None = None
-    """None: the cluster has no encrypted network."""
+    """The WireGuard configuration, or None if the cluster has no encrypted network."""
     proxy_ports: frozenset[tuple[Protocol, int]] = frozenset()
     """The only ports of this node's own ingress address that other nodes may connect to."""
     avoided: frozenset[Address] = frozenset()

@@ -1,10 +1,9 @@
-"""Derives a node's wanted state from its plan: networks, sandboxes and ingress (pure).
+"""Derives the desired state of a node's devices and rules from its plan (pure).
 
-A `NodeState` is the vocabulary that the wanted and the found state of a node share: `desired_state`
-makes one from a plan, a driver reads one back from the kernel, `dataplane.diff` compares the two.
-DNS names are left out: no device carries them.
+`NodeState` describes both the desired and the observed state: `desired_state` builds one from a
+plan, a driver reads one from the kernel, and `dataplane.diff` compares the two.
 
-Invariant: two plans that differ only in what a driver doesn't hold (names, pointers) have equal
+Invariant: DNS records are not part of the state, so plans that differ only in them yield equal
 states.
 """
 
@@ -36,33 +35,35 @@ from dataplane.plan import (
 )
 
 VXLAN_BYTES = 50
-"""What a tunnel over IPv4 adds to each frame's payload (RFC 7348)."""
+"""Size that VXLAN over IPv4 adds to each frame's payload (RFC 7348)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """The tunnel device of one network on this node."""
+    """The VXLAN device of one overlay network on this node."""
 
     vni: int
     mtu: int
     tunnel: Address
-    """Source of what it encapsulates: this node's data-path address, or its sealed one."""
+    """VXLAN source: this node's data-path address, or its WireGuard address on an encrypted
+    network.
+    """
     port: int
-    """UDP port of the tunnel, here and on every peer."""
+    """The VXLAN UDP port, which is the same on every node."""
 
 
 @dataclass(frozen=True, slots=True)
 class NetworkState:
-    """One network as this node holds it."""
+    """The VXLAN device and the remote endpoints of one overlay network on this node."""
 
     segment: Segment | None
-    """None: the namespace and bridge are there, the tunnel is not."""
+    """None if the namespace and the bridge exist but the VXLAN device does not."""
     remotes: frozenset[RemoteEndpoint] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
 class Port:
-    """One end of a virtual cable, in a sandbox; the other is in a network's bridge."""
+    """The sandbox's end of a veth pair that is attached to an overlay network's bridge."""
 
     network: str
     address: Address
@@ -73,7 +74,7 @@ class Port:
 
 @dataclass(frozen=True, slots=True)
 class Uplink:
-    """A sandbox's way out of the overlay: a cable to the node, with the default route."""
+    """A sandbox's gateway interface: a veth pair to the node that carries the default route."""
 
     address: Address
     gateway: Address
@@ -83,53 +84,55 @@ class Uplink:
 
 @dataclass(frozen=True, slots=True)
 class SandboxState:
-    """One sandbox as this node holds it."""
+    """The interfaces and the load-balancing rules of one sandbox."""
 
     interfaces: Mapping[int, Port | Uplink] = field(default_factory=dict[int, Port | Uplink])
-    """By number: 0 is eth0. The uplink, if any, is the last one."""
+    """Interfaces by number, where 0 is eth0. The uplink, if there is one, comes last."""
     services: tuple[VirtualService, ...] | None = None
-    """None: there are no rules, or others than wanted, and what they are is not known."""
+    """The installed VIP rules, or None if they are missing or differ from the plan in an unknown
+    way.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Base:
-    """This node's gateway address, its device on the ingress network and their routing."""
+    """The node-wide network setup: gateway address, ingress VXLAN device and their routes."""
 
     index: int
     address: Address
-    """Data-path address."""
+    """The node's data-path address."""
     port: int
     mtu: int
-    """Bytes that a clear tunnel carries."""
+    """MTU of an unencrypted VXLAN device, in bytes."""
     pool: IPv4Network
     """The cluster's gateway pool."""
     is_encrypted: bool = False
-    """Whether the ingress network is."""
+    """Whether the ingress network is encrypted."""
 
     @property
     def tunnel(self) -> Address:
-        """Source of what the ingress network's device encapsulates."""
+        """Source address of the ingress VXLAN device's outer packets."""
         return wireguard_address(self.index) if self.is_encrypted else self.address
 
     @property
     def ingress_mtu(self) -> int:
-        """Bytes that the ingress network carries, and so the sandboxes' uplinks."""
+        """MTU of the ingress network and of the sandboxes' uplinks, in bytes."""
         return self.mtu - WIREGUARD_OVERHEAD_BYTES if self.is_encrypted else self.mtu
 
 
 @dataclass(frozen=True, slots=True)
 class EncryptionState:
-    """This node's end of the encrypted tunnels, in a namespace that has no other way out or in."""
+    """This node's WireGuard device, which is the only link of an otherwise isolated namespace."""
 
     address: Address
-    """This node's in there (`wireguard_address`)."""
+    """This node's address inside the tunnels (see `wireguard_address`)."""
     port: int
-    """UDP port, on the node itself and on every peer."""
+    """WireGuard's UDP port, which is the same on every node."""
     mtu: int
     vxlan_port: int
     peers: frozenset[EncryptedPeer]
     members: frozenset[tuple[Address, int]]
-    """Sealed address of a node, and VNI of a network that it may send to."""
+    """Pairs of a node's WireGuard address and the VNI of a network on which it may send."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,15 +149,15 @@ _NO_FORWARDING = HostForwarding()
 
 @dataclass(frozen=True, slots=True)
 class IngressRules:
-    """Everything that the node's own firewall rules depend on."""
+    """All inputs to the node's own firewall and load-balancing rules."""
 
     base: Base
     peers: frozenset[Peer]
     ports: tuple[PublishedPort, ...]
     vnis: frozenset[int] = frozenset()
-    """Of the networks on this node, which only other nodes may send to."""
+    """VNIs of the unencrypted networks on this node. Only other nodes may send to them."""
     ingress_targets: frozenset[tuple[Address, Protocol, int]] = frozenset()
-    """Addresses and ports of local tasks and the TLS proxy that other nodes may connect to."""
+    """Addresses and ports of local tasks and the HTTPS proxy that other nodes may connect to."""
     link_local_clients: frozenset[Address] = frozenset()
     """Gateway addresses of the local tasks that may connect to link-local addresses."""
     host_forwarding: HostForwarding = _NO_FORWARDING
@@ -162,19 +165,19 @@ class IngressRules:
 
 @dataclass(frozen=True, slots=True)
 class NodeState:
-    """All that a driver holds on a node."""
+    """All devices, routes and rules that a driver manages on one node."""
 
     base: Base | None = None
     peers: frozenset[Peer] = frozenset()
-    """With the addresses that the ingress network's device sends to."""
+    """The other nodes, each with the address to which the ingress VXLAN device sends."""
     networks: Mapping[str, NetworkState] = field(default_factory=dict[str, NetworkState])
     sandboxes: Mapping[str, SandboxState] = field(default_factory=dict[str, SandboxState])
     rules: IngressRules | None = None
-    """As found: None when there are none, or others than wanted."""
+    """The node's rules. In an observed state, None if they are missing or differ from the plan."""
     encryption: EncryptionState | None = None
-    """The same."""
+    """The WireGuard configuration, or None if there is none."""
     is_observed: bool = False
-    """Read back from the kernel: what was there before is not known."""
+    """Whether the state was read from the kernel, so that its history is unknown."""
     avoided: frozenset[Address] = frozenset()
     """See `NodePlan.avoided`. The kernel does not store it."""
 
@@ -185,10 +188,15 @@ def desired_state(
     previous: NodeState | None = None,
     host_forwarding: HostForwarding = _NO_FORWARDING,
 ) -> NodeState:
-    """Return what the node must hold to match `plan`.
+    """Return the devices, routes and rules that the node needs in order to match `plan`.
 
-    uplink_mtu: MTU in bytes of the uplinks and the ingress tunnel. previous: a state whose equal
-    parts are shared, so that comparing the two is quick. host_forwarding: the host's own settings.
+    Args:
+        plan: The node's plan.
+        uplink_mtu: MTU in bytes of the uplinks and the ingress VXLAN device, before any encryption
+            overhead.
+        previous: An earlier state. Its unchanged parts are reused, which speeds up comparing the
+            two.
+        host_forwarding: The host's own IP forwarding settings.
     """
     underlay = plan.underlay
     if underlay is None:
@@ -266,7 +274,7 @@ def _segment(network: Network, base: Base) -> Segment:
 
 
 class _ServicesByNetworks:
-    """Joins the services of a sandbox's networks, once for all sandboxes on the same ones."""
+    """Collects the services of a sandbox's networks, once per combination of networks."""
 
     def __init__(self, networks: Mapping[str, Network], previous: NodeState) -> None:
         self._networks = networks
@@ -274,7 +282,7 @@ class _ServicesByNetworks:
         self._known: dict[tuple[str, ...], tuple[VirtualService, ...]] = {}
 
     def of(self, sandbox: Sandbox) -> tuple[VirtualService, ...]:
-        """Return the services that `sandbox` may reach by virtual address."""
+        """Return the services that the sandbox can reach by VIP."""
         key = tuple(interface.network for interface in sandbox.interfaces)
         if key not in self._known:
             services = tuple(
@@ -293,10 +301,10 @@ def _shared_remotes(network: Network, previous: NodeState) -> frozenset[RemoteEn
 
 
 def _network_mtu(network: Network, base: Base) -> int:
-    """Return the network's MTU on this node: less than elsewhere if the underlay carries less here.
+    """Return the network's MTU on this node, reduced if this node's underlay has a smaller MTU.
 
-    Each end of a TCP connection tells the other what it can receive, so the lowest MTU of the pair
-    is kept without any exchange between nodes.
+    Both ends of a TCP connection announce their MSS, so the smaller MTU applies without any
+    coordination between nodes.
     """
     limit = base.mtu - WIREGUARD_OVERHEAD_BYTES if network.is_encrypted else base.mtu
     return network.mtu if base.mtu >= OVERLAY_MTU else min(network.mtu, limit)

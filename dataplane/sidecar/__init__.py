@@ -15,8 +15,7 @@ Modules:
     client: Base class of the daemon's connections to its sidecars.
     controller: Base class of the controllers that keep a sidecar running and in its desired state.
     ipc: Transfers messages and file descriptors over a Unix socket of type SOCK_SEQPACKET.
-    privileges: Drops the privileges of the sidecars (DNS, WireGuard, TLS proxy), which parse
-        untrusted input.
+    privileges: Drops the privileges of the sidecars, because they parse untrusted input.
     replies: Validates the values in a sidecar's JSON reply (pure).
     server: The part that all sidecar processes share: process limits, the control server and the
         log.

@@ -1,8 +1,8 @@
-"""Drops the privileges of the sidecars (DNS, WireGuard, TLS proxy), which parse untrusted input.
+"""Drops the privileges of the sidecars, because they parse untrusted input.
 
 A rootless node may have a single user ID, so the confinement does not rely on file permissions: a
-sidecar sees no file system, creates no Unix socket, and cannot signal or trace another process.
-It must therefore import every module that it needs before it calls `drop_privileges`.
+sidecar sees no file system, creates no Unix socket, and cannot signal or trace another process. It
+must therefore import every module that it needs before it calls `drop_privileges`.
 
 Source: capabilities(7), user_namespaces(7), prctl(2), seccomp(2).
 """
@@ -55,20 +55,22 @@ class Profile:
     """The privileges that one sidecar keeps."""
 
     user_id: int
-    """Also the group ID. Debian and systemd assign none of 65520-65533, and a default /etc/subuid
-    range covers them."""
+    """User and group ID to run as. Debian and systemd assign none of 65520-65533, and a default
+    /etc/subuid range covers them.
+    """
     capabilities: int = 0
-    """Bit mask."""
+    """Bit mask of the Linux capabilities to keep."""
     can_connect: bool = False
-    """Whether it may create TCP and UDP sockets."""
+    """Whether the sidecar may create TCP and UDP sockets."""
     extra_calls: tuple[str, ...] = ()
 
 
 DNS = Profile(65521, can_connect=True, extra_calls=("listen",))
 WIREGUARD = Profile(65522)
 TLS_PROXY = Profile(65523, _CAP_NET_RAW, can_connect=True, extra_calls=("bind", "open", "openat"))
-"""IP_TRANSPARENT requires CAP_NET_RAW; the filter denies raw sockets. OpenSSL opens certificates by
-path (see `descriptor_path`)."""
+"""Profile of the HTTPS proxy. IP_TRANSPARENT requires CAP_NET_RAW, but the filter denies raw
+sockets. OpenSSL opens certificates by path (see `descriptor_path`).
+"""
 
 
 def drop_privileges(profile: Profile) -> None:

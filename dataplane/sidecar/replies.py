@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 REPLY_BYTES_MAX = 8 * 1024 * 1024
-"""Enough for the counters of about 40,000 routes or peers."""
+"""Maximum size of a sidecar's reply, enough for the counters of about 40,000 routes or peers."""
 TEXT_LENGTH_MAX = 512
 COUNTERS_MAX = 64
 NUMBER_MAX = 2**64
@@ -19,28 +19,44 @@ DECODE_ERRORS = (ValueError, LookupError, TypeError, AttributeError, RecursionEr
 
 
 def integer(value: object) -> int:
-    """Validate an unsigned 64-bit integer."""
+    """Return `value` if it is an unsigned 64-bit integer.
+
+    Raises:
+        ValueError: If it is not.
+    """
     if not isinstance(value, int) or not 0 <= value < NUMBER_MAX:
         raise ValueError("expected an unsigned 64-bit integer")
     return value
 
 
 def seconds(value: object) -> float:
-    """Validate a duration of at most 2**32 seconds."""
+    """Return `value` if it is a duration of at most 2**32 seconds.
+
+    Raises:
+        ValueError: If it is not.
+    """
     if not isinstance(value, int | float) or not abs(value) <= 2**32:
-        raise ValueError("expected a duration")
+        raise ValueError("expected a number of seconds")
     return value
 
 
 def text(value: object) -> str:
-    """Validate a short string without control characters or surrogates."""
+    """Return `value` if it is a short string without control characters or surrogates.
+
+    Raises:
+        ValueError: If it is not.
+    """
     if not isinstance(value, str) or len(value) > TEXT_LENGTH_MAX or not value.isprintable():
         raise ValueError(f"expected at most {TEXT_LENGTH_MAX} printable characters")
     return value
 
 
 def counters(value: Mapping[object, object]) -> dict[str, int]:
-    """Validate counters by name."""
+    """Return a validated copy of a mapping from counter names to unsigned 64-bit integers.
+
+    Raises:
+        ValueError: If a name or value is invalid, or there are more than `COUNTERS_MAX` entries.
+    """
     if len(value) > COUNTERS_MAX:
         raise ValueError(f"expected at most {COUNTERS_MAX} counters")
     return {text(name): integer(count) for name, count in value.items()}

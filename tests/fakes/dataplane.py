@@ -1,8 +1,8 @@
-"""A driver that forwards nothing and remembers what it was asked: for tests and the simulator.
+"""An in-memory data-plane driver for tests and simulations. It forwards no packets.
 
-It keeps the promises of `Driver` that can be kept without a kernel: sandboxes exist, virtual
-addresses and ports balance round robin, an equal plan costs no operation, a sandbox that cannot be
-made (`obstacles`) hinders no other.
+It implements the guarantees of `Driver` that need no kernel: sandboxes exist, VIPs and published
+ports are load-balanced round-robin, an unchanged plan causes no operations, and a sandbox that
+fails (see `obstacles`) does not affect the others.
 """
 
 from __future__ import annotations
@@ -24,24 +24,24 @@ _Target = tuple[Address, int]
 
 
 class MemoryDriver:
-    """Keeps the last plan and balances on it."""
+    """Stores the last plan and simulates load balancing according to it."""
 
     def __init__(self, run_directory: Path = Path("/nonexistent")) -> None:
         self.plan = NodePlan()
         self.applied = 0
-        """How many times `apply` changed something."""
+        """Number of calls to `apply` that changed something."""
         self.operations = 0
-        """How many operations all changes took together."""
+        """Total number of operations across all changes."""
         self.obstacles: dict[str, str] = {}
-        """Sandboxes that cannot be made, and why: what a broken machine would say."""
+        """Error message for each sandbox whose creation should fail, by sandbox ID."""
         self.listening: AbstractSet[tuple[str, int]] | None = None
-        """Ports (protocol, number) that every task listens on; None: nobody can tell."""
+        """The (protocol, port) pairs that every task listens on, or None if listing fails."""
         self.taken: AbstractSet[tuple[str, int]] = frozenset()
-        """Ports that other programs of the node listen on."""
+        """Ports that other programs on the host listen on."""
         self.has_reachable_ports = True
         """See `Driver.has_reachable_ports`."""
         self.tunnel_key = b""
-        """See `Driver.tunnel_key`; once a plan has a seal, a made-up one."""
+        """See `Driver.tunnel_key`; a dummy key while the plan uses encryption."""
         self._directory = run_directory
         self._state = NodeState()
         self._services: dict[Address, RoundRobin[Address]] = {}
@@ -63,7 +63,7 @@ class MemoryDriver:
         return ApplyResult(broken)
 
     async def tunnels(self, now: float) -> TunnelStats | None:
-        """See `Driver.tunnels`; every peer has just answered."""
+        """See `Driver.tunnels`. Every peer reports a handshake at `now` (Unix time)."""
         encryption = self.plan.encryption
         if encryption is None:
             return None
@@ -74,7 +74,7 @@ class MemoryDriver:
         """See `Driver.probe_tunnels`."""
 
     async def measure_paths(self) -> PathMtus | None:
-        """See `Driver.measure_paths`; there are no ways."""
+        """See `Driver.measure_paths`. There is no network to measure."""
 
     def _balance(self, plan: NodePlan) -> None:
         services = {
@@ -95,18 +95,18 @@ class MemoryDriver:
             )
 
     async def run(self) -> None:
-        """See `Driver.run`; nobody breaks anything here."""
+        """See `Driver.run`. There is no background work."""
         await asyncio.Event().wait()
 
     async def invalidate(self) -> None:
         """See `Driver.invalidate`."""
 
     def sandbox_path(self, sandbox_id: str) -> Path:
-        """See `Driver.sandbox_path`; nothing exists there."""
+        """See `Driver.sandbox_path`. The path does not exist."""
         return self._directory / f"t-{sandbox_id}"
 
     def run_in_sandbox(self, sandbox_id: str, call: Callable[[], T]) -> T:
-        """See `Driver.run_in_sandbox`; there is one namespace for all."""
+        """See `Driver.run_in_sandbox`. All sandboxes share the test's namespace."""
         if sandbox_id not in self._state.sandboxes:
             raise FileNotFoundError(f"no sandbox {sandbox_id}")
         return call()
@@ -115,7 +115,7 @@ class MemoryDriver:
         """See `Driver.open_ports`."""
         found = self.taken if sandbox_id is None else self.listening
         if found is None:
-            raise OSError("nobody can tell")
+            raise OSError("failed to list listening sockets")
         return found
 
     def stats(self) -> DriverStats:
@@ -130,12 +130,12 @@ class MemoryDriver:
         return sandbox_id in self._state.sandboxes
 
     def connect(self, vip: Address) -> Address | None:
-        """Return the backend that a new connection to `vip` would reach; None: refused."""
+        """Return the backend for a new connection to `vip`, or None if it would be refused."""
         picker = self._services.get(vip)
         return None if picker is None else picker.pick()
 
     def connect_port(self, protocol: Protocol, port: int) -> tuple[Address, int] | None:
-        """Return the backend that a client of a published port would reach; None: refused."""
+        """Return the backend for a client of a published port, or None if it would be refused."""
         picker = self._ports.get((protocol, port))
         return None if picker is None else picker.pick()
 

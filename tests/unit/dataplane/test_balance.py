@@ -1,4 +1,4 @@
-"""Round robin by property: exact, and steady across changes."""
+"""Property tests: round-robin selection is even, and keeps its position across changes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_each_backend_gets_the_same_share(backends: tuple[int, ...], rounds: int
 
 
 @given(BACKENDS, BACKENDS, st.integers(0, 20))
-def test_after_a_change_the_turn_goes_on(
+def test_rotation_continues_after_backends_change(
     before: tuple[int, ...], after: tuple[int, ...], picks: int
 ) -> None:
     picker = RoundRobin(before)
@@ -32,5 +32,5 @@ def test_after_a_change_the_turn_goes_on(
     assert picker.pick() == (following[0] if following else after[0])
 
 
-def test_nobody_is_picked_from_nobody() -> None:
+def test_pick_returns_none_without_backends() -> None:
     assert RoundRobin[int](()).pick() is None

@@ -1,4 +1,4 @@
-"""Operations lead from any state to any other, and never point at what is not there."""
+"""Operations turn any state into any other, and never refer to an object that does not exist."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ REPLICAS = tuple(Replica(f"r{number}", 1 + number % 3, 10 + number) for number i
 
 @st.composite
 def worlds(draw: st.DrawFn) -> NodeState:
-    """Return what node 1 must hold in some world, or without a cluster."""
+    """Generate the desired state of node 1 in a random cluster, or outside any cluster."""
     if draw(st.integers(0, 9)) == 0:
         return desired_state(NodePlan())
     replicas = draw(st.sets(st.sampled_from(REPLICAS)))
@@ -54,7 +54,7 @@ def is_encrypted(segment: Segment | None) -> bool:
 
 @dataclass
 class ModelNode:
-    """What a driver would hold: enough of one to check the order of operations."""
+    """A model of a node's kernel state, detailed enough to check the order of operations."""
 
     base: Base | None = None
     peers: dict[int, Peer] = field(default_factory=dict[int, Peer])
@@ -196,7 +196,7 @@ def check(node: ModelNode, desired: NodeState) -> None:
 
 @given(st.lists(worlds(), min_size=1, max_size=5))
 @settings(max_examples=100, deadline=None)
-def test_operations_lead_through_any_sequence_of_states(states: list[NodeState]) -> None:
+def test_operations_reach_each_state_of_any_sequence(states: list[NodeState]) -> None:
     node, found = ModelNode(), NodeState()
     for desired in states:
         perform(node, found, desired)
@@ -209,7 +209,7 @@ def test_equal_states_need_no_operation(state: NodeState) -> None:
     assert diff.operations(state, state) == ()
 
 
-def test_network_that_takes_over_a_vni_waits_until_it_is_free() -> None:
+def test_network_is_removed_before_its_vni_is_reused() -> None:
     plan = World(1, REPLICAS[:1], ()).plan(1)
     renamed = replace(
         plan,
@@ -246,7 +246,7 @@ CLIENT = REPLICAS[3]
 FULL = World(3, (*WEB, CLIENT), WEB)
 
 
-def test_draining_backend_loses_its_datagram_flows_only() -> None:
+def test_draining_backend_loses_only_its_udp_flows() -> None:
     drained = WEB[1]
 
     drains = replace(FULL, backends=WEB[:1])
@@ -258,7 +258,7 @@ def test_draining_backend_loses_its_datagram_flows_only() -> None:
     }
 
 
-def test_endpoint_that_is_gone_loses_all_its_flows() -> None:
+def test_removed_endpoint_loses_all_its_flows() -> None:
     drained = replace(FULL, backends=WEB[:1])
 
     gone = replace(drained, replicas=(WEB[0], CLIENT))
@@ -269,7 +269,7 @@ def test_endpoint_that_is_gone_loses_all_its_flows() -> None:
     }
 
 
-def test_backend_on_a_node_that_is_gone_loses_all_its_flows() -> None:
+def test_backend_loses_all_its_flows_when_its_node_is_removed() -> None:
     gone = replace(FULL, nodes=1, replicas=(WEB[0], CLIENT), backends=WEB[:1])
 
     for before in (FULL, replace(FULL, backends=WEB[:1])):
@@ -278,7 +278,7 @@ def test_backend_on_a_node_that_is_gone_loses_all_its_flows() -> None:
         assert WEB[1].node in {peer.index for peer in last.peers}
 
 
-def test_datagrams_are_balanced_anew_where_they_could_not_be_before() -> None:
+def test_udp_flows_are_flushed_when_first_backend_appears() -> None:
     def early(before: World) -> set[diff.Operation]:
         todo = diff.operations(desired_state(before.plan(1)), desired_state(FULL.plan(1)))
         return {operation for operation in todo if isinstance(operation, diff.FlushUnbalanced)}
@@ -290,7 +290,7 @@ def test_datagrams_are_balanced_anew_where_they_could_not_be_before() -> None:
     assert early(replace(FULL, backends=WEB[:1])) == set()
 
 
-def test_rules_are_written_again_with_the_devices_they_hang_on() -> None:
+def test_rules_are_rewritten_when_base_is_recreated() -> None:
     desired = desired_state(FULL.plan(1))
     found = replace(desired, base=desired_state(FULL.plan(1), uplink_mtu=1300).base)
 
@@ -298,7 +298,7 @@ def test_rules_are_written_again_with_the_devices_they_hang_on() -> None:
     assert [operation.before for operation in written] == [None]
 
 
-def test_endpoints_are_those_of_all_nodes() -> None:
+def test_endpoints_include_local_and_remote_ones() -> None:
     without = desired_state(replace(FULL, replicas=(WEB[0], CLIENT), backends=WEB[:1]).plan(1))
     full = desired_state(FULL.plan(1))
 
@@ -307,8 +307,8 @@ def test_endpoints_are_those_of_all_nodes() -> None:
     assert (NETWORK, WEB[1].address) not in diff.endpoints(without)
 
 
-def test_nothing_was_balanced_where_there_was_no_service_or_no_sandbox() -> None:
-    """What is read back may have been flushed by somebody."""
+def test_services_are_new_only_if_sandbox_had_none() -> None:
+    """An observed state never counts as new, because another program may have flushed its rules."""
     plan = FULL.plan(1)
     networks = tuple(replace(network, services=()) for network in plan.networks)
     nothing, empty = NodeState(), desired_state(replace(plan, networks=networks))
@@ -325,7 +325,7 @@ def is_new(found: NodeState, desired: NodeState) -> set[bool]:
     return {operation.is_new for operation in todo if isinstance(operation, diff.SetServices)}
 
 
-def test_own_index_among_the_peers_is_no_peer() -> None:
+def test_own_index_is_ignored_among_peers() -> None:
     plan = World(2, (), ()).plan(1)
     own = Peer(1, IPv4Address("198.18.0.1"))
 

@@ -1,4 +1,4 @@
-"""The memory driver keeps the promises that the kernel driver's tests in tests/netns check."""
+"""The in-memory driver has the guarantees that tests/netns checks for the kernel driver."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ WEB = (Replica("a", 1, 11), Replica("b", 2, 12), Replica("c", 3, 13))
 WORLD = World(3, WEB, WEB)
 
 
-async def test_virtual_address_balances_exactly() -> None:
+async def test_vip_is_balanced_evenly() -> None:
     driver = MemoryDriver()
     await driver.apply(WORLD.plan(1))
 
@@ -23,7 +23,7 @@ async def test_virtual_address_balances_exactly() -> None:
     )
 
 
-async def test_published_port_balances_exactly() -> None:
+async def test_published_port_is_balanced_evenly() -> None:
     driver = MemoryDriver()
     await driver.apply(WORLD.plan(2))
     answers = Counter(driver.connect_port(Protocol.TCP, PUBLISHED) for _ in range(90))
@@ -31,7 +31,7 @@ async def test_published_port_balances_exactly() -> None:
     assert answers == {(replica.gateway_address, TCP_PORT): 30 for replica in WEB}
 
 
-async def test_without_backends_nothing_answers() -> None:
+async def test_connections_are_refused_without_backends() -> None:
     driver = MemoryDriver()
     await driver.apply(replace(WORLD, backends=()).plan(1))
 
@@ -40,7 +40,7 @@ async def test_without_backends_nothing_answers() -> None:
     assert driver.connect_port(Protocol.UDP, PUBLISHED) is None
 
 
-async def test_equal_plan_costs_no_operation() -> None:
+async def test_unchanged_plan_causes_no_operations() -> None:
     driver = MemoryDriver()
     await driver.apply(WORLD.plan(1))
     operations = driver.operations
@@ -50,7 +50,7 @@ async def test_equal_plan_costs_no_operation() -> None:
     assert (driver.operations, driver.applied) == (operations, 1)
 
 
-async def test_change_keeps_the_turn() -> None:
+async def test_rotation_continues_after_plan_changes() -> None:
     driver = MemoryDriver()
     await driver.apply(WORLD.plan(1))
     first = [driver.connect(VIP) for _ in range(2)]
@@ -61,7 +61,7 @@ async def test_change_keeps_the_turn() -> None:
     assert first + second == [a, b, a, b]
 
 
-async def test_sandboxes_come_and_go_with_the_plan() -> None:
+async def test_sandboxes_are_created_and_removed_with_the_plan() -> None:
     driver = MemoryDriver()
     await driver.apply(WORLD.plan(1))
     assert driver.has_sandbox("a")

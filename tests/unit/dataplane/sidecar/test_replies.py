@@ -117,7 +117,7 @@ def has_canary() -> bool:
 async def hostile_dns(
     directory: Path, descriptors: Sequence[int] = ()
 ) -> AsyncGenerator[tuple[DnsController, asyncio.Queue[float]]]:
-    """Yield a keeper whose sidecar disconnects after each reply, and the times of the replies."""
+    """Yield a controller whose sidecar disconnects after each reply, and the reply times."""
     status = dns.DnsStatus(frozenset(it.id for it in PLAN.sandboxes), {"queries": 1, "unknown": 2})
     times = asyncio.Queue[float]()
 

@@ -40,10 +40,10 @@ def module(name):
     return importlib.import_module(f"dataplane.{name}")
 """
 START_DNS = """
-client, keeper, messages = (module(f"companion.{it}") for it in ("client", "keeper", "messages"))
+client, control, messages = (module(f"companion.{it}") for it in ("client", "keeper", "messages"))
 async def main():
     path = directory / "companion-old.sock"
-    module("detached").start_detached(keeper._PROGRAM, path, directory / keeper.LOG)
+    module("detached").start_detached(control._PROGRAM, path, directory / control.LOG)
     sidecar = client.Client(path)
     await sidecar.name(messages.decode_names((directory / "names").read_bytes(), {}))
     await sidecar.serve("in-red", descriptors)
