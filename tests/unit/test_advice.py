@@ -58,7 +58,7 @@ def test_hivewire_has_what_messages_name(command: str) -> None:
         following = found.get_command(context, words.pop(0))
         assert following is not None, command
         found = following
-    known = {name for parameter in found.params for name in parameter.opts}
+    known = {name for parameter in found.get_params(context) for name in parameter.opts}
     assert known.issuperset(options(words)), command
 
 

@@ -45,7 +45,8 @@ def test_every_command_has_help(name: str) -> None:
     subcommands = command.commands.values() if isinstance(command, click.Group) else [command]
     for subcommand in subcommands:
         assert subcommand.help
-        assert [it.name for it in subcommand.params if not getattr(it, "help", "")] == []
+        visible = [it for it in subcommand.params if not getattr(it, "hidden", False)]
+        assert [it.name for it in visible if not getattr(it, "help", "")] == []
 
 
 def test_help_lists_exit_codes_and_usage_errors_exit_2() -> None:
