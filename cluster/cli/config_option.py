@@ -97,7 +97,8 @@ def _defaults(
 
 def _check_type(option: click.Option, value: object) -> None:
     """Reject values that click would coerce, such as `true` for a port or "no" for a flag."""
-    expected, description = (str, "a string")
+    expected: type[object] = str
+    description = "a string"
     if option.is_flag:
         expected, description = bool, "true or false"
     elif isinstance(option.type, click.types.IntParamType):

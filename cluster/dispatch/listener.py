@@ -166,7 +166,7 @@ class ControlPort:
             self._failed += 1
             logger.debug("no handshake: address=%s error=%r", host, error)
             # Its frames and it hold each other, and the buffers of TLS: some 60 KB until cycles are
-            # looked for, which is seldom (see `node.footprint`).
+            # looked for, which is seldom (see `node.process.memory_tuning`).
             error.__traceback__ = None
         finally:
             if connection.transport is None:

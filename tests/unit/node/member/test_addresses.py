@@ -31,7 +31,7 @@ ELSEWHERE = "192.0.2.7"
 
 
 @pytest.mark.parametrize(
-    ("asked", "chosen"),
+    ("requested", "chosen"),
     [
         ("10.0.0.2", "10.0.0.2"),
         ("192.168.7.1", "192.168.7.1"),
@@ -50,7 +50,7 @@ def test_data_path_rejects_nonlocal_address() -> None:
 
 
 @pytest.mark.parametrize(
-    ("asked", "chosen"),
+    ("requested", "chosen"),
     [
         ("10.0.0.2", ("10.0.0.2", 2377)),
         ("eth1:4000", ("172.16.0.1", 4000)),
