@@ -135,7 +135,7 @@ class Replacements:
                 self._stop(task, TaskState.SHUTDOWN)
 
     def _hide_failed_update(self, original: Task, slot: Slot) -> None:
-        """Keep the canceled tasks of a paused update from giving the replacement their spec."""
+        """Hide the canceled tasks of a paused update, so the replacement keeps the old spec."""
         if is_paused(self._service):
             self._hidden.update(
                 it.id
@@ -155,7 +155,10 @@ class Replacements:
         return self._service.spec.mode.is_job and task.status.state is TaskState.COMPLETE
 
     def _can_keep(self, task: Task, slot: Slot) -> bool:
-        """Return False for a task that never reached its node, or that an update replaces."""
+        """Return whether a task on a DOWN node can be kept in case the node returns.
+
+        It cannot be kept if it was never assigned, or if an update is replacing it.
+        """
         return (
             task.status.state >= TaskState.ASSIGNED
             and (is_paused(self._service) or not is_outdated(self._service, task))

@@ -163,7 +163,7 @@ class Rollout:
         return False
 
     def _awaits_node(self, slot: Slot) -> bool:
-        """Return whether the slot's task is pending because of the node that ran the slot."""
+        """Return whether the slot's task is waiting for the slot's previous node to return."""
         earlier, spec = slot.tasks[:-1], self._service.spec
         if is_node_bound(spec.task, spec.labels) or is_at_most_one(spec.task, spec.labels):
             return any(it.serving_since or is_interruption(it.status) for it in earlier)

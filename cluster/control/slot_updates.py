@@ -341,7 +341,7 @@ class SlotUpdates:
         return with_changes(slot, changes), changes
 
     def _kept(self, slot: Slot) -> tuple[Task, ...]:
-        """Return the old task, the new task, or both while one replaces the other."""
+        """Return the tasks of the slot that keep running: the old one, the new one, or both."""
         previous, old, new = slot.tasks[-2], slot.predecessor, slot.newest
         has_exited = should_run(previous) and previous.status.state in SELF_TERMINATED
         if has_exited and new.moved_from == previous.id and new.status.state < TaskState.STARTING:

@@ -218,7 +218,12 @@ class StatefulPlacement:
         return Restriction(nodes, "; ".join(reasons)) if reasons and nodes is not None else None
 
     def preference(self, task: Task, restriction: Restriction | None) -> Restriction | None:
-        """Return the nodes to try first, among those that `restriction` allows."""
+        """Return the nodes to try first for a task with volumes, or None without a preference.
+
+        The result is a subset of the nodes that `restriction` allows. It avoids nodes on which
+        another replica uses the same volume, and favors nodes that have its moved data or its
+        readers.
+        """
         if task.node is not None or not task.spec.mounts:
             return None
         allowed = self._nodes if restriction is None else restriction.nodes
@@ -257,7 +262,7 @@ class StatefulPlacement:
         return changes
 
     def _required(self, task: Task, mount: Mount) -> list[VolumeBinding]:
-        """Return the bindings among whose nodes the task must run; empty if there is no limit."""
+        """Return the bindings whose nodes the task is limited to, or an empty list for no limit."""
         if task.service not in self._adopted:
             self._adopted.add(task.service)
             for binding in _unrecorded_bindings(self._snapshot, task.service):
@@ -292,10 +297,10 @@ class StatefulPlacement:
     def _belongs_to_sibling(
         self, binding: VolumeBinding, task: Task, bindings: Iterable[VolumeBinding]
     ) -> bool:
-        """Return whether another replica of the task's service has the files of a binding.
+        """Return whether the volume of a binding holds the data of another replica of the service.
 
-        It may have taken them over from a removed service. Replicas that shared them under the old
-        name continue to.
+        That replica may have inherited the volume from a removed service. Replicas that shared a
+        volume under the old service name continue to share it.
         """
         if binding.service == task.service_name:
             return binding.slot not in (0, task.slot)
@@ -408,7 +413,10 @@ def _last_scheduled(tasks: Group) -> list[Task]:
 
 
 def _unrecorded_bindings(snapshot: Snapshot, service: ServiceId) -> Iterator[VolumeBinding]:
-    """Derive bindings from tasks. A live task overrides the table; history only fills gaps."""
+    """Yield the volume bindings that a service's tasks imply but the snapshot lacks.
+
+    A live task overrides an existing binding. An ended task only adds a missing one.
+    """
     if service not in snapshot.services:
         return
     for task in snapshot.tasks.by_service.get(service, NO_TASKS).derive(_last_scheduled):

@@ -122,7 +122,7 @@ def _h2_conflict(
 
 
 def _overlap(certified: Collection[str], own: Collection[str], other: Collection[str]) -> set[str]:
-    """Return the certified hostnames that are routed to `other`; exact names precede wildcards."""
+    """Return the certificate's hostnames that route to `other`. Exact names beat wildcards."""
     return {name for name in other if covers(certified, name)} | {
         name for name in certified if name not in own and covers(other, name)
     }
