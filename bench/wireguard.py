@@ -23,7 +23,7 @@ from bench.peers import need, running
 from bench.report import ratio, say
 from dataplane.plan import VXLAN_PORT
 from dataplane.state import VXLAN_BYTES
-from tests.netns.encrypted import PORT, TUNNEL_MTU, SealedNode, two_sealed_nodes
+from tests.netns.encrypted import PORT, TUNNEL_MTU, WireGuardNode, two_wireguard_nodes
 from tests.netns.lab import ping
 
 ROUNDS = 4
@@ -33,7 +33,7 @@ _CONTROL = Path("/var/run/wireguard")
 _START_S_MAX = 10.0
 _OVERLAY = IPv4Address("10.254.0.0")
 
-Nodes = tuple[SealedNode, SealedNode]
+Nodes = tuple[WireGuardNode, WireGuardNode]
 Places = tuple[Path, ...]
 """Of the nodes, their network namespaces."""
 
@@ -56,7 +56,7 @@ def main() -> None:
 async def _measure(join: Callable[[Nodes], AbstractAsyncContextManager[Places]]) -> float:
     with tempfile.TemporaryDirectory(prefix="hivewire-bench-") as name:
         directory = Path(name)
-        with two_sealed_nodes(directory) as nodes:
+        with two_wireguard_nodes(directory) as nodes:
             async with join(nodes) as (client, server):
                 _make_overlay((client, server), nodes)
                 await ping(client, _OVERLAY + 2)
@@ -85,11 +85,11 @@ def _make_overlay(places: Places, nodes: Nodes) -> None:
 async def _speakers(nodes: Nodes) -> AsyncGenerator[Places]:
     """Join the nodes by speakers, which end with the nodes; yield where the tunnels are."""
     first, second = nodes
-    speakers = [node.start_speaker() for node in nodes]
+    speakers = [node.start_sidecar() for node in nodes]
     keys = [speaker.public_key() for speaker in speakers]
     speakers[0].set_peers([second.as_peer(keys[1])])
     speakers[1].set_peers([first.as_peer(keys[0])])
-    yield tuple(node.sealed for node in nodes)
+    yield tuple(node.inner for node in nodes)
     for speaker in speakers:
         speaker.close()
 

@@ -6,7 +6,7 @@ import os
 import shutil
 import subprocess
 
-from dataplane.kernel.preflight import user_namespace_trouble
+from dataplane.kernel.preflight import user_namespace_error
 from dataplane.kernel.rules.nftables import find_nft
 
 NAMESPACE_OPTIONS = ("--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child")
@@ -33,6 +33,6 @@ def unmet_requirement() -> str:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if not done.returncode:
         return ""
-    if is_rootless and (problem := user_namespace_trouble()):
+    if is_rootless and (problem := user_namespace_error()):
         return problem
     return f"failed to set up a network namespace ({done.stderr.strip()}). {_PRIVILEGES}"

@@ -53,7 +53,7 @@ def run_daemon(config: NodeConfig) -> None:
         if problems := [*preflight.missing(), *seccomp.missing()]:
             raise FailedPreconditionError("; ".join(problems))
         limitations = run_in_namespace(
-            config.node_namespace, lambda: [*preflight.degraded(), *firewalls.dropping()]
+            config.node_namespace, lambda: [*preflight.degraded(), *firewalls.find_conflicts()]
         )
         for limitation in [*limitations, *missing_programs()]:
             logger.warning("host check reported a problem: detail=%s", limitation)

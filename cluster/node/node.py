@@ -107,7 +107,7 @@ class Node:
     async def warnings(self) -> Sequence[str]:
         """Return warnings about missing programs, firewall rules and resource pressure."""
         node = self._config.node_namespace
-        dropping = await asyncio.to_thread(run_in_namespace, node, firewalls.dropping)
+        dropping = await asyncio.to_thread(run_in_namespace, node, firewalls.find_conflicts)
         warnings = [*missing_programs(), *dropping]
         if shortages := describe_conditions(self._conditions):
             warnings.append(f"this node {shortages}: see `hivewire doctor`")

@@ -9,7 +9,7 @@ from cluster.model.node import Feature
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.container import RUNTIME
 from cluster.runtime.id_map import has_user
-from dataplane.kernel.encryption import can_seal
+from dataplane.kernel.encryption import can_encrypt
 
 _UNPRIVILEGED_UID = 1000
 
@@ -34,7 +34,7 @@ def find_features(cgroups: Cgroups, *, is_rootless: bool) -> frozenset[Feature]:
         Feature.LIMITS: cgroups.version != 0,
         Feature.USERS: has_user(_UNPRIVILEGED_UID),
         Feature.IMAGES: not missing_programs(),
-        Feature.ENCRYPTION: can_seal(),
+        Feature.ENCRYPTION: can_encrypt(),
         Feature.CLEAR_NETWORKS: not is_rootless,
     }
     return frozenset(feature for feature, is_there in found.items() if is_there)

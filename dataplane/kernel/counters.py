@@ -39,12 +39,14 @@ class KernelMeter:
 
     async def counters(self) -> Counters:
         """See `Meter.counters`."""
-        read = partial(_read_counters, self.run_directory / names.PINS, self.plan)
+        read = partial(_read_counters, self.run_directory / names.NETNS_DIRECTORY, self.plan)
         return await asyncio.to_thread(run_in_namespace, self.node, read)
 
     async def backends(self, targets: Collection[str]) -> dict[str, set[frozenset[str]]]:
         """See `Meter.backends`."""
-        read = partial(_read_backends, self.run_directory / names.PINS, self.plan, targets)
+        read = partial(
+            _read_backends, self.run_directory / names.NETNS_DIRECTORY, self.plan, targets
+        )
         return await asyncio.to_thread(run_in_namespace, self.node, read)
 
 
@@ -69,10 +71,10 @@ def _read_backends(
 ) -> dict[str, set[frozenset[str]]]:
     found: dict[str, set[frozenset[str]]] = {}
     for target in targets:
-        scope, _, place = target.partition("/")
+        scope, _, key = target.partition("/")
         if scope in set(Protocol):
-            found[target] = {_read_chain(names.port_chain(scope, place))}
-        read = partial(_read_chain, names.vip_chain(place))
+            found[target] = {_read_chain(names.port_chain(scope, key))}
+        read = partial(_read_chain, names.vip_chain(key))
         for sandbox in plan.sandboxes:
             if any(interface.network == scope for interface in sandbox.interfaces):
                 with contextlib.suppress(OSError):
@@ -119,7 +121,7 @@ def _read_chain(chain: str) -> frozenset[str]:
     return frozenset(socket.inet_ntoa(value[:4]) for value in values or constants)
 
 
-def _elements(channel: Channel, name: str) -> list[dumps.Element]:
+def _elements(channel: Channel, name: str) -> list[dumps.SetElement]:
     return dumps.read_elements(channel.dump(dumps.list_elements(names.TABLE, name)))
 
 

@@ -38,15 +38,15 @@ from dataplane.diff import (
 from dataplane.driver import ApplyResult, Driver, DriverError, DriverStats, PathMtus, T, TunnelStats
 from dataplane.kernel import encryption, forwarding, names, pmtu, resets
 from dataplane.kernel.deferred_flows import DeferredFlows
-from dataplane.kernel.executor import Executor, Failures, subject
-from dataplane.kernel.features import find_abilities
+from dataplane.kernel.executor import Executor, OperationFailures, subject
+from dataplane.kernel.features import detect_features
 from dataplane.kernel.listeners import open_ports
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.observe import observe
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import find_nft
 from dataplane.kernel.uplink import device_mtu
-from dataplane.kernel.watch import Drift, Watch
+from dataplane.kernel.watch import Drift, DriftWatcher
 from dataplane.plan import OVERLAY_MTU, NodePlan
 from dataplane.state import NodeState, Port, desired_state
 
@@ -56,9 +56,9 @@ _VXLAN_OVERHEAD_BYTES = 50
 _ERRORS_SHOWN_MAX = 3
 SETTLE_S = 0.2
 """Between the first notice of a change by others and its repair: most come in bursts."""
-REPAIRS_A_MINUTE = 20
+REPAIRS_PER_MINUTE_MAX = 20
 _ALL = KernelFeatures()
-_Later = FlushRemovedBackends | FlushUnbalanced
+_Deferred = FlushRemovedBackends | FlushUnbalanced
 
 
 class KernelDriver:
@@ -81,15 +81,15 @@ class KernelDriver:
     ) -> None:
         self._on_new_key = on_new_key
         self._run_directory = run_directory
-        self._directory = run_directory / names.PINS
+        self._directory = run_directory / names.NETNS_DIRECTORY
         self._node = node
-        wire = None if node is None else _Outside().open_wire
-        self._surroundings = encryption.UnderlayConfig(wire, keepalive_s)
+        open_socket = None if node is None else _HostThread().open_udp_socket
+        self._underlay_config = encryption.UnderlayConfig(open_socket, keepalive_s)
         self._usable = kernel
         self._lock = asyncio.Lock()
         # An application that was cancelled goes on in its thread: the next one waits for it.
         self._running = threading.Lock()
-        self._performer: Executor | None = None
+        self._executor: Executor | None = None
         self._state: NodeState | None = None
         """What the node holds; None: not known."""
         self._stats = DriverStats()
@@ -99,7 +99,7 @@ class KernelDriver:
         self._is_due = asyncio.Event()
         self._plan: NodePlan | None = None
         """What was applied last, as a whole."""
-        self._watch: Watch | None = None
+        self._watch: DriftWatcher | None = None
         """None: nobody hears what others change."""
         self._tunnel_key: bytes | None = None
         """None: not looked at yet."""
@@ -119,10 +119,10 @@ class KernelDriver:
         change of this node's network is repaired at once.
         """
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._forget())
-            group.create_task(self._guard())
+            group.create_task(self._flush_deferred())
+            group.create_task(self._watch_for_drift())
 
-    async def _forget(self) -> None:
+    async def _flush_deferred(self) -> None:
         """Forget one flow after the other.
 
         Each takes as long as looking at all connections of the machine; it rests that long.
@@ -130,46 +130,46 @@ class KernelDriver:
         while True:
             await self._is_due.wait()
             self._is_due.clear()
-            took_s = await asyncio.to_thread(self._on_node, self._forget_one)
+            took_s = await asyncio.to_thread(self._on_node, self._flush_one)
             if self._deferred or (self._unchecked and self._state is not None):
                 self._is_due.set()
             await asyncio.sleep(took_s)
 
-    async def _guard(self) -> None:
+    async def _watch_for_drift(self) -> None:
         """Repair what others change, as soon as the kernel tells of it."""
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         try:
-            watch = self._on_node(lambda: Watch(self._directory))
+            watch = self._on_node(lambda: DriftWatcher(self._directory))
         except OSError as error:
             logger.warning("changes by others are only noticed within minutes: error=%s", error)
             return
         with contextlib.closing(watch):
             self._watch = watch
             try:
-                await self._repair_for_ever(watch)
+                await self._repair_forever(watch)
             finally:
                 self._watch = None
 
-    async def _repair_for_ever(self, watch: Watch) -> None:
+    async def _repair_forever(self, watch: DriftWatcher) -> None:
         clock = asyncio.get_running_loop().time
-        repairs = deque[float](maxlen=REPAIRS_A_MINUTE)
+        repairs = deque[float](maxlen=REPAIRS_PER_MINUTE_MAX)
         while True:
             await watch.wait()
             await asyncio.sleep(SETTLE_S)
-            if len(repairs) == REPAIRS_A_MINUTE:
+            if len(repairs) == REPAIRS_PER_MINUTE_MAX:
                 # Some program insists: it is not to be fought with all of a processor's time.
                 await asyncio.sleep(repairs[0] + 60 - clock())
             if await self._repair(watch):
                 repairs.append(clock())
 
-    async def _repair(self, watch: Watch) -> bool:
+    async def _repair(self, watch: DriftWatcher) -> bool:
         """Apply the last plan again if others have changed something; return whether they have."""
         async with self._lock:
-            damage, plan = self._on_node(lambda: self._look(watch)), self._plan
-            if not damage or plan is None or plan.underlay is None:
+            drift, plan = self._on_node(lambda: self._read_drift(watch)), self._plan
+            if not drift or plan is None or plan.underlay is None:
                 return False
             try:
-                await self._apply_in_thread(plan, damage)
+                await self._apply_in_thread(plan, drift)
             except DriverError as error:
                 logger.warning("not repaired, will retry: error=%s", error)
         return True
@@ -201,20 +201,20 @@ class KernelDriver:
         """See `Driver.probe_tunnels`."""
         plan = self._plan
         if plan is not None and plan.encryption is not None:
-            await asyncio.to_thread(encryption.greet, self._directory, plan.encryption.peers)
+            await asyncio.to_thread(encryption.probe_peers, self._directory, plan.encryption.peers)
 
     async def measure_paths(self) -> PathMtus | None:
         """See `Driver.measure_paths`."""
         plan = self._plan
         if plan is None or plan.underlay is None:
             return None
-        wanted = _fitting_mtu(plan.underlay.address) + _VXLAN_OVERHEAD_BYTES
+        desired = _vxlan_mtu(plan.underlay.address) + _VXLAN_OVERHEAD_BYTES
         try:
-            longest = await asyncio.to_thread(pmtu.measure, plan.underlay, plan.peers, wanted)
+            longest = await asyncio.to_thread(pmtu.measure, plan.underlay, plan.peers, desired)
         except OSError as error:
             logger.warning("cannot measure the ways to other nodes: error=%s", error)
             return None
-        return PathMtus(wanted, longest)
+        return PathMtus(desired, longest)
 
     def sandbox_path(self, sandbox_id: str) -> Path:
         """See `Driver.sandbox_path`."""
@@ -247,13 +247,13 @@ class KernelDriver:
 
     def stats(self) -> DriverStats:
         """See `Driver.stats`."""
-        forgotten = 0 if self._performer is None else self._performer.forgotten
+        forgotten = 0 if self._executor is None else self._executor.forgotten
         return replace(self._stats, forgotten=forgotten, dropped=self._deferred.dropped)
 
-    async def _apply_in_thread(self, plan: NodePlan, damage: Drift | None = None) -> ApplyResult:
+    async def _apply_in_thread(self, plan: NodePlan, drift: Drift | None = None) -> ApplyResult:
         key = self.tunnel_key
         try:
-            return await asyncio.to_thread(self._on_node, lambda: self._apply(plan, damage))
+            return await asyncio.to_thread(self._on_node, lambda: self._apply(plan, drift))
         finally:
             if self.tunnel_key != key:
                 self._on_new_key()
@@ -261,30 +261,30 @@ class KernelDriver:
     def _on_node(self, function: Callable[[], T]) -> T:
         return run_in_namespace(self._node, function)
 
-    def _apply(self, plan: NodePlan, damage: Drift | None = None) -> ApplyResult:
+    def _apply(self, plan: NodePlan, drift: Drift | None = None) -> ApplyResult:
         with self._running:
             started = time.perf_counter()
-            performer = self._prepare()
+            executor = self._prepare()
             watch = self._watch
-            if damage or (watch is not None and (damage := self._look(watch))):
-                performer.doubt(damage.tables)
+            if drift or (watch is not None and (drift := self._read_drift(watch))):
+                executor.invalidate_tables(drift.tables)
                 self._state = None
-            wanted = self._wanted(plan)
+            desired = self._desired(plan)
             found, self._state = self._state, None
             corrected, is_observed = list[str](), found is None
             unreadable: dict[str, str] = {}
-            reachable = wanted
+            reachable = desired
             if found is None:
-                found, corrected, unreadable = self._observe(performer, wanted)
+                found, corrected, unreadable = self._observe(executor, desired)
                 # What cannot be looked at is left as it is: a task may be running in there.
-                kept = {s: v for s, v in wanted.sandboxes.items() if s not in unreadable}
-                reachable = replace(wanted, sandboxes=kept)
+                kept = {s: v for s, v in desired.sandboxes.items() if s not in unreadable}
+                reachable = replace(desired, sandboxes=kept)
             if not self._stats.applications:
                 self._unchecked = list(found.sandboxes)
             todo = operations(found, reachable)
-            self._deferred.add((o for o in todo if isinstance(o, _Later)), wanted)
-            todo = tuple(o for o in todo if not isinstance(o, _Later))
-            failures = self._perform(todo, found, wanted, corrected)
+            self._deferred.add((o for o in todo if isinstance(o, _Deferred)), desired)
+            todo = tuple(o for o in todo if not isinstance(o, _Deferred))
+            failures = self._execute(todo, found, desired, corrected)
             failures.sandboxes.update(unreadable)
             if is_observed and plan == self._plan and (todo or corrected):
                 repaired = ", ".join(dict.fromkeys((*map(subject, todo), *corrected)))
@@ -293,10 +293,10 @@ class KernelDriver:
                 self._tunnel_key = self._read_tunnel_key()
             self._plan = None if failures else plan
             if not failures:
-                self._state = wanted
+                self._state = desired
             if watch is not None:
                 watch.follow()
-                watch.skip(has_author=performer.nft.is_in_process)
+                watch.skip(is_nft_in_process=executor.nft.is_in_process)
             before = self._stats
             self._stats = replace(
                 before,
@@ -310,25 +310,29 @@ class KernelDriver:
                 more = len(failures.node) - _ERRORS_SHOWN_MAX
                 suffix = f"; and {more} more" if more > 0 else ""
                 raise DriverError("; ".join(failures.node[:_ERRORS_SHOWN_MAX]) + suffix)
-            return _outcome(failures, wanted)
+            return _apply_result(failures, desired)
 
-    def _wanted(self, plan: NodePlan) -> NodeState:
+    def _desired(self, plan: NodePlan) -> NodeState:
         host = self._forwarding(forwarding.host_settings)
         return desired_state(plan, self._uplink_mtu(plan), self._state, host)
 
-    def _perform(
-        self, todo: tuple[Operation, ...], found: NodeState, wanted: NodeState, corrected: list[str]
-    ) -> Failures:
+    def _execute(
+        self,
+        todo: tuple[Operation, ...],
+        found: NodeState,
+        desired: NodeState,
+        corrected: list[str],
+    ) -> OperationFailures:
         """Perform operations, with forwarding enabled only while the filter is installed.
 
         The names of the sysctls that had to be enabled are appended to `corrected`.
         """
-        if wanted.rules is None:
+        if desired.rules is None:
             self._forwarding(forwarding.restore)
-        failures = self._prepare().perform(todo)
-        if wanted.rules is not None and not failures.node:
+        failures = self._prepare().execute(todo)
+        if desired.rules is not None and not failures.node:
             before = None if found.rules is None else found.rules.host_forwarding
-            if found.is_observed or before != wanted.rules.host_forwarding:
+            if found.is_observed or before != desired.rules.host_forwarding:
                 corrected.extend(self._forwarding(forwarding.enable))
         return failures
 
@@ -338,14 +342,14 @@ class KernelDriver:
         except OSError as error:
             raise DriverError(f"failed to configure IP forwarding: {error}") from error
 
-    def _forget_one(self) -> float:
+    def _flush_one(self) -> float:
         """Forget the flow that was deferred first; return the seconds that took."""
         with self._running:
             started = time.perf_counter()
             operation = self._deferred.take()
             if operation is None:
                 self._check_inherited_sandbox()
-            elif failures := self._prepare().perform([operation]):
+            elif failures := self._prepare().execute([operation]):
                 logger.warning("connections not forgotten: %s", failures)
             return time.perf_counter() - started
 
@@ -367,34 +371,34 @@ class KernelDriver:
         self._deferred.add([FlushRemovedBackends(name, tuple(map(Flow, sorted(gone))))], state)
 
     def _prepare(self) -> Executor:
-        if self._performer is None:
+        if self._executor is None:
             nft = find_nft()
             if nft is None:
                 raise DriverError("neither libnftables.so.1 nor the nft command is installed")
             self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-            kernel = find_abilities(nft, self._usable)
-            self._performer = Executor(self._directory, nft, kernel, self._surroundings)
-        return self._performer
+            kernel = detect_features(nft, self._usable)
+            self._executor = Executor(self._directory, nft, kernel, self._underlay_config)
+        return self._executor
 
     def _observe(
-        self, performer: Executor, wanted: NodeState
+        self, executor: Executor, desired: NodeState
     ) -> tuple[NodeState, list[str], dict[str, str]]:
         try:
-            return observe(self._directory, wanted, performer.kernel)
+            return observe(self._directory, desired, executor.kernel)
         except OSError as error:
             raise DriverError(f"cannot read the state of the network: {error}") from error
 
-    def _look(self, watch: Watch) -> Drift:
+    def _read_drift(self, watch: DriftWatcher) -> Drift:
         """Return what others have changed; the MTU of the underlay's device is part of it."""
-        damage = watch.look()
+        drift = watch.read_drift()
         base = None if self._state is None else self._state.base
-        if damage.has_foreign_links and base is not None:
-            damage.is_routing |= _fitting_mtu(base.address) != base.mtu
+        if drift.has_foreign_links and base is not None:
+            drift.is_routing |= _vxlan_mtu(base.address) != base.mtu
         if self._state is not None and self._state.rules is not None:
             with contextlib.suppress(OSError):  # the next `apply` reports it
                 host = forwarding.host_settings(self._run_directory)
-                damage.is_routing |= host != self._state.rules.host_forwarding
-        return damage
+                drift.is_routing |= host != self._state.rules.host_forwarding
+        return drift
 
     def _uplink_mtu(self, plan: NodePlan) -> int:
         """Return what fits the underlay's device after encapsulation."""
@@ -403,48 +407,48 @@ class KernelDriver:
         base = None if self._state is None else self._state.base
         if base is not None and base.address == plan.underlay.address:
             return base.mtu
-        return _fitting_mtu(plan.underlay.address)
+        return _vxlan_mtu(plan.underlay.address)
 
 
-class _Outside:
+class _HostThread:
     """A thread that stays in the process's own namespace, where the other nodes are."""
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "outside")
         self._thread.submit(int)  # started here and now, it begins in this namespace
 
-    def open_wire(self, port: int) -> socket.socket:
-        return self._thread.submit(encryption.open_wire, port).result()
+    def open_udp_socket(self, port: int) -> socket.socket:
+        return self._thread.submit(encryption.open_udp_socket, port).result()
 
 
-def _fitting_mtu(address: Address) -> int:
+def _vxlan_mtu(address: Address) -> int:
     """Return what fits the device with this address after encapsulation."""
     mtu = device_mtu(address)
     return OVERLAY_MTU if mtu is None else min(OVERLAY_MTU, mtu - _VXLAN_OVERHEAD_BYTES)
 
 
-def _outcome(failures: Failures, wanted: NodeState) -> ApplyResult:
+def _apply_result(failures: OperationFailures, desired: NodeState) -> ApplyResult:
     """Say whom the failures concern: those of a network all sandboxes that are in it."""
     if failures.encryption:
-        for name, network in wanted.networks.items():
+        for name, network in desired.networks.items():
             if network.segment is not None and is_wireguard_address(network.segment.tunnel):
                 failures.networks.setdefault(name, failures.encryption)
-    broken = {s: why for s, why in failures.sandboxes.items() if s in wanted.sandboxes}
-    for name, sandbox in wanted.sandboxes.items():
+    broken = {s: reason for s, reason in failures.sandboxes.items() if s in desired.sandboxes}
+    for name, sandbox in desired.sandboxes.items():
         for interface in sandbox.interfaces.values():
             if isinstance(interface, Port) and interface.network in failures.networks:
                 # Ahead of what then went wrong with the sandbox itself.
                 broken[name] = failures.networks[interface.network]
     used = {
         interface.network
-        for sandbox in wanted.sandboxes.values()
+        for sandbox in desired.sandboxes.values()
         for interface in sandbox.interfaces.values()
         if isinstance(interface, Port)
     }
     leftovers = [
         *failures.leftovers,
-        *(why for n, why in failures.networks.items() if n not in used),
-        *(why for s, why in failures.sandboxes.items() if s not in wanted.sandboxes),
+        *(reason for n, reason in failures.networks.items() if n not in used),
+        *(reason for s, reason in failures.sandboxes.items() if s not in desired.sandboxes),
     ]
     return ApplyResult(broken, tuple(leftovers))
 

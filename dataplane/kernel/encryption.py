@@ -29,7 +29,7 @@ from pathlib import Path
 from dataplane.addressing import wireguard_address
 from dataplane.diff import SetEncryption
 from dataplane.driver import Tunnel, TunnelStats
-from dataplane.kernel.names import SEALED_DEVICE, sealed_path
+from dataplane.kernel.names import WIREGUARD_DEVICE, wireguard_path
 from dataplane.kernel.netlink import dumps, wireguard
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import NETLINK_GENERIC, Channel, NetlinkError
@@ -37,7 +37,7 @@ from dataplane.kernel.netlink.codec import Received
 from dataplane.kernel.netns import (
     create_namespace,
     delete_namespace,
-    furnish_namespace,
+    ensure_namespace,
     is_namespace,
     open_namespace,
     open_socket_in,
@@ -50,22 +50,22 @@ from dataplane.state import EncryptionState
 from dataplane.wireguard.client import WireGuardClient
 from dataplane.wireguard.messages import PeerState, WireGuardPeer
 
-OpenWire = Callable[[int], socket.socket]
+SocketFactory = Callable[[int], socket.socket]
 
 
 @dataclass(frozen=True, slots=True)
 class UnderlayConfig:
     """How this node's tunnels reach the others'."""
 
-    open_wire: OpenWire | None = None
-    """`open_wire`, from where other nodes are reached; None: the node's own namespace is there."""
+    open_udp_socket: SocketFactory | None = None
+    """`open_udp_socket`, from where other nodes are reached; None: the node's own namespace is there."""
     keepalive_s: int = 0
     """How often each tunnel says something: address translation lets answers in; 0: never."""
 
 
-USUAL = UnderlayConfig()
+DEFAULT_UNDERLAY = UnderlayConfig()
 SYSCTLS = (("net/ipv6/conf/default/disable_ipv6", "1"),)
-_EVERYWHERE = IPv4Network("0.0.0.0/0")
+_DEFAULT_ROUTE = IPv4Network("0.0.0.0/0")
 _KEY_BYTES = 32
 _TUN = Path("/dev/net/tun")
 _TUNSETIFF = 0x400454CA
@@ -79,17 +79,17 @@ _UNKNOWN_KIND = (errno.EOPNOTSUPP, errno.ENODEV)
 """What kernels say that have no such device."""
 
 
-def can_seal() -> bool:
+def can_encrypt() -> bool:
     """Return whether this machine can be made an end of encrypted tunnels."""
-    return _passes(lambda: _can_make_wireguard() or _can_make_tun())
+    return _check_in_new_namespace(lambda: _can_create_wireguard() or _can_create_tun())
 
 
 def has_wireguard() -> bool:
-    """Return whether the kernel encrypts; elsewhere the speaker does, if `can_seal`."""
-    return _passes(_can_make_wireguard)
+    """Return whether the kernel encrypts; elsewhere the speaker does, if `can_encrypt`."""
+    return _check_in_new_namespace(_can_create_wireguard)
 
 
-def _passes(check: Callable[[], bool]) -> bool:
+def _check_in_new_namespace(check: Callable[[], bool]) -> bool:
     """Return the result of a check in a namespace that ends with it."""
     with tempfile.TemporaryDirectory(prefix="hivewire-seal-") as directory:
         path = Path(directory, "namespace")
@@ -103,16 +103,16 @@ def _passes(check: Callable[[], bool]) -> bool:
             delete_namespace(path)
 
 
-def _can_make_wireguard() -> bool:
+def _can_create_wireguard() -> bool:
     try:
         with Channel() as channel:
-            channel.request(rt.make_wireguard(SEALED_DEVICE, mtu=OVERLAY_MTU))
+            channel.request(rt.create_wireguard(WIREGUARD_DEVICE, mtu=OVERLAY_MTU))
     except OSError:
         return False
     return True
 
 
-def _can_make_tun() -> bool:
+def _can_create_tun() -> bool:
     try:
         os.close(_open_tun())
     except OSError:
@@ -120,65 +120,68 @@ def _can_make_tun() -> bool:
     return True
 
 
-def open_wire(port: int) -> socket.socket:
+def open_udp_socket(port: int) -> socket.socket:
     """Return the socket that a speaker reaches the others by."""
-    wire = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    udp_socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     try:
-        wire.bind(("0.0.0.0", port))  # noqa: S104  (as the kernel's: identity is the key)
+        udp_socket.bind(("0.0.0.0", port))  # noqa: S104  (as the kernel's: identity is the key)
     except OSError:
-        wire.close()
+        udp_socket.close()
         raise
-    return wire
+    return udp_socket
 
 
-def set_seal(
-    directory: Path, operation: SetEncryption, nft: Nft, surroundings: UnderlayConfig = USUAL
+def set_encryption(
+    directory: Path,
+    operation: SetEncryption,
+    nft: Nft,
+    underlay_config: UnderlayConfig = DEFAULT_UNDERLAY,
 ) -> None:
     """Perform `SetEncryption`.
 
     Raises:
         OSError: this machine has neither WireGuard nor TUN devices, or the port is taken.
     """
-    path, after = sealed_path(directory), operation.after
-    furnish_namespace(path, SYSCTLS, lambda: nft.run(encryption_rules.full(after)))
+    path, after = wireguard_path(directory), operation.after
+    ensure_namespace(path, SYSCTLS, lambda: nft.run(encryption_rules.full(after)))
     kind = _kind(path)
     if not kind:
-        kind = _make_device(directory, after, surroundings)
+        kind = _create_device(directory, after, underlay_config)
     if kind == "wireguard":
-        _tell_kernel(path, operation, surroundings.keepalive_s)
+        _configure_kernel(path, operation, underlay_config.keepalive_s)
     else:
-        _tell_speaker(directory, after, surroundings.keepalive_s)
-    run_in_namespace(path, lambda: _open_way(after))
+        _configure_sidecar(directory, after, underlay_config.keepalive_s)
+    run_in_namespace(path, lambda: _set_default_route(after))
 
 
-def remove_seal(directory: Path) -> None:
+def remove_encryption(directory: Path) -> None:
     """Perform `RemoveSeal`."""
-    path = sealed_path(directory)
-    stop_speaker(directory)
+    path = wireguard_path(directory)
+    stop_sidecar(directory)
     if is_namespace(path):
         run_in_namespace(path, _remove_device)
     delete_namespace(path)
 
 
-def stop_speaker(directory: Path) -> None:
+def stop_sidecar(directory: Path) -> None:
     """Stop the WireGuard process, if one runs. Its device and private key are lost."""
-    if (speaker := WireGuardClient.find(directory.parent)) is not None:
-        speaker.stop()
+    if (sidecar := WireGuardClient.find(directory.parent)) is not None:
+        sidecar.stop()
 
 
 def public_key(directory: Path) -> bytes:
     """Return the public key of this node's end; empty: it has none."""
-    path = sealed_path(directory)
+    path = wireguard_path(directory)
     if not is_namespace(path):
         return b""
     if _kind(path) == "wireguard":
         return run_in_namespace(path, _read_public_key)
-    if (speaker := WireGuardClient.find(directory.parent)) is None:
+    if (sidecar := WireGuardClient.find(directory.parent)) is None:
         return b""
     try:
-        return speaker.public_key()
+        return sidecar.public_key()
     finally:
-        speaker.close()
+        sidecar.close()
 
 
 def read_tunnels(directory: Path, now: float) -> TunnelStats | None:
@@ -187,24 +190,24 @@ def read_tunnels(directory: Path, now: float) -> TunnelStats | None:
     Raises:
         OSError: whoever encrypts does not answer.
     """
-    path = sealed_path(directory)
+    path = wireguard_path(directory)
     if not is_namespace(path):
         return None
     if _kind(path) == "wireguard":
         return TunnelStats(is_kernel=True, tunnels=run_in_namespace(path, _read_peers))
-    if (speaker := WireGuardClient.find(directory.parent)) is None:
+    if (sidecar := WireGuardClient.find(directory.parent)) is None:
         return None
     try:
-        status = speaker.status()
+        status = sidecar.status()
     finally:
-        speaker.close()
+        sidecar.close()
     tunnels = tuple(_tunnel(peer, now) for peer in status.peers)
     return TunnelStats(is_kernel=False, tunnels=tunnels, dropped=status.dropped)
 
 
-def greet(directory: Path, peers: Iterable[EncryptedPeer]) -> None:
+def probe_peers(directory: Path, peers: Iterable[EncryptedPeer]) -> None:
     """Send an empty datagram to each peer: without fresh keys, that begins a handshake."""
-    path = sealed_path(directory)
+    path = wireguard_path(directory)
     if not is_namespace(path):
         return
     with open_socket_in(path, socket.AF_INET, socket.SOCK_DGRAM) as sender:
@@ -225,52 +228,52 @@ def _kind(path: Path) -> str:
     def read() -> str:
         with Channel() as channel:
             links = dumps.read_links(channel.dump(rt.list_links()))
-        return next((link.kind for link in links if link.name == SEALED_DEVICE), "")
+        return next((link.kind for link in links if link.name == WIREGUARD_DEVICE), "")
 
     return run_in_namespace(path, read)
 
 
-def _make_device(directory: Path, seal: EncryptionState, surroundings: UnderlayConfig) -> str:
+def _create_device(directory: Path, state: EncryptionState, underlay_config: UnderlayConfig) -> str:
     """Make the device, with a new key, and return its kind."""
-    if surroundings.open_wire is not None:  # the kernel's would have its socket in here
-        _start_speaker(directory, seal, surroundings.open_wire)
+    if underlay_config.open_udp_socket is not None:  # the kernel's would have its socket in here
+        _start_sidecar(directory, state, underlay_config.open_udp_socket)
         return "tun"
-    path = sealed_path(directory)
+    path = wireguard_path(directory)
     namespace = open_namespace(path)
     try:
         with Channel() as channel:
-            request = rt.make_wireguard(SEALED_DEVICE, mtu=seal.mtu, namespace=namespace)
+            request = rt.create_wireguard(WIREGUARD_DEVICE, mtu=state.mtu, namespace=namespace)
             channel.request(request)
     except NetlinkError as error:
         if error.errno not in _UNKNOWN_KIND:
             raise
-        _start_speaker(directory, seal, open_wire)
+        _start_sidecar(directory, state, open_udp_socket)
         return "tun"
     finally:
         os.close(namespace)
-    run_in_namespace(path, _give_key)
+    run_in_namespace(path, _generate_key)
     return "wireguard"
 
 
-def _give_key() -> None:
+def _generate_key() -> None:
     with Channel(NETLINK_GENERIC) as channel:
         key = secrets.token_bytes(_KEY_BYTES)
-        channel.request(wireguard.set_key(_family(channel), SEALED_DEVICE, key))
+        channel.request(wireguard.set_key(_family(channel), WIREGUARD_DEVICE, key))
 
 
-def _start_speaker(directory: Path, seal: EncryptionState, open_socket: OpenWire) -> None:
-    stop_speaker(directory)  # its device is gone
-    tunnel = run_in_namespace(sealed_path(directory), _open_tun)
+def _start_sidecar(directory: Path, state: EncryptionState, open_socket: SocketFactory) -> None:
+    stop_sidecar(directory)  # its device is gone
+    tunnel = run_in_namespace(wireguard_path(directory), _open_tun)
     try:
-        with open_socket(seal.port) as wire:
-            WireGuardClient.start(directory.parent, tunnel, wire.fileno()).close()
+        with open_socket(state.port) as udp_socket:
+            WireGuardClient.start(directory.parent, tunnel, udp_socket.fileno()).close()
     finally:
         os.close(tunnel)
 
 
 def _open_tun() -> int:
     descriptor = os.open(_TUN, os.O_RDWR | os.O_CLOEXEC)
-    request = _REQUEST.pack(SEALED_DEVICE.encode(), _IFF_TUN | _IFF_NO_PI)
+    request = _REQUEST.pack(WIREGUARD_DEVICE.encode(), _IFF_TUN | _IFF_NO_PI)
     try:
         fcntl.ioctl(descriptor, _TUNSETIFF, request)
     except OSError:
@@ -279,62 +282,62 @@ def _open_tun() -> int:
     return descriptor
 
 
-def _tell_kernel(path: Path, operation: SetEncryption, keepalive_s: int) -> None:
+def _configure_kernel(path: Path, operation: SetEncryption, keepalive_s: int) -> None:
     before, after = operation.before, operation.after
     known = frozenset[EncryptedPeer]() if before is None else before.peers
     gone = {peer.key for peer in known} - {peer.key for peer in after.peers}
     new = sorted(after.peers - known, key=lambda peer: peer.index)
 
-    def tell() -> None:
+    def configure() -> None:
         with Channel(NETLINK_GENERIC) as channel:
             family = _family(channel)
-            messages = [wireguard.set_port(family, SEALED_DEVICE, after.port)]
+            messages = [wireguard.set_port(family, WIREGUARD_DEVICE, after.port)]
             if before is None:
-                messages.append(wireguard.remove_all_peers(family, SEALED_DEVICE))
+                messages.append(wireguard.remove_all_peers(family, WIREGUARD_DEVICE))
             if gone:
-                messages.append(wireguard.remove_peers(family, SEALED_DEVICE, sorted(gone)))
+                messages.append(wireguard.remove_peers(family, WIREGUARD_DEVICE, sorted(gone)))
             for start in range(0, len(new), wireguard.PEERS_MAX):
-                some = new[start : start + wireguard.PEERS_MAX]
+                batch = new[start : start + wireguard.PEERS_MAX]
                 messages.append(
-                    wireguard.set_peers(family, SEALED_DEVICE, some, after.port, keepalive_s)
+                    wireguard.set_peers(family, WIREGUARD_DEVICE, batch, after.port, keepalive_s)
                 )
             channel.request(*messages)
 
-    run_in_namespace(path, tell)
+    run_in_namespace(path, configure)
 
 
-def _tell_speaker(directory: Path, seal: EncryptionState, keepalive_s: int) -> None:
-    speaker = WireGuardClient.find(directory.parent)
-    if speaker is None:
+def _configure_sidecar(directory: Path, state: EncryptionState, keepalive_s: int) -> None:
+    sidecar = WireGuardClient.find(directory.parent)
+    if sidecar is None:
         raise OSError(errno.ECONNREFUSED, "the process that encrypts has ended")
     try:
-        speaker.set_peers(
+        sidecar.set_peers(
             [
                 WireGuardPeer(
-                    peer.key, wireguard_address(peer.index), (peer.address, seal.port), keepalive_s
+                    peer.key, wireguard_address(peer.index), (peer.address, state.port), keepalive_s
                 )
-                for peer in sorted(seal.peers, key=lambda peer: peer.index)
+                for peer in sorted(state.peers, key=lambda peer: peer.index)
                 if isinstance(peer.address, IPv4Address)
             ]
         )
     finally:
-        speaker.close()
+        sidecar.close()
 
 
-def _open_way(seal: EncryptionState) -> None:
+def _set_default_route(state: EncryptionState) -> None:
     """Let the namespace's packets go to the device, and nowhere else."""
-    device = socket.if_nametoindex(SEALED_DEVICE)
+    device = socket.if_nametoindex(WIREGUARD_DEVICE)
     with Channel() as channel:
         channel.request(
-            rt.set_link(device, mtu=seal.mtu, queue_length=_QUEUE_LENGTH),
-            rt.set_address(device, seal.address, 32),
-            rt.set_route(_EVERYWHERE, index=device),
+            rt.set_link(device, mtu=state.mtu, queue_length=_QUEUE_LENGTH),
+            rt.set_address(device, state.address, 32),
+            rt.set_route(_DEFAULT_ROUTE, index=device),
         )
 
 
 def _remove_device() -> None:
     with Channel() as channel:
-        channel.request(rt.remove_link(SEALED_DEVICE), ignore=(errno.ENODEV,))
+        channel.request(rt.remove_link(WIREGUARD_DEVICE), ignore=(errno.ENODEV,))
 
 
 def _read_public_key() -> bytes:
@@ -347,7 +350,7 @@ def _read_peers() -> tuple[Tunnel, ...]:
 
 def _read_device() -> Sequence[Received]:
     with Channel(NETLINK_GENERIC) as channel:
-        return channel.dump(wireguard.get_device(_family(channel), SEALED_DEVICE))
+        return channel.dump(wireguard.get_device(_family(channel), WIREGUARD_DEVICE))
 
 
 def _family(channel: Channel) -> int:

@@ -11,8 +11,7 @@ from pathlib import Path
 from typing import assert_never
 
 from dataplane import diff
-from dataplane.kernel import encryption as seal
-from dataplane.kernel import names, networks, node, resets, sandboxes
+from dataplane.kernel import encryption, names, networks, node, resets, sandboxes
 from dataplane.kernel.netlink import conntrack, dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netns import run_in_namespace
@@ -28,7 +27,7 @@ _OnNetwork = (
 )
 _OnSandbox = diff.CreateSandbox | diff.Attach | diff.Detach | diff.RemoveSandboxes
 _GONE = (errno.ENOENT,)
-_NOT_YET = (errno.EINVAL, errno.EOPNOTSUPP)
+_UNSUPPORTED = (errno.EINVAL, errno.EOPNOTSUPP)
 """What kernels say that list connections by a filter, but delete none by it."""
 _TRACKED = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 """Connections of the namespace of whoever reads it."""
@@ -54,12 +53,12 @@ SUBJECTS: dict[type[diff.Operation], str] = {
     diff.FlushRemovedBackends: "tracked connections",
     diff.FlushUnbalanced: "tracked connections",
 }
-_REFUSALS = (OSError, NftError, ValueError)
+_EXPECTED_ERRORS = (OSError, NftError, ValueError)
 """What the kernel and the libraries say when they can't; anything else is a bug."""
 
 
 @dataclass(slots=True)
-class Failures:
+class OperationFailures:
     """What went wrong, by whom it concerns; the first error of each place."""
 
     node: list[str] = field(default_factory=list[str])
@@ -123,23 +122,23 @@ class Executor:
         directory: Path,
         nft: Nft,
         kernel: KernelFeatures,
-        surroundings: seal.UnderlayConfig = seal.USUAL,
+        underlay_config: encryption.UnderlayConfig = encryption.DEFAULT_UNDERLAY,
     ) -> None:
         self._directory = directory
-        self._surroundings = surroundings
+        self._underlay_config = underlay_config
         self.nft = nft
         self._rules = RuleWriter(directory, nft, kernel)
         self.kernel = kernel
         self.forgotten = 0
         """Flows that the kernel was asked to forget, of whatever kind."""
 
-    def perform(self, operations: Iterable[diff.Operation]) -> Failures:
+    def execute(self, operations: Iterable[diff.Operation]) -> OperationFailures:
         """Perform all operations and return what went wrong.
 
         One that fails doesn't keep the others from being tried, but for those on the same sandbox:
         a single VNI that is taken must not stop all services of the node.
         """
-        failures = Failures()
+        failures = OperationFailures()
         for is_services, group in groupby(operations, _is_services):
             # Lazily: an operation is looked at when those before it have been performed.
             todo = (operation for operation in group if not failures.concerns(operation))
@@ -148,29 +147,31 @@ class Executor:
                 continue
             for operation in todo:
                 try:
-                    self._perform(operation)
-                except _REFUSALS as error:
+                    self._execute(operation)
+                except _EXPECTED_ERRORS as error:
                     failures.add(operation, error)
         return failures
 
-    def doubt(self, places: Iterable[Path | None]) -> None:
+    def invalidate_tables(self, namespaces: Iterable[Path | None]) -> None:
         """Let firewall tables no longer say what they hold: others have changed them.
 
         places: their namespaces, None for the node's own.
         """
-        for place in places:
+        for path in namespaces:
             # One that is gone, or has no table any more, needs nothing.
             with contextlib.suppress(OSError, NftError):
-                run_in_namespace(place, self._rules.unseal)
+                run_in_namespace(path, self._rules.clear_generation)
 
-    def _set_services(self, operations: Iterable[diff.Operation], failures: Failures) -> None:
+    def _set_services(
+        self, operations: Iterable[diff.Operation], failures: OperationFailures
+    ) -> None:
         todo = {o.sandbox: o for o in operations if isinstance(o, diff.SetServices)}
         for sandbox, error in self._rules.set_services(tuple(todo.values())).items():
-            if not isinstance(error, _REFUSALS):
+            if not isinstance(error, _EXPECTED_ERRORS):
                 raise error
             failures.add(todo[sandbox], error)
 
-    def _perform(self, operation: diff.Operation) -> None:
+    def _execute(self, operation: diff.Operation) -> None:
         match operation:
             case (
                 diff.CreateBase()
@@ -189,16 +190,18 @@ class Executor:
             ):
                 self._on_network(operation)
             case diff.SetEncryption():
-                seal.set_seal(self._directory, operation, self.nft, self._surroundings)
+                encryption.set_encryption(
+                    self._directory, operation, self.nft, self._underlay_config
+                )
             case diff.RemoveEncryption():
-                seal.remove_seal(self._directory)
+                encryption.remove_encryption(self._directory)
             case diff.FlushFlows():
-                self._forget(operation)
+                self._flush(operation)
             case diff.FlushRemovedBackends(sandbox, flows):
-                run_in_namespace(self._place(sandbox), lambda: resets.reset_flows(flows))
+                run_in_namespace(self._sandbox_path(sandbox), lambda: resets.reset_flows(flows))
                 self.forgotten += len(flows)
             case diff.FlushUnbalanced():
-                self._forget_unbalanced(operation)
+                self._flush_unbalanced(operation)
             case diff.SetServices():
                 raise AssertionError("services are set several at a time")
             case _:
@@ -208,7 +211,7 @@ class Executor:
         has_hook = self.kernel.has_egress_hook
         match operation:
             case diff.CreateBase():
-                node.make_base(self._directory, operation.base, has_egress_hook=has_hook)
+                node.create_base(self._directory, operation.base, has_egress_hook=has_hook)
             case diff.RemoveBase():
                 node.remove_base(self.nft)
             case diff.AddPeers():
@@ -223,7 +226,7 @@ class Executor:
     def _on_network(self, operation: _OnNetwork) -> None:
         match operation:
             case diff.CreateNetwork():
-                networks.make_network(self._directory, operation.network)
+                networks.create_network(self._directory, operation.network)
             case diff.SetSegment():
                 networks.set_segment(self._directory, operation)
             case diff.AddRemotes():
@@ -238,18 +241,18 @@ class Executor:
     def _on_sandbox(self, operation: _OnSandbox) -> None:
         match operation:
             case diff.CreateSandbox():
-                sandboxes.make_sandbox(self._directory, operation.sandbox)
+                sandboxes.create_sandbox(self._directory, operation.sandbox)
             case diff.Attach():
-                sandboxes.plug(self._directory, operation)
+                sandboxes.attach(self._directory, operation)
             case diff.Detach():
-                sandboxes.unplug(self._directory, operation)
+                sandboxes.detach(self._directory, operation)
             case diff.RemoveSandboxes():
                 sandboxes.remove_sandboxes(self._directory, operation)
             case _:
                 assert_never(operation)
 
-    def _forget(self, operation: diff.FlushFlows) -> None:
-        def forget() -> None:
+    def _flush(self, operation: diff.FlushFlows) -> None:
+        def flush() -> None:
             with Channel(NETLINK_NETFILTER) as channel:
                 # To forget, the kernel looks at every connection of the machine, for each flow.
                 flows = [f for f in operation.flows if f.protocol is not Protocol.UDP]
@@ -257,13 +260,13 @@ class Executor:
                 if datagrams and not _is_without_datagrams(channel):
                     flows += datagrams
                 for flow in flows:
-                    _forget_flow(channel, flow)
+                    _flush_flow(channel, flow)
                 self.forgotten += len(flows)
 
-        run_in_namespace(self._place(operation.sandbox), forget)
+        run_in_namespace(self._sandbox_path(operation.sandbox), flush)
 
-    def _forget_unbalanced(self, operation: diff.FlushUnbalanced) -> None:
-        def forget() -> None:
+    def _flush_unbalanced(self, operation: diff.FlushUnbalanced) -> None:
+        def flush() -> None:
             if _TRACKED.read_text().strip() == "0":
                 return
             with Channel(NETLINK_NETFILTER) as channel:
@@ -272,17 +275,17 @@ class Executor:
                 channel.request(*map(conntrack.delete, stale), ignore=_GONE)
                 self.forgotten += 1
 
-        run_in_namespace(self._place(operation.sandbox), forget)
+        run_in_namespace(self._sandbox_path(operation.sandbox), flush)
 
-    def _place(self, sandbox: str | None) -> Path | None:
+    def _sandbox_path(self, sandbox: str | None) -> Path | None:
         return None if sandbox is None else names.sandbox_path(self._directory, sandbox)
 
 
-def _forget_flow(channel: Channel, flow: diff.Flow) -> None:
+def _flush_flow(channel: Channel, flow: diff.Flow) -> None:
     try:
-        channel.request(conntrack.forget(flow))
+        channel.request(conntrack.flush(flow))
     except OSError as error:
-        if error.errno not in _NOT_YET:
+        if error.errno not in _UNSUPPORTED:
             raise
         entries = channel.dump(conntrack.list_entries(flow))
         channel.request(*map(conntrack.delete, entries), ignore=_GONE)
@@ -300,9 +303,9 @@ def _is_services(operation: diff.Operation) -> bool:
 
 def subject(operation: diff.Operation) -> str:
     """Return what an operation makes or changes, and where, for a message."""
-    what = SUBJECTS[type(operation)]
+    name = SUBJECTS[type(operation)]
     for kind in ("network", "sandbox"):
         identifier = getattr(operation, kind, None)
         if identifier is not None:
-            return f"{what} ({kind} {identifier})"
-    return what
+            return f"{name} ({kind} {identifier})"
+    return name

@@ -19,13 +19,14 @@ _NFT_NAMES = {"max_retrans": "retrans", "unacknowledged": "unack"}
 """Those that nft has other names for than sysctl."""
 
 
-def find_abilities(nft: Nft, usable: KernelFeatures = _ALL) -> KernelFeatures:
+def detect_features(nft: Nft, usable: KernelFeatures = _ALL) -> KernelFeatures:
     """Return what this kernel has of what it may lack; usable: what of that may be used."""
-    has_timeouts = usable.has_timeouts and _takes(nft, ingress_rules.timeouts_probe())
+    has_timeouts = usable.has_timeouts and _is_supported(nft, ingress_rules.timeouts_probe())
     timeouts_s = _timeouts()  # there, now that the probe has had the module loaded
-    has_timeouts = has_timeouts and _takes(nft, ingress_rules.timeouts_probe(timeouts_s))
+    has_timeouts = has_timeouts and _is_supported(nft, ingress_rules.timeouts_probe(timeouts_s))
     return KernelFeatures(
-        has_egress_hook=usable.has_egress_hook and _takes(nft, ingress_rules.EGRESS_HOOK_PROBE),
+        has_egress_hook=usable.has_egress_hook
+        and _is_supported(nft, ingress_rules.EGRESS_HOOK_PROBE),
         has_timeouts=has_timeouts,
         timeouts_s=timeouts_s if has_timeouts else (),
     )
@@ -40,7 +41,7 @@ def _timeouts() -> tuple[tuple[str, int], ...]:
     return tuple(sorted(found.items()))
 
 
-def _takes(nft: Nft, probe: str) -> bool:
+def _is_supported(nft: Nft, probe: str) -> bool:
     try:
         nft.run(probe, is_check=True)
     except NftError:

@@ -44,7 +44,7 @@ _LEGACY_TABLES = Path("/proc/thread-self/net/ip_tables_names")
 _LEGACY_TIMEOUT_S = 5.0
 
 
-def dropping() -> list[str]:
+def find_conflicts() -> list[str]:
     """Return who drops what this node forwards, with the command that mends it, a sentence each.
 
     Asked in the calling thread's network namespace; nobody, where the kernel does not tell.
@@ -57,22 +57,22 @@ def dropping() -> list[str]:
             rules = channel.dump(dumps.list_rules()) if blocking else []
     except OSError:
         return []
-    mended = dumps.tables_naming(rules, INGRESS_DEVICE, ignored_chain=TAILSCALE_CHAIN)
+    allowed = dumps.tables_mentioning(rules, INGRESS_DEVICE, ignored_chain=TAILSCALE_CHAIN)
     found = [
-        _blame(chain, {other.name for other in chains if other.table == chain.table})
+        _describe_chain(chain, {other.name for other in chains if other.table == chain.table})
         for chain in blocking
-        if (chain.family, chain.table) not in mended
+        if (chain.family, chain.table) not in allowed
     ]
-    return [*dict.fromkeys(found), *judge_legacy(legacy_rules())]
+    return [*dict.fromkeys(found), *legacy_conflicts(legacy_rules())]
 
 
-def judge_legacy(rules: str) -> list[str]:
+def legacy_conflicts(rules: str) -> list[str]:
     """Return the same of the tables that `iptables-legacy -S` prints as `rules`."""
     others = (line for line in rules.splitlines() if TAILSCALE_CHAIN not in line)
     if "-P FORWARD DROP" not in rules or any(INGRESS_DEVICE in line for line in others):
         return []
     chains = {line.split()[1] for line in rules.splitlines() if line.startswith("-N ")}
-    return [_blame_iptables(_LEGACY, chains)]
+    return [_describe_iptables(_LEGACY, chains)]
 
 
 def _is_blocking(chain: Chain) -> bool:
@@ -81,37 +81,39 @@ def _is_blocking(chain: Chain) -> bool:
     return chain.is_forward and is_dropping and chain.table != TABLE
 
 
-def _blame(chain: Chain, siblings: Collection[str]) -> str:
+def _describe_chain(chain: Chain, siblings: Collection[str]) -> str:
     if chain.table == _FIREWALLD_TABLE:
         devices = " ".join(f"--add-interface={device}" for device in _DEVICES)
-        mend = f"firewall-cmd --permanent --zone=trusted {devices} && firewall-cmd --reload"
-        return _sentence("firewalld", mend)
+        remedy = f"firewall-cmd --permanent --zone=trusted {devices} && firewall-cmd --reload"
+        return _finding("firewalld", remedy)
     if chain.name == "FORWARD":
-        return _blame_iptables("iptables", siblings)
-    place = f"{chain.family_name} {chain.table} {chain.name}"
-    mend = " && ".join(f"nft 'insert rule {place} {match} accept'" for match in _NFT_MATCHES)
-    return _sentence(f"the nftables chain {place}", mend)
+        return _describe_iptables("iptables", siblings)
+    location = f"{chain.family_name} {chain.table} {chain.name}"
+    remedy = " && ".join(f"nft 'insert rule {location} {match} accept'" for match in _NFT_MATCHES)
+    return _finding(f"the nftables chain {location}", remedy)
 
 
-def _blame_iptables(command: str, chains: Collection[str]) -> str:
-    chain, who = next(((c, who) for c, who in _CHAINS.items() if c in chains), ("FORWARD", ""))
-    if who == "ufw":
+def _describe_iptables(command: str, chains: Collection[str]) -> str:
+    chain, owner = next(
+        ((c, owner) for c, owner in _CHAINS.items() if c in chains), ("FORWARD", "")
+    )
+    if owner == "ufw":
         # `ufw route` cannot match the state of a connection.
         rule = "-A ufw-before-forward $m -j ACCEPT"
         do = f'sed -i "/^# End required lines/a {rule}" /etc/ufw/before.rules'
     else:
         do = f"{command} -I {chain} $m -j ACCEPT"
-    reload = "; ufw reload" if who == "ufw" else ""
+    reload = "; ufw reload" if owner == "ufw" else ""
     # Through `sh`, because zsh would not split $m into words.
     matches = " ".join(f'"{match}"' for match in _IPTABLES_MATCHES)
-    mend = f"sh -c 'for m in {matches}; do {do}; done{reload}'"
-    return _sentence(who or f"the FORWARD policy of {command}", mend)
+    remedy = f"sh -c 'for m in {matches}; do {do}; done{reload}'"
+    return _finding(owner or f"the FORWARD policy of {command}", remedy)
 
 
-def _sentence(who: str, mend: str) -> str:
+def _finding(owner: str, remedy: str) -> str:
     return (
-        f"{who} drops what this node forwards: published ports and the tasks' way out may not "
-        f"work. As root: {mend}"
+        f"{owner} drops what this node forwards: published ports and the tasks' way out may not "
+        f"work. As root: {remedy}"
     )
 
 

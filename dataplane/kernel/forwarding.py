@@ -90,8 +90,8 @@ def _apply(settings: HostForwarding) -> list[str]:
     write_sysctl(_sysctl(_DEFAULT), str(int(settings.is_enabled)))
     changed: list[str] = []
     for interface, is_enabled in _current().items():
-        wanted = settings.is_enabled != (interface in settings.exceptions)
-        if is_enabled != wanted and write_sysctl(_sysctl(interface), str(int(wanted))):
+        desired = settings.is_enabled != (interface in settings.exceptions)
+        if is_enabled != desired and write_sysctl(_sysctl(interface), str(int(desired))):
             changed.append(_sysctl(interface))
     return changed
 

@@ -22,7 +22,7 @@ from dataplane.kernel.netns import run_in_namespace
 _SOCK_DIAG_BY_FAMILY = 20
 _REQUEST = struct.Struct("=BBBxI48x")
 """Family, protocol, extensions, states; the address is of no interest."""
-_ANSWER = struct.Struct("=BBBB2s62xI")
+_RESPONSE = struct.Struct("=BBBB2s62xI")
 """Family, state, timer, retransmissions, port (network byte order); the socket's inode."""
 _TCP_CLOSE, _TCP_LISTEN = 7, 10
 _KINDS = (("tcp", IPPROTO_TCP, _TCP_LISTEN), ("udp", IPPROTO_UDP, _TCP_CLOSE))
@@ -87,8 +87,8 @@ def read_ports(dump: Iterable[Received]) -> dict[int, int]:
     """Return the local ports of the sockets in a dump, with a socket's inode."""
     ports: dict[int, int] = {}
     for received in dump:
-        if len(received.body) < _ANSWER.size:
+        if len(received.body) < _RESPONSE.size:
             raise MalformedNetlinkError("socket shorter than its header")
-        *_, port, inode = _ANSWER.unpack_from(received.body)
+        *_, port, inode = _RESPONSE.unpack_from(received.body)
         ports[int.from_bytes(port, "big")] = inode
     return ports

@@ -13,7 +13,7 @@ from pathlib import Path
 
 TABLE = "hivewire"
 """Name of our nftables tables, in the node's namespace and in every sandbox."""
-PINS = "netns"
+NETNS_DIRECTORY = "netns"
 """The directory of pinned namespaces, in the run directory."""
 GENERATION = "generation_"
 """Prefix of the empty chain whose name says what its table holds."""
@@ -22,9 +22,9 @@ GATEWAY_DEVICE = "hw-gw"
 INGRESS_DEVICE = "vx-ing"
 NETWORK_BRIDGE = "br0"
 NETWORK_TUNNEL = "vx0"
-SEALED_DEVICE = "hw-wg"
+WIREGUARD_DEVICE = "hw-wg"
 """This node's end of the encrypted tunnels, alone in the sealed namespace."""
-UNBORN_TUNNEL_PREFIX = "hw-vx"
+TEMPORARY_TUNNEL_PREFIX = "hw-vx"
 """Name of a network's tunnel until it is in its place: this and the VNI."""
 PORT_PREFIX = "hv"
 """Far side of a sandbox's cable, in a network or on the node: `hv` and 12 hex digits."""
@@ -34,11 +34,11 @@ MARK = 0x48570000
 MARK_MASK = 0xFFFFF000
 ROUTE_TABLE = 0x4857
 """Routing table of marked packets, and the priority of the rule that leads to it."""
-ROUTE_TABLE_OF_NODE = 0x48570000
+PEER_ROUTE_TABLE_BASE = 0x48570000
 """Without an egress hook each entry node has a routing table of its own, this plus its index."""
-EDGE_MARK = 0x48571000
+PROXY_MARK = 0x48571000
 """Of connections that the edge makes from its clients' addresses."""
-EDGE_ROUTE_TABLE = 0x4858
+PROXY_ROUTE_TABLE = 0x4858
 """Routing table of the answers, and the priority of the rule that leads to it."""
 INSIDE_GROUP = 0x4857
 """Link group of sandboxes' uplinks and of the ingress tunnel, by which firewall rules know them."""
@@ -50,7 +50,7 @@ RESOLVER = ("127.0.0.11", 53)
 """Where a sandbox's /etc/resolv.conf points; Docker's."""
 RESOLVER_LISTENER = ("127.0.0.11", 61_053)
 """Where the resolver listens: above the ephemeral ports, and nobody's by name."""
-REFUSER = IPv4Address("127.72.87.1")
+REJECT_ADDRESS = IPv4Address("127.72.87.1")
 """Where a sandbox's connections to a virtual address without backends are sent, to be rejected on
 arrival: rejecting on the way out would fail a datagram's `send` with EPERM, not ECONNREFUSED."""
 RETURN_MAC = "02:fe:00:00:ff:fe"
@@ -64,7 +64,7 @@ def network_path(directory: Path, network: str) -> Path:
     return directory / f"n-{_checked(network)}"
 
 
-def sealed_path(directory: Path) -> Path:
+def wireguard_path(directory: Path) -> Path:
     """Return where the sealed namespace is pinned."""
     return directory / "sealed"
 

@@ -36,27 +36,27 @@ def create_namespace(path: Path) -> None:
     """
     path.touch(mode=0o600, exist_ok=False)
 
-    def make() -> None:
+    def create() -> None:
         _check(_libc().unshare(CLONE_NEWNET), "unshare", path)
         # The file of the new namespace stays referenced by the mount after this thread ends.
         _mount_bind(_OWN, path)
 
     try:
-        run_in_thread(make)
+        run_in_thread(create)
     except OSError:
         path.unlink(missing_ok=True)
         raise
 
 
-def furnish_namespace(
-    path: Path, sysctls: Iterable[tuple[str, str]], furnish: Callable[[], object]
+def ensure_namespace(
+    path: Path, sysctls: Iterable[tuple[str, str]], initialize: Callable[[], object]
 ) -> None:
-    """Make the namespace at `path` unless it is there, and set `sysctls` and call `furnish` in it.
+    """Make the namespace at `path` unless it is there, and set `sysctls` and call `initialize` in it.
 
     May run again over what an interrupted run left.
 
     Raises:
-        OSError: it could not be made or entered, or `furnish` has failed.
+        OSError: it could not be made or entered, or `initialize` has failed.
     """
     if not is_namespace(path):
         delete_namespace(path)
@@ -65,7 +65,7 @@ def furnish_namespace(
     def fill() -> None:
         for name, value in sysctls:
             write_sysctl(name, value)
-        furnish()
+        initialize()
 
     run_in_namespace(path, fill)
 

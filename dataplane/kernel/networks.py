@@ -19,16 +19,16 @@ from dataplane.diff import AddRemotes, DropRemotes, SetSegment
 from dataplane.kernel.names import (
     NETWORK_BRIDGE,
     NETWORK_TUNNEL,
-    UNBORN_TUNNEL_PREFIX,
+    TEMPORARY_TUNNEL_PREFIX,
     network_path,
-    sealed_path,
+    wireguard_path,
 )
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import Channel, NetlinkError
 from dataplane.kernel.netns import (
     delete_namespace,
-    furnish_namespace,
+    ensure_namespace,
     is_namespace,
     open_namespace,
     run_in_namespace,
@@ -47,14 +47,14 @@ SYSCTLS = (
 )
 
 
-def make_network(directory: Path, network: str) -> None:
+def create_network(directory: Path, network: str) -> None:
     """Perform `MakeNetwork`."""
 
-    def make_bridge() -> None:
+    def create_bridge() -> None:
         with Channel() as channel:
-            channel.request(rt.make_bridge(NETWORK_BRIDGE), ignore=(errno.EEXIST,))
+            channel.request(rt.create_bridge(NETWORK_BRIDGE), ignore=(errno.EEXIST,))
 
-    furnish_namespace(network_path(directory, network), SYSCTLS, make_bridge)
+    ensure_namespace(network_path(directory, network), SYSCTLS, create_bridge)
 
 
 def set_segment(directory: Path, operation: SetSegment) -> None:
@@ -64,28 +64,28 @@ def set_segment(directory: Path, operation: SetSegment) -> None:
         NetlinkError: EEXIST says that another device on this node has the VNI and port.
     """
     path = network_path(directory, operation.network)
-    unborn = f"{UNBORN_TUNNEL_PREFIX}{operation.segment.vni}"
+    temporary = f"{TEMPORARY_TUNNEL_PREFIX}{operation.segment.vni}"
 
     def clear() -> None:
         with Channel() as channel:
-            stale = (rt.remove_link(name) for name in (NETWORK_TUNNEL, unborn))
+            stale = (rt.remove_link(name) for name in (NETWORK_TUNNEL, temporary))
             channel.request(*stale, ignore=(errno.ENODEV,))
 
     run_in_namespace(path, clear)
-    _make_tunnel(path, unborn, operation.segment)
+    _create_tunnel(path, temporary, operation.segment)
 
     def attach() -> None:
         with Channel() as channel:
-            tunnel, bridge = map(socket.if_nametoindex, (unborn, NETWORK_BRIDGE))
+            tunnel, bridge = map(socket.if_nametoindex, (temporary, NETWORK_BRIDGE))
             channel.request(rt.set_link(tunnel, name=NETWORK_TUNNEL, master=bridge))
 
     run_in_namespace(path, attach)
 
 
-def _make_tunnel(path: Path, name: str, segment: Segment) -> None:
+def _create_tunnel(path: Path, name: str, segment: Segment) -> None:
     namespace = open_namespace(path)
     try:
-        message = rt.make_vxlan(
+        message = rt.create_vxlan(
             name,
             vni=segment.vni,
             local=segment.tunnel,
@@ -95,15 +95,17 @@ def _make_tunnel(path: Path, name: str, segment: Segment) -> None:
             namespace=namespace,
         )
         # An encrypted network has its UDP socket where the only way out is WireGuard.
-        place = sealed_path(path.parent) if is_wireguard_address(segment.tunnel) else None
-        with run_in_namespace(place, Channel) as channel:
+        socket_namespace = (
+            wireguard_path(path.parent) if is_wireguard_address(segment.tunnel) else None
+        )
+        with run_in_namespace(socket_namespace, Channel) as channel:
             for _ in range(_VNI_RETRIES):
                 try:
                     channel.request(message)
                 except NetlinkError as error:
                     if error.errno != errno.EEXIST:
                         raise
-                    if _is_taken_for_good(channel, segment):
+                    if _has_foreign_device(channel, segment):
                         break
                     time.sleep(_VNI_RETRY_S)
                 else:
@@ -116,7 +118,7 @@ def _make_tunnel(path: Path, name: str, segment: Segment) -> None:
         os.close(namespace)
 
 
-def _is_taken_for_good(channel: Channel, segment: Segment) -> bool:
+def _has_foreign_device(channel: Channel, segment: Segment) -> bool:
     """Return whether a device that is not ours, and so stays, is in the way."""
     links = dumps.read_links(channel.dump(rt.list_links()))
     return any(link.vni == segment.vni and link.port == segment.port for link in links)
@@ -130,7 +132,7 @@ def add_remotes(directory: Path, operation: AddRemotes) -> None:
         with Channel() as channel:
             channel.request(
                 *(rt.set_tunnel_entry(tunnel, r.mac, r.tunnel) for r in operation.remotes),
-                *(rt.set_neighbour(tunnel, r.address, r.mac) for r in operation.remotes),
+                *(rt.set_neighbor(tunnel, r.address, r.mac) for r in operation.remotes),
             )
 
     run_in_namespace(network_path(directory, operation.network), add)
@@ -143,7 +145,7 @@ def drop_remotes(directory: Path, operation: DropRemotes) -> None:
         tunnel = socket.if_nametoindex(NETWORK_TUNNEL)
         with Channel() as channel:
             channel.request(
-                *(rt.remove_neighbour(tunnel, address) for address in operation.addresses),
+                *(rt.remove_neighbor(tunnel, address) for address in operation.addresses),
                 *(rt.remove_tunnel_entry(tunnel, mac) for mac in operation.macs),
                 ignore=(errno.ENOENT,),
             )

@@ -25,17 +25,17 @@ from dataplane.addressing import (
 from dataplane.diff import AddPeers, DropPeers
 from dataplane.kernel import resets
 from dataplane.kernel.names import (
-    EDGE_MARK,
-    EDGE_ROUTE_TABLE,
     GATEWAY_DEVICE,
     INGRESS_DEVICE,
     INSIDE_GROUP,
     MARK,
     MARK_MASK,
+    PEER_ROUTE_TABLE_BASE,
+    PROXY_MARK,
+    PROXY_ROUTE_TABLE,
     RETURN_MAC,
     ROUTE_TABLE,
-    ROUTE_TABLE_OF_NODE,
-    sealed_path,
+    wireguard_path,
 )
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
@@ -53,24 +53,24 @@ SYSCTLS = (
     # Reverse path filtering must see the mark to find the way back.
     (f"net/ipv4/conf/{INGRESS_DEVICE}/src_valid_mark", "1"),
 )
-_EVERYWHERE = IPv4Network("0.0.0.0/0")
+_DEFAULT_ROUTE = IPv4Network("0.0.0.0/0")
 _ALREADY = (errno.EEXIST,)
 _GONE = (errno.ENODEV, errno.ENOENT, errno.ESRCH, errno.EADDRNOTAVAIL)
 
 
-def make_base(directory: Path, base: Base, *, has_egress_hook: bool) -> None:
+def create_base(directory: Path, base: Base, *, has_egress_hook: bool) -> None:
     """Perform `MakeBase`; keeps devices that are as wanted, with what they carry."""
     with Channel() as channel:
         links = {link.name: link for link in dumps.read_links(channel.dump(rt.list_links()))}
         if GATEWAY_DEVICE not in links:
             # A bridge without ports: every kernel that we can run on has that.
-            channel.request(rt.make_bridge(GATEWAY_DEVICE, mtu=base.mtu))
+            channel.request(rt.create_bridge(GATEWAY_DEVICE, mtu=base.mtu))
         tunnel = links.get(INGRESS_DEVICE)
         if tunnel is not None and not is_ingress_device(tunnel, base):
             channel.request(rt.remove_link(INGRESS_DEVICE))
             tunnel = None
         if tunnel is None:
-            _make_ingress_device(directory, base)
+            _create_ingress_device(directory, base)
         gateway = socket.if_nametoindex(GATEWAY_DEVICE)
         device = socket.if_nametoindex(INGRESS_DEVICE)
         correct_sysctls(SYSCTLS)
@@ -79,27 +79,27 @@ def make_base(directory: Path, base: Base, *, has_egress_hook: bool) -> None:
         channel.request(rt.set_link(gateway, mtu=base.mtu), rt.set_link(device))
         # Next hop of replies: the egress hook sends them on to the entry node's own.
         via = return_address(base.pool)
-        channel.request(rt.set_neighbour(device, via, RETURN_MAC))
+        channel.request(rt.set_neighbor(device, via, RETURN_MAC))
         channel.request(*_return_routes(device, base, ROUTE_TABLE, via))
-        _route_to_edge(channel, base)
+        _route_to_proxy(channel, base)
         if has_egress_hook:  # else a rule for each peer leads to a table of its own
-            channel.request(_return_rule(rt.make_rule), ignore=_ALREADY)
+            channel.request(_return_rule(rt.create_rule), ignore=_ALREADY)
 
 
-def _route_to_edge(channel: Channel, base: Base) -> None:
+def _route_to_proxy(channel: Channel, base: Base) -> None:
     """Let what replicas answer the edge's clients come to the node itself."""
     channel.request(
-        rt.set_local_route(socket.if_nametoindex("lo"), table=EDGE_ROUTE_TABLE),
+        rt.set_local_route(socket.if_nametoindex("lo"), table=PROXY_ROUTE_TABLE),
         # Reverse path filtering looks here, too: sandboxes are where they always are.
-        rt.set_throw_route(base.pool, table=EDGE_ROUTE_TABLE),
+        rt.set_throw_route(base.pool, table=PROXY_ROUTE_TABLE),
     )
-    rule = rt.make_rule(
-        mark=EDGE_MARK, mask=0xFFFFFFFF, table=EDGE_ROUTE_TABLE, priority=EDGE_ROUTE_TABLE
+    rule = rt.create_rule(
+        mark=PROXY_MARK, mask=0xFFFFFFFF, table=PROXY_ROUTE_TABLE, priority=PROXY_ROUTE_TABLE
     )
     channel.request(rule, ignore=_ALREADY)
 
 
-def prepare_for_edge() -> None:
+def prepare_for_proxy() -> None:
     """Let packets that pass through the node not be taken for the edge's own.
 
     With early demultiplexing the kernel finds a packet's socket before it is routed: it would keep
@@ -131,9 +131,9 @@ def remove_base(nft: Nft) -> None:
                 rt.remove_rule(mark=r.mark, mask=r.mask, table=r.table, priority=r.priority)
                 for r in rules
                 if (r.priority == ROUTE_TABLE and r.mark & MARK_MASK == MARK)
-                or (r.priority == EDGE_ROUTE_TABLE and r.mark == EDGE_MARK)
+                or (r.priority == PROXY_ROUTE_TABLE and r.mark == PROXY_MARK)
             ),
-            rt.remove_route(_EVERYWHERE, table=EDGE_ROUTE_TABLE),
+            rt.remove_route(_DEFAULT_ROUTE, table=PROXY_ROUTE_TABLE),
             rt.remove_link(INGRESS_DEVICE),
             rt.remove_link(GATEWAY_DEVICE),
             ignore=_GONE,
@@ -148,8 +148,8 @@ def _remove_throw_routes(channel: Channel, keep: IPv4Network | None = None) -> N
         rt.remove_route(route.destination, table=route.table)
         for route in routes
         if (
-            route.table in (ROUTE_TABLE, EDGE_ROUTE_TABLE)
-            or route.table & MARK_MASK == ROUTE_TABLE_OF_NODE
+            route.table in (ROUTE_TABLE, PROXY_ROUTE_TABLE)
+            or route.table & MARK_MASK == PEER_ROUTE_TABLE_BASE
         )
         and route.index == 0
         and route.destination != keep
@@ -157,10 +157,10 @@ def _remove_throw_routes(channel: Channel, keep: IPv4Network | None = None) -> N
     channel.request(*stale, ignore=_GONE)
 
 
-def _make_ingress_device(directory: Path, base: Base) -> None:
+def _create_ingress_device(directory: Path, base: Base) -> None:
     node = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     try:
-        request = rt.make_vxlan(
+        request = rt.create_vxlan(
             INGRESS_DEVICE,
             vni=INGRESS_VNI,
             local=base.tunnel,
@@ -171,8 +171,8 @@ def _make_ingress_device(directory: Path, base: Base) -> None:
             namespace=node,
         )
         # Where it is made, its UDP socket stays: with the encrypted tunnels, if it is to use them.
-        place = sealed_path(directory) if base.is_encrypted else None
-        with run_in_namespace(place, Channel) as channel:
+        socket_namespace = wireguard_path(directory) if base.is_encrypted else None
+        with run_in_namespace(socket_namespace, Channel) as channel:
             channel.request(request)
     finally:
         os.close(node)
@@ -180,7 +180,7 @@ def _make_ingress_device(directory: Path, base: Base) -> None:
 
 def _set_addresses(channel: Channel, gateway: int, device: int, base: Base) -> None:
     subnet = gateway_subnet(base.index, base.pool)
-    wanted = {
+    desired = {
         (gateway, gateway_address(base.index, base.pool), subnet.prefixlen),
         (device, ingress_address(base.index, base.pool), 32),
     }
@@ -189,21 +189,21 @@ def _set_addresses(channel: Channel, gateway: int, device: int, base: Base) -> N
         for address in dumps.read_addresses(channel.dump(rt.list_addresses()))
         if address.index in (gateway, device)
     }
-    channel.request(*(rt.remove_address(*address) for address in found - wanted), ignore=_GONE)
-    channel.request(*(rt.set_address(*address) for address in wanted - found))
+    channel.request(*(rt.remove_address(*address) for address in found - desired), ignore=_GONE)
+    channel.request(*(rt.set_address(*address) for address in desired - found))
 
 
 def _return_routes(device: int, base: Base, table: int, via: Address) -> Iterable[Message]:
     # What the entry node sent for a sandbox here carries the mark, too.
     yield rt.set_throw_route(gateway_subnet(base.index, base.pool), table=table)
-    yield rt.set_route(_EVERYWHERE, index=device, via=via, table=table)
+    yield rt.set_route(_DEFAULT_ROUTE, index=device, via=via, table=table)
 
 
-def _return_rule(make: Callable[..., Message], peer: int | None = None) -> Message:
+def _return_rule(build: Callable[..., Message], peer: int | None = None) -> Message:
     if peer is None:
-        return make(mark=MARK, mask=MARK_MASK, table=ROUTE_TABLE, priority=ROUTE_TABLE)
-    table = ROUTE_TABLE_OF_NODE + peer
-    return make(mark=MARK + peer, mask=0xFFFFFFFF, table=table, priority=ROUTE_TABLE)
+        return build(mark=MARK, mask=MARK_MASK, table=ROUTE_TABLE, priority=ROUTE_TABLE)
+    table = PEER_ROUTE_TABLE_BASE + peer
+    return build(mark=MARK + peer, mask=0xFFFFFFFF, table=table, priority=ROUTE_TABLE)
 
 
 def add_peers(operation: AddPeers, *, has_egress_hook: bool) -> None:
@@ -214,12 +214,12 @@ def add_peers(operation: AddPeers, *, has_egress_hook: bool) -> None:
     for peer in operation.peers:
         mac, hop = ingress_mac(peer.index), ingress_address(peer.index, base.pool)
         messages.append(rt.set_tunnel_entry(device, mac, peer.address))
-        messages.append(rt.set_neighbour(device, hop, mac))
+        messages.append(rt.set_neighbor(device, hop, mac))
         messages.append(rt.set_route(gateway_subnet(peer.index, base.pool), index=device, via=hop))
         if not has_egress_hook:
-            table = ROUTE_TABLE_OF_NODE + peer.index
+            table = PEER_ROUTE_TABLE_BASE + peer.index
             messages.extend(_return_routes(device, base, table, hop))
-            rules.append(_return_rule(rt.make_rule, peer.index))
+            rules.append(_return_rule(rt.create_rule, peer.index))
     with Channel() as channel:
         channel.request(*messages)
         channel.request(*rules, ignore=_ALREADY)
@@ -233,10 +233,10 @@ def drop_peers(operation: DropPeers) -> None:
     messages: list[Message] = []
     for peer in operation.peers:
         messages.append(rt.remove_route(gateway_subnet(peer.index, pool), index=device))
-        messages.append(rt.remove_neighbour(device, ingress_address(peer.index, pool)))
+        messages.append(rt.remove_neighbor(device, ingress_address(peer.index, pool)))
         messages.append(rt.remove_tunnel_entry(device, ingress_mac(peer.index)))
         messages.append(_return_rule(rt.remove_rule, peer.index))
-        table = ROUTE_TABLE_OF_NODE + peer.index
-        messages.append(rt.remove_route(_EVERYWHERE, index=device, table=table))
+        table = PEER_ROUTE_TABLE_BASE + peer.index
+        messages.append(rt.remove_route(_DEFAULT_ROUTE, index=device, table=table))
     with Channel() as channel:
         channel.request(*messages, ignore=_GONE)

@@ -26,7 +26,7 @@ from dataplane.addressing import (
     return_address,
 )
 from dataplane.kernel import names
-from dataplane.kernel.encryption import SYSCTLS as SEALED_SYSCTLS
+from dataplane.kernel.encryption import SYSCTLS as WIREGUARD_SYSCTLS
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
@@ -50,13 +50,13 @@ from dataplane.state import (
     Uplink,
 )
 
-_NOWHERE = IPv4Address(0)
-_BROKEN = Port("", _NOWHERE, 0, "", 0)
+_UNSPECIFIED = IPv4Address(0)
+_BROKEN = Port("", _UNSPECIFIED, 0, "", 0)
 _NFPROTO_NETDEV = 5
-_EVERYWHERE = IPv4Network("0.0.0.0/0")
+_DEFAULT_ROUTE = IPv4Network("0.0.0.0/0")
 Sysctls = tuple[tuple[str, str], ...]
-_BROKEN_BASE = Base(0, _NOWHERE, 0, 0, _EVERYWHERE)
-_BROKEN_SEAL = EncryptionState(_NOWHERE, 0, 0, 0, frozenset(), frozenset())
+_BROKEN_BASE = Base(0, _UNSPECIFIED, 0, 0, _DEFAULT_ROUTE)
+_BROKEN_ENCRYPTION = EncryptionState(_UNSPECIFIED, 0, 0, 0, frozenset(), frozenset())
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,11 +66,11 @@ class _View:
     links: dict[str, dumps.Link]
     addresses: list[dumps.LinkAddress]
     routes: list[dumps.Route]
-    rules: list[dumps.Rule]
-    neighbours: list[dumps.Entry]
+    rules: list[dumps.RoutingRule]
+    neighbors: list[dumps.NeighborEntry]
     permanent: frozenset[tuple[int, Address | None, str]]
     """Device, address and MAC of the neighbours that were made, not found."""
-    forwarding: list[dumps.Entry]
+    forwarding: list[dumps.NeighborEntry]
     located: frozenset[tuple[int, str]]
     """Device and MAC of the same."""
     chains: list[tuple[int, str]]
@@ -92,7 +92,7 @@ class _Views:
 
 
 def observe(
-    directory: Path, wanted: NodeState, kernel: KernelFeatures
+    directory: Path, desired: NodeState, kernel: KernelFeatures
 ) -> tuple[NodeState, list[str], dict[str, str]]:
     """Return what the node holds, what was put right on sight, and what cannot be looked at.
 
@@ -103,37 +103,39 @@ def observe(
     Raises:
         OSError: the node itself, or a network, cannot be looked at.
     """
-    services = {s.services for s in wanted.sandboxes.values() if s.services is not None}
+    services = {s.services for s in desired.sandboxes.values() if s.services is not None}
     digests = {found: vip_rules.render(found).digest for found in services}
-    networks, _ = _look_at_all(directory, "n-", NETWORK_SYSCTLS)
-    sandboxes, unreadable = _look_at_all(
-        directory, "t-", SANDBOX_SYSCTLS, may_fail=wanted.sandboxes.keys()
+    networks, _ = _read_views(directory, "n-", NETWORK_SYSCTLS)
+    sandboxes, unreadable = _read_views(
+        directory, "t-", SANDBOX_SYSCTLS, may_fail=desired.sandboxes.keys()
     )
-    views = _Views(_look(None, _node_sysctls()), networks, sandboxes)
+    views = _Views(_read_view(None, _node_sysctls()), networks, sandboxes)
     node = views.node
-    sealed = names.sealed_path(directory)
-    seal = _look(sealed, SEALED_SYSCTLS) if is_namespace(sealed) else None
-    base = wanted.base
-    if base is not None and base.is_encrypted and seal is None:
+    wireguard_path = names.wireguard_path(directory)
+    wireguard = (
+        _read_view(wireguard_path, WIREGUARD_SYSCTLS) if is_namespace(wireguard_path) else None
+    )
+    base = desired.base
+    if base is not None and base.is_encrypted and wireguard is None:
         base = None  # the ingress device's socket is in a namespace that nobody knows any more
     state = NodeState(
         base=_base(node, base, has_egress_hook=kernel.has_egress_hook),
-        peers=_peers(node, wanted.base, has_egress_hook=kernel.has_egress_hook),
+        peers=_peers(node, desired.base, has_egress_hook=kernel.has_egress_hook),
         networks={
-            name: _network(view, has_seal=seal is not None)
+            name: _network(view, has_wireguard=wireguard is not None)
             for name, view in views.networks.items()
-            if _is_usable(view, names.NETWORK_BRIDGE) or name not in wanted.networks
+            if _is_usable(view, names.NETWORK_BRIDGE) or name not in desired.networks
         },
         sandboxes={
-            name: _sandbox(name, views, wanted.sandboxes.get(name), digests)
+            name: _sandbox(name, views, desired.sandboxes.get(name), digests)
             for name, view in views.sandboxes.items()
-            if _is_usable(view, "lo") or name not in wanted.sandboxes
+            if _is_usable(view, "lo") or name not in desired.sandboxes
         },
         rules=None,
-        encryption=None if seal is None else _seal(seal, wanted.encryption),
+        encryption=None if wireguard is None else _encryption(wireguard, desired.encryption),
         is_observed=True,
     )
-    rules = wanted.rules
+    rules = desired.rules
     if rules is not None:
         digest = ingress_rules.render(rules, kernel).digest
         has_egress = not kernel.has_egress_hook or any(f == _NFPROTO_NETDEV for f, _ in node.chains)
@@ -141,20 +143,20 @@ def observe(
             state = replace(state, rules=rules)
     # Whose cables those are that go to an unreadable sandbox cannot be told.
     strays = [] if unreadable else _remove_strays(directory, views)
-    looked = (node, seal, *networks.values(), *sandboxes.values())
-    corrected = [name for view in looked if view is not None for name in view.corrected]
+    all_views = (node, wireguard, *networks.values(), *sandboxes.values())
+    corrected = [name for view in all_views if view is not None for name in view.corrected]
     return state, [*strays, *corrected], unreadable
 
 
-def _look(path: Path | None, sysctls: Sysctls) -> _View:
-    def look() -> _View:
+def _read_view(path: Path | None, sysctls: Sysctls) -> _View:
+    def read() -> _View:
         with Channel() as channel:
             links = dumps.read_links(channel.dump(rt.list_links()))
             addresses = dumps.read_addresses(channel.dump(rt.list_addresses()))
             routes = dumps.read_routes(channel.dump(rt.list_routes()))
             rules = dumps.read_rules(channel.dump(rt.list_rules()))
-            neighbours, forwarding = (
-                dumps.read_entries(channel.dump(rt.list_neighbours(family)))
+            neighbors, forwarding = (
+                dumps.read_entries(channel.dump(rt.list_neighbors(family)))
                 for family in (socket.AF_INET, socket.AF_BRIDGE)
             )
         with Channel(NETLINK_NETFILTER) as channel:
@@ -164,10 +166,10 @@ def _look(path: Path | None, sysctls: Sysctls) -> _View:
             addresses=addresses,
             routes=routes,
             rules=rules,
-            neighbours=neighbours,
+            neighbors=neighbors,
             permanent=frozenset(
                 (entry.index, entry.address, entry.mac)
-                for entry in neighbours
+                for entry in neighbors
                 if entry.state & rt.NUD_PERMANENT
             ),
             forwarding=forwarding,
@@ -176,10 +178,10 @@ def _look(path: Path | None, sysctls: Sysctls) -> _View:
             corrected=correct_sysctls(sysctls),
         )
 
-    return run_in_namespace(path, look)
+    return run_in_namespace(path, read)
 
 
-def _look_at_all(
+def _read_views(
     directory: Path, prefix: str, sysctls: Sysctls, may_fail: Collection[str] | None = None
 ) -> tuple[dict[str, _View | None], dict[str, str]]:
     """Return the views by name, and why those in `may_fail` cannot be looked at.
@@ -191,7 +193,7 @@ def _look_at_all(
     for path in sorted(directory.glob(f"{prefix}*")):
         name = path.name.removeprefix(prefix)
         try:
-            views[name] = _look(path, sysctls) if is_namespace(path) else None
+            views[name] = _read_view(path, sysctls) if is_namespace(path) else None
         except OSError as error:
             if may_fail is None:
                 raise
@@ -206,31 +208,31 @@ def _is_usable(view: _View | None, device: str) -> bool:
     return view is not None and device in view.links and view.links[device].is_up
 
 
-def _base(node: _View, wanted: Base | None, *, has_egress_hook: bool) -> Base | None:
+def _base(node: _View, desired: Base | None, *, has_egress_hook: bool) -> Base | None:
     bridge = node.links.get(names.GATEWAY_DEVICE)
     device = node.links.get(names.INGRESS_DEVICE)
     if bridge is None and device is None and not node.chains:
         return None
-    if bridge is None or device is None or wanted is None:
+    if bridge is None or device is None or desired is None:
         return _BROKEN_BASE
-    index, pool = wanted.index, wanted.pool
+    index, pool = desired.index, desired.pool
     held = {(address.index, address.address) for address in node.addresses}
     returning = {(r.index, r.via) for r in node.routes if r.table == names.ROUTE_TABLE}
     rules = {(rule.mark, rule.table) for rule in node.rules}
     via = return_address(pool)
-    is_whole = (
+    is_complete = (
         bridge.is_up
         and device.is_up
-        and bridge.mtu == wanted.mtu
-        and is_ingress_device(device, wanted)
+        and bridge.mtu == desired.mtu
+        and is_ingress_device(device, desired)
         and (bridge.index, gateway_address(index, pool)) in held
         and (device.index, ingress_address(index, pool)) in held
         and (device.index, via) in returning
         and (device.index, via, names.RETURN_MAC) in node.permanent
         and (not has_egress_hook or (names.MARK, names.ROUTE_TABLE) in rules)
-        and (names.EDGE_MARK, names.EDGE_ROUTE_TABLE) in rules
+        and (names.PROXY_MARK, names.PROXY_ROUTE_TABLE) in rules
     )
-    return wanted if is_whole else _BROKEN_BASE
+    return desired if is_complete else _BROKEN_BASE
 
 
 def _peers(node: _View, base: Base | None, *, has_egress_hook: bool) -> frozenset[Peer]:
@@ -238,7 +240,7 @@ def _peers(node: _View, base: Base | None, *, has_egress_hook: bool) -> frozense
     if device is None or base is None:
         return frozenset()
     routed = {(r.destination, r.via) for r in node.routes if r.index == device.index}
-    returning = {route.table for route in node.routes if route.destination == _EVERYWHERE}
+    returning = {route.table for route in node.routes if route.destination == _DEFAULT_ROUTE}
     returning &= {rule.table for rule in node.rules}
     found: set[Peer] = set()
     for entry in node.forwarding:
@@ -247,32 +249,32 @@ def _peers(node: _View, base: Base | None, *, has_egress_hook: bool) -> frozense
         index = int(entry.mac.replace(":", ""), 16) & 0xFFFF
         if not 1 <= index <= NODE_INDEX_MAX or ingress_mac(index) != entry.mac:
             continue
-        has_way_back = has_egress_hook or names.ROUTE_TABLE_OF_NODE + index in returning
+        has_return_route = has_egress_hook or names.PEER_ROUTE_TABLE_BASE + index in returning
         hop = ingress_address(index, base.pool)
         is_routed = (gateway_subnet(index, base.pool), hop) in routed
         is_known = (device.index, hop, entry.mac) in node.permanent
-        is_whole = has_way_back and is_known and is_routed
-        found.add(Peer(index, entry.address if is_whole else _NOWHERE))
+        is_complete = has_return_route and is_known and is_routed
+        found.add(Peer(index, entry.address if is_complete else _UNSPECIFIED))
     return frozenset(found)
 
 
-def _seal(view: _View, wanted: EncryptionState | None) -> EncryptionState:
-    is_whole = (
-        wanted is not None
-        and _is_usable(view, names.SEALED_DEVICE)
-        and view.has_generation(encryption_rules.digest(wanted))
+def _encryption(view: _View, desired: EncryptionState | None) -> EncryptionState:
+    is_complete = (
+        desired is not None
+        and _is_usable(view, names.WIREGUARD_DEVICE)
+        and view.has_generation(encryption_rules.digest(desired))
     )
-    return wanted if wanted is not None and is_whole else _BROKEN_SEAL
+    return desired if desired is not None and is_complete else _BROKEN_ENCRYPTION
 
 
-def _network(view: _View | None, *, has_seal: bool) -> NetworkState:
+def _network(view: _View | None, *, has_wireguard: bool) -> NetworkState:
     if view is None:
         return NetworkState(None)
     bridge = view.links.get(names.NETWORK_BRIDGE)
     tunnel = view.links.get(names.NETWORK_TUNNEL)
     if bridge is None or tunnel is None or tunnel.kind != "vxlan":
         return NetworkState(None)
-    if is_wireguard_address(tunnel.tunnel) and not has_seal:
+    if is_wireguard_address(tunnel.tunnel) and not has_wireguard:
         return NetworkState(None)  # its socket is in a namespace that nobody knows any more
     segment = Segment(tunnel.vni, tunnel.mtu, tunnel.tunnel, tunnel.port)
     if tunnel.master != bridge.index or not tunnel.is_up:
@@ -283,15 +285,15 @@ def _network(view: _View | None, *, has_seal: bool) -> NetworkState:
         if entry.index == tunnel.index and entry.address is not None
     }
     remotes = {
-        RemoteEndpoint(entry.address, entry.mac, tunnels.get(entry.mac, _NOWHERE))
-        for entry in view.neighbours
+        RemoteEndpoint(entry.address, entry.mac, tunnels.get(entry.mac, _UNSPECIFIED))
+        for entry in view.neighbors
         if entry.index == tunnel.index
         and entry.address is not None
         and entry.state & rt.NUD_PERMANENT
     }
     resolved = {remote.mac for remote in remotes}
     remotes |= {
-        RemoteEndpoint(_NOWHERE, mac, address)
+        RemoteEndpoint(_UNSPECIFIED, mac, address)
         for mac, address in tunnels.items()
         if mac not in resolved
     }
@@ -301,7 +303,7 @@ def _network(view: _View | None, *, has_seal: bool) -> NetworkState:
 def _sandbox(
     name: str,
     views: _Views,
-    wanted: SandboxState | None,
+    desired: SandboxState | None,
     digests: Mapping[tuple[VirtualService, ...], str],
 ) -> SandboxState:
     view = views.sandboxes[name]
@@ -313,13 +315,13 @@ def _sandbox(
         if device != number and number.isdecimal():
             far = names.port_name(name, int(number))
             interfaces[int(number)] = _interface(view, link, far, views)
-    return SandboxState(interfaces, _services(view, wanted, digests))
+    return SandboxState(interfaces, _services(view, desired, digests))
 
 
 def _services(
-    view: _View, wanted: SandboxState | None, digests: Mapping[tuple[VirtualService, ...], str]
+    view: _View, desired: SandboxState | None, digests: Mapping[tuple[VirtualService, ...], str]
 ) -> tuple[VirtualService, ...] | None:
-    services = None if wanted is None else wanted.services
+    services = None if desired is None else desired.services
     return services if services is not None and view.has_generation(digests[services]) else None
 
 
@@ -346,7 +348,7 @@ def _uplink(
         return _BROKEN
     for route in view.routes:
         via = route.via
-        if route.destination == _EVERYWHERE and route.index == link.index and via is not None:
+        if route.destination == _DEFAULT_ROUTE and route.index == link.index and via is not None:
             if (link.index, via, names.UPLINK_MAC) not in view.permanent:
                 return _BROKEN
             return Uplink(address, via, link.mtu)

@@ -55,11 +55,11 @@ def measure(underlay: Underlay, peers: Sequence[Peer], size_max: int) -> dict[in
     """
     found: dict[int, int] = {}
     for start in range(0, len(peers), PEERS_MAX):
-        some = peers[start : start + PEERS_MAX]
+        batch = peers[start : start + PEERS_MAX]
         if underlay.is_ingress_encrypted:
-            found |= {index: size for index, size in _ping(some, size_max).items() if size}
+            found |= {index: size for index, size in _ping(batch, size_max).items() if size}
         else:
-            found |= _measure(underlay, some, size_max)
+            found |= _measure(underlay, batch, size_max)
     return found
 
 
@@ -68,7 +68,7 @@ def _ping(peers: Sequence[Peer], size_max: int) -> dict[int, int]:
     targets = {str(peer.address): peer for peer in peers}
     longest = dict.fromkeys((peer.index for peer in peers), 0)
     identifier = os.getpid() & 0xFFFF
-    with _open_echoes() as echoes:
+    with _open_icmp_socket() as echoes:
         echoes.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE)
         if echoes.type is socket.SOCK_DGRAM:  # the kernel writes its own
             identifier = echoes.getsockname()[1]
@@ -82,14 +82,14 @@ def _ping(peers: Sequence[Peer], size_max: int) -> dict[int, int]:
     return longest
 
 
-def _open_echoes() -> socket.socket:
+def _open_icmp_socket() -> socket.socket:
     """Return a socket for echo requests, as ordinary users may have it, or only root."""
     try:
-        made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM, socket.IPPROTO_ICMP)
+        sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM, socket.IPPROTO_ICMP)
     except PermissionError:  # sysctl net.ipv4.ping_group_range
         return socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP)
-    made.bind(("0.0.0.0", 0))  # noqa: S104  (gives it an identifier)
-    return made
+    sock.bind(("0.0.0.0", 0))  # noqa: S104  (gives it an identifier)
+    return sock
 
 
 def _measure(underlay: Underlay, peers: Sequence[Peer], size_max: int) -> dict[int, int]:
@@ -99,19 +99,19 @@ def _measure(underlay: Underlay, peers: Sequence[Peer], size_max: int) -> dict[i
     longest = dict.fromkeys((peer.index for peer in peers), 0)
     with (
         socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as echoes,
-        socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as wire,
+        socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp_socket,
     ):
         echoes.bind((str(own), 0))
-        wire.bind((str(underlay.address), 0))
-        wire.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE)
+        udp_socket.bind((str(underlay.address), 0))
+        udp_socket.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE)
         for address in targets:
             _send(echoes, _echo(identifier, _HEADERS_BYTES), (address, 0))
         for sizes in ((size_max,), (size_max, *(size for size in SIZES if size < size_max))):
             missing = [peer for peer in peers if longest[peer.index] < size_max]
             for peer in missing:
                 for size in sizes:
-                    datagram = _tunnelled(underlay, peer.index, _echo(identifier, size))
-                    _send(wire, datagram, (str(peer.address), underlay.vxlan_port))
+                    datagram = _encapsulate(underlay, peer.index, _echo(identifier, size))
+                    _send(udp_socket, datagram, (str(peer.address), underlay.vxlan_port))
             _collect(echoes, identifier, targets, longest, size_max)
     return longest
 
@@ -154,7 +154,7 @@ def _echo(identifier: int, size: int, headers_bytes: int = _HEADERS_BYTES) -> by
     return _ECHO.pack(_ECHO_REQUEST, 0, _checksum(unchecked), identifier, size) + data
 
 
-def _tunnelled(underlay: Underlay, index: int, message: bytes) -> bytes:
+def _encapsulate(underlay: Underlay, index: int, message: bytes) -> bytes:
     """Return what this node's tunnel would send for an ICMP message to node `index`."""
     source = ingress_address(underlay.index, underlay.pool)
     target = ingress_address(index, underlay.pool)

@@ -18,7 +18,7 @@ from ipaddress import IPv4Network
 
 from dataplane.addressing import Address
 from dataplane.diff import Flow
-from dataplane.kernel.names import REFUSER
+from dataplane.kernel.names import REJECT_ADDRESS
 from dataplane.kernel.netlink import conntrack
 from dataplane.kernel.netlink.channel import (
     NETLINK_NETFILTER,
@@ -66,7 +66,7 @@ def tracked_backends(vips: Collection[Address]) -> set[Address]:
     """Return the backends of a sandbox's connections to `vips`. Raises OSError."""
     with Channel(NETLINK_NETFILTER) as channel:
         connections = map(conntrack.read_connection, channel.dump(conntrack.list_all()))
-    return {it.backend for it in connections if it.destination in vips} - {REFUSER}
+    return {it.backend for it in connections if it.destination in vips} - {REJECT_ADDRESS}
 
 
 def _reset(channel: Channel, entries: Collection[Received]) -> None:
@@ -90,7 +90,7 @@ def _abort_socket(sockets: Channel, connection: Connection) -> bool:
     try:
         # The lookup falls back to a listener on the source port, which a remote client chooses.
         # Hence the state check, and the cookie in case the socket is closed in the meantime.
-        found = sockets.ask(Message(_SOCK_DIAG_BY_FAMILY, 0, socket_id + _ANY_COOKIE)).body
+        found = sockets.query(Message(_SOCK_DIAG_BY_FAMILY, 0, socket_id + _ANY_COOKIE)).body
         if found[_STATE] not in _RECEIVING_STATES:
             return False
         sockets.request(Message(_SOCK_DESTROY, 0, socket_id + found[_COOKIE]))

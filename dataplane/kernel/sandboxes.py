@@ -30,7 +30,7 @@ from dataplane.kernel.netlink.channel import Channel
 from dataplane.kernel.netns import (
     correct_sysctls,
     delete_namespace,
-    furnish_namespace,
+    ensure_namespace,
     is_namespace,
     open_namespace,
     run_in_namespace,
@@ -39,7 +39,7 @@ from dataplane.state import Port, Uplink
 
 _LOOPBACK_INDEX = 1
 _HOST_PREFIX_LENGTH = 32
-_EVERYWHERE = IPv4Network("0.0.0.0/0")
+_DEFAULT_ROUTE = IPv4Network("0.0.0.0/0")
 SYSCTLS = (
     ("net/ipv6/conf/default/disable_ipv6", "1"),
     ("net/ipv4/ip_unprivileged_port_start", "0"),
@@ -59,17 +59,17 @@ def uplink_sysctls(far: str) -> tuple[tuple[str, str], ...]:
     )
 
 
-def make_sandbox(directory: Path, sandbox: str) -> None:
+def create_sandbox(directory: Path, sandbox: str) -> None:
     """Perform `MakeSandbox`."""
 
-    def raise_loopback() -> None:
+    def enable_loopback() -> None:
         with Channel() as channel:
             channel.request(rt.set_link(_LOOPBACK_INDEX))
 
-    furnish_namespace(sandbox_path(directory, sandbox), SYSCTLS, raise_loopback)
+    ensure_namespace(sandbox_path(directory, sandbox), SYSCTLS, enable_loopback)
 
 
-def plug(directory: Path, operation: Attach) -> None:
+def attach(directory: Path, operation: Attach) -> None:
     """Perform `Attach`."""
     path = sandbox_path(directory, operation.sandbox)
     name = interface_name(operation.number)
@@ -81,8 +81,8 @@ def plug(directory: Path, operation: Attach) -> None:
         if isinstance(interface, Uplink):
             _connect_uplink(far, name, interface, namespace)
         else:
-            place = network_path(directory, interface.network)
-            run_in_namespace(place, lambda: _connect_port(far, name, interface, namespace))
+            other = network_path(directory, interface.network)
+            run_in_namespace(other, lambda: _connect_port(far, name, interface, namespace))
     finally:
         os.close(namespace)
     run_in_namespace(path, lambda: _configure(name, interface))
@@ -91,7 +91,7 @@ def plug(directory: Path, operation: Attach) -> None:
 def _connect_port(far: str, name: str, port: Port, namespace: int) -> None:
     with Channel() as channel:
         channel.request(
-            rt.make_veth(
+            rt.create_veth(
                 far,
                 master=socket.if_nametoindex(NETWORK_BRIDGE),
                 mtu=port.mtu,
@@ -110,7 +110,7 @@ def _connect_uplink(far: str, name: str, uplink: Uplink, namespace: int) -> None
     mac = endpoint_mac(uplink.address)
     with Channel() as channel:
         channel.request(
-            rt.make_veth(
+            rt.create_veth(
                 far,
                 mac=UPLINK_MAC,
                 group=INSIDE_GROUP,
@@ -123,7 +123,7 @@ def _connect_uplink(far: str, name: str, uplink: Uplink, namespace: int) -> None
         correct_sysctls(uplink_sysctls(far))
         index = socket.if_nametoindex(far)
         channel.request(
-            rt.set_neighbour(index, uplink.address, mac),
+            rt.set_neighbor(index, uplink.address, mac),
             rt.set_route(IPv4Network(uplink.address), index=index, source=uplink.gateway),
         )
 
@@ -139,12 +139,12 @@ def _configure(name: str, interface: Port | Uplink) -> None:
         channel.request(
             rt.set_address(index, interface.address, _HOST_PREFIX_LENGTH),
             rt.set_link(index),
-            rt.set_neighbour(index, gateway, UPLINK_MAC),
-            rt.set_route(_EVERYWHERE, index=index, via=gateway),
+            rt.set_neighbor(index, gateway, UPLINK_MAC),
+            rt.set_route(_DEFAULT_ROUTE, index=index, via=gateway),
         )
 
 
-def unplug(directory: Path, operation: Detach) -> None:
+def detach(directory: Path, operation: Detach) -> None:
     """Perform `Detach`."""
     path = sandbox_path(directory, operation.sandbox)
     _remove_interface(path, interface_name(operation.number))
@@ -175,8 +175,8 @@ def remove_sandboxes(directory: Path, operation: RemoveSandboxes) -> None:
             with contextlib.suppress(OSError):
                 links = run_in_namespace(path, socket.if_nameindex)
                 far |= {port_name(sandbox, number) for number in range(len(links))}
-    for place in (None, *directory.glob("n-*")):
-        run_in_namespace(place, lambda: _remove_links(far))
+    for other in (None, *directory.glob("n-*")):
+        run_in_namespace(other, lambda: _remove_links(far))
     failed: OSError | None = None
     for sandbox in operation.sandboxes:
         try:

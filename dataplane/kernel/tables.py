@@ -49,14 +49,14 @@ def raise_limits(cpus: int, sysctls: Path = _SYSCTLS) -> dict[str, int]:
         sysctls: Mount point of the sysctls.
     """
     connections = min(max(cpus * CONNECTIONS_PER_CPU, CONNECTIONS_MIN), CONNECTIONS_MAX)
-    wanted = {
+    desired = {
         NEIGHBOR_LIMIT: NEIGHBORS,
         NEIGHBOR_SOFT_LIMIT: NEIGHBORS // 2,
         CONNTRACK_BUCKETS: connections // _CONNECTIONS_PER_BUCKET,
         CONNTRACK_LIMIT: connections,
     }
     raised: dict[str, int] = {}
-    for name, value in wanted.items():
+    for name, value in desired.items():
         path = _path(name, sysctls)
         try:
             current = int(path.read_text())

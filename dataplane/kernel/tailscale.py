@@ -25,7 +25,7 @@ _IPTABLES_RULE = f"-A {TAILSCALE_CHAIN} -s {SHARED_SPACE} ! -i {_DEVICE} -j DROP
 _OUR_DEVICES = (INGRESS_DEVICE, f"{PORT_PREFIX}+", "lo")
 
 
-def dropping(pool: IPv4Network) -> list[str]:
+def find_conflicts(pool: IPv4Network) -> list[str]:
     """Return a sentence with the remedy for each rule that drops packets from the gateway pool.
 
     Reads all rules of the calling thread's network namespace, which can be slow.
@@ -38,44 +38,44 @@ def dropping(pool: IPv4Network) -> list[str]:
     except OSError:
         rules = []
     found = [_explain(chain, pool) for chain in _blocking_chains(rules)]
-    return [*found, *judge_legacy(firewalls.legacy_rules(), pool)]
+    return [*found, *legacy_conflicts(firewalls.legacy_rules(), pool)]
 
 
-def judge_legacy(rules: str, pool: IPv4Network) -> list[str]:
+def legacy_conflicts(rules: str, pool: IPv4Network) -> list[str]:
     """Return the same for the output of `iptables-legacy -S` (pure)."""
     before, found, _ = rules.partition(_IPTABLES_RULE)
     if not found or f"-A {TAILSCALE_CHAIN} -s {pool} -i {INGRESS_DEVICE} " in before:
         return []
-    return [_sentence(TAILSCALE_CHAIN, pool, _iptables_remedy("iptables-legacy", pool))]
+    return [_finding(TAILSCALE_CHAIN, pool, _iptables_remedy("iptables-legacy", pool))]
 
 
 def _blocking_chains(rules: Iterable[FilterRule]) -> Iterator[Chain]:
     """Yield the chains in which no rule for our tunnel precedes Tailscale's rule."""
-    judged: set[Chain] = set()
+    checked: set[Chain] = set()
     for rule in rules:
-        if rule.chain in judged:
+        if rule.chain in checked:
             continue
         if INGRESS_DEVICE.encode() in rule.equal:
-            judged.add(rule.chain)
+            checked.add(rule.chain)
         elif (
             rule.is_drop
             and _DEVICE.encode() in rule.unequal
             and SHARED_SPACE.network_address.packed.rstrip(b"\0") in rule.equal
         ):
-            judged.add(rule.chain)
+            checked.add(rule.chain)
             yield rule.chain
 
 
 def _explain(chain: Chain, pool: IPv4Network) -> str:
-    place = f"{chain.family_name} {chain.table} {chain.name}"
+    location = f"{chain.family_name} {chain.table} {chain.name}"
     # iptables cannot read a table of its own any more once `nft` has changed it.
-    if place == f"ip filter {TAILSCALE_CHAIN}":
-        return _sentence(place, pool, _iptables_remedy("iptables", pool))
+    if location == f"ip filter {TAILSCALE_CHAIN}":
+        return _finding(location, pool, _iptables_remedy("iptables", pool))
     commands = (
-        f"nft 'insert rule {place} iifname \"{device.replace('+', '*')}\" ip saddr {pool} return'"
+        f"nft 'insert rule {location} iifname \"{device.replace('+', '*')}\" ip saddr {pool} return'"
         for device in _OUR_DEVICES
     )
-    return _sentence(place, pool, " && ".join(commands))
+    return _finding(location, pool, " && ".join(commands))
 
 
 def _iptables_remedy(command: str, pool: IPv4Network) -> str:
@@ -84,9 +84,9 @@ def _iptables_remedy(command: str, pool: IPv4Network) -> str:
     return f"for d in {' '.join(_OUR_DEVICES)}; do {insert}; done"
 
 
-def _sentence(place: str, pool: IPv4Network, remedy: str) -> str:
+def _finding(location: str, pool: IPv4Network, remedy: str) -> str:
     return (
-        f'Tailscale\'s rule `iifname != "{_DEVICE}" ip saddr {SHARED_SPACE} drop` in chain {place} '
+        f'Tailscale\'s rule `iifname != "{_DEVICE}" ip saddr {SHARED_SPACE} drop` in chain {location} '
         f"drops packets from the cluster's gateway pool {pool}: this node cannot reach published "
         "ports, and tasks cannot reach this node. Give this machine the Tailscale node attribute "
         f"disable-linux-cgnat-drop-rule, or, until tailscaled restarts, as root: {remedy}"

@@ -41,7 +41,7 @@ _OWN_PORT = 1 << 30
 _SO_ATTACH_FILTER = 26
 _INSTRUCTION = struct.Struct("=HBBI")
 _LOAD_WORD, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
-_AUTHOR_OFFSET = 12
+_SENDER_OFFSET = 12
 """Of nlmsg_pid in a message."""
 
 
@@ -59,7 +59,7 @@ class Drift:
         return self.is_routing or bool(self.tables)
 
 
-class Watch:
+class DriftWatcher:
     """Hears changes in the calling thread's namespace, and in those pinned in `directory`."""
 
     def __init__(self, directory: Path) -> None:
@@ -69,11 +69,11 @@ class Watch:
             OSError: the kernel refuses.
         """
         self._directory = directory
-        self._places: dict[int, Path] = {}
+        self._namespaces: dict[int, Path] = {}
         """By the number that the node's namespace knows each by."""
         self._routing = _open(NETLINK_ROUTE, _ROUTING_GROUPS)
         self._firewall = _open(NETLINK_NETFILTER, _FIREWALL_GROUPS)
-        _ignore_author(self._firewall, os.getpid())
+        _ignore_sender(self._firewall, os.getpid())
 
     def close(self) -> None:
         """Hear no more."""
@@ -83,84 +83,86 @@ class Watch:
     async def wait(self) -> None:
         """Return once there is something to look at."""
         loop = asyncio.get_running_loop()
-        is_heard = asyncio.Event()
-        for hearing in (self._routing, self._firewall):
-            loop.add_reader(hearing, is_heard.set)
+        is_readable = asyncio.Event()
+        for listener in (self._routing, self._firewall):
+            loop.add_reader(listener, is_readable.set)
         try:
-            await is_heard.wait()
+            await is_readable.wait()
         finally:
-            for hearing in (self._routing, self._firewall):
-                loop.remove_reader(hearing)
+            for listener in (self._routing, self._firewall):
+                loop.remove_reader(listener)
 
     def follow(self) -> None:
         """Hear all namespaces that are pinned now, and none that are gone."""
-        known = set(self._places.values())
+        known = set(self._namespaces.values())
         found = {path for path in self._directory.iterdir() if is_namespace(path)}
-        self._places = {n: path for n, path in self._places.items() if path in found}
+        self._namespaces = {n: path for n, path in self._namespaces.items() if path in found}
         for path in found - known:
             # What cannot be entered has nothing of ours in it.
             with contextlib.suppress(OSError):
-                self._places[_number_of(path)] = path
+                self._namespaces[_nsid_of(path)] = path
 
-    def skip(self, *, has_author: bool) -> None:
+    def skip(self, *, is_nft_in_process: bool) -> None:
         """Forget what was heard until now, for it was this driver's doing.
 
         has_author: of firewalls nothing was heard that this process did itself.
         """
-        for hearing in (self._routing,) if has_author else (self._routing, self._firewall):
-            for _ in _receive(hearing):
+        for listener in (self._routing,) if is_nft_in_process else (self._routing, self._firewall):
+            for _ in _receive(listener):
                 pass
 
-    def look(self) -> Drift:
+    def read_drift(self) -> Drift:
         """Return what others have changed since the last look."""
-        damage = Drift()
+        drift = Drift()
         for number, received in _receive(self._routing):
             if received is None:
-                damage.is_routing = True
-            elif number is None or number in self._places:
+                drift.is_routing = True
+            elif number is None or number in self._namespaces:
                 names = _device_name if number is None else None
-                damage.is_routing |= events.is_routing_change(received, names)
+                drift.is_routing |= events.is_routing_change(received, names)
                 if names is not None:
-                    damage.has_foreign_links |= events.is_foreign_link(received, names)
+                    drift.has_foreign_links |= events.is_foreign_link(received, names)
         for number, received in _receive(self._firewall):
             if received is None:
-                damage.tables |= {None, *self._places.values()}
-            elif events.is_firewall_change(received) and (number is None or number in self._places):
-                damage.tables.add(None if number is None else self._places[number])
-        return damage
+                drift.tables |= {None, *self._namespaces.values()}
+            elif events.is_firewall_change(received) and (
+                number is None or number in self._namespaces
+            ):
+                drift.tables.add(None if number is None else self._namespaces[number])
+        return drift
 
 
-def _number_of(path: Path) -> int:
+def _nsid_of(path: Path) -> int:
     """Return the number that the node's namespace knows another by; it gets one if need be."""
     descriptor = open_namespace(path)
     try:
         with Channel() as channel:
-            channel.request(rt.number_namespace(descriptor), ignore=(errno.EEXIST,))
-            return rt.read_namespace_number(channel.ask(rt.get_namespace_number(descriptor)))
+            channel.request(rt.assign_nsid(descriptor), ignore=(errno.EEXIST,))
+            return rt.read_nsid(channel.query(rt.get_nsid(descriptor)))
     finally:
         os.close(descriptor)
 
 
 def _open(family: int, groups: tuple[int, ...]) -> socket.socket:
     kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
-    made = socket.socket(socket.AF_NETLINK, kind, family)
+    sock = socket.socket(socket.AF_NETLINK, kind, family)
     try:
-        made.bind((_OWN_PORT + os.getpid(), 0))
-        made.setsockopt(_SOL_NETLINK, _LISTEN_ALL_NSID, 1)
+        sock.bind((_OWN_PORT + os.getpid(), 0))
+        sock.setsockopt(_SOL_NETLINK, _LISTEN_ALL_NSID, 1)
         for group in groups:
-            made.setsockopt(_SOL_NETLINK, _ADD_MEMBERSHIP, group)
+            sock.setsockopt(_SOL_NETLINK, _ADD_MEMBERSHIP, group)
     except OSError:
-        made.close()
+        sock.close()
         raise
-    return made
+    return sock
 
 
-def _ignore_author(hearing: socket.socket, port: int) -> None:
+def _ignore_sender(listener: socket.socket, port: int) -> None:
     """Let the kernel drop the messages of one author: a large table would be thousands."""
     program = b"".join(
         _INSTRUCTION.pack(*instruction)
         for instruction in (
-            (_LOAD_WORD, 0, 0, _AUTHOR_OFFSET),
+            (_LOAD_WORD, 0, 0, _SENDER_OFFSET),
             (_JUMP_IF_EQUAL, 0, 1, socket.htonl(port)),  # a filter loads in network byte order
             (_RETURN, 0, 0, 0),
             (_RETURN, 0, 0, 0xFFFFFFFF),
@@ -168,19 +170,19 @@ def _ignore_author(hearing: socket.socket, port: int) -> None:
     )
     text = ctypes.create_string_buffer(program, len(program))
     count = len(program) // _INSTRUCTION.size
-    hearing.setsockopt(
+    listener.setsockopt(
         socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", count, ctypes.addressof(text))
     )
 
 
-def _receive(hearing: socket.socket) -> Iterator[tuple[int | None, Received | None]]:
+def _receive(listener: socket.socket) -> Iterator[tuple[int | None, Received | None]]:
     """Yield what waits: the number of its namespace (None: the node's) and the message.
 
     No message says that some were lost.
     """
     while True:
         try:
-            data, ancillary, _, _ = hearing.recvmsg(_RECEIVE_BYTES, socket.CMSG_SPACE(4))
+            data, ancillary, _, _ = listener.recvmsg(_RECEIVE_BYTES, socket.CMSG_SPACE(4))
         except OSError as error:
             if error.errno != errno.ENOBUFS:
                 return  # nothing more, or it was closed

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.kernel.encryption import can_seal
+from dataplane.kernel.encryption import can_encrypt
 from tests.netns.lab import Lab, lab
 from tests.prerequisites import KERNEL_NETWORKING, TUN, Prerequisite, requires
 
@@ -34,7 +34,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 NEEDS_TUNNELS = requires(
-    Prerequisite("WireGuard or /dev/net/tun", TUN.remedy, can_seal, (KERNEL_NETWORKING,))
+    Prerequisite("WireGuard or /dev/net/tun", TUN.remedy, can_encrypt, (KERNEL_NETWORKING,))
 )
 
 

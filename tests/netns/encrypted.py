@@ -21,7 +21,7 @@ from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import Channel
 from dataplane.wireguard.client import WireGuardClient
 from dataplane.wireguard.messages import WireGuardPeer
-from tests.netns.lab import segment_as_on_a_wire
+from tests.netns.lab import disable_offload
 
 PORT = 51900
 TUNNEL_MTU = 1440
@@ -31,7 +31,7 @@ _IFF_TUN_NO_PI = 0x1001
 
 
 @dataclass(frozen=True, slots=True)
-class SealedNode:
+class WireGuardNode:
     """One of the two nodes."""
 
     directory: Path
@@ -43,7 +43,7 @@ class SealedNode:
         return self.directory / "outside"
 
     @property
-    def sealed(self) -> Path:
+    def inner(self) -> Path:
         return self.directory / "sealed"
 
     @property
@@ -57,16 +57,16 @@ class SealedNode:
     def open_tunnel(self) -> int:
         """Return a new TUN device of the sealed namespace; it goes with its last descriptor."""
 
-        def make() -> int:
+        def create() -> int:
             tunnel = os.open("/dev/net/tun", os.O_RDWR | os.O_CLOEXEC)
             fcntl.ioctl(tunnel, _TUNSETIFF, struct.pack("16sH22x", b"wg0", _IFF_TUN_NO_PI))
             return tunnel
 
-        tunnel = netns.run_in_namespace(self.sealed, make)
-        self.furnish("wg0")
+        tunnel = netns.run_in_namespace(self.inner, create)
+        self.initialize("wg0")
         return tunnel
 
-    def furnish(self, device: str) -> None:
+    def initialize(self, device: str) -> None:
         """Let all traffic of the sealed namespace go to a tunnel device in it."""
 
         def configure() -> None:
@@ -79,20 +79,20 @@ class SealedNode:
                     rt.set_route(IPv4Network("0.0.0.0/0"), index=index),
                 )
 
-        netns.run_in_namespace(self.sealed, configure)
+        netns.run_in_namespace(self.inner, configure)
 
-    def open_wire(self, port: int = PORT) -> socket.socket:
+    def open_udp_socket(self, port: int = PORT) -> socket.socket:
         """Return a UDP socket that reaches the other node."""
-        wire = netns.open_socket_in(self.outside, socket.AF_INET, socket.SOCK_DGRAM)
-        wire.bind(("0.0.0.0", port))
-        return wire
+        udp_socket = netns.open_socket_in(self.outside, socket.AF_INET, socket.SOCK_DGRAM)
+        udp_socket.bind(("0.0.0.0", port))
+        return udp_socket
 
-    def start_speaker(self) -> WireGuardClient:
+    def start_sidecar(self) -> WireGuardClient:
         """Start a speaker, and keep nothing of what it was given."""
         tunnel = self.open_tunnel()
         try:
-            with self.open_wire() as wire:
-                return WireGuardClient.start(self.directory, tunnel, wire.fileno())
+            with self.open_udp_socket() as udp_socket:
+                return WireGuardClient.start(self.directory, tunnel, udp_socket.fileno())
         finally:
             os.close(tunnel)
 
@@ -102,33 +102,33 @@ class SealedNode:
 
 
 @contextlib.contextmanager
-def two_sealed_nodes(directory: Path) -> Generator[tuple[SealedNode, SealedNode]]:
+def two_wireguard_nodes(directory: Path) -> Generator[tuple[WireGuardNode, WireGuardNode]]:
     """Make the nodes; in the end, stop their speakers and remove everything."""
-    first, second = nodes = SealedNode(directory / "1", 1), SealedNode(directory / "2", 2)
+    first, second = nodes = WireGuardNode(directory / "1", 1), WireGuardNode(directory / "2", 2)
     try:
         for node in nodes:
             node.directory.mkdir(mode=0o700)
             netns.create_namespace(node.outside)
-            netns.create_namespace(node.sealed)
+            netns.create_namespace(node.inner)
         _join(first, second)
         yield nodes
     finally:
         for node in nodes:
             with contextlib.suppress(OSError):
-                speaker = WireGuardClient.find(node.directory)
-                if speaker is not None:
-                    speaker.stop()
-            netns.delete_namespace(node.sealed)
+                sidecar = WireGuardClient.find(node.directory)
+                if sidecar is not None:
+                    sidecar.stop()
+            netns.delete_namespace(node.inner)
             netns.delete_namespace(node.outside)
 
 
-def _join(first: SealedNode, second: SealedNode) -> None:
+def _join(first: WireGuardNode, second: WireGuardNode) -> None:
     other = netns.open_namespace(second.outside)
 
-    def cable() -> None:
+    def create_veth_pair() -> None:
         with Channel() as channel:
             channel.request(
-                rt.make_veth(
+                rt.create_veth(
                     "eth0",
                     mtu=1500,
                     peer_name="eth0",
@@ -137,7 +137,7 @@ def _join(first: SealedNode, second: SealedNode) -> None:
                 )
             )
 
-    netns.run_in_namespace(first.outside, cable)
+    netns.run_in_namespace(first.outside, create_veth_pair)
     os.close(other)
     for node in (first, second):
         netns.run_in_namespace(node.outside, partial(_configure, node.address))
@@ -145,6 +145,6 @@ def _join(first: SealedNode, second: SealedNode) -> None:
 
 def _configure(address: IPv4Address) -> None:
     index = socket.if_nametoindex("eth0")
-    segment_as_on_a_wire("eth0")
+    disable_offload("eth0")
     with Channel() as channel:
         channel.request(rt.set_link(1), rt.set_address(index, address, 24), rt.set_link(index))

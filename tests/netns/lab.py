@@ -28,7 +28,7 @@ from dataplane.kernel import netns
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import Channel
 from dataplane.plan import NodePlan
-from tests.netns.wire import Answer, encode_plan
+from tests.netns.wire import NodeReply, encode_plan
 from tests.netns.world import CLIENT, TCP_PORT, UDP_PORT, Replica, World, underlay
 
 _TIMEOUT_S = 5.0
@@ -62,20 +62,20 @@ class Node:
         )
         self.operations = 0
 
-    async def ask(self, line: bytes) -> Answer:
+    async def request(self, line: bytes) -> NodeReply:
         process = self.process
         assert process is not None
         assert process.stdin is not None
         assert process.stdout is not None
         process.stdin.write(line)
         await process.stdin.drain()
-        answer = msgspec.json.decode(await process.stdout.readline(), type=Answer)
+        answer = msgspec.json.decode(await process.stdout.readline(), type=NodeReply)
         assert not answer.error, answer.error
         return answer
 
     async def apply(self, plan: NodePlan) -> int:
         """Apply a plan, all of it, and return how many operations that took."""
-        answer = await self.ask(encode_plan(plan))
+        answer = await self.request(encode_plan(plan))
         assert not answer.broken, answer.broken
         assert not answer.leftovers, answer.leftovers
         self.tunnel_key = answer.tunnel_key
@@ -170,16 +170,16 @@ async def lab(
 def _make_underlay() -> None:
     netns.write_sysctl("net/bridge/bridge-nf-call-iptables", "0")
     with Channel() as channel:
-        channel.request(rt.set_link(1), rt.make_bridge("ul0", mtu=1500))
+        channel.request(rt.set_link(1), rt.create_bridge("ul0", mtu=1500))
 
 
 def _join(bridge: Path, path: Path, number: int, mtu: int) -> None:
     descriptor = netns.open_namespace(path)
 
-    def cable() -> None:
+    def create_veth_pair() -> None:
         with Channel() as channel:
             channel.request(
-                rt.make_veth(
+                rt.create_veth(
                     f"node{number}",
                     master=socket.if_nametoindex("ul0"),
                     mtu=mtu,
@@ -196,7 +196,7 @@ def _join(bridge: Path, path: Path, number: int, mtu: int) -> None:
         netns.write_sysctl("net/ipv4/conf/all/rp_filter", "1")
         netns.write_sysctl("net/ipv4/conf/default/rp_filter", "1")
         index = socket.if_nametoindex("eth0")
-        segment_as_on_a_wire("eth0")
+        disable_offload("eth0")
         with Channel() as channel:
             channel.request(
                 rt.set_link(1),
@@ -204,12 +204,12 @@ def _join(bridge: Path, path: Path, number: int, mtu: int) -> None:
                 rt.set_link(index),
             )
 
-    netns.run_in_namespace(bridge, cable)
+    netns.run_in_namespace(bridge, create_veth_pair)
     netns.run_in_namespace(path, configure)
     os.close(descriptor)
 
 
-def segment_as_on_a_wire(device: str) -> None:
+def disable_offload(device: str) -> None:
     """Let the kernel hand the device packets of its MTU, not bundles that pass any link."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
         for command in (_ETHTOOL_SET_TSO, _ETHTOOL_SET_GSO):
@@ -219,7 +219,7 @@ def segment_as_on_a_wire(device: str) -> None:
 
 
 async def serve_tcp(made: Lab, replica: Replica) -> Callable[[], None]:
-    async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             host = writer.get_extra_info("peername")[0]
             writer.write(f"{replica.name} {host}\n".encode())
@@ -233,11 +233,11 @@ async def serve_tcp(made: Lab, replica: Replica) -> Callable[[], None]:
     listener = netns.open_socket_in(made.sandbox(replica), socket.AF_INET, socket.SOCK_STREAM)
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     listener.bind(("0.0.0.0", TCP_PORT))
-    server = await asyncio.start_server(greet, sock=listener, backlog=512)
+    server = await asyncio.start_server(handle, sock=listener, backlog=512)
     return server.close
 
 
-class _Greeter(asyncio.DatagramProtocol):
+class _UdpServer(asyncio.DatagramProtocol):
     def __init__(self, name: str) -> None:
         self._name = name
         self._transport: asyncio.DatagramTransport | None = None
@@ -254,7 +254,7 @@ async def serve_udp(made: Lab, replica: Replica) -> Callable[[], None]:
     bound = netns.open_socket_in(made.sandbox(replica), socket.AF_INET, socket.SOCK_DGRAM)
     bound.bind(("0.0.0.0", UDP_PORT))
     loop = asyncio.get_running_loop()
-    transport, _ = await loop.create_datagram_endpoint(lambda: _Greeter(replica.name), sock=bound)
+    transport, _ = await loop.create_datagram_endpoint(lambda: _UdpServer(replica.name), sock=bound)
     return transport.close
 
 
@@ -281,7 +281,7 @@ async def connection(
             await writer.wait_closed()
 
 
-async def tcp_ask(place: Path, address: IPv4Address, port: int) -> tuple[str, str]:
+async def tcp_request(place: Path, address: IPv4Address, port: int) -> tuple[str, str]:
     """Connect once and return who answered and what client address it saw."""
     async with connection(place, address, port) as (reader, _), asyncio.timeout(_TIMEOUT_S):
         name, host = (await reader.readline()).decode().split()
@@ -297,7 +297,7 @@ def udp_client(place: Path, address: IPv4Address, port: int, source: int = 0) ->
     return client
 
 
-async def udp_say(client: socket.socket) -> tuple[str, str]:
+async def udp_exchange(client: socket.socket) -> tuple[str, str]:
     """Send one datagram and return who answered and what client address it saw."""
     loop = asyncio.get_running_loop()
     async with asyncio.timeout(_TIMEOUT_S):
@@ -306,28 +306,30 @@ async def udp_say(client: socket.socket) -> tuple[str, str]:
     return name, host
 
 
-async def udp_ask(place: Path, address: IPv4Address, port: int, source: int = 0) -> tuple[str, str]:
+async def udp_request(
+    place: Path, address: IPv4Address, port: int, source: int = 0
+) -> tuple[str, str]:
     """Send one datagram from a new socket and return the same."""
     with udp_client(place, address, port, source) as client:
-        return await udp_say(client)
+        return await udp_exchange(client)
 
 
 async def udp_count(
     place: Path, address: IPv4Address, port: int, times: int
 ) -> tuple[dict[str, int], set[str]]:
     """Ask from several ports, none of them twice: each is a new flow."""
-    answers = [await udp_ask(place, address, port, 20000 + n) for n in range(times)]
+    answers = [await udp_request(place, address, port, 20000 + n) for n in range(times)]
     return dict(collections.Counter(name for name, _ in answers)), {host for _, host in answers}
 
 
-Ask = Callable[[Path, IPv4Address, int], Awaitable[tuple[str, str]]]
+Requester = Callable[[Path, IPv4Address, int], Awaitable[tuple[str, str]]]
 
 
 async def count(
-    ask: Ask, place: Path, address: IPv4Address, port: int, times: int
+    request: Requester, place: Path, address: IPv4Address, port: int, times: int
 ) -> tuple[dict[str, int], set[str]]:
     """Ask several times, one after the other: how often each answered, clients they saw."""
-    answers = [await ask(place, address, port) for _ in range(times)]
+    answers = [await request(place, address, port) for _ in range(times)]
     return dict(collections.Counter(name for name, _ in answers)), {host for _, host in answers}
 
 
@@ -343,7 +345,7 @@ class Load:
         """Connect until it is over."""
         while not self.is_over:
             try:
-                name, _ = await tcp_ask(place, address, port)
+                name, _ = await tcp_request(place, address, port)
             except (OSError, TimeoutError, ValueError) as error:
                 self.errors.append(repr(error))
             else:

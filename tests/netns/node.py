@@ -16,13 +16,13 @@ import msgspec
 from dataplane.driver import DriverError
 from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.netns import CLONE_NEWNET, open_namespace
-from dataplane.kernel.rules.ingress_rules import LEAST_ABILITIES, KernelFeatures
-from tests.netns.wire import Answer, decode_plan
+from dataplane.kernel.rules.ingress_rules import MINIMAL_FEATURES, KernelFeatures
+from tests.netns.wire import NodeReply, decode_plan
 
 
 async def serve(run_directory: Path, options: list[str]) -> None:
     driver = KernelDriver(
-        run_directory, kernel=LEAST_ABILITIES if "bare-kernel" in options else KernelFeatures()
+        run_directory, kernel=MINIMAL_FEATURES if "bare-kernel" in options else KernelFeatures()
     )
     async with asyncio.TaskGroup() as group:
         running = group.create_task(driver.run())
@@ -33,20 +33,20 @@ async def serve(run_directory: Path, options: list[str]) -> None:
 async def answer(driver: KernelDriver) -> None:
     """Apply plans until there are no more."""
     while line := await asyncio.to_thread(sys.stdin.buffer.readline):
-        said = Answer()
+        reply = NodeReply()
         try:
             if line == b"invalidate\n":
                 await driver.invalidate()
             elif line != b"look\n":
                 outcome = await driver.apply(decode_plan(line))
-                said.broken, said.leftovers = dict(outcome.broken), outcome.leftovers
+                reply.broken, reply.leftovers = dict(outcome.broken), outcome.leftovers
         except DriverError as error:
-            said.error = str(error)
-        said.operations = driver.stats().operations
-        said.forgotten = driver.stats().forgotten
-        said.tunnel_key = driver.tunnel_key
-        said.ms = driver.stats().last_apply_ms
-        sys.stdout.buffer.write(msgspec.json.encode(said) + b"\n")
+            reply.error = str(error)
+        reply.operations = driver.stats().operations
+        reply.forgotten = driver.stats().forgotten
+        reply.tunnel_key = driver.tunnel_key
+        reply.ms = driver.stats().last_apply_ms
+        sys.stdout.buffer.write(msgspec.json.encode(reply) + b"\n")
         sys.stdout.buffer.flush()
 
 

@@ -15,7 +15,7 @@ from dataplane.addressing import Address
 from dataplane.driver import ApplyResult
 from dataplane.plan import NodePlan
 from tests.fakes.dataplane import MemoryDriver
-from tests.netns.lab import Lab, lab, tcp_ask
+from tests.netns.lab import Lab, lab, tcp_request
 from tests.netns.wire import encode_plan
 from tests.netns.world import TCP_PORT, VIP, Replica, World
 
@@ -36,7 +36,7 @@ class Subject(Protocol):
 
     def break_sandbox(self, name: str) -> None: ...
 
-    def mend(self, name: str) -> None: ...
+    def repair(self, name: str) -> None: ...
 
     async def answers(self, replica: Replica) -> bool:
         """Return whether `replica`, and the virtual address, lead to a sandbox that is there."""
@@ -55,7 +55,7 @@ class Memory:
     def break_sandbox(self, name: str) -> None:
         self.driver.obstacles[name] = "there is something in the way"
 
-    def mend(self, name: str) -> None:
+    def repair(self, name: str) -> None:
         del self.driver.obstacles[name]
 
     async def answers(self, replica: Replica) -> bool:
@@ -71,13 +71,13 @@ class Kernel:
         self.node = made.nodes[1]
 
     async def apply(self, plan: NodePlan) -> ApplyResult:
-        answer = await self.node.ask(encode_plan(plan))
+        answer = await self.node.request(encode_plan(plan))
         return ApplyResult(answer.broken, answer.leftovers)
 
     def break_sandbox(self, name: str) -> None:
         self._place(name).mkdir(parents=True)
 
-    def mend(self, name: str) -> None:
+    def repair(self, name: str) -> None:
         self._place(name).rmdir()
 
     async def answers(self, replica: Replica) -> bool:
@@ -86,7 +86,7 @@ class Kernel:
         except FileNotFoundError:
             return False
         try:
-            name, client = await tcp_ask(self.lab.sandbox(replica), VIP, TCP_PORT)
+            name, client = await tcp_request(self.lab.sandbox(replica), VIP, TCP_PORT)
         except OSError:
             return False
         finally:
@@ -121,7 +121,7 @@ async def test_applying_again_tries_again(subject: Subject) -> None:
     subject.break_sandbox("a")
     for _ in range(2):
         assert (await subject.apply(plan)).broken.keys() == {"a"}
-    subject.mend("a")
+    subject.repair("a")
     assert (await subject.apply(plan)).is_complete
     assert await subject.answers(WEB[0])
 

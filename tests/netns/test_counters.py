@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from dataplane.kernel.counters import KernelMeter
-from tests.netns.lab import Lab, count, tcp_ask, udp_count
+from tests.netns.lab import Lab, count, tcp_request, udp_count
 from tests.netns.world import NETWORK, PUBLISHED, TCP_PORT, VIP, Replica, World, underlay
 
 WEB = (Replica("a", 1, 11), Replica("b", 2, 12))
@@ -26,13 +26,13 @@ async def test_connections_are_counted_once_and_across_changes(three: Lab) -> No
     await three.serve(*WEB)
     inside = (three.sandbox(CALLER), VIP, TCP_PORT)
     outside = (three.client, underlay(1), PUBLISHED)
-    await count(tcp_ask, *inside, 6)
-    await count(tcp_ask, *outside, 4)
+    await count(tcp_request, *inside, 6)
+    await count(tcp_request, *outside, 4)
     await udp_count(*outside, 2)
     await three.apply(replace(WORLD, backends=()))
-    for way in (inside, outside):
+    for route in (inside, outside):
         with pytest.raises(ConnectionRefusedError):
-            await tcp_ask(*way)
+            await tcp_request(*route)
 
     found = await meter(three).counters()
 

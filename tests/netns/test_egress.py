@@ -16,7 +16,7 @@ from tests.prerequisites import TUN, program, requires
 pytestmark = requires(program("pasta"), TUN)
 
 
-def connect_machine() -> None:
+def connect_host() -> None:
     for arguments in (
         "link add eth0 type bridge",
         "addr add 192.0.2.2/24 dev eth0",
@@ -26,7 +26,7 @@ def connect_machine() -> None:
         subprocess.run(["ip", *arguments.split()], check=True)
 
 
-def end_pasta(node: Path) -> None:
+def kill_pasta(node: Path) -> None:
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
             command = (process / "cmdline").read_bytes().split(b"\0")
@@ -44,7 +44,7 @@ async def lose_and_regain(node: Path) -> None:
     async with asyncio.TaskGroup() as group:
         keeping = group.create_task(egress.keep(node))
         await asyncio.sleep(0)  # it has seen that the way is open
-        end_pasta(node)
+        kill_pasta(node)
         while egress.is_open(node):
             await asyncio.sleep(0.01)
         await wait_until_open(node)
@@ -52,15 +52,15 @@ async def lose_and_regain(node: Path) -> None:
 
 
 def test_pasta_that_ends_is_replaced(tmp_path: Path) -> None:
-    machine, node = tmp_path / "machine", tmp_path / "node"
-    for path in (machine, node):
+    host, node = tmp_path / "machine", tmp_path / "node"
+    for path in (host, node):
         create_namespace(path)
-    run_in_namespace(machine, connect_machine)
+    run_in_namespace(host, connect_host)
     try:
-        run_in_namespace(machine, lambda: egress.open_first(node))
+        run_in_namespace(host, lambda: egress.open_first(node))
         assert egress.is_open(node)
-        run_in_namespace(machine, lambda: asyncio.run(lose_and_regain(node)))
+        run_in_namespace(host, lambda: asyncio.run(lose_and_regain(node)))
     finally:
-        end_pasta(node)
-        for path in (machine, node):
+        kill_pasta(node)
+        for path in (host, node):
             delete_namespace(path)

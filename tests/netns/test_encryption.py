@@ -16,23 +16,23 @@ from dataplane.addressing import endpoint_mac, wireguard_address
 from dataplane.driver import Tunnel
 from dataplane.kernel import netns
 from dataplane.kernel.encryption import read_tunnels
-from dataplane.kernel.names import SEALED_DEVICE, sealed_path
+from dataplane.kernel.names import WIREGUARD_DEVICE, wireguard_path
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import Channel
 from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import VXLAN_PORT
 from tests.netns.conftest import NEEDS_TUNNELS
-from tests.netns.lab import Lab, connection, count, load, ping, tcp_ask, udp_count
+from tests.netns.lab import Lab, connection, count, load, ping, tcp_request, udp_count
 from tests.netns.lab import lab as make_lab
-from tests.netns.test_hostile import PORT, datagram, send, tunnelled
+from tests.netns.test_hostile import PORT, datagram, encapsulate, send
 from tests.netns.world import (
     CLIENT,
     PUBLISHED,
-    SEALED_PORT,
     TCP_PORT,
     VIP,
     VNI,
+    WIREGUARD_PORT,
     Replica,
     World,
     underlay,
@@ -54,7 +54,7 @@ async def three(short_path: Path) -> AsyncGenerator[Lab]:
         yield made
 
 
-async def seal(lab: Lab, world: World = WORLD) -> World:
+async def enable_encryption(lab: Lab, world: World = WORLD) -> World:
     """Apply a world twice: once for the keys, then with them."""
     await lab.apply(world)
     known = replace(world, keys=tuple(node.tunnel_key for node in lab.nodes.values()))
@@ -97,7 +97,7 @@ def wire(lab: Lab) -> Generator[Wire]:
         yield Wire(listener)
 
 
-async def say_secret(lab: Lab) -> None:
+async def send_secret(lab: Lab) -> None:
     async with connection(lab.sandbox(WEB[0]), WEB[1].address, TCP_PORT) as (reader, writer):
         await reader.readline()
         writer.write(SECRET + b"\n")
@@ -105,17 +105,17 @@ async def say_secret(lab: Lab) -> None:
 
 
 async def test_only_encrypted_packets_are_on_the_wire(three: Lab) -> None:
-    await seal(three)
+    await enable_encryption(three)
     await three.serve(*WEB)
     with wire(three) as seen:
-        await say_secret(three)
-        assert seen.ports() == {SEALED_PORT}
+        await send_secret(three)
+        assert seen.ports() == {WIREGUARD_PORT}
 
 
 async def test_virtual_addresses_and_large_transfers_work(three: Lab) -> None:
-    await seal(three)
+    await enable_encryption(three)
     await three.serve(*WEB)
-    names = {(await tcp_ask(three.sandbox(WEB[0]), VIP, TCP_PORT))[0] for _ in range(4)}
+    names = {(await tcp_request(three.sandbox(WEB[0]), VIP, TCP_PORT))[0] for _ in range(4)}
     assert names == {"a", "b"}
     data = (b"x" * 50_000 + b"\n") * 20
     async with connection(three.sandbox(WEB[0]), WEB[1].address, TCP_PORT) as (reader, writer):
@@ -125,16 +125,16 @@ async def test_virtual_addresses_and_large_transfers_work(three: Lab) -> None:
 
 
 async def test_published_ports_are_served_through_the_tunnels(three: Lab) -> None:
-    known = await seal(three, WITH_INGRESS)
+    known = await enable_encryption(three, WITH_INGRESS)
     await three.serve(*WEB)
     with wire(three) as seen:
         for node in three.nodes:
-            answers = await count(tcp_ask, three.client, underlay(node), PUBLISHED, 10)
+            answers = await count(tcp_request, three.client, underlay(node), PUBLISHED, 10)
             assert answers == ({"a": 5, "b": 5}, {str(underlay(CLIENT))})
             inside = three.nodes[node].namespace
-            found, _ = await count(tcp_ask, inside, underlay(3), PUBLISHED, 4)
+            found, _ = await count(tcp_request, inside, underlay(3), PUBLISHED, 4)
             assert found == {"a": 2, "b": 2}
-        assert seen.ports() == {SEALED_PORT}
+        assert seen.ports() == {WIREGUARD_PORT}
         assert await udp_count(three.client, underlay(3), PUBLISHED, 10) == (
             {"a": 5, "b": 5},
             {str(underlay(CLIENT))},
@@ -151,12 +151,12 @@ async def test_published_ports_are_served_through_the_tunnels(three: Lab) -> Non
 async def test_the_ingress_network_is_encrypted_and_clear_again(three: Lab) -> None:
     await three.apply(World(3, WEB, WEB))
     await three.serve(*WEB)
-    for world in (await seal(three, WITH_INGRESS), World(3, WEB, WEB)):
+    for world in (await enable_encryption(three, WITH_INGRESS), World(3, WEB, WEB)):
         await three.apply(world)
         with wire(three) as seen:
-            answers, _ = await count(tcp_ask, three.client, underlay(3), PUBLISHED, 4)
+            answers, _ = await count(tcp_request, three.client, underlay(3), PUBLISHED, 4)
             assert answers == {"a": 2, "b": 2}
-            assert seen.ports() == {SEALED_PORT if world.is_ingress_encrypted else VXLAN_PORT}
+            assert seen.ports() == {WIREGUARD_PORT if world.is_ingress_encrypted else VXLAN_PORT}
 
 
 def unix_time() -> float:
@@ -173,11 +173,11 @@ def tunnels(lab: Lab, number: int) -> dict[bytes, Tunnel]:
 async def test_a_node_whose_port_is_blocked_is_seen(three: Lab) -> None:
     assert read_tunnels(three.nodes[1].directory / "netns", unix_time()) is None
     hook = "type filter hook input priority 0"
-    rules = f"table ip t {{ chain c {{ {hook}; udp dport {SEALED_PORT} drop; }}; }}"
+    rules = f"table ip t {{ chain c {{ {hook}; udp dport {WIREGUARD_PORT} drop; }}; }}"
     netns.run_in_namespace(three.nodes[3].namespace, lambda: LibraryNft().run(rules))
-    await seal(three)
+    await enable_encryption(three)
     await three.serve(*WEB)
-    await say_secret(three)
+    await send_secret(three)
     keys = {number: node.tunnel_key for number, node in three.nodes.items()}
     for here, there in ((1, 2), (2, 1)):
         found = tunnels(three, here)
@@ -189,15 +189,15 @@ async def test_a_node_whose_port_is_blocked_is_seen(three: Lab) -> None:
 
 
 async def test_the_sealed_namespace_has_one_way_out(three: Lab) -> None:
-    await seal(three)
+    await enable_encryption(three)
 
     def links() -> set[str]:
         with Channel() as channel:
             return {link.name for link in dumps.read_links(channel.dump(rt.list_links()))}
 
     for node in three.nodes.values():
-        place = sealed_path(node.directory / "netns")
-        assert netns.run_in_namespace(place, links) == {"lo", SEALED_DEVICE}
+        place = wireguard_path(node.directory / "netns")
+        assert netns.run_in_namespace(place, links) == {"lo", WIREGUARD_DEVICE}
 
 
 async def test_without_a_key_nothing_leaves(three: Lab) -> None:
@@ -208,14 +208,14 @@ async def test_without_a_key_nothing_leaves(three: Lab) -> None:
         assert seen.ports() == set()
 
 
-async def hears(lab: Lab, place: Path, payload: bytes) -> bool:
+async def is_delivered(lab: Lab, place: Path, payload: bytes) -> bool:
     """Return whether a datagram for the victim's task arrives that is sent from `place`."""
     victim = WEB[1]
     with netns.open_socket_in(lab.sandbox(victim), socket.AF_INET, socket.SOCK_DGRAM) as listener:
         listener.bind(("0.0.0.0", PORT))
         listener.setblocking(False)
         packet = datagram(WEB[0].address, victim.address, payload)
-        frame = tunnelled(VNI, endpoint_mac(victim.address), packet)
+        frame = encapsulate(VNI, endpoint_mac(victim.address), packet)
         for target in (underlay(victim.node), wireguard_address(victim.node)):
             try:
                 send(place, frame, target, VXLAN_PORT)
@@ -231,35 +231,37 @@ async def hears(lab: Lab, place: Path, payload: bytes) -> bool:
 
 async def test_clear_frames_do_not_get_in(three: Lab) -> None:
     """CVE-2023-28840, 28841 and 28842 of Swarm's encrypted networks."""
-    await seal(three)
+    await enable_encryption(three)
     for node in three.nodes.values():
-        assert not await hears(three, node.namespace, b"forged")
-    assert not await hears(three, three.client, b"forged")
+        assert not await is_delivered(three, node.namespace, b"forged")
+    assert not await is_delivered(three, three.client, b"forged")
 
 
 async def test_encrypted_network_stays_closed_after_a_firewall_flush(three: Lab) -> None:
     """Moby's CVE-2026-115538 and CVE-2026-92542. No daemon runs that could restore the rules."""
-    await seal(three)
+    await enable_encryption(three)
     for node in three.nodes.values():
         await node.kill()
         netns.run_in_namespace(node.namespace, lambda: LibraryNft().run("flush ruleset"))
     for place in (three.client, three.nodes[1].namespace, three.nodes[2].namespace):
-        assert not await hears(three, place, b"forged")
-    assert await hears(three, sealed_path(three.nodes[1].directory / "netns"), b"a member")
+        assert not await is_delivered(three, place, b"forged")
+    assert await is_delivered(
+        three, wireguard_path(three.nodes[1].directory / "netns"), b"a member"
+    )
 
 
 async def test_a_node_sends_to_networks_that_it_is_in_only(three: Lab) -> None:
-    await seal(three)
+    await enable_encryption(three)
 
     def place(number: int) -> Path:
-        return sealed_path(three.nodes[number].directory / "netns")
+        return wireguard_path(three.nodes[number].directory / "netns")
 
-    assert await hears(three, place(1), b"a member")
-    assert not await hears(three, place(3), b"no member")
+    assert await is_delivered(three, place(1), b"a member")
+    assert not await is_delivered(three, place(3), b"no member")
 
 
 async def test_traffic_goes_on_without_the_daemon(three: Lab) -> None:
-    known = await seal(three)
+    known = await enable_encryption(three)
     await three.serve(*WEB)
     async with load(three.sandbox(WEB[0]), WEB[1].address, TCP_PORT) as steady:
         for node in three.nodes.values():
@@ -274,8 +276,8 @@ async def test_traffic_goes_on_without_the_daemon(three: Lab) -> None:
 
 
 async def test_nothing_is_left_of_the_last_encrypted_network(three: Lab) -> None:
-    await seal(three)
+    await enable_encryption(three)
     await three.apply(World(3))
     for node in three.nodes.values():
         assert not node.tunnel_key
-        assert not sealed_path(node.directory / "netns").exists()
+        assert not wireguard_path(node.directory / "netns").exists()

@@ -257,9 +257,9 @@ def check_transit(site: Lab, *, is_routed: bool) -> None:
 async def set_ip_forward(site: Lab, value: int) -> None:
     """Change the global switch as another program would, and wait for the driver to follow."""
     node, deadline = site.nodes[1], time.monotonic() + TIMEOUT_S
-    before = (await node.ask(b"look\n")).operations
+    before = (await node.request(b"look\n")).operations
     sysctl(node.namespace, "ip_forward", value)
-    while (await node.ask(b"look\n")).operations == before:
+    while (await node.request(b"look\n")).operations == before:
         assert time.monotonic() < deadline
         await asyncio.sleep(0.02)
 
@@ -416,9 +416,9 @@ async def test_firewall_commands_of_doctor_do_not_open_tasks_to_the_lan(
 ) -> None:
     def follow_advice() -> None:
         subprocess.run(["sh", "-ec", firewall], check=True)
-        (advice,) = firewalls.dropping()
+        (advice,) = firewalls.find_conflicts()
         subprocess.run(["sh", "-ec", advice.partition("As root: ")[2]], check=True)
-        assert firewalls.dropping() == []
+        assert firewalls.find_conflicts() == []
 
     node = site.nodes[1]
     netns.run_in_namespace(node.namespace, follow_advice)

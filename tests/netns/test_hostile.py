@@ -38,7 +38,7 @@ def datagram(source: IPv4Address, target: IPv4Address, payload: bytes, port: int
     return header(~((total & 0xFFFF) + (total >> 16)) & 0xFFFF) + udp
 
 
-def tunnelled(vni: int, mac: str, packet: bytes) -> bytes:
+def encapsulate(vni: int, mac: str, packet: bytes) -> bytes:
     """Return what a node sends to another for `packet` in a network (RFC 7348)."""
     frame = mac_bytes(mac) + mac_bytes("02:00:00:00:00:99") + b"\x08\x00" + packet
     return struct.pack("!II", 0x08000000, vni << 8) + frame
@@ -61,18 +61,18 @@ def tunnel_by_hand(made: Lab, place: Path) -> None:
     ):
         packet = datagram(address + 1, address, b"forged")
         for node in made.nodes:
-            send(place, tunnelled(vni, mac, packet), underlay(node), VXLAN_PORT)
+            send(place, encapsulate(vni, mac, packet), underlay(node), VXLAN_PORT)
 
 
 def from_a_task(made: Lab) -> None:
     tunnel_by_hand(made, made.sandbox(HOSTILE))
 
 
-def from_a_stranger(made: Lab) -> None:
+def from_an_external_host(made: Lab) -> None:
     tunnel_by_hand(made, made.client)
 
 
-@pytest.mark.parametrize("attack", [from_a_task, from_a_stranger])
+@pytest.mark.parametrize("attack", [from_a_task, from_an_external_host])
 async def test_packets_in_tunnels_come_from_nodes(
     three: Lab, attack: Callable[[Lab], None]
 ) -> None:

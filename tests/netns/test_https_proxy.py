@@ -15,8 +15,8 @@ from dataplane.addressing import GATEWAY_POOL
 from dataplane.ingress.client import ProxyClient
 from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute, TproxyConfig
 from dataplane.kernel import netns
-from dataplane.kernel.node import prepare_for_edge
-from tests.netns.lab import Lab, count, tcp_ask
+from dataplane.kernel.node import prepare_for_proxy
+from tests.netns.lab import Lab, count, tcp_request
 from tests.netns.world import PUBLISHED, TCP_PORT, Replica, World, underlay
 from tests.unit.dataplane.ingress.authority import authority
 from tests.unit.dataplane.ingress.site import client_context
@@ -30,11 +30,11 @@ NODES = TproxyConfig(frozenset(map(underlay, (1, 2, 3))), GATEWAY_POOL)
 
 
 @contextlib.contextmanager
-def edge(namespace: Path) -> Generator[ProxyClient]:
+def https_proxy(namespace: Path) -> Generator[ProxyClient]:
     """Run an edge on a node."""
 
     def start(directory: Path) -> tuple[ProxyClient, socket.socket]:
-        prepare_for_edge()
+        prepare_for_proxy()
         return ProxyClient.start(directory), socket.create_server(("0.0.0.0", HTTPS))
 
     # The path of a unix socket is short, and that of `tmp_path` may be long.
@@ -48,7 +48,7 @@ def edge(namespace: Path) -> Generator[ProxyClient]:
             running.stop()
 
 
-async def ask(place: Path, entry: IPv4Address) -> tuple[str, str]:
+async def request(place: Path, entry: IPv4Address) -> tuple[str, str]:
     """Return who answers a TLS client, and what address it saw."""
     client = netns.open_socket_in(place, socket.AF_INET, socket.SOCK_STREAM)
     client.setblocking(False)
@@ -68,14 +68,14 @@ async def test_replicas_see_clients_through_the_edge(three: Lab) -> None:
     await three.serve(*WEB)
     with contextlib.ExitStack() as stack:
         for node in (1, 2):
-            stack.enter_context(edge(three.nodes[node].namespace))
+            stack.enter_context(https_proxy(three.nodes[node].namespace))
         for node in (1, 2):
-            answers = Counter([await ask(three.client, underlay(node)) for _ in range(30)])
+            answers = Counter([await request(three.client, underlay(node)) for _ in range(30)])
             assert answers == {(replica.name, "198.18.0.100"): 10 for replica in WEB}
             # A node and a sandbox are served, too, with an address of the entry node.
             for place in (three.nodes[3].namespace, three.sandbox(WEB[0])):
-                names = {(await ask(place, underlay(node)))[0] for _ in range(3)}
+                names = {(await request(place, underlay(node)))[0] for _ in range(3)}
                 assert names == {"a", "b", "c"}
             # The kernel's own path works beside it.
-            passed = await count(tcp_ask, three.client, underlay(node), PUBLISHED, 9)
+            passed = await count(tcp_request, three.client, underlay(node), PUBLISHED, 9)
             assert passed == ({"a": 3, "b": 3, "c": 3}, {"198.18.0.100"})

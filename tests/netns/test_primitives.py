@@ -18,8 +18,8 @@ from dataplane.kernel.listeners import listening_programs, open_ports
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel, NetlinkError
 from dataplane.kernel.netlink.rtnetlink import (
+    create_bridge,
     list_links,
-    make_bridge,
     set_address,
     set_link,
     set_route,
@@ -85,12 +85,12 @@ def test_sysctls_are_the_namespaces_own(place: Path) -> None:
 
 
 def test_first_refusal_of_a_batch_is_raised_and_the_rest_is_done(place: Path) -> None:
-    def make() -> list[str]:
+    def create() -> list[str]:
         with Channel() as channel, pytest.raises(NetlinkError, match="File exists"):
-            channel.request(make_bridge("one"), make_bridge("one"), make_bridge("two"))
+            channel.request(create_bridge("one"), create_bridge("one"), create_bridge("two"))
         return [name for _, name in socket.if_nameindex()]
 
-    assert {"one", "two"} <= set(netns.run_in_namespace(place, make))
+    assert {"one", "two"} <= set(netns.run_in_namespace(place, create))
 
 
 @pytest.mark.parametrize("kind", [LibraryNft, CommandNft])
@@ -131,37 +131,37 @@ OTHERS = {
 
 @pytest.mark.parametrize("who", OTHERS)
 def test_firewalls_that_drop_what_we_forward_are_named_until_they_know_us(
-    place: Path, who: str
+    place: Path, firewall: str
 ) -> None:
-    table, forward, chain = OTHERS[who]
+    table, forward, chain = OTHERS[firewall]
 
     def run(commands: str) -> list[str]:
         LibraryNft().run(commands)
-        return firewalls.dropping()
+        return firewalls.find_conflicts()
 
     accepting = FORWARD.format(name="FORWARD", policy="accept")
     own = f"table ip hivewire {{ {FORWARD.format(name='forward', policy='drop')}\n }}\n"
     assert (
         netns.run_in_namespace(place, lambda: run(f"table ip x {{ {accepting}\n }}\n{own}")) == []
     )
-    told = netns.run_in_namespace(
+    findings = netns.run_in_namespace(
         place, lambda: run(f"table {table} {{ {forward}\n chain {chain} {{ }}\n }}\n")
     )
-    assert [line.partition(" drops ")[0] for line in told] == [who]
-    mended = f'add rule {table} {chain} iifname "vx-ing" accept'
-    assert netns.run_in_namespace(place, lambda: run(mended)) == []
+    assert [line.partition(" drops ")[0] for line in findings] == [firewall]
+    accept_rule = f'add rule {table} {chain} iifname "vx-ing" accept'
+    assert netns.run_in_namespace(place, lambda: run(accept_rule)) == []
 
 
 def test_the_way_past_a_plain_firewall_is_a_command_that_works(place: Path) -> None:
-    def mend() -> list[str]:
+    def repair() -> list[str]:
         drop = FORWARD.format(name="fw", policy="drop")
         LibraryNft().run(f"table inet mine {{ {drop}\n }}\n")
-        for line in firewalls.dropping():
+        for line in firewalls.find_conflicts():
             for command in line.partition("As root: ")[2].split(" && "):
                 LibraryNft().run(command.removeprefix("nft '").removesuffix("'"))
-        return firewalls.dropping()
+        return firewalls.find_conflicts()
 
-    assert netns.run_in_namespace(place, mend) == []
+    assert netns.run_in_namespace(place, repair) == []
 
 
 def test_no_mount_is_left() -> None:
@@ -172,7 +172,7 @@ def test_no_mount_is_left() -> None:
 def test_all_addresses_of_a_device_are_its_own(place: Path) -> None:
     def add() -> dict[str, tuple[str, ...]]:
         with Channel() as channel:
-            channel.request(make_bridge("own", mtu=1234))
+            channel.request(create_bridge("own", mtu=1234))
             (link,) = [
                 link for link in dumps.read_links(channel.dump(list_links()))
                 if link.name == "own"
@@ -220,7 +220,7 @@ def test_open_ports_are_those_that_are_listened_on(place: Path) -> None:
 def test_a_machines_networks_are_those_of_its_devices_and_routes(place: Path) -> None:
     def use() -> tuple[IPv4Network, ...]:
         with Channel() as channel:
-            channel.request(make_bridge("own"), make_bridge("hw-gw"))
+            channel.request(create_bridge("own"), create_bridge("hw-gw"))
             own, ours = socket.if_nametoindex("own"), socket.if_nametoindex("hw-gw")
             channel.request(
                 set_address(own, IPv4Address("198.18.9.1"), 24),

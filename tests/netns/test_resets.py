@@ -14,8 +14,8 @@ from dataplane.diff import DropRemotes
 from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from dataplane.kernel.netns import open_socket_in
 from dataplane.kernel.networks import drop_remotes
-from tests.netns.lab import Lab, connection, tcp_ask, udp_client, udp_say
-from tests.netns.test_https_proxy import HTTPS, NODES, edge
+from tests.netns.lab import Lab, connection, tcp_request, udp_client, udp_exchange
+from tests.netns.test_https_proxy import HTTPS, NODES, https_proxy
 from tests.netns.world import NETWORK, PUBLISHED, TCP_PORT, UDP_PORT, VIP, Replica, World, underlay
 from tests.prerequisites import SOCKET_DESTROY, require
 
@@ -43,7 +43,7 @@ async def test_idle_connections_to_a_dead_node_are_reset(three: Lab, order: str)
         "proxy": (three.client, underlay(1), HTTPS),
     }
     async with AsyncExitStack() as stack:
-        stack.enter_context(edge(node.namespace)).apply(
+        stack.enter_context(https_proxy(node.namespace)).apply(
             (ProxyPort(HTTPS, (route,)),), (), {}, NODES
         )
         readers: dict[str, asyncio.StreamReader] = {}
@@ -95,13 +95,13 @@ async def test_suspicion_leaves_open_connections_and_udp_flows_alone(three: Lab)
         async with connection(place, address, tcp_port) as (reader, writer):
             with udp_client(place, address, udp_port) as flow:
                 await reader.readline()
-                await udp_say(flow)
+                await udp_exchange(flow)
                 await three.nodes[1].apply(SUSPECTED)
-                assert (await tcp_ask(place, address, tcp_port))[0] == SURVIVOR.name
-                assert (await udp_say(flow))[0] == VICTIM.name
+                assert (await tcp_request(place, address, tcp_port))[0] == SURVIVOR.name
+                assert (await udp_exchange(flow))[0] == VICTIM.name
                 await assert_echoes(reader, writer)
                 await three.nodes[1].apply(AVOIDING)  # the replica drains
-                assert (await udp_say(flow))[0] == SURVIVOR.name
+                assert (await udp_exchange(flow))[0] == SURVIVOR.name
 
 
 async def test_listener_on_a_remote_clients_source_port_survives(three: Lab) -> None:

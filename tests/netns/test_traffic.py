@@ -14,7 +14,7 @@ import pytest
 from dataplane.addressing import endpoint_mac
 from dataplane.kernel import netns
 from dataplane.plan import Interface, Network, NodePlan, Protocol, VirtualService
-from tests.netns.lab import Lab, connection, count, lab, ping, tcp_ask, udp_count
+from tests.netns.lab import Lab, connection, count, lab, ping, tcp_request, udp_count
 from tests.netns.world import PUBLISHED, TCP_PORT, UDP_PORT, VIP, Replica, World, underlay
 
 WEB = (Replica("a", 1, 11), Replica("b", 2, 12), Replica("c", 3, 13))
@@ -31,7 +31,7 @@ async def test_sandboxes_of_a_network_reach_each_other_across_nodes(three: Lab) 
     for here in (*WEB, OTHER):
         for there in (*WEB, OTHER):
             await ping(three.sandbox(here), there.address)
-            answer = await tcp_ask(three.sandbox(here), there.address, TCP_PORT)
+            answer = await tcp_request(three.sandbox(here), there.address, TCP_PORT)
             assert answer == (there.name, str(here.address))
 
 
@@ -40,10 +40,10 @@ async def test_virtual_address_balances_exactly_and_keeps_the_client(three: Lab)
     await three.serve(*WEB)
     place = three.sandbox(OTHER)
 
-    assert await count(tcp_ask, place, VIP, TCP_PORT, 90) == (EVEN, {str(OTHER.address)})
+    assert await count(tcp_request, place, VIP, TCP_PORT, 90) == (EVEN, {str(OTHER.address)})
     assert await udp_count(place, VIP, UDP_PORT, 90) == (EVEN, {str(OTHER.address)})
     # A service may reach itself by its own address.
-    hairpin = await count(tcp_ask, three.sandbox(WEB[0]), VIP, TCP_PORT, 9)
+    hairpin = await count(tcp_request, three.sandbox(WEB[0]), VIP, TCP_PORT, 9)
     assert hairpin == ({"a": 3, "b": 3, "c": 3}, {str(WEB[0].address)})
 
 
@@ -53,7 +53,7 @@ async def test_every_node_is_an_entry_and_the_client_address_arrives(three: Lab)
 
     for node in three.nodes:
         entry, client = underlay(node), {"198.18.0.100"}
-        assert await count(tcp_ask, three.client, entry, PUBLISHED, 90) == (EVEN, client)
+        assert await count(tcp_request, three.client, entry, PUBLISHED, 90) == (EVEN, client)
         assert await udp_count(three.client, entry, PUBLISHED, 90) == (EVEN, client)
 
 
@@ -63,11 +63,11 @@ async def test_nodes_and_sandboxes_are_clients_of_published_ports_too(three: Lab
 
     for node in three.nodes.values():
         for address in (LOCALHOST, *map(underlay, three.nodes)):
-            answers, _ = await count(tcp_ask, node.namespace, address, PUBLISHED, 3)
+            answers, _ = await count(tcp_request, node.namespace, address, PUBLISHED, 3)
             assert answers == {"a": 1, "b": 1, "c": 1}, address
     for replica in (*WEB, OTHER):
         for entry in map(underlay, three.nodes):
-            answers, _ = await count(tcp_ask, three.sandbox(replica), entry, PUBLISHED, 3)
+            answers, _ = await count(tcp_request, three.sandbox(replica), entry, PUBLISHED, 3)
             assert answers == {"a": 1, "b": 1, "c": 1}, (replica, entry)
 
 
@@ -78,7 +78,7 @@ async def test_clients_on_nodes_are_seen_with_their_nodes_address(three: Lab) ->
 
     for entry in (LOCALHOST, underlay(1), underlay(2), underlay(3)):
         for _ in range(3):
-            name, client = await tcp_ask(three.nodes[1].namespace, entry, PUBLISHED)
+            name, client = await tcp_request(three.nodes[1].namespace, entry, PUBLISHED)
             # One that came back to its own node must answer by the node that it was sent to.
             is_back = backends[name].node == 1 and entry != LOCALHOST
             assert client == str(entry if is_back else here)
@@ -90,7 +90,7 @@ async def test_a_cluster_may_have_another_gateway_pool(three: Lab) -> None:
     await three.serve(*WEB)
 
     for node in three.nodes:
-        answers = await count(tcp_ask, three.client, underlay(node), PUBLISHED, 6)
+        answers = await count(tcp_request, three.client, underlay(node), PUBLISHED, 6)
         assert answers == ({"a": 2, "b": 2, "c": 2}, {"198.18.0.100"})
     assert await three.apply(world) == {1: 0, 2: 0, 3: 0}
 
@@ -126,12 +126,12 @@ async def test_service_without_backends_refuses_at_once(three: Lab) -> None:
 
     for entry, port in ((VIP, TCP_PORT), (underlay(2), PUBLISHED)):
         with pytest.raises(ConnectionRefusedError):
-            await tcp_ask(place, entry, port)
+            await tcp_request(place, entry, port)
         with pytest.raises(ConnectionRefusedError):
             await udp_count(place, entry, port, 1)
     for entry in map(underlay, three.nodes):
         with pytest.raises(ConnectionRefusedError):
-            await tcp_ask(three.client, entry, PUBLISHED)
+            await tcp_request(three.client, entry, PUBLISHED)
         with pytest.raises(ConnectionRefusedError):
             await udp_count(three.client, entry, PUBLISHED, 1)
 
@@ -143,7 +143,7 @@ async def test_replica_that_does_not_listen_refuses(three: Lab) -> None:
     for entry in map(underlay, three.nodes):
         for _ in WEB:
             with pytest.raises(ConnectionRefusedError):
-                await tcp_ask(three.client, entry, PUBLISHED)
+                await tcp_request(three.client, entry, PUBLISHED)
         with pytest.raises(ConnectionRefusedError):
             await udp_count(three.client, entry, PUBLISHED, 1)
 
@@ -159,11 +159,11 @@ async def test_a_connection_that_a_replica_does_not_answer_is_tried_with_another
         three.sandbox(WEB[1]), lambda: subprocess.run(command, check=True)
     )  # "b" keeps its place in the rotation, as one that hangs or is just cut off
     for entry in three.nodes:
-        answers = await asyncio.gather(*(_patient_hello(three.client, entry) for _ in WEB))
+        answers = await asyncio.gather(*(_hello_with_retries(three.client, entry) for _ in WEB))
         assert {answer.split()[0] for answer in answers} == {"a", "c"}, entry
 
 
-async def _patient_hello(place: Path, node: int) -> str:
+async def _hello_with_retries(place: Path, node: int) -> str:
     client = netns.open_socket_in(place, socket.AF_INET, socket.SOCK_STREAM)
     client.setblocking(False)
     loop = asyncio.get_running_loop()
@@ -182,11 +182,15 @@ async def test_sandbox_on_two_networks_uses_the_services_of_both(three: Lab) -> 
 
     # The uplink moved from eth1 to eth2 while the sandbox ran.
     for address, port in ((VIP, TCP_PORT), (SECOND_VIP, TCP_PORT), (underlay(2), PUBLISHED)):
-        answers, _ = await count(tcp_ask, place, address, port, 6)
+        answers, _ = await count(tcp_request, place, address, port, 6)
         assert answers == ({"a": 6} if address == SECOND_VIP else {"a": 2, "b": 2, "c": 2})
     await three.apply(WORLD)
-    assert (await count(tcp_ask, place, VIP, TCP_PORT, 3))[0] == {"a": 1, "b": 1, "c": 1}
-    assert (await count(tcp_ask, place, underlay(2), PUBLISHED, 3))[0] == {"a": 1, "b": 1, "c": 1}
+    assert (await count(tcp_request, place, VIP, TCP_PORT, 3))[0] == {"a": 1, "b": 1, "c": 1}
+    assert (await count(tcp_request, place, underlay(2), PUBLISHED, 3))[0] == {
+        "a": 1,
+        "b": 1,
+        "c": 1,
+    }
 
 
 SECOND_VIP = IPv4Address("198.19.1.200")
@@ -227,11 +231,11 @@ def second_network(world: World, *members: Replica) -> NodePlan:
 async def test_gateway_addresses_are_no_network_between_sandboxes(three: Lab) -> None:
     await three.apply(WORLD)
     await three.serve(*WEB)
-    neighbour = Replica("neighbour", 1, 22)
-    await three.apply(replace(WORLD, replicas=(*WORLD.replicas, neighbour)))
-    await three.serve(neighbour)
+    neighbor = Replica("neighbour", 1, 22)
+    await three.apply(replace(WORLD, replicas=(*WORLD.replicas, neighbor)))
+    await three.serve(neighbor)
 
-    for there in (neighbour, WEB[1]):
+    for there in (neighbor, WEB[1]):
         with pytest.raises(TimeoutError):
             await ping(three.sandbox(OTHER), there.gateway_address, timeout_s=0.5)
 
@@ -304,8 +308,8 @@ async def test_ingress_with_what_every_kernel_has(tmp_path: Path) -> None:
         await made.apply(WORLD)
         await made.serve(*WEB)
         for node in made.nodes:
-            answers = await count(tcp_ask, made.client, underlay(node), PUBLISHED, 30)
+            answers = await count(tcp_request, made.client, underlay(node), PUBLISHED, 30)
             assert answers == ({"a": 10, "b": 10, "c": 10}, {"198.18.0.100"})
         await made.apply(replace(WORLD, nodes=2, replicas=WEB[:2], backends=WEB[:2]))
-        answers = await count(tcp_ask, made.client, underlay(1), PUBLISHED, 30)
+        answers = await count(tcp_request, made.client, underlay(1), PUBLISHED, 30)
         assert answers == ({"a": 15, "b": 15}, {"198.18.0.100"})

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from bench.lab import inside
 from tests.netns.conftest import NEEDS_TUNNELS
-from tests.netns.encrypted import two_sealed_nodes
+from tests.netns.encrypted import two_wireguard_nodes
 from tests.prerequisites import program, requires
 
 pytestmark = [requires(program("iperf3")), NEEDS_TUNNELS]
@@ -18,7 +18,7 @@ COMMAND = (sys.executable, "-m", "bench.two_hosts")
 
 def test_figures_of_all_three_ways(short_path: Path) -> None:
     with (
-        two_sealed_nodes(short_path) as (one, two),
+        two_wireguard_nodes(short_path) as (one, two),
         subprocess.Popen(
             inside(one.outside, *COMMAND, "serve"), stdout=subprocess.PIPE, text=True
         ) as serving,

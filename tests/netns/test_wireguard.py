@@ -16,21 +16,21 @@ from dataplane.kernel.netlink.rtnetlink import remove_link
 from dataplane.sidecar.server import CONNECTIONS_MAX, ORPHAN_CHECK_S
 from dataplane.wireguard.client import SOCKET, WireGuardClient
 from tests.netns.conftest import NEEDS_TUNNELS
-from tests.netns.encrypted import SealedNode, two_sealed_nodes
+from tests.netns.encrypted import WireGuardNode, two_wireguard_nodes
 
 pytestmark = NEEDS_TUNNELS
 PORT = 7000
-Nodes = tuple[SealedNode, SealedNode]
+Nodes = tuple[WireGuardNode, WireGuardNode]
 
 
 @pytest.fixture
 def nodes(short_path: Path) -> Generator[Nodes]:
-    with two_sealed_nodes(short_path) as made:
+    with two_wireguard_nodes(short_path) as made:
         yield made
 
 
-def inner_socket(node: SealedNode, kind: int = socket.SOCK_DGRAM) -> socket.socket:
-    made = netns.open_socket_in(node.sealed, socket.AF_INET, kind)
+def inner_socket(node: WireGuardNode, kind: int = socket.SOCK_DGRAM) -> socket.socket:
+    made = netns.open_socket_in(node.inner, socket.AF_INET, kind)
     made.bind((str(node.inside), PORT))
     made.settimeout(10)
     return made
@@ -38,16 +38,16 @@ def inner_socket(node: SealedNode, kind: int = socket.SOCK_DGRAM) -> socket.sock
 
 def join(nodes: Nodes) -> tuple[WireGuardClient, WireGuardClient]:
     one, two = nodes
-    first, second = one.start_speaker(), two.start_speaker()
+    first, second = one.start_sidecar(), two.start_sidecar()
     second.set_peers([one.as_peer(first.public_key())])
     first.set_peers([two.as_peer(second.public_key())])
     return first, second
 
 
-def ask_for(speaker: WireGuardClient, seconds: float) -> None:
+def poll_for(sidecar: WireGuardClient, seconds: float) -> None:
     until = time.monotonic() + seconds
     while time.monotonic() < until:
-        speaker.public_key()
+        sidecar.public_key()
         time.sleep(0.02)
 
 
@@ -76,7 +76,7 @@ def test_speakers_carry_packets_and_outlive_who_started_them(nodes: Nodes) -> No
 
 
 def test_a_stream_arrives_whole_while_requests_are_answered(nodes: Nodes) -> None:
-    speakers = join(nodes)
+    sidecars = join(nodes)
     total = 30_000_000
     with (
         inner_socket(nodes[1], socket.SOCK_STREAM) as listener,
@@ -97,35 +97,35 @@ def test_a_stream_arrives_whole_while_requests_are_answered(nodes: Nodes) -> Non
                 received += len(data)
                 if received % 7 == 0:
                     began = time.monotonic()
-                    speakers[1].peers()
+                    sidecars[1].peers()
                     slowest_s = max(slowest_s, time.monotonic() - began)
     os.wait()
     assert received == total
     assert slowest_s < 2
-    for speaker in speakers:
-        speaker.close()
+    for sidecar in sidecars:
+        sidecar.close()
 
 
 def test_a_stopped_speaker_leaves_everything_free(nodes: Nodes) -> None:
     one, _ = nodes
     for _ in range(3):  # the device's name and the port are free each time
-        speaker = one.start_speaker()
-        speaker.stop()
+        sidecar = one.start_sidecar()
+        sidecar.stop()
     assert WireGuardClient.find(one.directory) is None
 
 
 def test_several_clients_are_served_and_the_oldest_makes_room(nodes: Nodes) -> None:
     one, _ = nodes
-    speakers = [one.start_speaker()]
+    sidecars = [one.start_sidecar()]
     for _ in range(CONNECTIONS_MAX):
         found = WireGuardClient.find(one.directory)
         assert found is not None
-        speakers.append(found)
-    assert len({speaker.public_key() for speaker in speakers[1:]}) == 1
+        sidecars.append(found)
+    assert len({sidecar.public_key() for sidecar in sidecars[1:]}) == 1
     with pytest.raises(ConnectionError):
-        speakers[0].public_key()
-    for speaker in speakers:
-        speaker.close()
+        sidecars[0].public_key()
+    for sidecar in sidecars:
+        sidecar.close()
 
 
 def test_a_speaker_that_cannot_start_says_so(nodes: Nodes) -> None:
@@ -136,25 +136,25 @@ def test_a_speaker_that_cannot_start_says_so(nodes: Nodes) -> None:
 
 def test_a_speaker_ends_with_its_tunnel_device(nodes: Nodes) -> None:
     one, _ = nodes
-    speaker = one.start_speaker()
+    sidecar = one.start_sidecar()
 
     def remove() -> None:
         with Channel() as channel:
             channel.request(remove_link("wg0"))
 
-    netns.run_in_namespace(one.sealed, remove)
+    netns.run_in_namespace(one.inner, remove)
     with pytest.raises(ConnectionError):
-        ask_for(speaker, seconds=5)
-    speaker.close()
+        poll_for(sidecar, seconds=5)
+    sidecar.close()
     assert WireGuardClient.find(one.directory) is None
     assert "failed to read from the TUN device" in (one.directory / "speaker.log").read_text()
 
 
 def test_a_speaker_that_nobody_can_find_ends(nodes: Nodes) -> None:
     one, _ = nodes
-    speaker = one.start_speaker()
+    sidecar = one.start_sidecar()
     (one.directory / SOCKET).unlink()
     with pytest.raises(ConnectionError):
-        ask_for(speaker, seconds=ORPHAN_CHECK_S + 5)
-    speaker.close()
-    one.start_speaker().close()  # the device's name and the port are free
+        poll_for(sidecar, seconds=ORPHAN_CHECK_S + 5)
+    sidecar.close()
+    one.start_sidecar().close()  # the device's name and the port are free

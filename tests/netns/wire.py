@@ -12,7 +12,7 @@ _PLAN = TypeAdapter(tuple[NodePlan], config=_BASE64)
 """msgspec cannot tell two kinds of address apart."""
 
 
-class Answer(msgspec.Struct):
+class NodeReply(msgspec.Struct):
     """What a node process says about one application."""
 
     error: str = ""

@@ -32,7 +32,7 @@ VIP = IPv4Address("198.19.0.200")
 TCP_PORT = 9000
 UDP_PORT = 9001
 PUBLISHED = 8080
-SEALED_PORT = 7947
+WIREGUARD_PORT = 7947
 
 
 def underlay(number: int) -> IPv4Address:
@@ -124,13 +124,13 @@ class World:
                 )
                 for protocol, published, target in self.ports
             ),
-            encryption=self._seal(node),
+            encryption=self._encryption(node),
         )
 
     def _tunnel(self, node: int) -> IPv4Address:
         return underlay(node) if self.keys is None else wireguard_address(node)
 
-    def _seal(self, node: int) -> WireGuardConfig | None:
+    def _encryption(self, node: int) -> WireGuardConfig | None:
         if self.keys is None:
             return None
         peers = (
@@ -138,4 +138,4 @@ class World:
             for number, key in enumerate(self.keys, 1)
             if key and number != node
         )
-        return WireGuardConfig(SEALED_PORT, tuple(peers))
+        return WireGuardConfig(WIREGUARD_PORT, tuple(peers))

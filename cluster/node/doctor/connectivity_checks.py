@@ -79,7 +79,9 @@ async def check_cluster(
     views = {} if agent.peer is None else {view.node_id: view for view in agent.peer.members()}
     alive = {n.id: n for n in others if n.id in views and views[n.id].state is State.ALIVE}
     pool = IPv4Network(agent.info.gateway_pool)
-    blocked = await asyncio.to_thread(run_in_namespace, namespace, lambda: tailscale.dropping(pool))
+    blocked = await asyncio.to_thread(
+        run_in_namespace, namespace, lambda: tailscale.find_conflicts(pool)
+    )
     found += [Finding(hostname, "firewall", Severity.ERROR, text) for text in blocked]
     await agent.driver.probe_tunnels()
     async with TaskGroup() as group:

@@ -106,7 +106,7 @@ def _check_all(*, is_rootless: bool) -> Iterator[tuple[str, Severity, str]]:
     else:
         yield "kernel", Severity.OK, "all required features are available"
     yield from (("kernel", Severity.WARNING, text) for text in preflight.degraded())
-    if dropping := firewalls.dropping():
+    if dropping := firewalls.find_conflicts():
         yield from (("firewall", Severity.ERROR, text) for text in dropping)
     else:
         yield "firewall", Severity.OK, "no rule drops forwarded task traffic"
@@ -134,7 +134,7 @@ def _check_all(*, is_rootless: bool) -> Iterator[tuple[str, Severity, str]]:
 def _check_encryption() -> tuple[Severity, str]:
     if encryption.has_wireguard():
         return Severity.OK, "encrypted networks use kernel WireGuard"
-    if encryption.can_seal():
+    if encryption.can_encrypt():
         return Severity.WARNING, (
             "encrypted networks use userspace WireGuard, which reaches about 0.5 Gbit/s. For "
             "more throughput, boot a kernel with WireGuard, such as that of Debian, Ubuntu "

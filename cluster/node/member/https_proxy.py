@@ -21,7 +21,7 @@ from dataplane.ingress.controller import ProxyController
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.routes import Credential, ProtocolMode, ProxyPort
 from dataplane.kernel.netns import run_in_namespace
-from dataplane.kernel.node import prepare_for_edge
+from dataplane.kernel.node import prepare_for_proxy
 
 logger = logging.getLogger(__name__)
 
@@ -80,7 +80,7 @@ class HttpsProxy:
         if not secrets_named(routes.ports) <= contents.keys():
             return  # the secrets were removed with their service; the next plan drops the route
         if routes.ports:
-            run_in_namespace(self._node, prepare_for_edge)
+            run_in_namespace(self._node, prepare_for_proxy)
         found = credentials(routes.ports, contents)
         await self._controller.apply(routes.ports, found, routes.transparency)
         self._ports, self._expiries = routes.ports, expiries(routes.ports, found)

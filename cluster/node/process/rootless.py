@@ -30,7 +30,7 @@ from typing import NoReturn, TextIO
 from cluster.linux.user_namespace import user_namespace
 from cluster.model.errors import FailedPreconditionError
 from dataplane.kernel.netns import delete_namespace
-from dataplane.kernel.preflight import user_namespace_trouble
+from dataplane.kernel.preflight import user_namespace_error
 
 logger = logging.getLogger(__name__)
 
@@ -129,7 +129,7 @@ def _find_holder(file: TextIO) -> int:
 
 def _start_holder(file: TextIO, node: Path) -> int:
     """Create the namespaces, mount the network namespace at `node`, and return the holder's PID."""
-    if problem := user_namespace_trouble():
+    if problem := user_namespace_error():
         raise FailedPreconditionError(problem)
     remove_stale_files(node.parent)
     node.touch(mode=0o600)

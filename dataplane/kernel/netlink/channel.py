@@ -80,7 +80,7 @@ class Channel:
         for start in range(0, len(messages), _BATCH_MESSAGES):
             self._batch(messages[start : start + _BATCH_MESSAGES], ignored)
 
-    def ask(self, message: Message) -> Received:
+    def query(self, message: Message) -> Received:
         """Return the kernel's one answer to `message`.
 
         Raises:

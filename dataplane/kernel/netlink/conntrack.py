@@ -15,7 +15,7 @@ from ipaddress import IPv4Address
 
 from dataplane.addressing import Address
 from dataplane.diff import Flow, FlushUnbalanced
-from dataplane.kernel.names import REFUSER
+from dataplane.kernel.names import REJECT_ADDRESS
 from dataplane.kernel.netlink.codec import (
     Message,
     Received,
@@ -56,7 +56,7 @@ class Connection:
     """Whether it is a TCP connection that is open in at least one direction."""
 
 
-def forget(flow: Flow) -> Message:
+def flush(flow: Flow) -> Message:
     """Delete the entries of `flow` from the connection table; it is no error to find none."""
     # With version 0 the kernel reads no family, and then no addresses.
     return Message(_DELETE, 0, struct.pack("=BBH", AF_INET, 1, 0) + _filter(flow))
@@ -103,8 +103,8 @@ def list_all() -> Message:
 def is_unbalanced(entry: Received, operation: FlushUnbalanced) -> bool:
     """Return whether a UDP flow to one of these addresses or ports leads to no backend."""
     flow = read_connection(entry)
-    is_meant = flow.destination in operation.vips or flow.destination_port in operation.ports
-    return is_meant and flow.backend in {flow.destination, REFUSER}
+    is_selected = flow.destination in operation.vips or flow.destination_port in operation.ports
+    return is_selected and flow.backend in {flow.destination, REJECT_ADDRESS}
 
 
 def read_connection(entry: Received) -> Connection:

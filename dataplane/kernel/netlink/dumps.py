@@ -88,7 +88,7 @@ class Route:
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class RoutingRule:
     """One IPv4 routing rule."""
 
     priority: int
@@ -116,7 +116,7 @@ class Chain:
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class NeighborEntry:
     """A neighbour (`address` is its own) or a forwarding entry (`address` is the tunnel's)."""
 
     index: int
@@ -139,7 +139,7 @@ class FilterRule:
 
 
 @dataclass(frozen=True, slots=True)
-class Element:
+class SetElement:
     """One element of a set or map of nftables."""
 
     key: bytes
@@ -184,23 +184,23 @@ def read_routes(dump: Iterable[Received]) -> list[Route]:
     return found
 
 
-def read_rules(dump: Iterable[Received]) -> list[Rule]:
+def read_rules(dump: Iterable[Received]) -> list[RoutingRule]:
     """Return the rules of a dump of `rtnetlink.list_rules`."""
-    found: list[Rule] = []
+    found: list[RoutingRule] = []
     for received in dump:
         _, attributes = _split(_RTMSG, received.body)
         kinds = (rt.FRA_PRIORITY, rt.FRA_FWMARK, rt.FRA_FWMASK, rt.FRA_TABLE)
-        found.append(Rule(*(number(attributes.get(kind, b"")) for kind in kinds)))
+        found.append(RoutingRule(*(number(attributes.get(kind, b"")) for kind in kinds)))
     return found
 
 
-def read_entries(dump: Iterable[Received]) -> list[Entry]:
-    """Return the entries of a dump of `rtnetlink.list_neighbours`."""
-    found: list[Entry] = []
+def read_entries(dump: Iterable[Received]) -> list[NeighborEntry]:
+    """Return the entries of a dump of `rtnetlink.list_neighbors`."""
+    found: list[NeighborEntry] = []
     for received in dump:
         (_, _, index, state, _, _), attributes = _split(_NDMSG, received.body)
         mac = _mac(attributes.get(rt.NDA_LLADDR, b""))
-        found.append(Entry(index, state, mac, _address(attributes.get(rt.NDA_DST))))
+        found.append(NeighborEntry(index, state, mac, _address(attributes.get(rt.NDA_DST))))
     return found
 
 
@@ -232,10 +232,10 @@ def is_known_empty(dump: Iterable[Received]) -> bool:
     return bool(found) and not any(each.get(_NFTA_SET_ELEM_LIST_ELEMENTS) for each in found)
 
 
-def read_elements(dump: Iterable[Received]) -> list[Element]:
+def read_elements(dump: Iterable[Received]) -> list[SetElement]:
     """Return the elements of a dump of `list_elements`."""
     return [
-        Element(
+        SetElement(
             _inner(element, _NFTA_SET_ELEM_KEY, _NFTA_DATA_VALUE),
             _inner(element, _NFTA_SET_ELEM_DATA, _NFTA_DATA_VALUE),
             int.from_bytes(
@@ -289,7 +289,7 @@ def list_rules() -> Message:
     return Message(_NFT_GETRULE, 0, bytes(4))
 
 
-def tables_naming(
+def tables_mentioning(
     dump: Iterable[Received], word: str, *, ignored_chain: str = ""
 ) -> set[tuple[int, str]]:
     """Return address family and name of the tables with a rule that has `word` in it.

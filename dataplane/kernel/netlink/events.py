@@ -42,8 +42,8 @@ def is_routing_change(received: Received, names: DeviceNames | None) -> bool:
     match received.type:
         case rt.RTM_NEWLINK | rt.RTM_DELLINK:
             (link,) = dumps.read_links([received])
-            is_hurt = received.type == rt.RTM_DELLINK or not link.is_up
-            return is_hurt and (names is None or _is_ours(link.name))
+            is_broken = received.type == rt.RTM_DELLINK or not link.is_up
+            return is_broken and (names is None or _is_ours(link.name))
         case rt.RTM_DELADDR:
             return any(_is_on_ours(a.index, names) for a in dumps.read_addresses([received]))
         case rt.RTM_NEWROUTE | rt.RTM_DELROUTE:
@@ -69,10 +69,10 @@ def _is_entry_change(received: Received, names: DeviceNames | None) -> bool:
     (entry,) = dumps.read_entries([received])
     if received.body[0] == rt.AF_BRIDGE:
         # What a bridge learns comes and goes by itself.
-        is_made = bool(entry.state & (rt.NUD_PERMANENT | rt.NUD_NOARP))
+        is_static = bool(entry.state & (rt.NUD_PERMANENT | rt.NUD_NOARP))
     else:
-        is_made = received.port != 0  # not by the kernel's own resolution
-    return is_made and _is_on_ours(entry.index, names)
+        is_static = received.port != 0  # not by the kernel's own resolution
+    return is_static and _is_on_ours(entry.index, names)
 
 
 def _is_forwarding_off(received: Received, names: DeviceNames | None) -> bool:

@@ -68,7 +68,7 @@ _IFADDR = struct.Struct("=BBBBI")
 _RTMSG = struct.Struct("=BBBBBBBBI")
 _NDMSG = struct.Struct("=BxHiHBB")
 
-_MAKE = NLM_F_CREATE | NLM_F_EXCL
+_CREATE = NLM_F_CREATE | NLM_F_EXCL
 _SET = NLM_F_CREATE | NLM_F_REPLACE
 
 
@@ -77,17 +77,17 @@ def mac_bytes(mac: str) -> bytes:
     return bytes.fromhex(mac.replace(":", ""))
 
 
-def make_bridge(name: str, *, mtu: int | None = None, mac: str | None = None) -> Message:
+def create_bridge(name: str, *, mtu: int | None = None, mac: str | None = None) -> Message:
     """Make a bridge, up, without spanning tree; its MTU is that of its ports unless given."""
     data = nested(
         IFLA_INFO_DATA,
         attribute_u32(_IFLA_BR_FORWARD_DELAY, 0),
         attribute_u8(_IFLA_BR_MCAST_SNOOPING, 0),
     )
-    return _make_link(name, "bridge", data, mtu=mtu, mac=mac)
+    return _create_link(name, "bridge", data, mtu=mtu, mac=mac)
 
 
-def make_vxlan(
+def create_vxlan(
     name: str,
     *,
     vni: int,
@@ -112,15 +112,15 @@ def make_vxlan(
         attribute_u8(_IFLA_VXLAN_LEARNING, 0),
         attribute_u8(_IFLA_VXLAN_PROXY, int(proxy)),
     )
-    return _make_link(name, "vxlan", data, mtu=mtu, mac=mac, group=group, namespace=namespace)
+    return _create_link(name, "vxlan", data, mtu=mtu, mac=mac, group=group, namespace=namespace)
 
 
-def make_wireguard(name: str, *, mtu: int, namespace: int | None = None) -> Message:
+def create_wireguard(name: str, *, mtu: int, namespace: int | None = None) -> Message:
     """Make a WireGuard device; in another namespace it is still down, its UDP socket stays here."""
-    return _make_link(name, "wireguard", b"", mtu=mtu, namespace=namespace)
+    return _create_link(name, "wireguard", b"", mtu=mtu, namespace=namespace)
 
 
-def make_veth(
+def create_veth(
     name: str,
     *,
     mtu: int,
@@ -141,10 +141,10 @@ def make_veth(
         )
     )
     data = nested(IFLA_INFO_DATA, attribute(_VETH_INFO_PEER, peer))
-    return _make_link(name, "veth", data, mtu=mtu, mac=mac, master=master, group=group)
+    return _create_link(name, "veth", data, mtu=mtu, mac=mac, master=master, group=group)
 
 
-def _make_link(
+def _create_link(
     name: str,
     kind: str,
     data: bytes,
@@ -167,7 +167,7 @@ def _make_link(
     if namespace is not None:
         parts.append(attribute_u32(IFLA_NET_NS_FD, namespace))
     parts.append(nested(IFLA_LINKINFO, attribute_text(IFLA_INFO_KIND, kind), data))
-    return Message(RTM_NEWLINK, _MAKE, b"".join(parts))
+    return Message(RTM_NEWLINK, _CREATE, b"".join(parts))
 
 
 def set_link(
@@ -285,13 +285,13 @@ def _route_header(
     return header + attribute_u32(RTA_TABLE, table) + target
 
 
-def make_rule(*, mark: int, mask: int, table: int, priority: int) -> Message:
+def create_rule(*, mark: int, mask: int, table: int, priority: int) -> Message:
     """Let packets with this mark be routed by `table`; EEXIST when that is so."""
-    return Message(RTM_NEWRULE, _MAKE, _rule(mark, mask, table, priority))
+    return Message(RTM_NEWRULE, _CREATE, _rule(mark, mask, table, priority))
 
 
 def remove_rule(*, mark: int, mask: int, table: int, priority: int) -> Message:
-    """Undo `make_rule`."""
+    """Undo `create_rule`."""
     return Message(RTM_DELRULE, 0, _rule(mark, mask, table, priority))
 
 
@@ -307,15 +307,15 @@ def _rule(mark: int, mask: int, table: int, priority: int) -> bytes:
     )
 
 
-def set_neighbour(index: int, address: Address, mac: str) -> Message:
+def set_neighbor(index: int, address: Address, mac: str) -> Message:
     """Say for good what MAC an address has."""
     header = _NDMSG.pack(AF_INET, 0, index, NUD_PERMANENT, 0, 0)
     body = attribute(NDA_DST, address.packed) + attribute(NDA_LLADDR, mac_bytes(mac))
     return Message(RTM_NEWNEIGH, _SET, header + body)
 
 
-def remove_neighbour(index: int, address: Address) -> Message:
-    """Undo `set_neighbour`."""
+def remove_neighbor(index: int, address: Address) -> Message:
+    """Undo `set_neighbor`."""
     header = _NDMSG.pack(AF_INET, 0, index, 0, 0, 0)
     return Message(RTM_DELNEIGH, 0, header + attribute(NDA_DST, address.packed))
 
@@ -359,23 +359,23 @@ def list_rules() -> Message:
     return Message(RTM_GETRULE, 0, _RTMSG.pack(AF_INET, 0, 0, 0, 0, 0, 0, 0, 0))
 
 
-def list_neighbours(family: int) -> Message:
+def list_neighbors(family: int) -> Message:
     """List neighbours (AF_INET) or forwarding entries (AF_BRIDGE) of all links (a dump)."""
     return Message(RTM_GETNEIGH, 0, _NDMSG.pack(family, 0, 0, 0, 0, 0))
 
 
-def number_namespace(descriptor: int) -> Message:
+def assign_nsid(descriptor: int) -> Message:
     """Give a namespace a number in the one that is asked; EEXIST when it has one."""
     number = attribute(_NETNSA_NSID, struct.pack("=i", -1))  # any
     return Message(_RTM_NEWNSID, 0, _RTGENMSG + number + attribute_u32(_NETNSA_FD, descriptor))
 
 
-def get_namespace_number(descriptor: int) -> Message:
-    """Ask for a namespace's number (`read_namespace_number`)."""
+def get_nsid(descriptor: int) -> Message:
+    """Ask for a namespace's number (`read_nsid`)."""
     return Message(_RTM_GETNSID, 0, _RTGENMSG + attribute_u32(_NETNSA_FD, descriptor))
 
 
-def read_namespace_number(answer: Received) -> int:
+def read_nsid(answer: Received) -> int:
     """Return the number in an answer; -1: it has none."""
     attributes = unpack_attributes(answer.body[len(_RTGENMSG) :])
     return int.from_bytes(attributes[_NETNSA_NSID], sys.byteorder, signed=True)

@@ -41,8 +41,8 @@ from dataplane.addressing import (
     ingress_mac,
 )
 from dataplane.kernel.names import (
-    EDGE_MARK,
     MARK,
+    PROXY_MARK,
     RETURN_MAC,
     TABLE,
     port_chain,
@@ -120,7 +120,7 @@ class KernelFeatures:
     nft gives those that are not named values of its own. Sorted."""
 
 
-LEAST_ABILITIES = KernelFeatures(has_egress_hook=False, has_timeouts=False)
+MINIMAL_FEATURES = KernelFeatures(has_egress_hook=False, has_timeouts=False)
 """What every kernel has that will do."""
 
 
@@ -263,11 +263,11 @@ def _hooks(rules: IngressRules, *, has_egress_hook: bool) -> list[str]:
     return blocks
 
 
-_FROM_A_CLIENT = f"{TO_INSIDE} ct state new fib saddr type != local ct mark set {EDGE_MARK:#x}"
+_FROM_A_CLIENT = f"{TO_INSIDE} ct state new fib saddr type != local ct mark set {PROXY_MARK:#x}"
 _MARKING = [
     f"iifname {TUNNEL} ct state new ct mark set ether saddr map @marks",
     f"{FROM_INSIDE} ct mark {IS_MARKED} meta mark set ct mark",
-    f"{FROM_INSIDE} ct direction reply ct mark {EDGE_MARK:#x} meta mark set ct mark",
+    f"{FROM_INSIDE} ct direction reply ct mark {PROXY_MARK:#x} meta mark set ct mark",
 ]
 # Not by its name: that would be the number of a device that may be made anew (Linux 6.16).
 _TO_ENTRY_NODE = "fwd ip to meta mark map @hops device meta oif"

@@ -63,12 +63,12 @@ class Target:
         """Return the rules of its chain."""
         count = len(self.backends)
         first = rotation % count
-        turned = (*self.backends[first:], *self.backends[:first])
+        rotated = (*self.backends[first:], *self.backends[:first])
         rules = [NOTE_DATAGRAMS] if self.may_be_datagrams else []
         if count > 1:
-            entries = ", ".join(f"{number} : {backend}" for number, backend in enumerate(turned))
+            entries = ", ".join(f"{number} : {backend}" for number, backend in enumerate(rotated))
             rules.append(f"{self.match}dnat to numgen inc mod {count} map {{ {entries} }}")
-        return [*rules, f"{self.match}dnat to {turned[0].replace(' . ', ':')}"]
+        return [*rules, f"{self.match}dnat to {rotated[0].replace(' . ', ':')}"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,10 +205,10 @@ def transactions(
     first: commands ahead of the first part; last: after the last one.
     """
     groups = [parts[at : at + parts_max] for at in range(0, len(parts), parts_max)] or [[]]
-    made = [[command for part in group for command in part] for group in groups]
-    made[0][:0] = first
-    made[-1] += last
-    return tuple("\n".join(commands) + "\n" for commands in made)
+    batches = [[command for part in group for command in part] for group in groups]
+    batches[0][:0] = first
+    batches[-1] += last
+    return tuple("\n".join(commands) + "\n" for commands in batches)
 
 
 def additions(balancer: Balancer, targets: Sequence[Target], rotation: int) -> list[list[str]]:

@@ -30,7 +30,7 @@ _THREADS_MAX_LARGE = 2
 
 
 @dataclass(frozen=True, slots=True)
-class _Writing:
+class _TableUpdate:
     difference: tuple[str, ...]
     """Transactions; none: what is there is not known, or nothing."""
     build: tuple[str, ...]
@@ -55,17 +55,17 @@ class RuleWriter:
     def set_services(self, operations: Sequence[SetServices]) -> dict[str, Exception]:
         """Perform several `SetServices`; return the errors by sandbox."""
         self._rotation += 1
-        known: dict[tuple[int, int, bool], _Writing] = {}
-        todo: dict[Path, _Writing] = {}
+        known: dict[tuple[int, int, bool], _TableUpdate] = {}
+        todo: dict[Path, _TableUpdate] = {}
         for operation in operations:
             key = (id(operation.before), id(operation.after), operation.is_new)
             if key not in known:
-                known[key] = self._writing(operation)
+                known[key] = self._plan_update(operation)
             todo[sandbox_path(self._directory, operation.sandbox)] = known[key]
-        is_large = any(writing.is_large for writing in known.values())
+        is_large = any(update.is_large for update in known.values())
         threads_max = _THREADS_MAX_LARGE if is_large else _THREADS_MAX
         errors = run_in_each(todo, lambda path: self._write(todo[path]), threads_max)
-        self._forget_all_but({id(operation.after) for operation in operations})
+        self._prune_cache({id(operation.after) for operation in operations})
         if is_large:
             release_memory()
         by_path = {sandbox_path(self._directory, o.sandbox): o.sandbox for o in operations}
@@ -84,17 +84,17 @@ class RuleWriter:
             before = self._rendered_rules(operation.before)
             difference = ingress_rules.delta(before, after, rotation)
         self._rules = after
-        writing = _Writing(
+        update = _TableUpdate(
             difference,
             () if difference else ingress_rules.build(after, rotation, is_new=operation.is_new),
             lambda: ingress_rules.full(after, rotation),
             is_large=len(after.targets) >= _LARGE_TARGETS,
         )
-        self._write(writing)
-        if writing.is_large:
+        self._write(update)
+        if update.is_large:
             release_memory()
 
-    def unseal(self) -> None:
+    def clear_generation(self) -> None:
         """Remove what says which rules the table in this thread's namespace holds."""
         with Channel(NETLINK_NETFILTER) as channel:
             chains = dumps.read_chains(channel.dump(dumps.list_chains()), TABLE)
@@ -102,29 +102,29 @@ class RuleWriter:
             if name.startswith(GENERATION):
                 self._nft.run(f"delete chain {ingress_rules.TABLE_NAME} {name}\n")
 
-    def _write(self, writing: _Writing) -> None:
-        if writing.difference:
+    def _write(self, update: _TableUpdate) -> None:
+        if update.difference:
             try:
-                self._run(writing.difference)
+                self._run(update.difference)
             except NftError:
                 pass  # Somebody changed the table: it is not what we think.
             else:
                 return
         elif not _has_table():
-            self._run(writing.build)
+            self._run(update.build)
             return
-        self._nft.run(writing.replace())
+        self._nft.run(update.replace())
 
     def _run(self, transactions: Sequence[str]) -> None:
         for transaction in transactions:
             self._nft.run(transaction)
 
-    def _writing(self, operation: SetServices) -> _Writing:
+    def _plan_update(self, operation: SetServices) -> _TableUpdate:
         after, rotation = self._rendered(operation.after), self._rotation
         difference: tuple[str, ...] = ()
         if operation.before is not None:
             difference = vip_rules.delta(self._rendered(operation.before), after, rotation)
-        return _Writing(
+        return _TableUpdate(
             difference,
             () if difference else vip_rules.build(after, rotation, is_new=operation.is_new),
             lambda: vip_rules.full(after, rotation),
@@ -137,7 +137,7 @@ class RuleWriter:
             known = self._services[id(services)] = vip_rules.render(services)
         return known
 
-    def _forget_all_but(self, kept: set[int]) -> None:
+    def _prune_cache(self, kept: set[int]) -> None:
         self._services = {key: value for key, value in self._services.items() if key in kept}
 
     def _rendered_rules(self, rules: IngressRules) -> ingress_rules.Rendered:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from dataplane.kernel.names import REFUSER, RESOLVER, RESOLVER_LISTENER, TABLE, vip_chain
+from dataplane.kernel.names import REJECT_ADDRESS, RESOLVER, RESOLVER_LISTENER, TABLE, vip_chain
 from dataplane.kernel.rules import nft
 from dataplane.plan import VirtualService
 
@@ -28,22 +28,22 @@ _COUNTED = "{ ct original ip daddr counter }"
 _HOOKS = [
     *nft.chain_block(
         "output_nat",
-        [*_TO_RESOLVER, "ip daddr vmap @vips", f"ip daddr @rejected dnat to {REFUSER}"],
+        [*_TO_RESOLVER, "ip daddr vmap @vips", f"ip daddr @rejected dnat to {REJECT_ADDRESS}"],
         "type nat hook output priority -100",
     ),
     *nft.chain_block(
         "postrouting_nat",
         [
             f"ct status dnat ip daddr != 127.0.0.0/8 add @{nft.BALANCED} {_COUNTED}",
-            f"ip daddr {REFUSER} add @{nft.REFUSED} {_COUNTED}",
+            f"ip daddr {REJECT_ADDRESS} add @{nft.REFUSED} {_COUNTED}",
         ],
         "type nat hook postrouting priority 100",
     ),
     *nft.chain_block(
         "input",
         [
-            f"ip daddr {REFUSER} meta l4proto tcp reject with tcp reset",
-            f"ip daddr {REFUSER} reject with icmp type port-unreachable",
+            f"ip daddr {REJECT_ADDRESS} meta l4proto tcp reject with tcp reset",
+            f"ip daddr {REJECT_ADDRESS} reject with icmp type port-unreachable",
         ],
         "type filter hook input priority 0",
     ),

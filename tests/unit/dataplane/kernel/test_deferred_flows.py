@@ -17,53 +17,53 @@ FLOW = Flow(B.address)
 
 
 def test_flows_are_forgotten_one_by_one_and_once() -> None:
-    debts = DeferredFlows()
-    debts.add(
+    queue = DeferredFlows()
+    queue.add(
         [FlushRemovedBackends(A.name, (FLOW,)), FlushRemovedBackends(CLIENT.name, (FLOW,))],
         WITHOUT_B,
     )
-    debts.add([FlushRemovedBackends(A.name, (FLOW,))], WITHOUT_B)
+    queue.add([FlushRemovedBackends(A.name, (FLOW,))], WITHOUT_B)
 
-    assert debts.take() == FlushRemovedBackends(A.name, (FLOW,))
-    assert debts.take() == FlushRemovedBackends(CLIENT.name, (FLOW,))
-    assert debts.take() is None
+    assert queue.take() == FlushRemovedBackends(A.name, (FLOW,))
+    assert queue.take() == FlushRemovedBackends(CLIENT.name, (FLOW,))
+    assert queue.take() is None
 
 
 def test_what_came_back_keeps_its_connections() -> None:
-    debts = DeferredFlows()
-    debts.add([FlushRemovedBackends(CLIENT.name, (FLOW,))], WITHOUT_B)
-    debts.add([], STATE)
+    queue = DeferredFlows()
+    queue.add([FlushRemovedBackends(CLIENT.name, (FLOW,))], WITHOUT_B)
+    queue.add([], STATE)
 
-    assert debts.take() is None
-    assert len(debts) == 0
+    assert queue.take() is None
+    assert len(queue) == 0
 
 
 def test_nothing_is_forgotten_in_a_sandbox_that_is_gone() -> None:
-    debts = DeferredFlows()
-    debts.add(
+    queue = DeferredFlows()
+    queue.add(
         [FlushRemovedBackends("unknown", (FLOW,)), FlushRemovedBackends(CLIENT.name, (FLOW,))],
         WITHOUT_B,
     )
 
-    assert debts.take() == FlushRemovedBackends(CLIENT.name, (FLOW,))
+    assert queue.take() == FlushRemovedBackends(CLIENT.name, (FLOW,))
 
 
 def test_whoever_waits_for_an_answer_comes_first_and_once() -> None:
-    debts, vip = DeferredFlows(), B.address
+    queue, vip = DeferredFlows(), B.address
     early = FlushUnbalanced(CLIENT.name, vips=frozenset({vip}))
-    debts.add([FlushRemovedBackends(A.name, (FLOW,)), early], WITHOUT_B)
-    debts.add([FlushUnbalanced(CLIENT.name, vips=frozenset({vip + 1}))], WITHOUT_B)
-    debts.add([FlushUnbalanced("unknown"), FlushUnbalanced(None)], WITHOUT_B)
+    queue.add([FlushRemovedBackends(A.name, (FLOW,)), early], WITHOUT_B)
+    queue.add([FlushUnbalanced(CLIENT.name, vips=frozenset({vip + 1}))], WITHOUT_B)
+    queue.add([FlushUnbalanced("unknown"), FlushUnbalanced(None)], WITHOUT_B)
 
-    assert debts.take() == FlushUnbalanced(CLIENT.name, vips=frozenset({vip, vip + 1}))
-    assert debts.take() == FlushUnbalanced(None)
-    assert debts.take() == FlushRemovedBackends(A.name, (FLOW,))
+    assert queue.take() == FlushUnbalanced(CLIENT.name, vips=frozenset({vip, vip + 1}))
+    assert queue.take() == FlushUnbalanced(None)
+    assert queue.take() == FlushRemovedBackends(A.name, (FLOW,))
 
 
 def test_the_oldest_are_dropped_and_counted() -> None:
-    debts = DeferredFlows()
+    queue = DeferredFlows()
     flows = tuple(Flow(B.address + 256 + number) for number in range(DEFERRED_MAX + 2))
-    debts.add([FlushRemovedBackends(CLIENT.name, flows)], WITHOUT_B)
+    queue.add([FlushRemovedBackends(CLIENT.name, flows)], WITHOUT_B)
 
-    assert (len(debts), debts.dropped) == (DEFERRED_MAX, 2)
-    assert debts.take() == FlushRemovedBackends(CLIENT.name, flows[2:3])
+    assert (len(queue), queue.dropped) == (DEFERRED_MAX, 2)
+    assert queue.take() == FlushRemovedBackends(CLIENT.name, flows[2:3])

@@ -8,8 +8,8 @@ import pytest
 
 from dataplane.addressing import GATEWAY_POOL
 from dataplane.kernel import tailscale
-from dataplane.kernel.firewalls import judge_legacy
-from dataplane.kernel.preflight import explain_refusal
+from dataplane.kernel.firewalls import legacy_conflicts
+from dataplane.kernel.preflight import explain_unshare_error
 
 
 @pytest.mark.parametrize(
@@ -22,27 +22,27 @@ from dataplane.kernel.preflight import explain_refusal
 )
 def test_a_refused_user_namespace_is_explained(tmp_path: Path, name: str, value: str) -> None:
     error = "unshare: write failed /proc/self/uid_map: Operation not permitted"
-    assert error in explain_refusal(error, tmp_path)
+    assert error in explain_unshare_error(error, tmp_path)
 
     (tmp_path / name).parent.mkdir()
     (tmp_path / name).write_text(f"{value}\n")
-    assert f"sysctl -w {name.replace('/', '.')}=" in explain_refusal(error, tmp_path)
+    assert f"sysctl -w {name.replace('/', '.')}=" in explain_unshare_error(error, tmp_path)
 
 
 def test_legacy_tables_that_drop() -> None:
     docker = "-P INPUT ACCEPT\n-P FORWARD DROP\n-N DOCKER-USER\n-A FORWARD -j DOCKER-USER\n"
-    (told,) = judge_legacy(docker)
+    (finding,) = legacy_conflicts(docker)
 
-    assert told.startswith("Docker drops")
-    assert "iptables-legacy -I DOCKER-USER" in told
-    assert judge_legacy(docker + "-A DOCKER-USER -i vx-ing -j ACCEPT\n") == []
-    assert judge_legacy("-P FORWARD ACCEPT\n") == []
+    assert finding.startswith("Docker drops")
+    assert "iptables-legacy -I DOCKER-USER" in finding
+    assert legacy_conflicts(docker + "-A DOCKER-USER -i vx-ing -j ACCEPT\n") == []
+    assert legacy_conflicts("-P FORWARD ACCEPT\n") == []
 
 
 def test_tailscales_legacy_rule_is_named_until_it_is_bypassed() -> None:
     rule = "-A ts-input -s 100.64.0.0/10 ! -i tailscale0 -j DROP\n"
     bypass = "-A ts-input -s 100.64.0.0/12 -i vx-ing -j RETURN\n"
-    (told,) = tailscale.judge_legacy(rule + bypass, GATEWAY_POOL)
-    assert "iptables-legacy -I ts-input" in told
-    assert tailscale.judge_legacy(bypass + rule, GATEWAY_POOL) == []
-    assert judge_legacy(f"-P FORWARD DROP\n{bypass}"), "the bypass does not permit forwarding"
+    (finding,) = tailscale.legacy_conflicts(rule + bypass, GATEWAY_POOL)
+    assert "iptables-legacy -I ts-input" in finding
+    assert tailscale.legacy_conflicts(bypass + rule, GATEWAY_POOL) == []
+    assert legacy_conflicts(f"-P FORWARD DROP\n{bypass}"), "the bypass does not permit forwarding"

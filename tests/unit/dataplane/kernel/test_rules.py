@@ -15,14 +15,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dataplane.kernel.rules import ingress_rules, nft, vip_rules
-from dataplane.kernel.rules.ingress_rules import LEAST_ABILITIES, KernelFeatures
+from dataplane.kernel.rules.ingress_rules import MINIMAL_FEATURES, KernelFeatures
 from dataplane.state import desired_state
 from tests.netns.world import VIP, Replica, World
 
 TESTDATA = Path(__file__).parent / "testdata"
 WEB = (Replica("a", 1, 11), Replica("b", 2, 12), Replica("c", 3, 13))
 WORLD = World(3, WEB, WEB)
-ABLE = KernelFeatures()
+ALL_FEATURES = KernelFeatures()
 
 
 def check_golden(name: str, actual: str) -> None:
@@ -41,7 +41,7 @@ def services(world: World) -> vip_rules.Rendered:
     return vip_rules.render(world.plan(1).networks[0].services)
 
 
-def rules(world: World, kernel: KernelFeatures = ABLE) -> ingress_rules.Rendered:
+def rules(world: World, kernel: KernelFeatures = ALL_FEATURES) -> ingress_rules.Rendered:
     found = desired_state(world.plan(1)).rules
     assert found is not None
     return ingress_rules.render(found, kernel)
@@ -61,7 +61,7 @@ def test_node_tables() -> None:
 
 
 def test_node_tables_with_what_every_kernel_has() -> None:
-    text = ingress_rules.full(rules(WORLD, LEAST_ABILITIES), 0)
+    text = ingress_rules.full(rules(WORLD, MINIMAL_FEATURES), 0)
 
     assert "timeout" not in text
     assert "netdev" not in text
@@ -111,7 +111,11 @@ def test_the_way_to_the_resolver_needs_no_services() -> None:
 def test_digest_tells_what_a_table_holds() -> None:
     everything = {
         rules(world, kernel).digest
-        for kernel in (ABLE, LEAST_ABILITIES, KernelFeatures(timeouts_s=(("established", 600),)))
+        for kernel in (
+            ALL_FEATURES,
+            MINIMAL_FEATURES,
+            KernelFeatures(timeouts_s=(("established", 600),)),
+        )
         for world in (
             WORLD,
             replace(WORLD, nodes=2),

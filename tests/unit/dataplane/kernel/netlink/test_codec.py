@@ -72,7 +72,7 @@ def test_any_body_is_read_or_malformed(body: bytes, kind: int) -> None:
         lambda found: dumps.read_chains(found, "hivewire"),
         dumps.read_all_chains,
         dumps.read_filter_rules,
-        lambda dump: dumps.tables_naming(dump, "vx-ing"),
+        lambda dump: dumps.tables_mentioning(dump, "vx-ing"),
     )
     for read in readers:
         with contextlib.suppress(MalformedNetlinkError):
@@ -90,7 +90,7 @@ def read_back(message: Message) -> Received:
 
 
 def test_vxlan_device_is_read_back_as_it_was_asked_for() -> None:
-    message = rt.make_vxlan(
+    message = rt.create_vxlan(
         "vx0",
         vni=5001,
         local=IPv4Address("198.18.0.1"),
@@ -119,7 +119,7 @@ def test_vxlan_device_is_read_back_as_it_was_asked_for() -> None:
 
 
 def test_cable_ends_are_in_their_places() -> None:
-    message = rt.make_veth(
+    message = rt.create_veth(
         "hv0",
         master=3,
         mtu=1450,
@@ -143,11 +143,13 @@ def test_addresses_routes_rules_and_entries_are_read_back() -> None:
     subnet, via = IPv4Network("100.64.2.0/24"), IPv4Address("100.127.0.2")
     route = rt.set_route(subnet, index=4, via=via, table=0x4857)
     assert dumps.read_routes([read_back(route)]) == [dumps.Route(0x4857, subnet, 4, via)]
-    rule = rt.make_rule(mark=0x48570000, mask=0xFFFFF000, table=0x4857, priority=9)
-    assert dumps.read_rules([read_back(rule)]) == [dumps.Rule(9, 0x48570000, 0xFFFFF000, 0x4857)]
+    rule = rt.create_rule(mark=0x48570000, mask=0xFFFFF000, table=0x4857, priority=9)
+    assert dumps.read_rules([read_back(rule)]) == [
+        dumps.RoutingRule(9, 0x48570000, 0xFFFFF000, 0x4857)
+    ]
     entry = rt.set_tunnel_entry(4, "02:42:c6:13:00:0b", via)
     assert dumps.read_entries([read_back(entry)]) == [
-        dumps.Entry(4, rt.NUD_PERMANENT, "02:42:c6:13:00:0b", via)
+        dumps.NeighborEntry(4, rt.NUD_PERMANENT, "02:42:c6:13:00:0b", via)
     ]
 
 
@@ -183,7 +185,7 @@ def test_a_set_is_empty_if_it_is_listed_without_elements() -> None:
 
 def test_forgetting_a_flow_names_every_field_that_must_match() -> None:
     flow = Flow(IPv4Address("10.0.0.1"), IPv4Address("10.0.0.9"), Protocol.UDP, 53)
-    message = conntrack.forget(flow)
+    message = conntrack.flush(flow)
     attributes = unpack_attributes(message.body[4:])
     orig, reply, flags = (unpack_attributes(attributes[kind]) for kind in (1, 2, 25))
 

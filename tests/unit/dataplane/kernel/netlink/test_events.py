@@ -16,7 +16,7 @@ MAC = "02:00:00:00:00:01"
 DEVICES = {1: "eth0", 2: "vx-ing"}
 
 
-def told(message: Message, port: int = 7) -> Received:
+def notification(message: Message, port: int = 7) -> Received:
     return Received(message.type, message.flags, 1, message.body, port)
 
 
@@ -30,31 +30,31 @@ def changes(index: int) -> list[Message]:
         rt.remove_address(index, ADDRESS, 24),
         rt.remove_route(SUBNET, index=index),
         rt.set_route(SUBNET, index=index),
-        rt.remove_neighbour(index, ADDRESS),
+        rt.remove_neighbor(index, ADDRESS),
         rt.set_tunnel_entry(index, MAC, ADDRESS),
     ]
 
 
 def test_changes_concern_our_devices_only() -> None:
-    assert all(is_routing_change(told(message), names) for message in changes(2))
-    assert not any(is_routing_change(told(message), names) for message in changes(1))
+    assert all(is_routing_change(notification(message), names) for message in changes(2))
+    assert not any(is_routing_change(notification(message), names) for message in changes(1))
     # All that is in a namespace of ours is ours.
-    assert all(is_routing_change(told(message), None) for message in changes(1))
+    assert all(is_routing_change(notification(message), None) for message in changes(1))
 
 
 def test_what_comes_and_goes_by_itself_is_no_change() -> None:
-    resolved = told(rt.set_neighbour(2, ADDRESS, MAC), port=0)
+    resolved = notification(rt.set_neighbor(2, ADDRESS, MAC), port=0)
 
     assert not is_routing_change(resolved, names)
-    assert not is_routing_change(told(rt.set_link(2)), None)  # it is up
+    assert not is_routing_change(notification(rt.set_link(2)), None)  # it is up
 
 
 def test_only_our_routing_rule_counts() -> None:
     rule = rt.remove_rule(mark=1, mask=1, table=ROUTE_TABLE, priority=ROUTE_TABLE)
     other = rt.remove_rule(mark=1, mask=1, table=ROUTE_TABLE, priority=1)
 
-    assert is_routing_change(told(rule), names)
-    assert not is_routing_change(told(other), names)
+    assert is_routing_change(notification(rule), names)
+    assert not is_routing_change(notification(other), names)
 
 
 def test_only_our_firewall_table_counts() -> None:
@@ -62,4 +62,4 @@ def test_only_our_firewall_table_counts() -> None:
 
     assert is_firewall_change(rule_is_gone)
     assert not is_firewall_change(replace(rule_is_gone, body=bytes(4) + attribute_text(1, "nat")))
-    assert not is_firewall_change(told(rt.remove_link("vx-ing")))
+    assert not is_firewall_change(notification(rt.remove_link("vx-ing")))
