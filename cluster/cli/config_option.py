@@ -81,7 +81,7 @@ def _defaults(
         option = options.get(key)
         if option is None:
             similar = difflib.get_close_matches(key.lower(), options, n=1)
-            hint = f"did you mean {similar[0]!r}?" if similar else "see `hivewire daemon --help`"
+            hint = f"did you mean {similar[0]!r}?" if similar else "expected a long option name"
             raise ConfigFileError(path, f"unknown key {key!r}; {hint}")
         name = option.name or ""
         if name in defaults:

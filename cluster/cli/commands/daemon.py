@@ -189,7 +189,12 @@ def _interval_ns(text: str) -> int:
     show_default=True,
     help="Number of scheduled backups to keep.",
 )
-@click.option("--node-namespace", type=click.Path(path_type=Path), hidden=True)
+@click.option(
+    "--node-namespace",
+    type=click.Path(path_type=Path),
+    hidden=True,
+    help="Internal: the network namespace of a rootless node.",
+)
 @click.option(
     "--label",
     "labels",
