@@ -1,38 +1,40 @@
-"""Docker's JSON <-> the model's values (pure).
+"""Converts between the Docker Engine API's JSON and the cluster model (pure).
 
-Clients send what Go's decoder would take: keys in any case, nulls for absent values, unknown keys.
-`canonical` brings that in order once; the readers then check every value that the model keeps.
+Clients send anything that Go's JSON decoder accepts: keys in any case, null for absent values, and
+unknown keys. `canonical` normalizes a body once, and the `read_*` functions then validate every
+value that the model stores. The `*_view` functions build responses.
 
-Invariants: a reader raises nothing but `Invalid` or `Unimplemented` whatever JSON it is given, and
-what a view returns can be sent back as an update.
+Invariants: for any JSON input, a reader raises only `InvalidArgumentError` or `UnimplementedError`
+(or `ForbiddenError` for a reserved name). The output of a view is valid as an update request.
 
 Modules:
     canonical: Normalizes the keys of a request body and reports unknown keys (pure).
-    cluster: The swarm's settings, init and join requests, and what `info` says of them (pure).
-    container: Tasks as the containers that they are on their node -> Docker's JSON (pure).
-    container_options: What few containers ask for: capabilities, limits of the kernel's, groups
+    cluster: Converts swarm settings, init and join requests, and the swarm section of `/info`
         (pure).
-    container_spec: What a user asks a container, or process, to be: ContainerSpec -> TaskSpec
+    container: Renders a node's tasks as containers in Docker's JSON (pure).
+    container_options: Converts container options such as capabilities, ulimits, sysctls and groups
         (pure).
-    exec_spec: `docker exec` <-> what a runtime executes (pure).
-    fields: Typed, checked reading of one JSON object whose keys `canonical` has put in order
+    container_spec: Parses Docker's ContainerSpec into a `TaskSpec` (pure).
+    exec_spec: Parses `docker exec` requests into the runtime's `ExecSpec` (pure).
+    fields: Provides typed, validated access to a JSON object that `canonical` has normalized
         (pure).
-    file_reference: What a service says of the secrets and configs that its tasks read <-> Docker's
-        JSON (pure).
-    formats: Times, durations, names and signals as Docker writes them (pure).
-    health: Health checks <-> Docker's JSON (pure).
-    image: Images of a node -> Docker's JSON (pure).
-    log_driver: How a task's output is kept: Docker's `LogDriver` -> the model's (pure).
-    mounts: Docker's `Mounts` of a container <-> the model's (pure).
-    network: Overlay networks <-> Docker's JSON (pure).
-    node: Nodes <-> Docker's JSON (pure).
-    node_network: Network options of one task, and the networks that every node has by itself
+    file_reference: Converts a service's references to secrets and configs to and from Docker's JSON
+        (pure).
+    formats: Parses and formats timestamps, names and signals in the Engine API's notation (pure).
+    health: Converts health checks and their results to and from Docker's JSON (pure).
+    image: Renders a node's images in Docker's JSON (pure).
+    log_driver: Parses Docker's `LogDriver` object (pure).
+    mounts: Converts the `Mounts` of a ContainerSpec to and from the model (pure).
+    network: Converts overlay networks to and from Docker's JSON (pure).
+    node: Converts nodes to and from Docker's JSON (pure).
+    node_network: Converts a task's DNS and hosts options, and the predefined node-local networks
         (pure).
     request_keys: The keys that each Engine API request body may contain, by position (pure).
-    run_spec: `docker run` -> TaskSpec (pure).
-    secret_config: Secrets and configs <-> Docker's JSON (pure).
-    service_spec: What a user asks to run -> ServiceSpec (pure).
-    service_view: Services and their task specs -> Docker's JSON (pure).
-    task: Tasks -> Docker's JSON (pure).
-    updates: How services are updated, and how far an update is <-> Docker's JSON (pure).
+    run_spec: Parses the container create request of `docker run` into a `TaskSpec` (pure).
+    secret_config: Converts secrets and configs to and from Docker's JSON (pure).
+    service_spec: Parses Docker's ServiceSpec JSON into a `ServiceSpec` (pure).
+    service_view: Renders services and their task specs in Docker's JSON (pure).
+    task: Renders tasks in Docker's JSON (pure).
+    updates: Converts the update settings and update status of services to and from Docker's JSON
+        (pure).
 """

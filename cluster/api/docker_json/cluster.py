@@ -1,4 +1,4 @@
-"""The swarm's settings, init and join requests, and what `info` says of them (pure)."""
+"""Converts swarm settings, init and join requests, and the swarm section of `/info` (pure)."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH
 
 _INVALID = "rpc error: code = InvalidArgument desc = "
 SUBNET_SIZE_MAX = 29
-"""Smaller networks have no room for gateway, VIP and tasks (Swarm's limit)."""
+"""Longest subnet prefix, as in Swarm. A smaller subnet cannot hold a gateway, a VIP and tasks."""
 DATA_PATH_PORT_MIN = 1024
 DATA_PATH_PORT_MAX = 49151
 DATA_PATH_PORT = 4789
-"""Default; IANA's port for VXLAN."""
+"""Default UDP port for overlay traffic: the IANA port for VXLAN."""
 CERTIFICATE_VALIDITY_S_MIN = 3600.0
-"""Swarm's limit."""
+"""Shortest validity period of node certificates, as in Swarm."""
 HEARTBEAT_PERIOD_S_MIN = 1.0
 _HTTPS_URL = re.compile(r"https://[!-~]{1,2000}")
 _MAIL = re.compile(r"[!-~]{1,64}@[!-~]{1,255}")
@@ -51,14 +51,15 @@ _RAFT_DEFAULTS: Json = {
     "ElectionTick": 10,
     "HeartbeatTick": 1,
 }
-"""What Swarm shows; hivewire's Raft has its own constants."""
+"""Swarm's Raft defaults, reported for compatibility only. hivewire's Raft has its own constants."""
 
 
 def read_init(body: Json) -> InitRequest:
-    """Return an init request, checked.
+    """Parse and validate the body of `POST /swarm/init`.
 
     Raises:
-        Invalid, Unimplemented: with the words that the user reads.
+        InvalidArgumentError: If a port, address pool or swarm setting is invalid.
+        UnimplementedError: If the request supplies a root CA or an external CA.
     """
     request = Fields(canonical(body, SWARM_INIT))
     size = request.integer("SubnetSize", maximum=INT64_MAX) or DEFAULT_SUBNET_SIZE
@@ -66,13 +67,13 @@ def read_init(body: Json) -> InitRequest:
     encrypted_path_port = _data_path_port(request, "EncryptedPathPort") or ENCRYPTED_PATH_PORT
     if data_path_port == encrypted_path_port:
         raise InvalidArgumentError(
-            f"clear and encrypted networks cannot share port {data_path_port}"
+            f"unencrypted and encrypted networks cannot share port {data_path_port}"
         )
     spec = read_cluster_spec(request.fields("Spec").raw(), ClusterSpec())
     if read_ca_rotation(request.fields("Spec").raw()) is not None:
         raise UnimplementedError(
-            "a new cluster makes its root certificate itself: then replace it by `docker swarm ca "
-            "--rotate`"
+            "setting the root CA during init is not supported: initialize the cluster, then "
+            "run `docker swarm ca --rotate`"
         )
     return InitRequest(
         listen_address=request.text("ListenAddr") or "0.0.0.0:2377",
@@ -91,10 +92,11 @@ def read_init(body: Json) -> InitRequest:
 
 
 def read_join(body: Json) -> JoinRequest:
-    """Return a join request, checked.
+    """Parse and validate the body of `POST /swarm/join`.
 
     Raises:
-        Invalid: with the words that the user reads.
+        InvalidArgumentError: If the join token or the manager addresses are missing, or a value is
+            invalid.
     """
     request = Fields(canonical(body, SWARM_JOIN))
     remotes = tuple(a for a in request.texts("RemoteAddrs") if a)
@@ -116,10 +118,14 @@ def read_join(body: Json) -> JoinRequest:
 
 
 def read_cluster_spec(body: Json, old: ClusterSpec) -> ClusterSpec:
-    """Return `old` with what an init or update request sets; zeros and absent keys keep it.
+    """Return `old` with the swarm settings from an init or update request applied.
+
+    Absent keys keep their current value, and so does a heartbeat period or certificate expiry of
+    zero.
 
     Raises:
-        Invalid, Unimplemented: with the words that the user reads.
+        InvalidArgumentError: If a setting is malformed or out of range.
+        UnimplementedError: If the request configures an external CA.
     """
     value = canonical(body, SWARM_SPEC)
     spec = Fields(value)
@@ -129,7 +135,7 @@ def read_cluster_spec(body: Json, old: ClusterSpec) -> ClusterSpec:
     ca = spec.fields("CAConfig")
     if ca.raw().get("ExternalCAs"):
         raise UnimplementedError(
-            "CAConfig.ExternalCAs is not offered: bring a root certificate and its key"
+            "CAConfig.ExternalCAs is not supported: provide a root certificate and its key instead"
         )
     heartbeat_s = spec.fields("Dispatcher").seconds("HeartbeatPeriod", 0.0)
     if 0 < heartbeat_s < HEARTBEAT_PERIOD_S_MIN:
@@ -166,24 +172,24 @@ def read_cluster_spec(body: Json, old: ClusterSpec) -> ClusterSpec:
 
 @dataclass(frozen=True, slots=True)
 class CaRotationRequest:
-    """The cluster's root certificate is to be replaced."""
+    """A request to replace the cluster's root CA."""
 
     certificate: bytes
-    """PEM; empty: make one."""
+    """The new root certificate in PEM format, or empty to generate one."""
     key: bytes = field(repr=False)
 
 
 def read_ca_rotation(body: Json) -> CaRotationRequest | None:
-    """Return what an update request wants of the root certificate; None: nothing.
+    """Return the root CA rotation that a swarm update requests, or None if it requests none.
 
     Raises:
-        Invalid: a certificate without its key, or the other way round.
+        InvalidArgumentError: If only one of the certificate and its key is given.
     """
     ca = Fields(canonical(body, SWARM_SPEC)).fields("CAConfig")
     certificate, key = ca.text("SigningCACert"), ca.text("SigningCAKey")
     if bool(certificate) != bool(key):
         raise InvalidArgumentError(
-            f"{_INVALID}a root certificate and its key are needed, both or none"
+            f"{_INVALID}the root certificate and its key must be provided together"
         )
     if not certificate and not ca.integer("ForceRotate", 0):
         return None
@@ -191,22 +197,28 @@ def read_ca_rotation(body: Json) -> CaRotationRequest | None:
 
 
 def _acme(settings: Fields) -> Acme:
-    """Return who issues certificates for names on the web."""
+    """Parse the settings of the ACME server that issues certificates for HTTPS hostnames."""
     directory, mail = settings.text("Directory"), settings.text("Mail")
     if directory and not _HTTPS_URL.fullmatch(directory):
         raise InvalidArgumentError(
-            f"ACME.Directory is a URL that begins with https://, not {directory!r}"
+            f"invalid ACME.Directory {directory!r}: expected a URL that begins with https://"
         )
     if mail and not _MAIL.fullmatch(mail):
-        raise InvalidArgumentError(f"ACME.Mail is an address for mail, not {mail!r}")
+        raise InvalidArgumentError(f"invalid ACME.Mail {mail!r}: expected an email address")
     certificate = settings.text("CACertificate")
     if certificate and "BEGIN CERTIFICATE" not in certificate:
-        raise InvalidArgumentError("ACME.CACertificate has no certificate (PEM)")
+        raise InvalidArgumentError(
+            "invalid ACME.CACertificate: expected a certificate in PEM format"
+        )
     return Acme(directory, mail, settings.flag("TermsAgreed"), certificate)
 
 
 def read_availability(request: Fields) -> Availability:
-    """Return the availability that a request asks for; active when it says nothing."""
+    """Return the node availability in a request; the default is `active`.
+
+    Raises:
+        InvalidArgumentError: If the value is not `active`, `pause` or `drain`.
+    """
     text = request.text("Availability")
     try:
         return Availability(text.lower() or "active")
@@ -215,7 +227,7 @@ def read_availability(request: Fields) -> Availability:
 
 
 def _data_path_port(request: Fields, name: str) -> int:
-    """Return a port as asked for; 0: none is."""
+    """Return the validated port under the key `name`, or 0 if it is not set."""
     port = request.integer(name)
     if port and not DATA_PATH_PORT_MIN <= port <= DATA_PATH_PORT_MAX:
         raise InvalidArgumentError(
@@ -227,7 +239,9 @@ def _data_path_port(request: Fields, name: str) -> int:
 
 def _address_pool(texts: tuple[str, ...], size: int) -> tuple[str, ...]:
     if size > SUBNET_SIZE_MAX:
-        raise InvalidArgumentError(f"invalid subnet size {size}: at most {SUBNET_SIZE_MAX}")
+        raise InvalidArgumentError(
+            f"invalid subnet size {size}: expected a prefix length of at most {SUBNET_SIZE_MAX}"
+        )
     pools: list[IPv4Network] = []
     for text in texts:
         try:
@@ -254,12 +268,12 @@ def _gateway_pool(text: str) -> str:
         raise InvalidArgumentError(f"invalid gateway address pool {text!r}: {error}") from None
     if pool.prefixlen != GATEWAY_POOL_PREFIX_LENGTH:
         size = f"/{GATEWAY_POOL_PREFIX_LENGTH}"
-        raise InvalidArgumentError(f"invalid gateway address pool {text}: a {size} is needed")
+        raise InvalidArgumentError(f"invalid gateway address pool {text}: expected a {size} subnet")
     return str(pool)
 
 
 def cluster_spec_view(spec: ClusterSpec) -> Json:
-    """Return the settings as `GET /swarm` shows them."""
+    """Return the swarm settings as the `Spec` object of `GET /swarm`."""
     sent = as_object(msgspec.json.decode(spec.docker)) or {}
     known: Json = {
         "Name": "default",
@@ -292,7 +306,7 @@ def _non_zero(values: Json) -> Json:
 
 
 def cluster_view(cluster: Cluster, tls_info: Mapping[str, str]) -> Json:
-    """Return the cluster as `info` shows it: without join tokens."""
+    """Return the `Swarm.Cluster` object of `GET /info`, which excludes the join tokens."""
     pools = None if cluster.address_pool == DEFAULT_ADDRESS_POOL else list(cluster.address_pool)
     return {
         "ID": cluster.id,
@@ -310,12 +324,12 @@ def cluster_view(cluster: Cluster, tls_info: Mapping[str, str]) -> Json:
 
 
 def tokens_view(tokens: JoinTokens) -> Json:
-    """Return the join tokens as `GET /swarm` shows them."""
+    """Return the `JoinTokens` object of `GET /swarm`."""
     return {"Worker": tokens.worker, "Manager": tokens.manager}
 
 
 def membership_view(membership: Membership) -> Json:
-    """Return the part of `info` that needs no quorum."""
+    """Return the fields of `Swarm` in `GET /info` that are available without a Raft quorum."""
     managers: list[Json] = [
         {"NodeID": peer.node, "Addr": peer.address} for peer in membership.managers
     ]

@@ -1,4 +1,4 @@
-"""Tasks as the containers that they are on their node -> Docker's JSON (pure)."""
+"""Renders a node's tasks as containers in Docker's JSON (pure)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from dataplane.addressing import endpoint_mac
 
 
 class ContainerState(StrEnum):
-    """Docker's words for how a container is."""
+    """The subset of Docker's container states that a task can be in."""
 
     CREATED = "created"
     RUNNING = "running"
@@ -39,31 +39,32 @@ class ContainerState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Container:
-    """A task, and what its node knows of it."""
+    """A task together with the node-local state needed to present it as a Docker container."""
 
     task: Task
-    """With its latest status."""
+    """The task, including its latest status."""
     assignment: Assignment
-    """All that its node runs, networks and services included."""
+    """The node's assignment, used to look up the task's networks and service."""
     health: HealthReport = HealthReport()
     image: Image | None = None
-    """None: it runs programs of the node."""
+    """The task's image, or None if it has no container image or the image is not on this node."""
     subnet: IPv4Network | None = None
-    """See `LocalTasks`."""
+    """The node's gateway subnet, which containers see as the `bridge` network, if it is allocated.
+    """
 
     @property
     def state(self) -> ContainerState | None:
-        """See `container_state`."""
+        """The container's state, or None if the task has no container."""
         return container_state(self.task)
 
     @property
     def config(self) -> ImageConfig:
-        """How its image wants to be run."""
+        """The image's default run configuration; empty if there is no image."""
         return self.image.config if self.image else ImageConfig()
 
     @property
     def command(self) -> tuple[str, ...]:
-        """All of what it runs."""
+        """The full command line, with the image's entry point and command as defaults."""
         spec = self.task.spec
         if spec.entry_point or not self.image:
             return (*spec.entry_point, *spec.command)
@@ -71,7 +72,7 @@ class Container:
 
 
 def container_state(task: Task) -> ContainerState | None:
-    """Return how a task's container is; None: it has none, not yet or never."""
+    """Return the state of a task's container, or None if no container has been created for it."""
     state = task.status.state
     if state is TaskState.RUNNING or (state is TaskState.STARTING and task.status.pid):
         return ContainerState.RUNNING
@@ -82,7 +83,10 @@ def container_state(task: Task) -> ContainerState | None:
 
 
 def labels_of(container: Container) -> dict[str, str]:
-    """Return a container's labels: its own, and those by which tools know whose it is."""
+    """Return the labels of the image and the task, plus Swarm's `com.docker.swarm.*` labels.
+
+    Standalone containers do not get the Swarm labels.
+    """
     task = container.task
     own = {**dict(container.config.labels), **task.spec.labels}
     if is_standalone(task):
@@ -99,7 +103,12 @@ def labels_of(container: Container) -> dict[str, str]:
 
 
 def container_summary(container: Container, now: float) -> Json:
-    """Return a container as `GET /containers/json` lists it."""
+    """Return a container as an item of `GET /containers/json`.
+
+    Args:
+        container: The container to render.
+        now: Current Unix time in seconds, used for the uptime in `Status`.
+    """
     task = container.task
     return {
         "Id": container_id(task.id),
@@ -119,7 +128,7 @@ def container_summary(container: Container, now: float) -> Json:
 
 
 def container_view(container: Container) -> Json:
-    """Return a container as `GET /containers/{id}/json` shows it."""
+    """Return a container as the response to `GET /containers/{id}/json`."""
     task = container.task
     path, *arguments = container.command or ("",)
     return {
@@ -226,7 +235,7 @@ def _host_config(container: Container) -> Json:
 
 
 def _image_id(container: Container) -> str:
-    """Return an image's id; never its name, which clients would take for one and cut."""
+    """Return the image ID, never a reference, which clients would truncate like an ID."""
     image = container.task.spec.image
     if container.image:
         return container.image.id
@@ -238,7 +247,7 @@ def _network_mode(container: Container) -> str:
 
 
 def _networks(container: Container) -> dict[str, Json]:
-    """Return the networks of the cluster that a container is in, or else its node's own one."""
+    """Return the container's overlay networks or, if it has none, its node-local network."""
     task, assignment = container.task, container.assignment
     found: dict[str, Json] = {}
     for attachment in task.attachments:
@@ -277,7 +286,7 @@ def _endpoint(
 
 
 def _own_address(container: Container) -> tuple[str, str, str]:
-    """Return a container's address on its node, its gateway, and their subnet; empty: none."""
+    """Return the container's node-local address, gateway and subnet, or three empty strings."""
     subnet = container.subnet
     if subnet is None or container.state is not ContainerState.RUNNING:
         return "", "", ""
@@ -286,16 +295,17 @@ def _own_address(container: Container) -> tuple[str, str, str]:
 
 
 def _bridge_address(container: Container) -> Json:
-    """Return what Docker repeats of its network `bridge`, for who reads no list of networks."""
+    """Return the legacy top-level copy of the `bridge` endpoint in `NetworkSettings`."""
     bridge = _networks(container).get(NodeNetwork.BRIDGE, {})
     keys = ("Gateway", "IPAddress", "IPPrefixLen", "MacAddress")
     return {key: bridge[key] for key in keys if key in bridge}
 
 
 def _open_ports(container: Container) -> list[tuple[int, str]]:
-    """Return the ports that the image or the service names, but for those bound on the node.
+    """Return the exposed ports that have no binding on this node.
 
-    Ports of the ingress network are among them: they are not this container's own.
+    These include ports published in ingress mode, which belong to the service and not to this
+    container.
     """
     task = container.task
     service = container.assignment.services.get(task.service)
@@ -310,7 +320,7 @@ def _ports(container: Container) -> list[Json]:
         return []
     bound: list[Json] = [
         {
-            "IP": "0.0.0.0",  # noqa: S104  (Docker's word)
+            "IP": "0.0.0.0",  # noqa: S104  (only reported, not bound)
             "PrivatePort": port.target_port,
             "PublicPort": port.published_port,
             "Type": port.protocol,

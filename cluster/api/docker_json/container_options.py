@@ -1,4 +1,4 @@
-"""What few containers ask for: capabilities, limits of the kernel's, groups (pure)."""
+"""Converts container options such as capabilities, ulimits, sysctls and groups (pure)."""
 
 from __future__ import annotations
 
@@ -15,20 +15,27 @@ _SYSCTLS = frozenset(
     f"kernel.{name}" for name in ("msgmax", "msgmnb", "msgmni", "sem", "shmall", "shmmax", "shmmni")
 ) | {"kernel.shm_rmid_forced"}
 _SYSCTL_PREFIXES = ("net.", "fs.mqueue.")
-"""What begins so is a container's own, as are `_SYSCTLS`; all else is the machine's."""
+"""Prefixes of namespaced sysctls. Any sysctl outside these and `_SYSCTLS` affects the host."""
 _CONTAINER_ONLY_KEYS = ("Groups", "Sysctls", "Ulimits", "ReadOnly", "OomScoreAdj")
-"""Asked for of a container only."""
+"""ContainerSpec keys that are supported only for tasks with a container image."""
 
 
 def read_options(container: Fields, *, is_container: bool) -> ContainerOptions:
-    """Return the options of a ContainerSpec; is_container: else it runs a node's own programs.
+    """Parse the capabilities, ulimits, sysctls and similar options of a ContainerSpec.
+
+    Args:
+        container: The ContainerSpec object.
+        is_container: Whether the task has a container image, as opposed to running host programs.
 
     Raises:
-        Invalid, Unimplemented: with the words that the user reads.
+        InvalidArgumentError: If a capability, ulimit or sysctl is invalid.
+        UnimplementedError: If an option is not supported for this kind of task.
     """
     for key in _CONTAINER_ONLY_KEYS:
         if container.has(key) and container.raw()[key] and not is_container:
-            raise UnimplementedError(f"{container.path(key)} is offered to container images only")
+            raise UnimplementedError(
+                f"{container.path(key)} is supported only for container images"
+            )
     return ContainerOptions(
         groups=container.texts("Groups"),
         ulimits=tuple(map(_ulimit, container.items("Ulimits"))),
@@ -47,7 +54,7 @@ def read_options(container: Fields, *, is_container: bool) -> ContainerOptions:
 
 
 def options_view(options: ContainerOptions) -> Json:
-    """Return the same as a ContainerSpec has it, less what is a default."""
+    """Return container options as ContainerSpec keys, omitting default values."""
     privileges = {"NoNewPrivileges": True} if options.has_no_new_privileges else {}
     view: Json = {
         "Groups": list(options.groups),
@@ -100,16 +107,18 @@ def _sysctls(container: Fields) -> tuple[tuple[str, str], ...]:
 
 
 def _privileges(privileges: Fields) -> bool:
-    """Return whether the container may gain none."""
+    """Reject unsupported security options, and return the value of `NoNewPrivileges`."""
     if privileges.has("CredentialSpec"):
-        raise UnimplementedError(f"{privileges.path('CredentialSpec')} is for Windows")
+        raise UnimplementedError(
+            f"{privileges.path('CredentialSpec')} is not supported: it applies only to Windows"
+        )
     for key in ("Seccomp", "AppArmor"):
         mode = privileges.fields(key).text("Mode")
         if mode not in ("", "default"):
             raise UnimplementedError(
-                f"{privileges.fields(key).path('Mode')}: {mode} is not offered"
+                f"{privileges.fields(key).path('Mode')}: {mode} is not supported"
             )
     labels = privileges.fields("SELinuxContext")
     if any(labels.text(key) for key in ("User", "Role", "Type", "Level")):
-        raise UnimplementedError(f"{privileges.path('SELinuxContext')}: labels are not offered")
+        raise UnimplementedError(f"{privileges.path('SELinuxContext')}: labels are not supported")
     return privileges.flag("NoNewPrivileges")

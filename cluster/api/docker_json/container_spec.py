@@ -1,7 +1,7 @@
-"""What a user asks a container, or process, to be: ContainerSpec -> TaskSpec (pure).
+"""Parses Docker's ContainerSpec into a `TaskSpec` (pure).
 
-What Docker offers and hivewire does not is refused, never ignored, when ignoring it would change
-what the task may do or see.
+An unsupported Docker option is rejected rather than ignored whenever ignoring it would change the
+task's permissions or the data visible to it.
 """
 
 from __future__ import annotations
@@ -29,10 +29,11 @@ _INVALID = "rpc error: code = InvalidArgument desc = "
 
 
 def read_container_spec(container: Fields) -> TaskSpec:
-    """Return what the container is to be; the rest of the task is as nobody asked for anything.
+    """Parse a ContainerSpec into a `TaskSpec` whose other fields have their defaults.
 
     Raises:
-        Invalid, Unimplemented: with the words that the user reads.
+        InvalidArgumentError: If a value is malformed or out of range.
+        UnimplementedError: If the spec uses a Docker feature that is not supported.
     """
     image = read_image(container.text("Image"))
     labels = container.text_map("Labels")
@@ -61,12 +62,13 @@ def read_container_spec(container: Fields) -> TaskSpec:
 
 
 def read_image(reference: str) -> str:
-    """Return what the model calls an image: `host`, a directory's path, or a reference.
+    """Validate an image name, and return `host`, a directory path or a registry reference.
 
-    Docker's clients make `host:latest` or `host@sha256:…` of `host`; all mean the same.
+    Docker's clients expand `host` to `host:latest` or `host@sha256:…`; these all map back to
+    `host`.
 
     Raises:
-        Invalid: there is none, or it cannot be run.
+        InvalidArgumentError: If the name is empty or is not a valid image reference.
     """
     if not reference:
         raise InvalidArgumentError(f"{_INVALID}ContainerSpec: image reference must be provided")
@@ -84,8 +86,8 @@ def _arguments(container: Fields, image: str) -> tuple[str, ...]:
     arguments = container.texts("Args")
     if not is_container_image(image) and not any((*container.texts("Command"), *arguments)[:1]):
         raise InvalidArgumentError(
-            f"a command is required: image {image!r} runs programs of a node, and does not say "
-            "which"
+            f"a command is required: image {image!r} runs programs from the host and has no "
+            "default command"
         )
     return arguments
 
@@ -127,8 +129,8 @@ def _hostname(container: Fields) -> str:
 
 
 def has_content(value: object) -> bool:
-    """Whether a value says more than nothing, a zero or an empty list."""
+    """Return whether a JSON value contains anything other than nulls, zeros and empty values."""
     inner = as_object(value)
     if inner is not None:
         return any(has_content(item) for item in inner.values())
-    return bool(as_list(value) != ["NONE"] and value)  # ["NONE"]: a health check switched off
+    return bool(as_list(value) != ["NONE"] and value)  # ["NONE"] disables a health check

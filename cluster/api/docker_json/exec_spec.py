@@ -1,4 +1,4 @@
-"""`docker exec` <-> what a runtime executes (pure)."""
+"""Parses `docker exec` requests into the runtime's `ExecSpec` (pure)."""
 
 from __future__ import annotations
 
@@ -11,25 +11,26 @@ from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.runtime.base import ExecSpec
 
 TERMINAL_SIZE_MAX = 2**16 - 1
-"""The kernel's (struct winsize)."""
+"""Maximum number of terminal rows or columns, limited by the kernel's `struct winsize`."""
 
 
 @dataclass(frozen=True, slots=True)
 class ExecRequest:
-    """A command that a client wants to run in a container, and what it wants to hear of it."""
+    """A command to run in a container, and the output streams that the client attaches to."""
 
     spec: ExecSpec
     has_output: bool = True
     has_errors: bool = True
     size: tuple[int, int] = (0, 0)
-    """Rows and columns of the client's terminal; 0: not told."""
+    """Rows and columns of the client's terminal, or zeros if the client did not send them."""
 
 
 def read_exec(body: Json) -> ExecRequest:
-    """Return what a request to `/containers/{id}/exec` asks for.
+    """Parse and validate the body of `POST /containers/{id}/exec`.
 
     Raises:
-        Invalid, Unimplemented: with the words that the user reads.
+        InvalidArgumentError: If the command is missing or a value is invalid.
+        UnimplementedError: If the request sets `Privileged`.
     """
     fields = Fields(canonical(body, EXEC_CREATE))
     command = fields.texts("Cmd")
@@ -61,17 +62,23 @@ def read_exec(body: Json) -> ExecRequest:
 def _environment(fields: Fields) -> tuple[tuple[str, str], ...]:
     variables = [line.partition("=") for line in fields.texts("Env")]
     if not all(name for name, _, _ in variables):
-        raise InvalidArgumentError(f"{fields.path('Env')}: a variable without a name")
+        raise InvalidArgumentError(
+            f"invalid {fields.path('Env')}: expected a variable name before each '='"
+        )
     return tuple((name, value) for name, _, value in variables)
 
 
 def read_console_size(fields: Fields) -> tuple[int, int]:
-    """Return the ConsoleSize of a request: rows and columns; zeros where there is none."""
+    """Return the rows and columns in a request's `ConsoleSize`, or zeros if it is absent.
+
+    Raises:
+        InvalidArgumentError: If the value is not a pair of integers up to `TERMINAL_SIZE_MAX`.
+    """
     size = fields.raw().get("ConsoleSize") or [0, 0]
     match size:
         case [int() as rows, int() as columns] if max(rows, columns) <= TERMINAL_SIZE_MAX:
             return max(0, rows), max(0, columns)
         case _:
             raise InvalidArgumentError(
-                f"{fields.path('ConsoleSize')}: rows and columns are expected"
+                f"invalid {fields.path('ConsoleSize')}: expected [rows, columns]"
             )

@@ -1,7 +1,7 @@
-"""Typed, checked reading of one JSON object whose keys `canonical` has put in order (pure).
+"""Provides typed, validated access to a JSON object that `canonical` has normalized (pure).
 
-Invariants: every failure is an `InvalidArgumentError` that names the path of the value; absent and null are the
-same; nothing is converted silently.
+Invariants: every failure is an `InvalidArgumentError` that names the path of the value. A null is
+treated as an absent key. No value is converted to another type implicitly.
 """
 
 from __future__ import annotations
@@ -17,14 +17,15 @@ Json = dict[str, object]
 INT64_MAX = 2**63 - 1
 UINT64_MAX = 2**64 - 1
 DEPTH_MAX = 64
-"""Nesting of a request body; the deepest legitimate one has 9 levels."""
+"""Maximum nesting depth of a request body. The deepest legitimate body has 9 levels."""
 
 
 def decode_object_untrusted(body: bytes) -> Json:
-    """Return the JSON object that a client sent.
+    """Decode a request body that must be a JSON object.
 
     Raises:
-        Invalid: it is empty, not JSON, no object, or nested too deep.
+        InvalidArgumentError: If the body is empty, is not a JSON object, or is nested more than
+            `DEPTH_MAX` levels deep.
     """
     if not body.strip():
         raise InvalidArgumentError("invalid JSON: got EOF while reading request body")
@@ -34,18 +35,18 @@ def decode_object_untrusted(body: bytes) -> Json:
         raise InvalidArgumentError(f"invalid JSON: {error}") from None
     decoded = as_object(value)
     if decoded is None:
-        raise InvalidArgumentError(f"invalid JSON: an object is expected, not {_kind(value)}")
+        raise InvalidArgumentError(f"invalid JSON: expected an object, not {_kind(value)}")
     _check_depth(decoded)
     return decoded
 
 
 def as_object(value: object) -> Json | None:
-    """Return decoded JSON as an object, None when it is something else."""
+    """Return a decoded JSON value if it is an object, and None otherwise."""
     return cast("Json", value) if isinstance(value, dict) else None
 
 
 def as_list(value: object) -> list[object] | None:
-    """Return decoded JSON as a list, None when it is something else."""
+    """Return a decoded JSON value if it is a list, and None otherwise."""
     return cast("list[object]", value) if isinstance(value, list) else None
 
 
@@ -63,30 +64,38 @@ def _check_depth(value: object) -> None:
 
 
 class Fields:
-    """One JSON object, read by key."""
+    """A JSON object with typed accessors.
+
+    An accessor raises `InvalidArgumentError`, naming the path of the key, if the value has the
+    wrong type.
+    """
 
     def __init__(self, value: Json, path: str = "") -> None:
         self._value = value
         self._path = path
 
     def has(self, key: str) -> bool:
-        """Return whether the key has a value other than null."""
+        """Return whether `key` is present and not null."""
         return self._value.get(key) is not None
 
     def present(self) -> list[str]:
-        """Return the keys that have a value."""
+        """Return the keys whose values are not null."""
         return [k for k, v in self._value.items() if v is not None]
 
     def raw(self) -> Json:
-        """Return the object itself."""
+        """Return the underlying dictionary, without copying it."""
         return self._value
 
     def path(self, key: str) -> str:
-        """Return the path of `key`, for messages."""
+        """Return the dotted path of `key` in the request body, for use in error messages."""
         return f"{self._path}.{key}" if self._path else key
 
     def text(self, key: str, default: str = "") -> str:
-        """Return a string."""
+        """Return the string at `key`, or `default` if it is absent.
+
+        Raises:
+            InvalidArgumentError: If the value is not a string or contains a NUL character.
+        """
         value = self._value.get(key)
         if value is None:
             return default
@@ -97,7 +106,11 @@ class Fields:
         return value
 
     def flag(self, key: str, *, default: bool = False) -> bool:
-        """Return a boolean."""
+        """Return the boolean at `key`, or `default` if it is absent.
+
+        Raises:
+            InvalidArgumentError: If the value is not a boolean.
+        """
         value = self._value.get(key)
         if value is None:
             return default
@@ -108,12 +121,22 @@ class Fields:
     def integer(
         self, key: str, default: int = 0, *, minimum: int = 0, maximum: int = INT64_MAX
     ) -> int:
-        """Return a whole number within the bounds."""
+        """Return the integer at `key`.
+
+        Args:
+            key: The key to read.
+            default: Returned without a range check if the key is absent.
+            minimum: Lowest accepted value.
+            maximum: Highest accepted value.
+
+        Raises:
+            InvalidArgumentError: If the value is not an integer or is out of range.
+        """
         value = self._value.get(key)
         if value is None:
             return default
         if not isinstance(value, int) or isinstance(value, bool):
-            raise self._type_error(key, "a whole number", value)
+            raise self._type_error(key, "an integer", value)
         if not minimum <= value <= maximum:
             raise InvalidArgumentError(
                 f"{self.path(key)} must be between {minimum} and {maximum}, not {value}"
@@ -121,7 +144,11 @@ class Fields:
         return value
 
     def number(self, key: str) -> float:
-        """Return a number; 0 when absent."""
+        """Return the integer or float at `key` as a float, or 0 if it is absent.
+
+        Raises:
+            InvalidArgumentError: If the value is not a number or its magnitude exceeds 64 bits.
+        """
         value = self._value.get(key)
         if value is None:
             return 0.0
@@ -132,23 +159,27 @@ class Fields:
         return float(value)
 
     def seconds(self, key: str, default: float) -> float:
-        """Return a duration, which Docker gives in nanoseconds."""
+        """Return the nanosecond duration at `key` in seconds, or `default` if it is absent."""
         if not self.has(key):
             return default
         return self.integer(key) / 1e9
 
     def fields(self, key: str) -> Fields:
-        """Return an object; an empty one when absent."""
+        """Return the nested object at `key`, or an empty object if it is absent."""
         return self._object(self._value.get(key), self.path(key))
 
     def items(self, key: str) -> list[Fields]:
-        """Return a list of objects."""
+        """Return the list of objects at `key`, or an empty list if it is absent."""
         return [
             self._object(item, f"{self.path(key)}[{i}]") for i, item in enumerate(self._list(key))
         ]
 
     def texts(self, key: str) -> tuple[str, ...]:
-        """Return a list of strings."""
+        """Return the list of strings at `key`, or an empty tuple if it is absent.
+
+        Raises:
+            InvalidArgumentError: If an item is not a string or contains a NUL character.
+        """
         texts: list[str] = []
         for i, item in enumerate(self._list(key)):
             if not isinstance(item, str):
@@ -159,7 +190,7 @@ class Fields:
         return tuple(texts)
 
     def text_map(self, key: str) -> dict[str, str]:
-        """Return an object of strings."""
+        """Return the string-to-string map at `key`, or an empty map if it is absent."""
         inner = self.fields(key)
         return {name: inner.text(name) for name in inner.raw()}
 

@@ -1,4 +1,4 @@
-"""What a service says of the secrets and configs that its tasks read <-> Docker's JSON (pure)."""
+"""Converts a service's references to secrets and configs to and from Docker's JSON (pure)."""
 
 from __future__ import annotations
 
@@ -15,16 +15,17 @@ from cluster.model.secret_config import FileKind
 from cluster.model.service import ServiceSpec
 
 ID_MAX = 2**32 - 2
-"""Of a user or group; the one above means none (chown(2))."""
+"""Highest valid UID or GID. The next value is -1, which means "unchanged" in chown(2)."""
 MODE_MAX = 0o7777
 _INVALID = "rpc error: code = InvalidArgument desc = "
 
 
 def read_references(kind: FileKind, container: Fields) -> tuple[FileReference, ...]:
-    """Return the secrets or configs in a ContainerSpec; whether they exist is to be checked yet.
+    """Parse the secret or config references of a ContainerSpec, without checking that they exist.
 
     Raises:
-        Invalid: a malformed one, or two for the same file.
+        InvalidArgumentError: If a reference is malformed, or two references have the same target.
+        UnimplementedError: If a reference is a Windows credential spec.
     """
     title = kind.title()
     references: dict[str, FileReference] = {}
@@ -54,7 +55,7 @@ def read_references(kind: FileKind, container: Fields) -> tuple[FileReference, .
 
 
 def references_view(kind: FileKind, references: tuple[FileReference, ...]) -> list[Json]:
-    """Return the secrets or configs of a task as its ContainerSpec has them."""
+    """Return references as the `Secrets` or `Configs` list of a ContainerSpec."""
     title = kind.title()
     return [
         {
@@ -70,13 +71,19 @@ def _owner(file: Fields, key: str) -> int:
     number = parse_bounded_int(file.text(key) or "0", ID_MAX)
     if number is None:
         raise InvalidArgumentError(
-            f"{file.path(key)}: {file.text(key)!r} is no number of a user or group"
+            f"invalid {file.path(key)} {file.text(key)!r}: expected a numeric user or group ID"
         )
     return number
 
 
 def with_file(spec: ServiceSpec, old: FileId, new: FileId) -> ServiceSpec:
-    """Return the spec with another secret or config in the place of `old`."""
+    """Return a copy of a service spec that refers to a different secret or config.
+
+    Args:
+        spec: The spec to copy. Both its model fields and its stored JSON are updated.
+        old: ID of the secret or config to replace.
+        new: ID of the replacement.
+    """
 
     def changed(references: tuple[FileReference, ...]) -> tuple[FileReference, ...]:
         return tuple(

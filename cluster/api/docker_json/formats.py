@@ -1,4 +1,4 @@
-"""Times, durations, names and signals as Docker writes them (pure)."""
+"""Parses and formats timestamps, names and signals in the Engine API's notation (pure)."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from cluster.model.errors import InvalidArgumentError
 from cluster.model.units import parse_duration_ns
 
 NAME_LENGTH_MAX = 63
-"""A DNS label's limit: a service's name is one."""
+"""Maximum length of a DNS label, and therefore of a service name."""
 _RFC3339_S_MAX = 253_402_300_799
-"""The last second of the year 9999."""
+"""Unix time of the last second of the year 9999."""
 _SERVICE_NAME = re.compile(r"[a-zA-Z0-9](?:[-_]*[A-Za-z0-9])*")
-"""Swarm's rule (swarmkit controlapi/common.go), written so that it cannot backtrack."""
+"""SwarmKit's name rule (controlapi/common.go), rewritten to avoid backtracking."""
 _DNS_NAME = re.compile(r"[a-zA-Z0-9_](?:[-.]*[A-Za-z0-9_])*")
-"""Names of hosts and aliases; underscores are common in compose files."""
+"""Hostnames and network aliases. Underscores are allowed because Compose files often use them."""
 _NETWORK_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]*")
 
 
 def timestamp(unix_s: float) -> str:
-    """Return RFC 3339 in UTC with microseconds; Go's zero time for 0."""
+    """Format Unix seconds as RFC 3339 in UTC with microseconds; 0 becomes Go's zero time."""
     if unix_s <= 0:
         return "0001-01-01T00:00:00Z"
     moment = datetime.fromtimestamp(min(unix_s, _RFC3339_S_MAX), UTC)
@@ -32,16 +32,16 @@ def timestamp(unix_s: float) -> str:
 
 
 def timestamp_ns(unix_ns: int) -> str:
-    """Return RFC 3339 in UTC with nanoseconds."""
+    """Format Unix nanoseconds as RFC 3339 in UTC with nine fractional digits."""
     seconds, rest = divmod(unix_ns, 1_000_000_000)
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{rest:09d}Z"
 
 
 def read_time_ns_untrusted(text: str) -> int:
-    """Return a time given as Unix seconds (with fraction) or RFC 3339; 0 for an empty text.
+    """Parse Unix seconds or an RFC 3339 timestamp into Unix nanoseconds; an empty string is 0.
 
     Raises:
-        Invalid: it is neither.
+        InvalidArgumentError: If the string has neither format or is out of range.
     """
     if not text:
         return 0
@@ -50,7 +50,9 @@ def read_time_ns_untrusted(text: str) -> int:
     except ValueError:
         return _rfc3339_ns(text)
     if not math.isfinite(seconds) or not 0 <= seconds < 2**33:
-        raise InvalidArgumentError(f"invalid value for a time: {text!r}")
+        raise InvalidArgumentError(
+            f"invalid time {text!r}: expected Unix seconds or an RFC 3339 timestamp"
+        )
     whole, _, fraction = text.partition(".")
     if whole.isdecimal() and (fraction.isdecimal() or not fraction):
         return int(whole) * 1_000_000_000 + int(fraction[:9].ljust(9, "0"))
@@ -61,17 +63,23 @@ def _rfc3339_ns(text: str) -> int:
     try:
         moment = datetime.fromisoformat(text)
     except ValueError:
-        raise InvalidArgumentError(f"invalid value for a time: {text!r}") from None
+        raise InvalidArgumentError(
+            f"invalid time {text!r}: expected Unix seconds or an RFC 3339 timestamp"
+        ) from None
     if moment.tzinfo is None:
         moment = moment.replace(tzinfo=UTC)
     return max(0, int(moment.timestamp() * 1e9))
 
 
 def read_until_filter_untrusted(text: str, now: float) -> float:
-    """Return the Unix time, seconds, that a filter `until` says: a time, or `1h30m`: so long ago.
+    """Parse the value of an `until` filter, and return it as Unix time in seconds.
+
+    Args:
+        text: A timestamp, or a duration such as `1h30m` that counts back from `now`.
+        now: Current Unix time in seconds.
 
     Raises:
-        Invalid: it is neither.
+        InvalidArgumentError: If the value is neither a timestamp nor a duration.
     """
     if text != "0":  # as in Docker, `0` is the Unix epoch and not a duration
         with suppress(ValueError):
@@ -80,12 +88,16 @@ def read_until_filter_untrusted(text: str, now: float) -> float:
 
 
 def nanoseconds(seconds: float) -> int:
-    """Return a duration as Docker writes it, clamped to 0..INT64_MAX; NaN becomes 0."""
+    """Convert seconds to the API's integer nanoseconds, clamped to 0..INT64_MAX; NaN becomes 0."""
     return round(min(seconds * 1e9, INT64_MAX)) if seconds > 0 else 0
 
 
 def check_service_name(name: str) -> None:
-    """Raise Invalid, in Swarm's words, for a name that a service cannot have."""
+    """Validate a service name.
+
+    Raises:
+        InvalidArgumentError: With Swarm's message, if the name is not a valid DNS name component.
+    """
     if len(name) > NAME_LENGTH_MAX:
         raise InvalidArgumentError(
             f"rpc error: code = InvalidArgument desc = name must be {NAME_LENGTH_MAX} characters "
@@ -98,40 +110,53 @@ def check_service_name(name: str) -> None:
 
 
 def check_network_name(name: str) -> None:
-    """Raise Invalid for a name that a network cannot have."""
+    """Validate a network name.
+
+    Raises:
+        InvalidArgumentError: If the name is empty, is too long or contains invalid characters.
+    """
     if not name:
         raise InvalidArgumentError("rpc error: code = InvalidArgument desc = name must be provided")
     if len(name) > NAME_LENGTH_MAX or not _NETWORK_NAME.fullmatch(name):
         raise InvalidArgumentError(
-            f"invalid network name {name!r}: letters, digits, '_', '.' and '-', starting with a "
-            f"letter or digit, at most {NAME_LENGTH_MAX} characters"
+            f"invalid network name {name!r}: expected at most {NAME_LENGTH_MAX} letters, "
+            "digits, '_', '.' or '-', starting with a letter or digit"
         )
 
 
-def check_dns_name(what: str, name: str) -> None:
-    """Raise Invalid for a name that DNS could not answer for."""
+def check_dns_name(option: str, name: str) -> None:
+    """Validate a hostname or network alias.
+
+    Args:
+        option: The field or flag that contains the name, for the error message.
+        name: The name to validate.
+
+    Raises:
+        InvalidArgumentError: If the name is too long or is not valid in DNS.
+    """
     if len(name) > NAME_LENGTH_MAX or not _DNS_NAME.fullmatch(name):
         raise InvalidArgumentError(
-            f"{what}: {name!r} is no host name of at most {NAME_LENGTH_MAX} characters"
+            f"invalid {option} {name!r}: expected a hostname of at most {NAME_LENGTH_MAX} "
+            "characters"
         )
 
 
 def parse_bounded_int(text: str, maximum: int) -> int | None:
-    """Return a number from 0 to `maximum`, written in digits; None: it is none, or larger."""
+    """Parse a decimal integer from 0 to `maximum`; return None if it is malformed or too large."""
     if not (text.isascii() and text.isdecimal()):
         return None
     digits = text.lstrip("0")
-    if len(digits) > len(str(maximum)):  # `int` itself refuses thousands of digits
+    if len(digits) > len(str(maximum)):  # `int` raises on thousands of digits
         return None
     number = int(digits or "0")
     return number if number <= maximum else None
 
 
 def signal_name(text: str) -> str:
-    """Return `SIGTERM` for `SIGTERM`, `TERM`, `sigterm` or `15`.
+    """Normalize a signal such as `TERM`, `sigterm` or `15` to its full name, `SIGTERM`.
 
     Raises:
-        Invalid: there is no such signal.
+        InvalidArgumentError: If the signal does not exist.
     """
     requested = text.strip().upper()
     if requested.isdecimal() and len(requested) <= len("999"):

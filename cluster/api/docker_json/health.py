@@ -1,4 +1,4 @@
-"""Health checks <-> Docker's JSON (pure)."""
+"""Converts health checks and their results to and from Docker's JSON (pure)."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from cluster.model.errors import InvalidArgumentError
 from cluster.model.health import HealthReport
 
 _SHORTEST_NS = 1_000_000
-"""Swarm's 1 ms."""
+"""Shortest duration in a health check: 1 ms, as in Swarm."""
 _RETRIES_MAX = 2**31 - 1
 
 
 def read_health_check(container: Fields) -> HealthCheck:
-    """Return the health check of a ContainerSpec; what is left out comes from the image.
+    """Parse the health check of a ContainerSpec. Unset values are later inherited from the image.
 
     Raises:
-        Invalid: it can never run.
+        InvalidArgumentError: If the test command, a duration or the retry count is invalid.
     """
     check = container.fields("Healthcheck")
     return HealthCheck(
@@ -31,7 +31,7 @@ def read_health_check(container: Fields) -> HealthCheck:
 
 
 def health_check_view(check: HealthCheck) -> Json:
-    """Return a health check as it is asked for; empty where nothing is."""
+    """Return a health check as Docker's `Healthcheck` object, omitting unset values."""
     view: Json = {
         "Test": list(check.test),
         "Interval": nanoseconds(check.interval_s),
@@ -44,7 +44,7 @@ def health_check_view(check: HealthCheck) -> Json:
 
 
 def health_view(report: HealthReport) -> Json:
-    """Return how a container is, as its State.Health shows it."""
+    """Return a health report as the `State.Health` object of a container."""
     return {
         "Status": report.health.value,
         "FailingStreak": report.failing_streak,
@@ -67,8 +67,8 @@ def _test(check: Fields) -> tuple[str, ...]:
             return test
         case _:
             raise InvalidArgumentError(
-                f"{check.path('Test')}: [NONE], [CMD, program, argument, …] or [CMD-SHELL, line] "
-                f"is expected, not {list(test)}"
+                f"invalid {check.path('Test')} {list(test)}: expected [NONE], [CMD, program, "
+                "argument, …] or [CMD-SHELL, command]"
             )
 
 

@@ -1,4 +1,4 @@
-"""Images of a node -> Docker's JSON (pure)."""
+"""Renders a node's images in Docker's JSON (pure)."""
 
 from __future__ import annotations
 
@@ -12,16 +12,21 @@ from cluster.images.image import ImageConfig
 from cluster.images.inventory import StoredImage, shared_bytes
 
 _MISSING = "<missing>"
-"""Stands for the ids that only images have that were built here."""
+"""Docker's placeholder for the ID of a history entry that was not built locally."""
 
 
 def created_at(image: StoredImage) -> float:
-    """Return when an image was built, Unix time in seconds; 0: it does not say."""
+    """Return an image's build time in Unix seconds, or 0 if it is missing or invalid."""
     return _unix_time(image.description.created)
 
 
 def image_summaries(images: Sequence[StoredImage], users: Mapping[str, int]) -> dict[str, Json]:
-    """Return by id what lists show of images; users: how many tasks each image has, by its id."""
+    """Return the items of `GET /images/json`, indexed by image ID.
+
+    Args:
+        images: All images on the node, which are needed to compute shared sizes.
+        users: Number of tasks that use each image, by image ID.
+    """
     shared = shared_bytes(images)
     return {
         image.id: {
@@ -40,7 +45,7 @@ def image_summaries(images: Sequence[StoredImage], users: Mapping[str, int]) -> 
 
 
 def image_view(image: StoredImage) -> Json:
-    """Return everything about an image."""
+    """Return an image as the response to `GET /images/{name}/json`."""
     description = image.description
     return {
         "Id": image.id,
@@ -62,7 +67,7 @@ def image_view(image: StoredImage) -> Json:
 
 
 def history_view(image: StoredImage) -> list[Json]:
-    """Return how an image was made, its last step first."""
+    """Return an image's build steps, newest first, for `GET /images/{name}/history`."""
     sizes = iter([layer.size_bytes for layer in image.layers])
     steps: list[Json] = [
         {
@@ -97,7 +102,7 @@ def _config_view(config: ImageConfig) -> Json:
 
 
 def _unix_time(text: str) -> float:
-    """Return what RFC 3339 says; 0 for what a stranger made up."""
+    """Parse an untrusted RFC 3339 timestamp into Unix seconds, or return 0 if it is invalid."""
     try:
         moment = datetime.fromisoformat(text)
         return max(0.0, moment.timestamp())

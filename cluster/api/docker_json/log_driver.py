@@ -1,7 +1,7 @@
-"""How a task's output is kept: Docker's `LogDriver` -> the model's (pure).
+"""Parses Docker's `LogDriver` object (pure).
 
-Output is kept by the node in its own way, whichever driver is named; sizes count. What only the
-readers of Docker's files would see (`tag` and the like) is warned of.
+Nodes store logs in their own format for both supported drivers, and honor only the size limits.
+Options that matter only to readers of Docker's log files, such as `tag`, produce a warning.
 """
 
 from __future__ import annotations
@@ -21,10 +21,11 @@ _FILES_MAX = 1000
 
 
 def read_log_driver(task: Fields) -> LogDriver:
-    """Return how the output of a TaskTemplate's tasks is kept.
+    """Parse the log driver of a TaskTemplate into a driver name and a total size limit.
 
     Raises:
-        Invalid, Unimplemented: with the words that the user reads.
+        InvalidArgumentError: If an option is unknown or has an invalid value.
+        UnimplementedError: If the driver is not `json-file`, `local` or `none`.
     """
     driver = task.fields("LogDriver")
     name, options = driver.text("Name"), driver.text_map("Options")
@@ -32,8 +33,8 @@ def read_log_driver(task: Fields) -> LogDriver:
         return LogDriver(name)
     if name not in ("", "default", *SUPPORTED_DRIVERS):
         raise UnimplementedError(
-            f'logging driver "{name}" is not offered: use {" or ".join(SUPPORTED_DRIVERS)}, and read the output '
-            "by `docker service logs`"
+            f'logging driver "{name}" is not supported: use {" or ".join(SUPPORTED_DRIVERS)}, '
+            "and read the logs with `docker service logs`"
         )
     for key in options:
         if key not in {"max-size", "max-file"} | _WITHOUT_EFFECT:
@@ -48,7 +49,7 @@ def read_log_driver(task: Fields) -> LogDriver:
 
 
 def ignored_log_options(task: Fields) -> list[str]:
-    """Return which options of a TaskTemplate's log driver have no effect."""
+    """Return the paths of the log driver options in a TaskTemplate that have no effect."""
     options = task.fields("LogDriver").text_map("Options")
     return [f"TaskTemplate.LogDriver.Options.{key}" for key in options if key in _WITHOUT_EFFECT]
 

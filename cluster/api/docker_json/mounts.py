@@ -1,4 +1,4 @@
-"""Docker's `Mounts` of a container <-> the model's (pure)."""
+"""Converts the `Mounts` of a ContainerSpec to and from the model (pure)."""
 
 from __future__ import annotations
 
@@ -22,10 +22,11 @@ _PARTS = {
 
 
 def read_mounts(container: Fields) -> tuple[Mount, ...]:
-    """Return what a container spec mounts.
+    """Parse and validate the mounts of a ContainerSpec.
 
     Raises:
-        Invalid, Unimplemented: with the words that the user reads.
+        InvalidArgumentError: If a mount is malformed, or two mounts have the same target.
+        UnimplementedError: If a mount type, volume driver or option is not supported.
     """
     mounts = tuple(map(_mount, container.items("Mounts")))
     seen: set[str] = set()
@@ -67,7 +68,7 @@ def _kind(name: str) -> MountKind:
     if name not in tuple(MountKind):
         if name in ("npipe", "cluster", "image"):
             raise UnimplementedError(
-                f'mounts of type "{name}" are not offered: use bind, volume or tmpfs'
+                f'mounts of type "{name}" are not supported: use bind, volume or tmpfs'
             )
         raise InvalidArgumentError(f'mount type unknown: "{name}"')
     return MountKind(name)
@@ -80,12 +81,13 @@ def _bind(mount: Fields, source: str, target: str) -> Mount:
     propagation = options.text("Propagation")
     if propagation in ("shared", "rshared"):
         raise UnimplementedError(
-            f'bind propagation "{propagation}" is not offered: a task mounts nothing on its machine'
+            f'bind propagation "{propagation}" is not supported: '
+            "mounts cannot propagate from a task to the host"
         )
     if propagation not in _PROPAGATION:
         raise InvalidArgumentError(f'invalid propagation mode: "{propagation}"')
     if options.flag("ReadOnlyNonRecursive"):
-        raise UnimplementedError(f"{options.path('ReadOnlyNonRecursive')} is not offered")
+        raise UnimplementedError(f"{options.path('ReadOnlyNonRecursive')} is not supported")
     return Mount(
         MountKind.BIND,
         target,
@@ -115,7 +117,7 @@ def _volume(mount: Fields, source: str, target: str) -> Mount:
     if not any(map(is_template, driver_options.values())):
         backing(driver_options)
     if options.text("Subpath"):
-        raise UnimplementedError(f"{options.path('Subpath')} is not offered yet")
+        raise UnimplementedError(f"{options.path('Subpath')} is not supported yet")
     return Mount(
         MountKind.VOLUME,
         target,
@@ -133,7 +135,7 @@ def _tmpfs(mount: Fields, source: str, target: str) -> Mount:
         raise InvalidArgumentError("invalid tmpfs source, source must be empty")
     options = mount.fields("TmpfsOptions")
     if options.has("Options"):
-        raise UnimplementedError(f"{options.path('Options')} is not offered")
+        raise UnimplementedError(f"{options.path('Options')} is not supported")
     return Mount(
         MountKind.TMPFS,
         target,
@@ -144,7 +146,7 @@ def _tmpfs(mount: Fields, source: str, target: str) -> Mount:
 
 
 def mount_view(mount: Mount) -> Json:
-    """Return a mount as its client wrote it, less what is a default."""
+    """Return a mount as an item of Docker's `Mounts` list, omitting default values."""
     view: Json = {"Type": mount.kind.value, "Source": mount.source, "Target": mount.target}
     if mount.is_read_only:
         view["ReadOnly"] = True

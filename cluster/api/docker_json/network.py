@@ -1,4 +1,4 @@
-"""Overlay networks <-> Docker's JSON (pure)."""
+"""Converts overlay networks to and from Docker's JSON (pure)."""
 
 from __future__ import annotations
 
@@ -20,19 +20,21 @@ from cluster.model.text import printable
 from cluster.state.snapshot import Snapshot
 
 MTUS = range(576, 65486)
-"""From what every host takes (RFC 1122) to what fits a packet with 50 bytes of VXLAN."""
+"""Valid MTUs: from the IPv4 minimum (RFC 1122) to the maximum minus 50 bytes of VXLAN overhead."""
 ENCRYPTED_VALUES = ("", "true", "1", "false", "0")
-"""Docker's clients send none for `--opt encrypted`."""
+"""Valid values of the `encrypted` option. Docker's clients send "" for `--opt encrypted`."""
 _VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
 _PREDEFINED = frozenset({"bridge", "host", "none", "default", "container"})
-"""Names that mean something else to Docker's clients."""
+"""Network names that have a special meaning to Docker's clients."""
 
 
 def read_network_spec(body: Json) -> NetworkSpec:
-    """Return the spec in a create request; subnets are still to be checked against the others.
+    """Parse the body of `POST /networks/create`, without checking for overlapping subnets.
 
     Raises:
-        Invalid, Forbidden, Unimplemented: with the words that the user reads.
+        InvalidArgumentError: If the name, driver, scope or an option is invalid.
+        ForbiddenError: If the name belongs to a predefined network such as `host`.
+        UnimplementedError: If the request uses a Docker feature that is not supported.
     """
     value = canonical(body, NETWORK_CREATE)
     request = Fields(value)
@@ -58,7 +60,7 @@ def read_network_spec(body: Json) -> NetworkSpec:
 
 
 def network_warning(spec: NetworkSpec) -> str:
-    """Return what the user should know of wishes that have no effect; empty: nothing."""
+    """Return a warning about unknown keys in the network's create request, or an empty string."""
     sent = as_object(msgspec.json.decode(spec.docker)) or {}
     return "; ".join(unknown_key_warnings(sent, NETWORK_CREATE))
 
@@ -67,19 +69,19 @@ def _check_kind(request: Fields) -> None:
     driver = request.text("Driver") or "overlay"
     if driver != "overlay":
         raise InvalidArgumentError(
-            f"network driver {driver!r} is not offered: create an overlay network (--driver "
+            f"network driver {driver!r} is not supported: create an overlay network (--driver "
             "overlay)"
         )
     if request.text("Scope") not in ("", "swarm"):
         raise InvalidArgumentError(
-            f"overlay networks have the scope 'swarm', not {request.text('Scope')!r}"
+            f"invalid scope {request.text('Scope')!r}: expected 'swarm' for an overlay network"
         )
     if request.flag("ConfigOnly") or request.fields("ConfigFrom").text("Network"):
-        raise UnimplementedError("configuration-only networks are not offered")
+        raise UnimplementedError("configuration-only networks are not supported")
     if request.flag("EnableIPv6"):
-        raise UnimplementedError("IPv6 overlay networks are not offered yet")
+        raise UnimplementedError("IPv6 overlay networks are not supported yet")
     if not request.flag("EnableIPv4", default=True):
-        raise InvalidArgumentError("an overlay network needs IPv4")
+        raise InvalidArgumentError("IPv4 cannot be disabled on an overlay network")
 
 
 def _options(request: Fields) -> dict[str, str]:
@@ -88,14 +90,14 @@ def _options(request: Fields) -> dict[str, str]:
         if option == ENCRYPTED_OPTION:
             if value not in ENCRYPTED_VALUES:
                 raise InvalidArgumentError(
-                    f"invalid value {value!r} of option 'encrypted': true or false"
+                    f"invalid value {value!r} for option 'encrypted': expected true or false"
                 )
             continue
         if option != MTU_OPTION:
-            raise UnimplementedError(f"network option {option!r} is not offered")
+            raise UnimplementedError(f"network option {option!r} is not supported")
         if (parse_bounded_int(value, MTUS.stop) or 0) not in MTUS:
             raise InvalidArgumentError(
-                f"invalid MTU {value!r}: {MTUS.start} to {MTUS.stop - 1} bytes"
+                f"invalid MTU {value!r}: expected {MTUS.start} to {MTUS.stop - 1} bytes"
             )
     return options
 
@@ -103,19 +105,21 @@ def _options(request: Fields) -> dict[str, str]:
 def _subnets(ipam: Fields) -> tuple[SubnetSpec, ...]:
     if ipam.text("Driver") not in ("", "default"):
         raise InvalidArgumentError(
-            f"IPAM driver {ipam.text('Driver')!r} is not offered: use 'default'"
+            f"IPAM driver {ipam.text('Driver')!r} is not supported: use 'default'"
         )
     if ipam.text_map("Options"):
-        raise UnimplementedError(f"{ipam.path('Options')} is not offered")
+        raise UnimplementedError(f"{ipam.path('Options')} is not supported")
     subnets: list[SubnetSpec] = []
     for config in ipam.items("Config"):
         if config.text_map("AuxiliaryAddresses"):
-            raise UnimplementedError(f"{config.path('AuxiliaryAddresses')} is not offered yet")
+            raise UnimplementedError(f"{config.path('AuxiliaryAddresses')} is not supported yet")
         subnet = SubnetSpec(config.text("Subnet"), config.text("Gateway"), config.text("IPRange"))
         if subnet.subnet:
             subnets.append(subnet)
         elif subnet.gateway or subnet.ip_range:
-            raise InvalidArgumentError("a gateway or an IP range needs the subnet that it is in")
+            raise InvalidArgumentError(
+                "invalid IPAM config: a gateway or IP range requires a subnet"
+            )
     return tuple(subnets)
 
 
@@ -127,10 +131,14 @@ def network_view(
     verbose: bool = False,
     tunnels: LocalTunnels | None = None,
 ) -> Json:
-    """Return a network as `GET /networks/{id}` shows it.
+    """Return a network as the response to `GET /networks/{id}`.
 
-    `detail`: with its endpoints (`Containers`, the cluster's); `verbose`: with its services.
-    `tunnels`: to show with the peers of an encrypted network.
+    Args:
+        network: The network to render.
+        snapshot: The cluster state.
+        detail: Include `Peers` and `Containers`. The latter covers the tasks on all nodes.
+        verbose: Include the attached services.
+        tunnels: This node's WireGuard tunnels, to show with the peers of an encrypted network.
     """
     spec = network.spec
     options: Json = {_VNI_OPTION: str(network.vni)} if network.vni else {}
@@ -198,7 +206,7 @@ def _peers(
     snapshot: Snapshot,
     tunnels: LocalTunnels | None,
 ) -> list[Json]:
-    """Return the nodes that take part in a network: all that are up, in the ingress network's."""
+    """Return the nodes with an endpoint on the network; for ingress, all that are not down."""
     ids = {task.node for task, _ in endpoints}
     return [
         {
@@ -212,7 +220,7 @@ def _peers(
 
 
 def _tunnel(node: NodeId, tunnels: LocalTunnels) -> Json:
-    """Return how the tunnel to a peer is; nothing of a node that there is none to."""
+    """Return the status fields of the tunnel to a peer; empty if there is no tunnel."""
     if node not in tunnels.by_node:
         return {}
     handshake_at = tunnels.by_node[node].handshake_at
@@ -255,7 +263,7 @@ def _service_task(task: Task, attachment: Attachment, snapshot: Snapshot) -> Jso
 
 
 def attached_network_view(network: Network) -> Json:
-    """Return a network as a task's attachment shows it."""
+    """Return a network as it appears in a task's `NetworksAttachments`."""
     options: Json = {_VNI_OPTION: str(network.vni)} if network.vni else {}
     spec: Json = {
         "Name": network.spec.name,

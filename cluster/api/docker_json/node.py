@@ -1,4 +1,4 @@
-"""Nodes <-> Docker's JSON (pure)."""
+"""Converts nodes to and from Docker's JSON (pure)."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ _PLUGINS: tuple[Mapping[str, str], ...] = ({"Type": "Network", "Name": "overlay"
 
 
 def read_node_spec(body: Json, old: NodeSpec) -> NodeSpec:
-    """Return the spec in an update request.
+    """Parse the body of a node update. An absent role or availability is taken from `old`.
 
     Raises:
-        Invalid: with the words that the user reads.
+        InvalidArgumentError: If the role, the availability or a label is invalid.
     """
     spec = Fields(canonical(body, NODE_SPEC))
     role = spec.text("Role").lower() or old.role.value
@@ -44,7 +44,13 @@ def read_node_spec(body: Json, old: NodeSpec) -> NodeSpec:
 
 
 def node_view(node: Node, raft: RaftView, tls_info: Mapping[str, str]) -> Json:
-    """Return a node as `GET /nodes/{id}` shows it."""
+    """Return a node as the response to `GET /nodes/{id}`.
+
+    Args:
+        node: The node to render.
+        raft: Raft membership, which provides `ManagerStatus`.
+        tls_info: The node's `TLSInfo` object.
+    """
     spec: Json = {
         "Labels": node.spec.labels,
         "Role": node.spec.role.value,
@@ -67,7 +73,7 @@ def node_view(node: Node, raft: RaftView, tls_info: Mapping[str, str]) -> Json:
         "Status": status,
     }
     reachability = raft.reachability.get(node.id)
-    if reachability is not None:  # of a manager that has left there is nothing to say
+    if reachability is not None:  # a manager that has left Raft has no status
         leader: Json = {"Leader": True} if raft.leader == node.id else {}
         status_fields = {"Reachability": reachability.value, "Addr": node.manager_address}
         view["ManagerStatus"] = {**leader, **status_fields}

@@ -1,7 +1,7 @@
-"""Network options of one task, and the networks that every node has by itself (pure).
+"""Converts a task's DNS and hosts options, and the predefined node-local networks (pure).
 
-Docker has `bridge`, `host` and `none` on each node, and services may name them. They are no objects
-of the cluster; clients see them with their names as ids.
+As in Docker, every node has the networks `bridge`, `host` and `none`, and services may attach to
+them. They are not stored in the cluster state; the API uses their names as their IDs.
 """
 
 from __future__ import annotations
@@ -16,31 +16,37 @@ from cluster.model.errors import InvalidArgumentError
 from cluster.model.service import NetworkAttachmentSpec, PortSpec
 
 RESOLVERS_MAX = 3
-"""What resolv.conf(5) takes, and what is asked upstream."""
+"""Maximum number of upstream DNS servers for a task, as in resolv.conf(5)."""
 _DRIVERS = {NodeNetwork.BRIDGE: "bridge", NodeNetwork.HOST: "host", NodeNetwork.NONE: "null"}
 
 
 def read_dns_options(container: Fields) -> DnsOptions:
-    """Return the DNS options of a ContainerSpec. Raises Invalid."""
+    """Parse the `DNSConfig` of a ContainerSpec.
+
+    Raises:
+        InvalidArgumentError: If a server is not an IP address, there are too many servers, or a
+            search domain or option contains whitespace.
+    """
     config = container.fields("DNSConfig")
     servers, search = config.texts("Nameservers"), config.texts("Search")
     for server in servers:
         _check_address(config.path("Nameservers"), server)
     if len(servers) > RESOLVERS_MAX:
         raise InvalidArgumentError(
-            f"{config.path('Nameservers')}: {RESOLVERS_MAX} at most, not {len(servers)}"
+            f"invalid {config.path('Nameservers')}: expected at most {RESOLVERS_MAX} servers, "
+            f"not {len(servers)}"
         )
     options = config.texts("Options")
     for word in (*search, *options):
         if word.split() != [word]:
             raise InvalidArgumentError(
-                f"{config.path('Search')}, Options: {word!r} is not one word"
+                f"invalid DNS search domain or option {word!r}: expected a single word"
             )
     return DnsOptions(servers, search, options)
 
 
 def dns_options_view(options: DnsOptions) -> Json:
-    """Return DNS options as they are asked for; empty where nothing is."""
+    """Return DNS options as Docker's `DNSConfig` object, omitting empty lists."""
     view = {
         "Nameservers": list(options.servers),
         "Search": list(options.search),
@@ -50,15 +56,19 @@ def dns_options_view(options: DnsOptions) -> Json:
 
 
 def read_hosts(container: Fields) -> tuple[tuple[str, str], ...]:
-    """Return (address or `host-gateway`, name) of each further line of /etc/hosts. Raises Invalid.
+    """Parse the extra /etc/hosts lines of a ContainerSpec, such as `192.0.2.1 one two`.
 
-    Lines are as in hosts(5): `192.0.2.1 one two`.
+    Returns:
+        One (address, name) pair per name. The address may be the literal `host-gateway`.
+
+    Raises:
+        InvalidArgumentError: If a line does not start with an IP address, as hosts(5) requires.
     """
     lines: list[tuple[str, str]] = []
     for line in container.texts("Hosts"):
         address, *names = line.split() or [""]
         if address != HOST_GATEWAY:
-            _check_address(f"{container.path('Hosts')}: {line!r}", address)
+            _check_address(f"address in {container.path('Hosts')}", address)
         lines.extend((address, name) for name in names)
     return tuple(lines)
 
@@ -66,12 +76,18 @@ def read_hosts(container: Fields) -> tuple[tuple[str, str], ...]:
 def split_networks(
     attachments: Sequence[NetworkAttachmentSpec], ports: Sequence[PortSpec]
 ) -> tuple[tuple[NetworkAttachmentSpec, ...], NodeNetwork | None]:
-    """Return the attachments to the cluster's networks, and the node's network, if one is named.
+    """Separate a task's overlay network attachments from its node-local network.
 
-    ports: those that the service publishes.
+    Args:
+        attachments: All networks that the task spec names.
+        ports: The service's published ports.
+
+    Returns:
+        The overlay attachments, and `bridge`, `host` or `none` if one of them is named.
 
     Raises:
-        Invalid: they cannot be had together.
+        InvalidArgumentError: If `host` or `none` is combined with another network or with published
+            ports.
     """
     names = {str(network) for network in NodeNetwork}
     own = [NodeNetwork(a.target) for a in attachments if a.target in names]
@@ -79,21 +95,19 @@ def split_networks(
     if not own:
         return others, None
     if own != [NodeNetwork.BRIDGE] and len(attachments) > 1:
-        raise InvalidArgumentError(
-            f"network {own[0]} cannot be combined with others: name it alone"
-        )
+        raise InvalidArgumentError(f"network {own[0]} cannot be combined with other networks")
     if own != [NodeNetwork.BRIDGE] and ports:
         why = (
-            "its tasks listen on their node's own ports"
+            "its tasks listen directly on the host's ports"
             if own == [NodeNetwork.HOST]
-            else "nobody can reach its tasks"
+            else "its tasks have no network access"
         )
         raise InvalidArgumentError(f"a service on network {own[0]} cannot publish ports: {why}")
     return others, own[0]
 
 
 def node_network_view(network: NodeNetwork) -> Json:
-    """Return one of a node's own networks as `GET /networks/{id}` shows it."""
+    """Return `bridge`, `host` or `none` as the response to `GET /networks/{id}`."""
     return {
         "Name": network.value,
         "Id": network.value,
@@ -118,4 +132,4 @@ def _check_address(where: str, text: str) -> None:
     try:
         ip_address(text)
     except ValueError:
-        raise InvalidArgumentError(f"{where}: no IP address") from None
+        raise InvalidArgumentError(f"invalid {where} {text!r}: expected an IP address") from None

@@ -1,7 +1,7 @@
 """The keys that each Engine API request body may contain, by position (pure).
 
 `canonical` uses these trees to correct the case of keys, and to report unknown or misplaced keys.
-A key that a reader consumes must be listed here; otherwise clients are told that it has no effect.
+A key that a reader consumes must be listed here; otherwise it is reported as having no effect.
 
 Source: the Engine API specification v1.51, plus hivewire's extensions and the older keys that
 clients still send. The readers look up `Healthcheck`, `TTY` and `NanoCPUs`, so the trees use these

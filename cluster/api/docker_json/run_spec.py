@@ -1,8 +1,8 @@
-"""`docker run` -> TaskSpec (pure).
+"""Parses the container create request of `docker run` into a `TaskSpec` (pure).
 
-The request is translated key by key to the ContainerSpec that means the same: one reader checks
-both (`container_spec`), and what services cannot do yet containers cannot either. A key that has no
-translation is refused by name unless it says nothing.
+The request is first translated to the equivalent ContainerSpec, so that `container_spec` validates
+containers and services alike, and both support the same features. A key without a translation is
+rejected unless it has a default value.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ _CONFIG = {
     "Labels": "Labels", "OpenStdin": "OpenStdin", "TTY": "TTY", "User": "User",
     "WorkingDir": "Dir", "StopSignal": "StopSignal", "Healthcheck": "Healthcheck",
 }  # fmt: skip
-"""Keys of a container's configuration, and what a ContainerSpec calls them."""
+"""Maps keys of a container's configuration to the equivalent ContainerSpec keys."""
 _CONFIG_READ = frozenset({
     "AttachStdin", "AttachStdout", "AttachStderr", "StdinOnce", "HostConfig", "NetworkingConfig",
     "StopTimeout", "Volumes", "ExposedPorts", "OnBuild", "ArgsEscaped",
 })  # fmt: skip
-"""Those that are read elsewhere, or tell only what an image may say as well."""
+"""Accepted keys that are handled separately, or that only repeat image metadata."""
 _HOST_CONFIG = {
     "CapAdd": "CapabilityAdd", "CapDrop": "CapabilityDrop", "GroupAdd": "Groups", "Init": "Init",
     "OomScoreAdj": "OomScoreAdj", "ReadonlyRootfs": "ReadOnly", "Sysctls": "Sysctls",
@@ -47,16 +47,17 @@ _HOST_CONFIG_READ = frozenset({
     "RestartPolicy", "SecurityOpt", "Tmpfs",
 })  # fmt: skip
 _UNSET_VALUES = (None, False, 0, -1, "", "private", "default")
-"""What clients send for options that nobody gave."""
+"""Values that clients send for options that the user did not set."""
 _BIND_PARTS = (2, 3)
 _PROPAGATIONS = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
 
 
 def read_run(body: Json) -> TaskSpec:
-    """Return what a request to `/containers/create` asks for; its networks as the user calls them.
+    """Parse the body of `POST /containers/create`. Network names are not yet resolved to IDs.
 
     Raises:
-        Invalid, Unimplemented: what cannot be had, by name.
+        InvalidArgumentError: If a value is malformed or out of range.
+        UnimplementedError: If the request sets an unsupported option, which the message names.
     """
     config = Fields(canonical(body, CONTAINER_CREATE))
     host = config.fields("HostConfig")
@@ -65,12 +66,12 @@ def read_run(body: Json) -> TaskSpec:
     restart = host.fields("RestartPolicy").text("Name")
     if restart not in ("", "no"):
         raise UnimplementedError(
-            f"--restart {restart} is not offered for containers: services are started again, see "
-            "`docker service create`"
+            f"--restart {restart} is not supported for containers: use `docker service "
+            "create` for automatic restarts"
         )
     if host.fields("PortBindings").raw():
         raise UnimplementedError(
-            "--publish is not offered for containers: see `docker service create --publish`"
+            "--publish is not supported for containers: use `docker service create --publish`"
         )
     return _task_spec(Fields(_container(config, host)), config, host)
 
@@ -85,13 +86,14 @@ def run_warnings(body: Json) -> list[str]:
 
 
 def validate_container(request: CreateContainer) -> None:
-    """Check that `POST /containers/create` could have produced a node's request.
+    """Check that a node's request to create a container is one that the API would accept.
 
     The spec is rendered as JSON and parsed by the API's own reader. Every field must come back
     unchanged, so a field that `docker run` cannot set is rejected without being listed here.
 
     Raises:
-        Invalid, Unimplemented: If the API would reject the container.
+        InvalidArgumentError: If a field is invalid or cannot be set by `docker run`.
+        UnimplementedError: If the spec uses an unsupported feature.
     """
     check_dns_name("--name", request.name)
     spec, limits = request.spec, request.spec.limits
@@ -131,7 +133,7 @@ def _task_spec(container: Fields, config: Fields, host: Fields) -> TaskSpec:
 def _reject_unsupported(fields: Fields, known: set[str]) -> None:
     for key, value in fields.raw().items():
         if key not in known and not _is_unset(value):
-            raise UnimplementedError(f"{fields.path(key)} is not offered for containers")
+            raise UnimplementedError(f"{fields.path(key)} is not supported for containers")
 
 
 def _is_unset(value: object) -> bool:
@@ -146,7 +148,7 @@ def _container(config: Fields, host: Fields) -> Json:
     container: Json = {
         new: config.raw()[old] for old, new in _CONFIG.items() if config.has(old)
     } | {new: host.raw()[old] for old, new in _HOST_CONFIG.items() if host.has(old)}
-    for key in ("Command", "Args"):  # clients may send a word for a list
+    for key in ("Command", "Args"):  # clients may send a string instead of a list
         if isinstance(container.get(key), str):
             container[key] = [container[key]]
     if config.has("StopTimeout"):
@@ -166,20 +168,20 @@ def _container(config: Fields, host: Fields) -> Json:
     container["Hosts"] = [f"{address} {name}" for name, _, address in hosts]
     for option in host.texts("SecurityOpt"):
         if option not in ("no-new-privileges", "no-new-privileges:true"):
-            raise UnimplementedError(f"--security-opt {option} is not offered")
+            raise UnimplementedError(f"--security-opt {option} is not supported")
         container["Privileges"] = {"NoNewPrivileges": True}
     return container
 
 
 def _bind(text: str) -> Json:
-    """Return the mount that `-v SOURCE:TARGET[:OPTIONS]` means."""
+    """Convert `-v SOURCE:TARGET[:OPTIONS]` to an item of `Mounts`."""
     parts = text.split(":")
     if len(parts) not in _BIND_PARTS:
         raise InvalidArgumentError(f"invalid volume specification: '{text}'")
     source, target, *rest = parts
     options = [option for option in ",".join(rest).split(",") if option]
     mount: Json = {"Type": "volume", "Source": source, "Target": target}
-    if source.startswith("/"):  # Docker makes a directory that is missing
+    if source.startswith("/"):  # Docker creates a missing source directory
         mount |= {"Type": "bind", "BindOptions": {"CreateMountpoint": True}}
     for option in options:
         if option in ("ro", "rw"):
@@ -188,7 +190,7 @@ def _bind(text: str) -> Json:
             mount["VolumeOptions"] = {"NoCopy": True}
         elif option in _PROPAGATIONS and mount["Type"] == "bind":
             mount["BindOptions"] = {"CreateMountpoint": True, "Propagation": option}
-        elif option not in ("z", "Z"):  # labels of SELinux, which is not used
+        elif option not in ("z", "Z"):  # SELinux relabeling is ignored
             raise InvalidArgumentError(f"invalid mode: {option} in volume specification '{text}'")
     return mount
 
@@ -204,14 +206,14 @@ def _tmpfs(host: Fields) -> Mapping[str, str]:
 
 
 def _networks(config: Fields, host: Fields) -> tuple[NetworkAttachmentSpec, ...]:
-    """Return the networks to attach to."""
+    """Return the attachments from `NetworkMode` and `EndpointsConfig`, without duplicates."""
     endpoints = config.fields("NetworkingConfig").fields("EndpointsConfig")
     networks: list[NetworkAttachmentSpec] = []
     for name in dict.fromkeys([host.text("NetworkMode"), *endpoints.raw()]):
         if name in ("", "default"):
             continue
         if name.startswith("container:"):
-            raise UnimplementedError("--network container:… is not offered")
+            raise UnimplementedError("--network container:… is not supported")
         endpoint = endpoints.fields(name)
         _reject_unsupported(endpoint, {"Aliases", "DNSNames"})
         aliases = tuple(dict.fromkeys(endpoint.texts("Aliases")))

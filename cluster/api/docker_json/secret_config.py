@@ -1,6 +1,6 @@
-"""Secrets and configs <-> Docker's JSON (pure).
+"""Converts secrets and configs to and from Docker's JSON (pure).
 
-A secret's data goes in and never out.
+Invariant: no response contains the data of a secret.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _INVALID = "rpc error: code = InvalidArgument desc = "
 
 @dataclass(frozen=True, slots=True)
 class SecretConfigSpec:
-    """What a client writes of a secret or config."""
+    """The client-supplied fields of a secret or config."""
 
     name: str
     labels: dict[str, str]
@@ -34,20 +34,21 @@ class SecretConfigSpec:
 
 
 def read_file_spec(kind: FileKind, body: Json) -> SecretConfigSpec:
-    """Return the spec in a create or update request; an update may lack the data.
+    """Parse the body of a request to create or update a secret or config. The data may be empty.
 
     Raises:
-        Invalid, Unimplemented: with Swarm's words, where it has some.
+        InvalidArgumentError: If the data is not base64, or the template driver is unknown.
+        UnimplementedError: If the request names a driver plugin.
     """
     spec = Fields(canonical(body, SECRET_CONFIG_SPEC))
     if spec.fields("Driver").text("Name"):
         raise UnimplementedError(
-            f"{kind} drivers are plugins, which are not offered: give the {kind}'s data"
+            f"{kind} driver plugins are not supported: provide the {kind}'s data directly"
         )
     templating = spec.fields("Templating").text("Name")
     if templating not in ("", TEMPLATE_DRIVER):
         raise InvalidArgumentError(
-            f"template driver {templating!r} is not offered: use {TEMPLATE_DRIVER!r}"
+            f"template driver {templating!r} is not supported: use {TEMPLATE_DRIVER!r}"
         )
     return SecretConfigSpec(
         spec.text("Name"), spec.text_map("Labels"), _data(spec.text("Data")), bool(templating)
@@ -55,7 +56,12 @@ def read_file_spec(kind: FileKind, body: Json) -> SecretConfigSpec:
 
 
 def check_file_name(name: str) -> None:
-    """Raise Invalid, in Swarm's words, for a name that no secret or config can have."""
+    """Validate the name of a secret or config.
+
+    Raises:
+        InvalidArgumentError: With Swarm's message, if the name is too long or has invalid
+            characters.
+    """
     if len(name) > NAME_LENGTH_MAX or not _NAME.fullmatch(name):
         raise InvalidArgumentError(
             f"{_INVALID}invalid name, only {NAME_LENGTH_MAX} [a-zA-Z0-9-_.] characters allowed, "
@@ -64,7 +70,11 @@ def check_file_name(name: str) -> None:
 
 
 def check_file_size(kind: FileKind, data: bytes) -> None:
-    """Raise Invalid, in Swarm's words, for data that has no right size."""
+    """Validate the size of a secret or config.
+
+    Raises:
+        InvalidArgumentError: With Swarm's message, if the data is empty or too large.
+    """
     if not 0 < len(data) < kind.bytes_max:
         raise InvalidArgumentError(
             f"{_INVALID}{kind} data must be larger than 0 and less than {kind.bytes_max} bytes"
@@ -72,7 +82,7 @@ def check_file_size(kind: FileKind, data: bytes) -> None:
 
 
 def file_view(file: SecretOrConfig) -> Json:
-    """Return a secret or config as `GET /secrets/{id}` shows it."""
+    """Return a secret or config in Docker's JSON. The data is included only for a config."""
     spec: Json = {"Name": file.name, "Labels": file.labels}
     if file.kind is FileKind.CONFIG:
         spec["Data"] = b64encode(file.data).decode()
@@ -82,8 +92,8 @@ def file_view(file: SecretOrConfig) -> Json:
 
 
 def _data(text: str) -> bytes:
-    """Return what base64 in either alphabet stands for, with padding or without."""
+    """Decode standard or URL-safe base64, with or without padding."""
     try:
         return urlsafe_b64decode(text.translate({43: "-", 47: "_"}).rstrip("=") + "==")
     except (binascii.Error, ValueError):
-        raise InvalidArgumentError("Data is no base64") from None
+        raise InvalidArgumentError("invalid Data: expected base64") from None

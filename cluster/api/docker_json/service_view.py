@@ -1,4 +1,4 @@
-"""Services and their task specs -> Docker's JSON (pure)."""
+"""Renders services and their task specs in Docker's JSON (pure)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from cluster.state.snapshot import Snapshot
 
 
 def meta_view(meta: Meta) -> Json:
-    """Return the version and times of any object."""
+    """Return the `Version`, `CreatedAt` and `UpdatedAt` fields of a cluster object."""
     return {
         "Version": {"Index": meta.version},
         "CreatedAt": timestamp(meta.created_at),
@@ -51,7 +51,14 @@ def service_view(
     insert_defaults: bool = False,
     status: Json | None = None,
 ) -> Json:
-    """Return a service as `GET /services/{id}` shows it, with its status if that is given."""
+    """Return a service as the response to `GET /services/{id}`.
+
+    Args:
+        service: The service to render.
+        snapshot: The cluster state.
+        insert_defaults: Fill in default values that the client omitted from the spec.
+        status: The `ServiceStatus` object to include, from `service_statuses`.
+    """
     view: Json = {
         "ID": service.id,
         **meta_view(service.meta),
@@ -78,7 +85,7 @@ def service_view(
 
 
 def _certificate(https: Https, snapshot: Snapshot) -> Json:
-    """Return how the cluster gets on with the certificate for a service's names."""
+    """Return the state of the ACME certificate for a service's HTTPS hostnames."""
     found = snapshot.certificates.get(certificate_key(https.names))
     if found is None:
         return {"State": "pending"}
@@ -92,7 +99,7 @@ def _certificate(https: Https, snapshot: Snapshot) -> Json:
 
 
 def _last_execution_at(service: Service, snapshot: Snapshot) -> float:
-    """Return when the latest run of a job began: its first task was made."""
+    """Return the Unix time at which the first task of a job's latest run was created."""
     made = (
         task.meta.created_at
         for task in snapshot.tasks.values()
@@ -102,7 +109,7 @@ def _last_execution_at(service: Service, snapshot: Snapshot) -> float:
 
 
 def spec_view(spec: ServiceSpec, *, insert_defaults: bool = False) -> Json:
-    """Return a spec as its client wrote it; with defaults: what it means."""
+    """Return a service spec as the client sent it, optionally with default values filled in."""
     view = dict(as_object(msgspec.json.decode(spec.docker)) or {})
     if not insert_defaults:
         return view
@@ -122,7 +129,7 @@ def spec_view(spec: ServiceSpec, *, insert_defaults: bool = False) -> Json:
 
 
 def task_spec_view(spec: TaskSpec) -> Json:
-    """Return a task's own spec, with what differs from the defaults."""
+    """Return a task spec as Docker's `TaskSpec` object, omitting empty optional fields."""
     container: Json = {"Image": spec.image}
     optional: Json = {
         "Labels": spec.labels,
@@ -165,7 +172,7 @@ def task_spec_view(spec: TaskSpec) -> Json:
 
 
 def port_view(port: PortSpec) -> Json:
-    """Return a published port."""
+    """Return a published port as an item of Docker's `Ports` list."""
     view: Json = {"Name": port.name} if port.name else {}
     view |= {"Protocol": port.protocol, "TargetPort": port.target_port}
     if port.published_port:
@@ -232,7 +239,13 @@ def _endpoint(service: Service, snapshot: Snapshot) -> Json:
 
 
 def with_prefix(address: str, network_id: NetworkId, snapshot: Snapshot) -> str:
-    """Return `10.0.1.2/24` for an address in a network (without length if that is unknown)."""
+    """Return an address in CIDR notation, such as `10.0.1.2/24`.
+
+    Args:
+        address: An IP address in the network. It is returned unchanged if the subnet is unknown.
+        network_id: The network whose prefix length is appended.
+        snapshot: The cluster state.
+    """
     network = snapshot.networks.get(network_id)
     if network is None or not network.subnet:
         return address
@@ -240,9 +253,9 @@ def with_prefix(address: str, network_id: NetworkId, snapshot: Snapshot) -> str:
 
 
 def service_statuses(snapshot: Snapshot) -> dict[ServiceId, Json]:
-    """Return how many tasks of every service run, and how many should.
+    """Return the running, desired and completed task counts of every service, by service ID.
 
-    Those of a node that is down do not count: others take their places.
+    Tasks on a node that is down do not count as running, because they are being replaced.
     """
     up = {n.id for n in snapshot.nodes.values() if n.state is not NodeState.DOWN}
     running = Counter(

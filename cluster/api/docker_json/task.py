@@ -1,4 +1,4 @@
-"""Tasks -> Docker's JSON (pure)."""
+"""Renders tasks in Docker's JSON (pure)."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from cluster.state.snapshot import Snapshot
 
 
 def task_view(task: Task, snapshot: Snapshot) -> Json:
-    """Return a task as `GET /tasks/{id}` shows it."""
+    """Return a task as the response to `GET /tasks/{id}`."""
     return TaskViews(snapshot).of(task)
 
 
 class TaskViews:
-    """Makes views of many tasks, which share those of their specs and networks."""
+    """Renders many tasks efficiently by reusing the JSON of their common specs and networks."""
 
     def __init__(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
@@ -34,7 +34,7 @@ class TaskViews:
         self._networks: dict[NetworkId, Json] = {}
 
     def of(self, task: Task) -> Json:
-        """Return a task as `GET /tasks/{id}` shows it; its parts must not be changed."""
+        """Return a task's JSON. Do not modify its nested objects, which other tasks share."""
         key = (task.service, task.spec_version)
         known = self._specs.get(key)
         if known is None or (known[0] is not task.spec and known[0] != task.spec):
@@ -64,7 +64,7 @@ def _view(task: Task, spec: Json, snapshot: Snapshot) -> Json:
     }
     service = snapshot.services.get(task.service)
     is_job = service is not None and service.spec.mode.is_job
-    if slot := task.slot - (is_job and task.slot > 0):  # clients count a job's tasks from 0
+    if slot := task.slot - (is_job and task.slot > 0):  # clients number job slots from 0
         view["Slot"] = slot
     if task.node:
         view["NodeID"] = task.node
@@ -78,21 +78,22 @@ def _view(task: Task, spec: Json, snapshot: Snapshot) -> Json:
 
 
 def desired_state(task: Task) -> TaskState:
-    """Return what the managers want of a task, in Swarm's sense: nothing more once it has ended.
+    """Return a task's desired state as Swarm reports it: at least SHUTDOWN after it exits.
 
-    The control loops themselves tell by the wish that a task has kept whether it ended by itself.
+    The stored desired state is left unchanged, because the control loops use it to distinguish a
+    task that exited on its own from one that was stopped.
     """
     has_exited = is_ended(task.status.state)
     return max(task.desired_state, TaskState.SHUTDOWN) if has_exited else task.desired_state
 
 
 def state_name(state: TaskState) -> str:
-    """Return Docker's word for a state."""
+    """Return Docker's name for a task state, such as `running`."""
     return state.name.lower()
 
 
 def _taken_ports(task: Task, snapshot: Snapshot) -> str:
-    """Return which ports of a running task's service are somebody else's on its node."""
+    """Return an error listing the task's ingress ports that a host process occupies, or ""."""
     service = snapshot.services.get(task.service)
     node = None if task.node is None else snapshot.nodes.get(task.node)
     if service is None or node is None or task.status.state is not TaskState.RUNNING:
@@ -104,7 +105,7 @@ def _taken_ports(task: Task, snapshot: Snapshot) -> str:
     }
     found = [p for p in node.description.listening if (p.protocol, p.port) in published]
     names = ", ".join(f"{p.port}/{p.protocol}{p.program and f' ({p.program})'}" for p in found)
-    return names and f"port taken on this node: {printable(names)}"
+    return names and f"port already in use on this node: {printable(names)}"
 
 
 def _status(task: Task, snapshot: Snapshot) -> Json:

@@ -1,4 +1,4 @@
-"""How services are updated, and how far an update is <-> Docker's JSON (pure)."""
+"""Converts the update settings and update status of services to and from Docker's JSON (pure)."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ _INVALID = "rpc error: code = InvalidArgument desc = TaskSpec: "
 
 
 def read_update_config(spec: Fields, key: str) -> UpdateConfig:
-    """Return how tasks are replaced, from `UpdateConfig` or `RollbackConfig` of a service's spec.
+    """Parse the `UpdateConfig` or `RollbackConfig` of a service spec, as selected by `key`.
 
     Raises:
-        Invalid: with Swarm's words.
+        InvalidArgumentError: With Swarm's message, if a value is invalid.
     """
     if not spec.has(key):
         return UpdateConfig()
@@ -46,7 +46,7 @@ def _duration_s(config: Fields, key: str) -> float:
 
 
 def update_config_view(config: UpdateConfig) -> Json:
-    """Return how tasks are replaced, with everything that the user left out."""
+    """Return update or rollback settings in Docker's JSON, including default values."""
     view: Json = {"Parallelism": config.parallelism}
     if config.delay_s:
         view["Delay"] = nanoseconds(config.delay_s)
@@ -59,7 +59,7 @@ def update_config_view(config: UpdateConfig) -> Json:
 
 
 def update_status_view(status: UpdateStatus) -> Json:
-    """Return how far an update is."""
+    """Return the progress of a service update as Docker's `UpdateStatus` object."""
     view: Json = {"State": status.state.value, "StartedAt": timestamp(status.started_at)}
     if status.completed_at:
         view["CompletedAt"] = timestamp(status.completed_at)

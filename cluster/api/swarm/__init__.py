@@ -1,29 +1,29 @@
-"""Engine API routes that concern the cluster: services, tasks, nodes and networks.
+"""Engine API routes for swarm objects: services, tasks, nodes, networks, secrets and configs.
 
 Modules:
-    capability_warnings: Warns of settings that some nodes cannot fulfil.
-    cluster: `/swarm`: making, joining, leaving and changing the cluster.
-    hostnames: Checks a service's names on the web against those of the others (pure).
-    https_commit: Commits changes to services and secrets so that simultaneous requests see each
-        other.
-    key_pairs: Checks the secrets that a service brings for its names on the web (pure).
+    capability_warnings: Warns about service settings that some nodes cannot apply.
+    cluster: Handles `/swarm`: initializing, joining, leaving, updating and unlocking the cluster.
+    hostnames: Validates a service's HTTPS settings against other services and the cluster state
+        (pure).
+    https_commit: Serializes commits to services and secrets that could create an HTTPS conflict.
+    key_pairs: Validates the TLS key pair and client CA that a service provides as secrets (pure).
     log_collector: Merges the logs of tasks on many nodes into one stream for one client.
     log_follow: Follows the logs of a service, including tasks that start later.
-    logs: `/services/{id}/logs`, `/tasks/{id}/logs`: what tasks wrote.
-    networks: `/networks`: overlay networks.
+    logs: Handles `/services/{id}/logs` and `/tasks/{id}/logs`.
+    networks: Handles `/networks`: overlay networks and the predefined node-local networks.
     node_logs: Transfers the logs of many tasks from one node to a manager, over one reverse tunnel.
-    nodes: `/nodes`: members of the cluster.
-    rebalance: `/hivewire/services/{id}/rebalance`: spreads a service's replicas evenly.
-    registries: `/distribution`, `/auth` and what else clients ask of registries, which this node
-        asks for them.
-    rotation: New data for a secret or config that services use, and the way back (pure).
-    secrets_configs: `/secrets` and `/configs`: what tasks read as files.
-    services: `/services`: what users ask to run.
-    tasks: `/tasks`: attempts at running replicas.
-    tls_info: Shows clients the cluster's CA certificate, as Docker does (pure).
-    tls_keys: The private keys of HTTPS sites: rotation, and checks on the set of nodes that hold
+    nodes: Handles `/nodes`: listing, updating and removing cluster nodes.
+    rebalance: Handles `/hivewire/services/{id}/rebalance`, which spreads a service's replicas
+        evenly.
+    registries: Handles `/distribution` and `/auth`, for which this node contacts a registry.
+    rotation: Rotates and rolls back the data of a secret or config that services use (pure).
+    secrets_configs: Handles `/secrets` and `/configs`.
+    services: Handles `/services`: creating, listing, updating and deleting services.
+    tasks: Handles `/tasks`: listing and inspecting the tasks of services.
+    tls_info: Renders the cluster's CA certificate as Docker's `TLSInfo` object (pure).
+    tls_keys: Rotates the private keys of HTTPS sites, and checks changes to the nodes that hold
         them.
-    traefik: Warns about Traefik labels with which an update or a drain loses requests (pure).
-    volume_bindings: `/hivewire/volume-bindings`, and the checks and warnings that protect stateful
+    traefik: Warns about Traefik labels that cause lost requests during updates and drains (pure).
+    volume_bindings: Handles `/hivewire/volume-bindings`, and checks requests that affect stateful
         services.
 """

@@ -1,6 +1,6 @@
-"""Warns of settings that some nodes cannot fulfil.
+"""Warns about service settings that some nodes cannot apply.
 
-Docker says the same of a kernel without memory limits: the task runs, the limit is discarded.
+This follows Docker on a kernel without memory limits: the task runs, and the limit is discarded.
 """
 
 from __future__ import annotations
@@ -18,7 +18,13 @@ NODES_SHOWN_MAX = 5
 
 
 def capability_warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[str]:
-    """Return a sentence for each such wish; facts: of the node that was asked."""
+    """Return a warning for each setting of a service that eligible nodes cannot apply.
+
+    Args:
+        spec: The service being created or updated.
+        snapshot: The cluster state.
+        facts: Information about the node that is handling the request.
+    """
     nodes = [
         node
         for node in snapshot.nodes.values()
@@ -41,16 +47,19 @@ def _limits(spec: ServiceSpec, nodes: Sequence[Node]) -> list[str]:
     if not without:
         return []
     shown = _abbreviated(without)
-    text = f"limits of memory, CPU and processes have no effect on {shown}: no control groups there"
+    text = f"memory, CPU and process limits have no effect on {shown}: cgroups are not available"
     return [f"{text}. Limitation discarded."]
 
 
 def _user(spec: ServiceSpec, nodes: Sequence[Node]) -> list[str]:
     if _can_run(Feature.USERS, spec, nodes):
         return []
-    text = f"no node can run tasks as user {spec.task.user}: their daemons have one user only"
-    advice = "install the package uidmap there and reboot, or start them as root"
-    return [f"{text} ({advice}). The tasks wait for a node that can"]
+    text = (
+        f"no node can run tasks as user {spec.task.user}: rootless daemons without subordinate "
+        "UIDs can run tasks only as root"
+    )
+    advice = "install the uidmap package on a node and reboot it, or run its daemon as root"
+    return [f"{text} ({advice}). The tasks stay pending until then"]
 
 
 def _images(spec: ServiceSpec, nodes: Sequence[Node]) -> list[str]:
@@ -58,22 +67,22 @@ def _images(spec: ServiceSpec, nodes: Sequence[Node]) -> list[str]:
         return []
     where = _abbreviated([node_name(node) for node in nodes])
     text = "no node can run container images: install the packages crun and skopeo on"
-    return [f"{text} {where} and restart the daemon there. The tasks wait until then"]
+    return [f"{text} {where} and restart the daemon. The tasks stay pending until then"]
 
 
 def _can_run(feature: Feature, spec: ServiceSpec, nodes: Sequence[Node]) -> bool:
-    """Whether a node has the feature, or the tasks do without."""
+    """Return False if the tasks require `feature` and no eligible node has it."""
     is_present = any(feature in node.description.features for node in nodes)
     return is_present or not nodes or feature not in required_features(spec.task)
 
 
 def _taken_ports(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
-    """Name the nodes where a program of the machine listens on a port of the routing mesh."""
+    """Warn about nodes on which a host process already listens on an ingress port."""
     found: list[str] = []
     has_https_proxy = any(service.spec.https is not None for service in snapshot.services.values())
     for port in spec.ports:
         is_proxy_port = has_https_proxy and port.published_port == REDIRECT_PORT
-        if port.mode is not PublishMode.INGRESS or is_proxy_port:  # it gives way
+        if port.mode is not PublishMode.INGRESS or is_proxy_port:  # the proxy releases port 80
             continue
         conflicts = [
             f"{node_name(node)}{taken.program and f' ({taken.program})'}"
@@ -85,7 +94,7 @@ def _taken_ports(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
             text = (
                 f"port {port.published_port}/{port.protocol} is in use on {_abbreviated(conflicts)}"
             )
-            found.append(f"{text}: those nodes do not answer there until it is free")
+            found.append(f"{text}: those nodes will not serve the port until it is free")
     return found
 
 
@@ -111,6 +120,6 @@ def _low_ports(spec: ServiceSpec, facts: EngineInfo) -> list[str]:
     ]
     if not low:
         return []
-    text = f"port {', '.join(low)} does not answer at this machine's 127.0.x.y addresses"
-    why = f"ports below {facts.published_port_min} need root"
+    text = f"port {', '.join(low)} is not reachable at this host's 127.0.x.y addresses"
+    why = f"ports below {facts.published_port_min} require root"
     return [f"{text}, only inside the cluster: {why} (sysctl net.ipv4.ip_unprivileged_port_start)"]

@@ -1,4 +1,4 @@
-"""`/swarm`: making, joining, leaving and changing the cluster."""
+"""Handles `/swarm`: initializing, joining, leaving, updating and unlocking the cluster."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ LEAVE_WARNING = (
 
 
 class SwarmRoutes:
-    """This node's membership, and the cluster's settings."""
+    """Handles requests about this node's cluster membership and the cluster-wide settings."""
 
     def __init__(self, backend: StoreAndMembership) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the `/swarm` routes."""
         return [
             Route("GET", "/swarm", self.inspect),
             Route("POST", "/swarm/init", self.init),
@@ -66,16 +66,21 @@ class SwarmRoutes:
         ]
 
     async def inspect(self, _request: web.Request) -> web.Response:
-        """Answer with the cluster and its join tokens."""
+        """Handle `GET /swarm`: return the cluster's settings and join tokens."""
         cluster = require_cluster(await fresh_snapshot(self._backend))
         view = cluster_view(cluster, desired_tls_info(cluster))
-        # `info` leaves the default pool out; this call, as Swarm answers it, does not.
+        # Unlike `/info`, Swarm includes the default address pool in this response.
         pools = list(cluster.address_pool)
         tokens = tokens_view(cluster.join_tokens)
         return json_response({**view, "DefaultAddrPool": pools, "JoinTokens": tokens})
 
     async def init(self, request: web.Request) -> web.Response:
-        """Make a new cluster."""
+        """Handle `POST /swarm/init`: create a cluster with this node as its manager.
+
+        Raises:
+            NodeRoleError: If the node is already in a cluster or cannot create one in its current
+                state.
+        """
         parsed = read_init(await read_body_untrusted(request))
         if not parsed.is_forced:
             self._require_inactive()
@@ -85,7 +90,11 @@ class SwarmRoutes:
             raise NodeRoleError(str(error)) from None
 
     async def join(self, request: web.Request) -> web.Response:
-        """Join a cluster."""
+        """Handle `POST /swarm/join`: join an existing cluster.
+
+        Raises:
+            NodeRoleError: If the node is already in a cluster or cannot join in its current state.
+        """
         parsed = read_join(await read_body_untrusted(request))
         self._require_inactive()
         try:
@@ -95,7 +104,11 @@ class SwarmRoutes:
         return web.Response()
 
     async def leave(self, request: web.Request) -> web.Response:
-        """Leave the cluster; a manager must insist."""
+        """Handle `POST /swarm/leave`: remove this node from its cluster.
+
+        Raises:
+            NodeRoleError: If the node is not in a cluster, or is a manager and `force` is not set.
+        """
         force = query_flag(request, "force")
         membership = self._backend.membership()
         if membership.state is LocalState.INACTIVE:
@@ -106,7 +119,12 @@ class SwarmRoutes:
         return web.Response()
 
     async def update(self, request: web.Request) -> web.Response:
-        """Change the settings, or replace join tokens."""
+        """Handle `POST /swarm/update`: change settings, or rotate tokens, the CA or the unlock key.
+
+        Raises:
+            FailedPreconditionError: If a CA rotation is already in progress, or the new settings
+                would break HTTPS services.
+        """
         require_manager(self._backend.membership())
         version = query_version(request, "swarm")
         body = await read_body_untrusted(request)
@@ -126,8 +144,9 @@ class SwarmRoutes:
         if (parsed := read_ca_rotation(body)) is not None:
             if next_ca is not None:
                 raise FailedPreconditionError(
-                    "the root certificate is being replaced already; a node that is down holds it "
-                    "up: wait for it, or remove it by `docker node rm --force`"
+                    "a root CA rotation is already in progress. If a node that is down is "
+                    "blocking it, wait for that node or remove it with `docker node rm "
+                    "--force`"
                 )
             next_ca = next_root(parsed.certificate, parsed.key, self._backend.now())
         unlock_key = cluster.unlock_key
@@ -146,12 +165,17 @@ class SwarmRoutes:
         return json_response(warnings) if warnings else web.Response()
 
     async def unlock_key(self, _request: web.Request) -> web.Response:
-        """Answer with what opens a manager after a restart; empty: nothing is locked."""
+        """Handle `GET /swarm/unlockkey`: return the unlock key, empty if autolock is off."""
         key = require_cluster(await fresh_snapshot(self._backend)).unlock_key
         return json_response({"UnlockKey": format_unlock_key(key) if key else ""})
 
     async def unlock(self, request: web.Request) -> web.Response:
-        """Open a manager that was locked when it started."""
+        """Handle `POST /swarm/unlock`: unlock a manager that started with autolock enabled.
+
+        Raises:
+            NodeRoleError: If the node is not in a cluster.
+            ConflictError: If the node is not locked.
+        """
         key = Fields(await read_body_untrusted(request)).text("UnlockKey")
         match self._backend.membership().state:
             case LocalState.INACTIVE:
@@ -168,7 +192,7 @@ class SwarmRoutes:
 
 
 def leave_warning(raft: RaftView) -> str:
-    """Return Swarm's words for a manager that leaves without `--force`."""
+    """Return Swarm's error message for a manager that tries to leave without `--force`."""
     text = "You are attempting to leave the swarm on a node that is participating as a manager. "
     members = len(raft.reachability)
     reachable = sum(r is Reachability.REACHABLE for r in raft.reachability.values())

@@ -1,4 +1,4 @@
-"""Checks a service's names on the web against those of the others (pure)."""
+"""Validates a service's HTTPS settings against other services and the cluster state (pure)."""
 
 from __future__ import annotations
 
@@ -24,12 +24,19 @@ def check_hostnames(
     *,
     is_dry_run: bool,
 ) -> None:
-    """Check what the service `service_id` is to be called on the web; now: Unix time.
+    """Check that a service's HTTPS hostnames, ports and certificates are usable in this cluster.
 
-    is_rehearsal: its secrets may still be to be made.
+    Args:
+        spec: The new spec of the service.
+        service_id: The service's ID, so that it does not conflict with its own current spec.
+        snapshot: The cluster state.
+        now: Current Unix time in seconds, for certificate expiry.
+        is_dry_run: Tolerate missing secrets, which a stack deployment may create later.
 
     Raises:
-        Invalid, FailedPrecondition: others have a name or the port, or a secret will not do.
+        InvalidArgumentError: If a TLS secret is missing or unusable.
+        FailedPreconditionError: If a hostname, port 443 or the load balancer list conflicts with
+            another service, or an automatic certificate is needed and ACME is not configured.
     """
     others = [s for s in snapshot.services.values() if s.id != service_id]
     https = spec.https
@@ -37,32 +44,35 @@ def check_hostnames(
         named = [other.spec.name for other in others if other.spec.https is not None]
         if named and _publishes_port(spec):
             raise FailedPreconditionError(
-                f"port {PORT} answers for services by name ({', '.join(sorted(named))}): give this "
-                f"one a label {LABEL}, too"
+                f"port {PORT} is used by the HTTPS proxy for other services "
+                f"({', '.join(sorted(named))}): set the label {LABEL} on this service instead "
+                "of publishing the port"
             )
         return
     for each in (spec, *(other.spec for other in others)):
         if _publishes_port(each):
             raise FailedPreconditionError(
-                f"label {LABEL} needs port {PORT}, which service {each.name} publishes"
+                f"label {LABEL} requires port {PORT}, which service {each.name} already publishes"
             )
     for other in others:
         held = other.spec.https
         if held is not None and balancers_of((https, held)) != balancers_of((held, https)):
             raise FailedPreconditionError(
-                f"balancers are for all names at port {PORT}, and service {other.spec.name} has "
-                f"{LABEL}.balancers={','.join(held.balancers)}: one service needs to name them"
+                "conflicting load balancer lists: the list applies to all hostnames on port "
+                f"{PORT}, and service {other.spec.name} has "
+                f"{LABEL}.balancers={','.join(held.balancers)}. Use the same list, or set it "
+                "on only one service"
             )
     if https.is_automatic and (
         snapshot.cluster is None or not snapshot.cluster.spec.acme.is_usable
     ):
         raise FailedPreconditionError(
-            f"service {spec.name} needs an automatic certificate, and the cluster has nobody to "
-            "order it from: `hivewire swarm update --acme-directory "
-            f"{LETS_ENCRYPT} --acme-mail YOU@EXAMPLE.COM --acme-agree` says that you agree to "
-            f"the authority's terms; or label {LABEL}.tls=SECRET names a certificate of yours"
+            f"service {spec.name} needs an automatic certificate, but no ACME server is "
+            f"configured. Run `hivewire swarm update --acme-directory {LETS_ENCRYPT} "
+            "--acme-mail YOU@EXAMPLE.COM --acme-agree`, which accepts the CA's terms of "
+            f"service, or provide your own certificate with the label {LABEL}.tls=SECRET"
         )
-    # A certificate that has expired since is no reason to refuse another replica.
+    # Check only changed settings, so that an expired certificate does not block scaling.
     known = snapshot.services.get(service_id)
     if known is None or known.spec.https != https:
         _check_name_conflict(spec, snapshot)
@@ -70,7 +80,7 @@ def check_hostnames(
 
 
 def certificate_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
-    """Return why a service's HTTPS settings are unsafe, or why its certificate order failed."""
+    """Return a warning if a service's HTTPS settings are unsafe or its certificate order failed."""
     if problem := https_problem(spec, snapshot):
         return [problem]
     if spec.https is None or not spec.https.is_automatic:
@@ -79,15 +89,23 @@ def certificate_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
     if found is None or found.credential or not found.error:
         return []
     names = ", ".join(spec.https.names)
-    return [f"{names}: no certificate yet, which is ordered again now. Last failure: {found.error}"]
+    return [
+        f"no certificate has been issued for {names} yet; retrying now. Last failure: {found.error}"
+    ]
 
 
 def check_new_secret(new: SecretOrConfig, snapshot: Snapshot, now: float) -> None:
-    """Check a secret that is created, or replaces the one of its name; now: Unix time.
+    """Check that a new or replacement secret is valid for the HTTPS services that refer to it.
+
+    Args:
+        new: The secret to be stored. Configs are not checked.
+        snapshot: The cluster state before the change.
+        now: Current Unix time in seconds, for certificate expiry.
 
     Raises:
-        Invalid: a service has its certificate from there, and this one will not do.
-        FailedPrecondition: An HTTP/2 service would cover a hostname of another service.
+        InvalidArgumentError: If a service would get an unusable certificate or client CA.
+        FailedPreconditionError: If an HTTP/2 service's certificate would cover a hostname of
+            another service.
     """
     if new.kind is not FileKind.SECRET:
         return
@@ -116,17 +134,18 @@ def _check_secrets(
 
 
 def check_acme(spec: ClusterSpec, snapshot: Snapshot) -> None:
-    """Check that services go on getting the certificates that the cluster orders.
+    """Check that new cluster settings keep ACME available to the services that depend on it.
 
     Raises:
-        FailedPrecondition: by these settings they do not.
+        FailedPreconditionError: If a service needs automatic certificates and `spec` disables ACME.
     """
     needed = [s.spec.name for s in snapshot.services.values()
               if s.spec.https is not None and s.spec.https.is_automatic]  # fmt: skip
     if needed and not spec.acme.is_usable:
         raise FailedPreconditionError(
-            f"services need certificates from an ACME authority: {', '.join(sorted(needed))}; "
-            "give its directory, and say that you agree to its terms (--acme-agree)"
+            "ACME cannot be disabled while services use automatic certificates: "
+            f"{', '.join(sorted(needed))}. Set the ACME directory URL and accept its terms of "
+            "service (--acme-agree)"
         )
 
 

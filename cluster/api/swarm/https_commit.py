@@ -1,4 +1,4 @@
-"""Commits changes to services and secrets so that simultaneous requests see each other.
+"""Serializes commits to services and secrets that could create an HTTPS conflict.
 
 HTTPS conflicts involve several objects, so the version of one object does not detect them. These
 transactions also rewrite the cluster object unchanged, and its version serializes them across
@@ -18,14 +18,19 @@ from cluster.state.changes import Change, PutCluster, PutService
 from cluster.state.snapshot import Snapshot
 
 ATTEMPTS_MAX = 100
-"""An attempt is repeated only after another request has succeeded."""
+"""Maximum number of commit attempts. An attempt is retried only after another request succeeded."""
 
 
 async def commit_service(backend: ClusterStore, snapshot: Snapshot, change: PutService) -> None:
-    """Commit a service that was validated against `snapshot`.
+    """Commit a service, rechecking its HTTPS settings if another change was committed first.
+
+    Args:
+        backend: The cluster store.
+        snapshot: The state against which the service was validated.
+        change: The change that creates or updates the service.
 
     Raises:
-        ClusterError: If it conflicts with a later change, or cannot be committed.
+        ClusterError: If the service conflicts with a later change, or the commit fails.
     """
     service, known = change.service, snapshot.services.get(change.service.id)
     if service.spec.https is None or (known and known.spec.https == service.spec.https):
@@ -41,10 +46,16 @@ async def commit_service(backend: ClusterStore, snapshot: Snapshot, change: PutS
 async def commit_file(
     backend: ClusterStore, snapshot: Snapshot, file: SecretOrConfig, changes: Sequence[Change]
 ) -> None:
-    """Commit the changes that install `file`, which was validated against `snapshot`.
+    """Commit a secret or config, rechecking a certificate if another change was committed first.
+
+    Args:
+        backend: The cluster store.
+        snapshot: The state against which `file` was validated.
+        file: The secret or config that the changes install.
+        changes: The transaction to commit.
 
     Raises:
-        ClusterError: If it conflicts with a later change, or cannot be committed.
+        ClusterError: If the secret conflicts with a later change, or the commit fails.
     """
     if file.kind is not FileKind.SECRET or b"CERTIFICATE-----" not in file.data:
         await backend.propose(changes)

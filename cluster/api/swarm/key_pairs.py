@@ -1,7 +1,4 @@
-"""Checks the secrets that a service brings for its names on the web (pure).
-
-A module of its own, for `cryptography` takes long to import, and most daemons never need it here.
-"""
+"""Validates the TLS key pair and client CA that a service provides as secrets (pure)."""
 
 from __future__ import annotations
 
@@ -25,10 +22,16 @@ _UNREADABLE = (ValueError, TypeError, UnsupportedAlgorithm)
 
 
 def check_key_pair(https: Https, snapshot: Snapshot, now: float) -> None:
-    """Check the secrets that a service names; now: Unix time.
+    """Validate the certificate, private key and client CA in a service's HTTPS secrets.
+
+    Args:
+        https: The service's HTTPS settings, which name the secrets.
+        snapshot: The cluster state.
+        now: Current Unix time in seconds.
 
     Raises:
-        Invalid: one is missing, is no key pair, has expired, or is for other names.
+        InvalidArgumentError: If a secret is missing or malformed, the key does not match the
+            certificate, or the certificate has expired or does not cover all hostnames.
     """
     files = secrets_by_name(snapshot)
     if problem := missing_secret(https, files):
@@ -43,11 +46,11 @@ def check_key_pair(https: Https, snapshot: Snapshot, now: float) -> None:
         key = load_pem_private_key(secrets[https.secret], password=None).public_key()
     except _UNREADABLE as error:
         raise InvalidArgumentError(
-            f"secret {https.secret} has no private key (PEM, no password)"
+            f"secret {https.secret} has no private key: expected an unencrypted key in PEM format"
         ) from error
     if _encoded(key) != _encoded(certificate.public_key()):
         raise InvalidArgumentError(
-            f"secret {https.secret}: the private key is not that of its first certificate"
+            f"the private key in secret {https.secret} does not match its first certificate"
         )
     if datetime.fromtimestamp(now, UTC) > certificate.not_valid_after_utc:
         raise InvalidArgumentError(f"the certificate in secret {https.secret} expired on "
@@ -65,7 +68,7 @@ def _certificates(name: str, data: bytes) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(data)
     except ValueError as error:
-        raise InvalidArgumentError(f"secret {name} has no certificate (PEM)") from error
+        raise InvalidArgumentError(f"secret {name} has no certificate in PEM format") from error
 
 
 def _encoded(key: PublicKeyTypes) -> bytes:

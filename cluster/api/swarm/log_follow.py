@@ -23,16 +23,16 @@ from cluster.runtime.base import LogLine
 from gossip.messages import State
 
 WATCH_PERIOD_S = 1.0
-"""How late it is noticed that this node has left the cluster."""
+"""Maximum time until a follower detects that this node has left the cluster."""
 
 
 def has_output(task: Task) -> bool:
-    """Return whether there is a node to ask for what this task wrote."""
+    """Return whether a task may have logs, because it has been started on a node."""
     return task.node is not None and task.status.state >= TaskState.STARTING
 
 
 def unavailable_nodes(backend: StoreLocalAndRemote) -> dict[NodeId, str]:
-    """Return the nodes that cannot be asked for logs, each with a phrase such as `w1 is down`."""
+    """Return the nodes whose logs cannot be fetched, each with a reason such as `w1 is down`."""
     gossip = backend.gossip()
     members = () if gossip is None else gossip.peer.members()
     dead = {member.node_id for member in members if member.state is State.DEAD}
@@ -46,7 +46,7 @@ def unavailable_nodes(backend: StoreLocalAndRemote) -> dict[NodeId, str]:
 
 
 class LogFollower:
-    """Reads the output of one service for one client."""
+    """Adds a service's current and future tasks to one client's log stream."""
 
     def __init__(
         self,

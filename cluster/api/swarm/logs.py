@@ -1,9 +1,10 @@
-"""`/services/{id}/logs`, `/tasks/{id}/logs`: what tasks wrote.
+"""Handles `/services/{id}/logs` and `/tasks/{id}/logs`.
 
-Each line is a frame: stream (1 stdout, 2 stderr), three zeros, length (4 bytes, big endian), then
-`[time ][details ]line`. The docker CLI needs the details to tell the tasks apart.
+Each line is sent as one frame: the stream number (1 for stdout, 2 for stderr), three zero bytes,
+the length (4 bytes, big endian), and `[timestamp ][details ]line`. The Docker CLI uses the details
+to identify the task.
 
-As in Docker, a last frame of stream 3 carries an error: it names the tasks whose nodes are
+As in Docker, a final frame on stream 3 carries an error, which lists the tasks whose nodes are
 unavailable.
 """
 
@@ -36,20 +37,20 @@ _MULTIPLEXED_SINCE = (1, 42)
 FRAME_HEADER_BYTES = 8
 _ERROR_STREAM = 3
 OMITTED_SHOWN_MAX = 20
-"""Most tasks that the error of an incomplete stream names."""
+"""Maximum number of tasks listed in the error at the end of an incomplete stream."""
 TAIL_MAX = 1_000_000
-"""More lines than any task's log keeps."""
+"""Upper bound for the `tail` parameter; no task's log retains this many lines."""
 
 
 class LogRoutes:
-    """Streams the output of services and tasks."""
+    """Handles requests that stream the logs of services and tasks."""
 
     def __init__(self, backend: StoreLocalAndRemote) -> None:
         self._backend = backend
         self._slots = LogSlots()
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the routes for service logs, task logs and node-to-manager log transfers."""
         return [
             Route("GET", "/services/{id}/logs", self.service_logs),
             Route("GET", "/tasks/{id}/logs", self.task_logs),
@@ -57,7 +58,7 @@ class LogRoutes:
         ]
 
     async def service_logs(self, request: web.Request) -> web.StreamResponse:
-        """Stream what all tasks of a service wrote; `follow`: also what later tasks will write."""
+        """Stream the logs of a service's tasks. With `follow`, include tasks that start later."""
         snapshot = await fresh_snapshot(self._backend)
         service = find_service(snapshot, request.match_info["id"])
         options = read_options_untrusted(request.query)
@@ -67,7 +68,7 @@ class LogRoutes:
         return await self._read(request, service.id, tasks, options)
 
     async def task_logs(self, request: web.Request) -> web.StreamResponse:
-        """Stream what one task wrote."""
+        """Handle `GET /tasks/{id}/logs`: stream the logs of one task."""
         snapshot = await fresh_snapshot(self._backend)
         task = find_task(snapshot, request.match_info["id"])
         options = read_options_untrusted(request.query)
@@ -137,7 +138,14 @@ async def _stream(
 def frame(
     line: TaskLogLine, service: ServiceId, *, details: bool = False, timestamps: bool = False
 ) -> bytes:
-    """Return one line as the API sends it."""
+    """Encode one log line as a frame of Docker's multiplexed stream format.
+
+    Args:
+        line: The log line and the task that wrote it.
+        service: ID of the task's service.
+        details: Prefix the line with the node, service and task IDs.
+        timestamps: Prefix the line with its RFC 3339 timestamp.
+    """
     text = line.line.data
     if details:
         prefix = (
@@ -155,10 +163,11 @@ def _framed(stream_number: int, data: bytes) -> bytes:
 
 
 def read_options_untrusted(query: Mapping[str, str]) -> LogOptions:
-    """Return which part of the output a query asks for.
+    """Parse the query parameters of a logs request.
 
     Raises:
-        Invalid: it asks for neither stream, or for a time that is none.
+        InvalidArgumentError: If neither stdout nor stderr is selected, or `since` is not a valid
+            time.
     """
     stdout, stderr = is_true(query.get("stdout", "")), is_true(query.get("stderr", ""))
     if not (stdout or stderr):
@@ -174,6 +183,11 @@ def read_options_untrusted(query: Mapping[str, str]) -> LogOptions:
 
 
 def content_type(request: web.Request, *, is_raw: bool = False) -> str:
-    """Return what a stream of output is for this client; is_raw: without frames, of a terminal."""
+    """Return the Content-Type of an output stream for the client's API version.
+
+    Args:
+        request: The client's request.
+        is_raw: Whether the stream is unframed TTY output.
+    """
     has_frames = client_version(request) >= _MULTIPLEXED_SINCE and not is_raw
     return _MULTIPLEXED if has_frames else _RAW

@@ -1,4 +1,4 @@
-"""`/networks`: overlay networks."""
+"""Handles `/networks`: overlay networks and the predefined node-local networks."""
 
 from __future__ import annotations
 
@@ -44,20 +44,20 @@ from cluster.state.changes import ABSENT, DeleteNetwork, PutNetwork
 from cluster.state.snapshot import Snapshot
 
 STOPPING_TASKS_TIMEOUT_S = 20.0
-"""Twice the default grace period of a task that is told to stop."""
+"""Maximum time that a deletion waits for stopping tasks: twice the default stop grace period."""
 _FILTERS = frozenset({"driver", "id", "label", "name", "scope", "type", "dangling"})
 _PRUNE_FILTERS = frozenset({"label", "label!", "until"})
 
 
 class NetworkRoutes:
-    """Lists, creates and deletes networks."""
+    """Handles requests to list, inspect, create and delete networks."""
 
     def __init__(self, backend: StoreAndLocal) -> None:
         self._backend = backend
         self._barrier = FaultBarrier("networks")
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the `/networks` routes."""
         return [
             Route("GET", "/networks", self.list),
             Route("POST", "/networks/create", self.create),
@@ -69,7 +69,7 @@ class NetworkRoutes:
         ]
 
     async def list(self, request: web.Request) -> web.Response:
-        """Answer with the networks that the filters let through: the node's, and its cluster's."""
+        """Handle `GET /networks`: list matching node-local networks and, on a manager, overlays."""
         filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
         filters.flag("dangling")
         views = [
@@ -90,7 +90,12 @@ class NetworkRoutes:
         return json_response(views)
 
     async def inspect(self, request: web.Request) -> web.Response:
-        """Answer with one network."""
+        """Handle `GET /networks/{id}`: return one network.
+
+        Raises:
+            NotFoundError: If the network does not exist, or is an overlay and this node is not a
+                manager.
+        """
         name = request.match_info["id"]
         if name in set(NodeNetwork):
             return json_response(node_network_view(NodeNetwork(name)))
@@ -107,12 +112,16 @@ class NetworkRoutes:
         )
 
     async def create(self, request: web.Request) -> web.Response:
-        """Create a network."""
+        """Handle `POST /networks/create`: create an overlay network, unless this is a dry run.
+
+        Raises:
+            ForbiddenError: If this node is not a manager.
+        """
         body = await read_body_untrusted(request)
         try:
             require_manager(self._backend.membership())
         except NodeRoleError as error:
-            raise ForbiddenError(str(error)) from None  # Docker answers 403 here
+            raise ForbiddenError(str(error)) from None  # Docker responds with 403 here
         snapshot = await fresh_snapshot(self._backend)
         spec = _with_required_encryption(read_network_spec(body), snapshot)
         _check_network(spec, snapshot)
@@ -128,9 +137,10 @@ class NetworkRoutes:
         return json_response({"Id": network.id, "Warning": network_warning(spec)}, 201)
 
     async def delete(self, request: web.Request) -> web.Response:
-        """Delete a network that nothing uses; waits for tasks that are just being stopped.
+        """Handle `DELETE /networks/{id}`: delete an unused network.
 
-        `docker stack rm` deletes the services, and then at once their networks.
+        This first waits for tasks that are being stopped, because `docker stack rm` deletes a
+        stack's networks immediately after its services.
         """
         snapshot = await fresh_snapshot(self._backend)
         network = find_network(snapshot, request.match_info["id"])
@@ -139,7 +149,7 @@ class NetworkRoutes:
         return web.Response(status=204)
 
     async def _wait_for_stopping_tasks(self, networks: Sequence[NetworkId]) -> None:
-        """Return once no network is kept by ending tasks alone, or after the timeout."""
+        """Wait, with a timeout, until no stopping task blocks the deletion of the networks."""
         with contextlib.suppress(TimeoutError), self._backend.watch() as changed:
             async with asyncio.timeout(STOPPING_TASKS_TIMEOUT_S):
                 while any(
@@ -149,10 +159,16 @@ class NetworkRoutes:
                     changed.clear()
 
     async def prune(self, request: web.Request) -> web.Response:
-        """Delete all networks that nothing uses, but ingress; waits as `delete` does."""
+        """Handle `POST /networks/prune`: delete all unused networks except ingress.
+
+        Like `delete`, this first waits for tasks that are being stopped.
+
+        Raises:
+            UnimplementedError: If the request has an `until` or `label!` filter.
+        """
         filters = read_filters_untrusted(request.query.get("filters", ""), _PRUNE_FILTERS)
         if filters.values("until") or filters.values("label!"):
-            raise UnimplementedError("network prune: only the label filter is offered")
+            raise UnimplementedError("network prune supports only the `label` filter")
         if not self._backend.membership().is_manager:
             return json_response({"NetworksDeleted": None})
         snapshot = await fresh_snapshot(self._backend)
@@ -173,21 +189,26 @@ class NetworkRoutes:
         return True
 
     async def connect(self, request: web.Request) -> web.Response:
-        """Refuse: a container has its networks from its start."""
+        """Reject `network connect` and `disconnect`, because a container's networks are fixed.
+
+        Raises:
+            UnimplementedError: Always, if the network exists.
+        """
         await read_body_untrusted(request)
         find_network(await fresh_snapshot(self._backend), request.match_info["id"])
         raise UnimplementedError(
-            "a container's networks are those that it was made with: `docker run --network`"
+            "changing the networks of an existing container is not supported: use `docker "
+            "run --network`"
         )
 
 
 def _with_required_encryption(spec: NetworkSpec, snapshot: Snapshot) -> NetworkSpec:
-    """Return the spec of an encrypted network if the cluster encrypts every one."""
+    """Enable encryption in a network spec if the cluster requires it for all networks."""
     if snapshot.cluster is None or not snapshot.cluster.encrypts_networks or spec.is_encrypted:
         return spec
     if ENCRYPTED_OPTION in spec.options:
         raise InvalidArgumentError(
-            f"network {spec.name} cannot be clear: this cluster encrypts every network "
+            f"network {spec.name} cannot be unencrypted: this cluster encrypts every network "
             "(`swarm init --encrypt`)"
         )
     return replace(spec, options={**spec.options, ENCRYPTED_OPTION: "true"})
@@ -200,7 +221,7 @@ def _check_encryption(spec: NetworkSpec, snapshot: Snapshot) -> None:
 
 
 def _check_network(spec: NetworkSpec, snapshot: Snapshot) -> None:
-    """Raise what the state has against a new network."""
+    """Raise an error if a new network conflicts with the cluster state."""
     for other in snapshot.networks.values():
         if is_same_name(other.spec.name, spec.name):
             raise ConflictError(f"network with name {other.spec.name} already exists")
@@ -214,13 +235,13 @@ def _check_network(spec: NetworkSpec, snapshot: Snapshot) -> None:
 
 
 def _deletion(snapshot: Snapshot, network_id: NetworkId) -> DeleteNetwork:
-    """Return the change that deletes a network in spite of stopping tasks on absent nodes."""
+    """Return the change that deletes a network, ignoring stopping tasks on unreachable nodes."""
     tasks = (it for it in _attached_tasks(snapshot, network_id) if _is_unreachable(snapshot, it))
     return DeleteNetwork(network_id, tuple(it.id for it in tasks if _is_stopping(snapshot, it)))
 
 
 def _is_used_only_by_stopping_tasks(snapshot: Snapshot, network_id: NetworkId) -> bool:
-    """Return whether only stopping tasks use a network, and a node can confirm one's stop."""
+    """Return whether only stopping tasks use a network, at least one on a reachable node."""
     tasks = _attached_tasks(snapshot, network_id)
     return (
         not all(_is_unreachable(snapshot, task) for task in tasks)

@@ -105,7 +105,13 @@ async def serve_node_logs(backend: StoreLocalAndRemote, request: web.Request) ->
 async def read_node_logs(
     backend: StoreLocalAndRemote, node: NodeId, query: NodeLogQuery, receiver: LogReceiver
 ) -> None:
-    """Pass the logs in `query` from `node` to `receiver`, until all of them have ended.
+    """Stream the logs of several tasks from one node, until all of them have ended.
+
+    Args:
+        backend: Provides the local runtime and the tunnels to other nodes.
+        node: The node that runs the tasks. It may be this node.
+        query: Selects the tasks and their lines.
+        receiver: Receives the log events.
 
     Raises:
         ClusterError: If the node is unreachable, or its response is invalid or incomplete.
@@ -153,7 +159,13 @@ def decode_event_untrusted(data: bytes) -> LogEvent:
 async def read_container_log(
     backend: StoreLocalAndRemote, task: Task, options: LogOptions, receiver: LogReceiver
 ) -> None:
-    """Pass the log of one task on a node of release 0.2.0 to `receiver`, until it ends.
+    """Stream the log of one task from a node that runs release 0.2.0, until the log ends.
+
+    Args:
+        backend: Provides the tunnel to the task's node.
+        task: The task whose log is read.
+        options: Selects the lines.
+        receiver: Receives the log events.
 
     Raises:
         NotFoundError: If the node has no container for the task.

@@ -1,4 +1,4 @@
-"""`/nodes`: members of the cluster."""
+"""Handles `/nodes`: listing, updating and removing cluster nodes."""
 
 from __future__ import annotations
 
@@ -48,14 +48,14 @@ _FILTERS = frozenset({"id", "label", "node.label", "membership", "name", "role"}
 
 
 class NodeRoutes:
-    """Lists and changes nodes."""
+    """Handles requests to list, inspect, update and remove nodes."""
 
     def __init__(self, backend: ClusterStore) -> None:
         self._backend = backend
         self._barrier = FaultBarrier("nodes")
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the `/nodes` routes."""
         return [
             Route("GET", "/nodes", self.list),
             Route("GET", "/nodes/{id}", self.inspect),
@@ -64,7 +64,7 @@ class NodeRoutes:
         ]
 
     async def list(self, request: web.Request) -> web.Response:
-        """Answer with all nodes that the filters let through."""
+        """Handle `GET /nodes`: list the nodes that match the filters."""
         filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
         snapshot = await fresh_snapshot(self._backend)
         cluster = require_cluster(snapshot)
@@ -77,14 +77,14 @@ class NodeRoutes:
         )
 
     async def inspect(self, request: web.Request) -> web.Response:
-        """Answer with one node."""
+        """Handle `GET /nodes/{id}`: return one node."""
         snapshot = await fresh_snapshot(self._backend)
         node = find_node(snapshot, request.match_info["id"])
         tls = node_tls_info(require_cluster(snapshot), node.description)
         return json_response(node_view(node, self._backend.raft_view(), tls))
 
     async def update(self, request: web.Request) -> web.Response:
-        """Change labels, availability or role."""
+        """Handle `POST /nodes/{id}/update`: change a node's name, labels, availability or role."""
         version = query_version(request, "node")
         body = await read_body_untrusted(request)
         snapshot = await fresh_snapshot(self._backend)
@@ -104,7 +104,8 @@ class NodeRoutes:
             else:
                 check_release(changed.description)
             cluster = require_cluster(snapshot)
-            # Two demotions at once must not end all managers: the second finds another version.
+            # The cluster version serializes role changes, so that concurrent demotions cannot
+            # remove all managers.
             changes.append(PutCluster(cluster, expect=cluster.meta.version))
         await self._backend.propose(changes)
         warnings = unknown_key_warnings(body, NODE_SPEC)
@@ -117,7 +118,15 @@ class NodeRoutes:
         return json_response({"Warnings": warnings}) if warnings else web.Response()
 
     async def delete(self, request: web.Request) -> web.Response:
-        """Remove a node that is down (with `force`: any worker, or a dead manager)."""
+        """Handle `DELETE /nodes/{id}`: remove a node from the cluster.
+
+        Without `force`, the node must be down and must not be a Raft member. With `force`, any
+        worker and any manager that is down can be removed.
+
+        Raises:
+            FailedPreconditionError: If these conditions are not met, or the removal would endanger
+                the quorum or the data of a stateful service.
+        """
         snapshot = await fresh_snapshot(self._backend)
         node = find_node(snapshot, request.match_info["id"])
         raft = self._backend.raft_view()
@@ -152,10 +161,16 @@ def _with_restore_guard(new: NodeSpec, old: NodeSpec) -> NodeSpec:
 
 
 def check_demotion(snapshot: Snapshot, raft: RaftView, node: NodeId) -> None:
-    """Find out whether the cluster can do without a manager.
+    """Check that the cluster keeps its Raft quorum without one of its managers.
+
+    Args:
+        snapshot: The cluster state.
+        raft: The Raft members and their reachability.
+        node: The manager to be demoted or removed.
 
     Raises:
-        FailedPrecondition: it is the last one, or the others are no majority; in Swarm's words.
+        FailedPreconditionError: With Swarm's message, if it is the last manager, or no majority of
+            the remaining managers is reachable.
     """
     others = {
         i: reachability

@@ -1,4 +1,4 @@
-"""`/hivewire/services/{id}/rebalance`: spreads a service's replicas evenly."""
+"""Handles `/hivewire/services/{id}/rebalance`, which spreads a service's replicas evenly."""
 
 from __future__ import annotations
 
@@ -23,11 +23,16 @@ from cluster.model.service import Rebalance, Service, ServiceMode
 from cluster.state.changes import PutService
 
 TIMEOUT_S_MIN = 300.0
-"""A rebalance lasts for the service's drain timeout, but at least this long."""
+"""Minimum time allowed for a rebalance. A longer drain timeout on the service extends it."""
 
 
 async def start_rebalance(backend: ClusterStore, request: web.Request) -> web.Response:
-    """Plan a rebalance, start it unless this is a dry run, and return its moves and timeout."""
+    """Plan a rebalance, start it unless this is a dry run, and respond with its moves and timeout.
+
+    Raises:
+        FailedPreconditionError: If the service is not replicated, is bound to volumes or is being
+            updated.
+    """
     snapshot = await fresh_snapshot(backend)
     service = find_service(snapshot, request.match_info["id"])
     if problem := _problem(service):
@@ -55,7 +60,9 @@ def _problem(service: Service) -> str | None:
     if service.spec.mode is not ServiceMode.REPLICATED:
         return f"its mode is {service.spec.mode}, expected replicated"
     if rebalance.is_pinned(service):
-        return "its tasks stay with their volumes. Use `hivewire volume move`"
+        return (
+            "its tasks are bound to the nodes that hold their volumes. Use `hivewire volume move`"
+        )
     if is_updating(service) or is_paused(service):
         return "its update has not completed. Wait for it, or roll it back"
     return None

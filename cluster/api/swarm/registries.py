@@ -1,7 +1,7 @@
-"""`/distribution`, `/auth` and what else clients ask of registries, which this node asks for them.
+"""Handles `/distribution` and `/auth`, for which this node contacts a registry.
 
-Docker's clients pin images with it: `service create nginx` becomes `nginx:latest@sha256:…`, so that
-all nodes run the same.
+Docker's clients use `/distribution` to pin images: `service create nginx` becomes
+`nginx:latest@sha256:…`, so that all nodes run the same image.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ _AUTH_HEADER = "X-Registry-Auth"
 
 
 class RegistryRoutes:
-    """Asks registries on behalf of clients."""
+    """Handles requests that query an image registry on behalf of the client."""
 
     def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the routes for image resolution, registry login and image search."""
         return [
             Route("GET", "/distribution/{name:.+}/json", self.distribution),
             Route("POST", "/auth", self.login),
@@ -49,10 +49,17 @@ class RegistryRoutes:
         ]
 
     async def distribution(self, request: web.Request) -> web.Response:
-        """Answer with the digest and the platforms that a registry has for a name now."""
+        """Handle `GET /distribution/{name}/json`: return an image's current digest and platforms.
+
+        Raises:
+            NotFoundError: If the name is `host` or a directory, or the registry has no such image.
+            ClusterError: If the registry denies access or cannot be reached.
+        """
         name = request.match_info["name"]
-        if not is_container_image(read_image(name)):  # the client warns, and goes on
-            raise NotFoundError(f"{name} is no image in a registry: its tasks run as processes")
+        if not is_container_image(read_image(name)):  # the client warns and continues
+            raise NotFoundError(
+                f"{name} is not a registry image: its tasks run programs from the host"
+            )
         reference = parse_reference(name)
         try:
             offer = await self._backend.images.registry.describe(reference, registry_auth(request))
@@ -73,12 +80,18 @@ class RegistryRoutes:
         )
 
     async def login(self, request: web.Request) -> web.Response:
-        """Check a password with its registry; the client keeps it, not this node."""
+        """Handle `POST /auth`: verify credentials with a registry. The node does not store them.
+
+        Raises:
+            UnimplementedError: If the request has no username.
+            UnauthorizedError: If the registry rejects the credentials.
+            UnavailableError: If the registry cannot be reached.
+        """
         body = Fields(await read_body_untrusted(request))
         credentials = Credentials(body.text("username"), body.text("password"))
         if not credentials.username:
             raise UnimplementedError(
-                "logins need a user name and a password: tokens cannot be checked"
+                "login with an identity token is not supported: provide a username and password"
             )
         domain = _domain(body.text("serveraddress"))
         try:
@@ -90,17 +103,21 @@ class RegistryRoutes:
         return json_response({"Status": "Login Succeeded", "IdentityToken": ""})
 
     async def search(self, _request: web.Request) -> web.Response:
-        """Refuse to search."""
+        """Reject `GET /images/search`.
+
+        Raises:
+            UnimplementedError: Always, because searching a registry is not supported.
+        """
         raise UnimplementedError(
-            "'docker search' is not offered: see https://hub.docker.com/search"
+            "'docker search' is not supported: see https://hub.docker.com/search"
         )
 
 
 def registry_auth(request: web.Request) -> str:
-    """Return the X-Registry-Auth of a request; empty: it names nobody.
+    """Return a request's `X-Registry-Auth` header, or an empty string if it has no credentials.
 
     Raises:
-        Invalid: it cannot be read.
+        InvalidArgumentError: If the header is malformed.
     """
     header = request.headers.get(_AUTH_HEADER, "")
     credentials = read_auth_untrusted(header)
@@ -108,7 +125,7 @@ def registry_auth(request: web.Request) -> str:
 
 
 def api_error_for(failure: ImageError) -> ClusterError:
-    """Return the error that says why a registry gives no answer about an image."""
+    """Convert a registry failure to the API error with the corresponding HTTP status."""
     match failure:
         case LoginRequiredError():
             return UnauthorizedError(str(failure))
@@ -121,7 +138,7 @@ def api_error_for(failure: ImageError) -> ClusterError:
 
 
 def _domain(address: str) -> str:
-    """Return the registry that a login is for: `https://index.docker.io/v1/` is Docker's own."""
+    """Return the registry of a login address; `https://index.docker.io/v1/` is Docker Hub."""
     domain = registry_domain(address)
     if domain.startswith("-"):
         raise InvalidArgumentError(f"invalid registry {address!r}")

@@ -1,10 +1,11 @@
-"""New data for a secret or config that services use, and the way back (pure).
+"""Rotates and rolls back the data of a secret or config that services use (pure).
 
-Data never changes, so an update makes a new object. It takes the old one's name and labels, and the
-old one's place in every service, whose tasks are then replaced as after any update. The old one is
-kept as `NAME@1`, `NAME@2`, …: a name that nobody can give. A rollback lets the two change places.
+The data of an object is immutable, so a rotation creates a new object. It takes over the name and
+labels of the old one, and replaces it in every service, which triggers a normal rolling update. The
+old object is kept as `NAME@1`, `NAME@2` and so on; users cannot create such names. A rollback swaps
+the two versions.
 
-Invariant: one transaction does all of it, or nothing.
+Invariant: each rotation or rollback is a single atomic transaction.
 """
 
 from __future__ import annotations
@@ -22,21 +23,31 @@ from cluster.state.snapshot import Snapshot
 
 
 def next_revision(snapshot: Snapshot, kind: FileKind, name: str) -> int:
-    """Return the number of the next version of a name."""
+    """Return the revision number for the next version of a secret or config.
+
+    Args:
+        snapshot: The cluster state.
+        kind: Whether the object is a secret or a config.
+        name: Its name, without a revision suffix.
+    """
     return 1 + max((file.revision for file in _versions(snapshot, kind, name)), default=0)
 
 
 def users(snapshot: Snapshot, file: SecretOrConfig) -> list[Service]:
-    """Return the services that use a secret or config."""
+    """Return the services that refer to a secret or config."""
     return [it for it in snapshot.services.values() if file.id in references(it.spec.task)]
 
 
 def update(
     snapshot: Snapshot, old: SecretOrConfig, new: SecretOrConfig, now: float
 ) -> list[Change]:
-    """Return the changes that put `new` in the place of `old`; of earlier ones only `old` stays.
+    """Return the changes that replace a secret or config in all services that use it.
 
-    now: Unix time, seconds.
+    Args:
+        snapshot: The cluster state.
+        old: The current version, which is kept for rollback. Unused earlier versions are deleted.
+        new: The replacement.
+        now: Current Unix time in seconds.
     """
     unused = [
         DeleteFile(file.id)
@@ -49,14 +60,21 @@ def update(
 def rollback(
     snapshot: Snapshot, current: SecretOrConfig, now: float
 ) -> tuple[SecretOrConfig, list[Change]]:
-    """Return the version that `current` replaced, and the changes that bring it back.
+    """Return the previous version of a secret or config, and the changes that restore it.
+
+    Args:
+        snapshot: The cluster state.
+        current: The version in use.
+        now: Current Unix time in seconds.
 
     Raises:
-        FailedPrecondition: there is none.
+        FailedPreconditionError: If there is no previous version.
     """
     kept = [it for it in _versions(snapshot, current.kind, current.name) if it.replaced]
     if not kept:
-        raise FailedPreconditionError(f"{current.kind} {current.name} has no version to go back to")
+        raise FailedPreconditionError(
+            f"{current.kind} {current.name} has no previous version to roll back to"
+        )
     last = max(kept, key=lambda file: file.meta.version)
     restored = RelabelFile(last.id, current.name, last.labels, now, expect=last.meta.version)
     return last, [_retire(current, now), restored, *_switch(snapshot, current, last, now)]
@@ -80,7 +98,7 @@ def _retire(file: SecretOrConfig, now: float) -> RelabelFile:
 def _switch(
     snapshot: Snapshot, old: SecretOrConfig, new: SecretOrConfig, now: float
 ) -> Iterator[PutService]:
-    """Yield the services that use `old` as they are with `new`."""
+    """Yield an update for each service that uses `old`, so that it uses `new`."""
     for service in users(snapshot, old):
         changed = replace(
             service,

@@ -1,6 +1,7 @@
-"""`/secrets` and `/configs`: what tasks read as files.
+"""Handles `/secrets` and `/configs`.
 
-Swarm's clients change their labels only; hivewire's own calls give them new data, and the old back.
+The Engine API can update only their labels. Routes under `/hivewire` add data rotation and
+rollback.
 """
 
 from __future__ import annotations
@@ -50,14 +51,14 @@ _FILTERS = frozenset({"id", "label", "name", "names"})
 
 
 class SecretConfigRoutes:
-    """Lists, creates, relabels and deletes secrets, or configs."""
+    """Handles the requests for one kind of object: either secrets or configs."""
 
     def __init__(self, backend: ClusterStore, kind: FileKind) -> None:
         self._backend = backend
         self._kind = kind
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the `/secrets` or `/configs` routes, including those for rotation and rollback."""
         path = f"/{self._kind}s"
         return [
             Route("GET", path, self.list),
@@ -70,7 +71,7 @@ class SecretConfigRoutes:
         ]
 
     async def list(self, request: web.Request) -> web.Response:
-        """Answer with all that the filters let through."""
+        """List the secrets or configs that match the request's filters, sorted by name."""
         filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
         files = (await fresh_snapshot(self._backend)).files.values()
         selected = [file for file in files if file.kind is self._kind and _matches(file, filters)]
@@ -79,11 +80,11 @@ class SecretConfigRoutes:
         )
 
     async def inspect(self, request: web.Request) -> web.Response:
-        """Answer with one: a config with its data, a secret without."""
+        """Return one secret or config. The response includes the data only for a config."""
         return json_response(file_view(await self._find(request)))
 
     async def create(self, request: web.Request) -> web.Response:
-        """Create one."""
+        """Create a secret or config, or only validate the request in a dry run."""
         require_manager(self._backend.membership())
         body = await read_body_untrusted(request)
         spec = read_file_spec(self._kind, body)
@@ -98,7 +99,11 @@ class SecretConfigRoutes:
         return json_response({"ID": file.id, **warnings_field(body, SECRET_CONFIG_SPEC)}, 201)
 
     async def update(self, request: web.Request) -> web.Response:
-        """Change the labels; Docker's clients may send the rest again."""
+        """Update the labels of a secret or config. Clients may resend the other fields unchanged.
+
+        Raises:
+            InvalidArgumentError: If the request changes the name or the data.
+        """
         version = query_version(request, self._kind)
         body = await read_body_untrusted(request)
         spec = read_file_spec(self._kind, body)
@@ -118,7 +123,7 @@ class SecretConfigRoutes:
         return json_response(warnings) if warnings else web.Response()
 
     async def replace(self, request: web.Request) -> web.Response:
-        """Give all services that use one new data; answer with their ids."""
+        """Rotate the data of a secret or config, and return the IDs of the updated services."""
         sent = read_file_spec(self._kind, await read_body_untrusted(request))
         snapshot = await fresh_snapshot(self._backend)
         old = find_file(snapshot, self._kind, request.match_info["id"])
@@ -131,7 +136,7 @@ class SecretConfigRoutes:
         return _replaced(new, rotation.users(snapshot, old))
 
     async def rollback(self, request: web.Request) -> web.Response:
-        """Give all services that use one the data before the last update; answer likewise."""
+        """Restore the previous version of a secret or config in all services that use it."""
         snapshot = await fresh_snapshot(self._backend)
         current = find_file(snapshot, self._kind, request.match_info["id"])
         _check_current(current)
@@ -142,12 +147,12 @@ class SecretConfigRoutes:
         return _replaced(last, rotation.users(snapshot, current))
 
     async def delete(self, request: web.Request) -> web.Response:
-        """Delete one that no service uses."""
+        """Delete a secret or config that no service uses."""
         await self._backend.propose([DeleteFile((await self._find(request)).id)])
         return web.Response(status=204)
 
     def _new(self, spec: SecretConfigSpec, snapshot: Snapshot) -> SecretOrConfig:
-        """Return a new object. Raises Invalid, Unimplemented: nobody can have such data."""
+        """Validate the size and template of a spec, and build a new object from it."""
         check_file_size(self._kind, spec.data)
         if spec.is_template:
             check_template(self._kind, spec.data)

@@ -1,4 +1,4 @@
-"""`/services`: what users ask to run."""
+"""Handles `/services`: creating, listing, updating and deleting services."""
 
 from __future__ import annotations
 
@@ -61,14 +61,14 @@ _FILTERS = frozenset({"id", "label", "mode", "name", "runtime"})
 
 
 class ServiceRoutes:
-    """Lists, creates, changes and deletes services."""
+    """Handles requests to list, inspect, create, update and delete services."""
 
     def __init__(self, backend: ClusterStore) -> None:
         self._backend = backend
         self._barrier = FaultBarrier("services")
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the `/services` routes and the rebalance route."""
         return [
             Route("GET", "/services", self.list),
             Route("POST", "/services/create", self.create),
@@ -81,7 +81,7 @@ class ServiceRoutes:
         ]
 
     async def list(self, request: web.Request) -> web.Response:
-        """Answer with all services that the filters let through."""
+        """Handle `GET /services`: list the services that match the filters."""
         filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
         snapshot = await fresh_snapshot(self._backend)
         statuses = service_statuses(snapshot) if query_flag(request, "status") else {}
@@ -97,14 +97,14 @@ class ServiceRoutes:
         )
 
     async def inspect(self, request: web.Request) -> web.Response:
-        """Answer with one service."""
+        """Handle `GET /services/{id}`: return one service."""
         insert_defaults = query_flag(request, "insertDefaults")
         snapshot = await fresh_snapshot(self._backend)
         service = find_service(snapshot, request.match_info["id"])
         return json_response(service_view(service, snapshot, insert_defaults=insert_defaults))
 
     async def create(self, request: web.Request) -> web.Response:
-        """Create a service."""
+        """Handle `POST /services/create`: create a service, or only validate it in a dry run."""
         require_manager(self._backend.membership())
         body = await read_body_untrusted(request)
         service_id = ServiceId(new_id(self._backend.rng))
@@ -127,11 +127,15 @@ class ServiceRoutes:
         )
 
     async def update(self, request: web.Request) -> web.Response:
-        """Replace a service's spec, or roll it back to the one before."""
+        """Handle `POST /services/{id}/update`: replace a service's spec, or roll it back.
+
+        Raises:
+            InvalidArgumentError: If the spec or the `rollback` parameter is invalid.
+        """
         require_manager(self._backend.membership())
         version = query_version(request, "service")
         rollback = request.query.get("rollback", "")
-        if rollback not in ("", "none", "previous"):  # Docker 29 says "none" for an update
+        if rollback not in ("", "none", "previous"):  # Docker 29 sends "none" for an update
             raise InvalidArgumentError('unrecognized rollback option "' + rollback + '"')
         auth, auth_from = registry_auth(request), request.query.get("registryAuthFrom", "")
         body = await read_body_untrusted(request)
@@ -155,12 +159,12 @@ class ServiceRoutes:
         return json_response({"Warnings": _warnings(spec, snapshot, self._backend.engine_info())})
 
     def _dry_run_response(self, spec: ServiceSpec, snapshot: Snapshot) -> web.Response:
-        """Answer with the spec as it would be stored, and its warnings; nothing was changed."""
+        """Return a response with the spec that would be stored, and its warnings."""
         warnings = _warnings(spec, snapshot, self._backend.engine_info())
         return json_response({"Spec": spec_view(spec), "Warnings": warnings})
 
     async def delete(self, request: web.Request) -> web.Response:
-        """Delete a service; its tasks are then stopped."""
+        """Handle `DELETE /services/{id}`: delete a service. Its tasks stop asynchronously."""
         snapshot = await fresh_snapshot(self._backend)
         service = find_service(snapshot, request.match_info["id"])
         await self._backend.propose([DeleteService(service.id)])
@@ -177,12 +181,19 @@ def update_change(
     auth_from: str = "",
     is_dry_run: bool = False,
 ) -> PutService:
-    """Return the change that gives a service the spec in `body`; None: its previous one.
+    """Validate a service update or rollback, and return the change that applies it.
 
-    auth: a new X-Registry-Auth; without, that of the spec which `auth_from` names is kept.
+    Args:
+        service: The service to update.
+        body: The new spec in Docker's JSON, or None to roll back to the previous spec.
+        snapshot: The cluster state.
+        now: Current Unix time in seconds.
+        auth: New `X-Registry-Auth` credentials. If empty, existing credentials are kept.
+        auth_from: Source of the kept credentials: `spec` (the default) or `previous-spec`.
+        is_dry_run: Tolerate HTTPS secrets that do not exist yet.
 
     Raises:
-        ClusterError: the spec is invalid, or conflicts with the state.
+        ClusterError: If the spec is invalid or conflicts with the cluster state.
     """
     if body is None:
         spec = _previous(service)
@@ -225,12 +236,12 @@ def _requested_rollback(now: float) -> UpdateStatus:
 
 
 def _with_auth(spec: ServiceSpec, auth: str) -> ServiceSpec:
-    """Return the spec with the X-Registry-Auth that nodes pull its image with."""
+    """Return the spec with the registry credentials that nodes use to pull its image."""
     return replace(spec, task=replace(spec.task, registry_auth=auth))
 
 
 def _kept_auth(service: Service, source: str, image: str) -> str:
-    """Return the login of the spec that `source` names, unless `image` is in another registry."""
+    """Return the credentials of the spec named by `source`, unless the registry has changed."""
     match source:
         case "" | "spec":
             kept = service.spec.task
@@ -242,10 +253,11 @@ def _kept_auth(service: Service, source: str, image: str) -> str:
 
 
 def _resolve(spec: ServiceSpec, snapshot: Snapshot) -> ServiceSpec:
-    """Replace names of networks by their ids.
+    """Replace the network names in a spec with IDs.
 
     Raises:
-        Invalid, NotFound: a network that is not there, is named twice, or is the ingress network.
+        NotFoundError: If a network does not exist.
+        InvalidArgumentError: If a network is listed twice or is the ingress network.
     """
     networks = {str(a.target): find_network(snapshot, a.target) for a in spec.task.networks}
     for network in networks.values():
@@ -256,14 +268,14 @@ def _resolve(spec: ServiceSpec, snapshot: Snapshot) -> ServiceSpec:
             )
     targets = [networks[str(a.target)].id for a in spec.task.networks]
     if len(targets) != len(set(targets)):
-        raise InvalidArgumentError("a network is given more than once")
+        raise InvalidArgumentError("invalid networks: the same network is listed more than once")
     return with_network_ids(spec, {name: network.id for name, network in networks.items()})
 
 
 def _check(
     spec: ServiceSpec, service_id: ServiceId, snapshot: Snapshot, now: float, *, is_dry_run: bool
 ) -> None:
-    """Raise what the state has against a spec."""
+    """Raise an error if a spec conflicts with the cluster state."""
     parse_constraints(spec.task.placement.constraints)
     for other in snapshot.services.values():
         if is_same_name(other.spec.name, spec.name) and other.id != service_id:

@@ -1,4 +1,4 @@
-"""`/tasks`: attempts at running replicas."""
+"""Handles `/tasks`: listing and inspecting the tasks of services."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, Group
 
 TASKS_PER_TURN = 200
-"""Tasks that a list encodes before heartbeats and other requests get a turn."""
+"""Number of tasks encoded before yielding the event loop to heartbeats and other requests."""
 _FILTERS = frozenset({
     "_up-to-date", "desired-state", "id", "label", "name", "node", "runtime", "service",
 })  # fmt: skip
@@ -35,20 +35,24 @@ _DESIRED_STATES = frozenset({"running", "shutdown", "accepted", "ready", "comple
 
 
 class TaskRoutes:
-    """Lists tasks."""
+    """Handles requests to list and inspect tasks."""
 
     def __init__(self, backend: ClusterStore) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the `/tasks` routes."""
         return [
             Route("GET", "/tasks", self.list),
             Route("GET", "/tasks/{id}", self.inspect),
         ]
 
     async def list(self, request: web.Request) -> web.Response:
-        """Answer with all tasks that the filters let through."""
+        """Handle `GET /tasks`: list the tasks that match the filters.
+
+        Raises:
+            InvalidArgumentError: If a filter is unknown or has an invalid value.
+        """
         filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
         for state in filters.values("desired-state"):
             if state not in _DESIRED_STATES:
@@ -57,13 +61,17 @@ class TaskRoutes:
         return await list_tasks(await fresh_snapshot(self._backend), filters)
 
     async def inspect(self, request: web.Request) -> web.Response:
-        """Answer with one task."""
+        """Handle `GET /tasks/{id}`: return one task."""
         snapshot = await fresh_snapshot(self._backend)
         return json_response(task_view(find_task(snapshot, request.match_info["id"]), snapshot))
 
 
 async def list_tasks(snapshot: Snapshot, filters: Filters) -> web.Response:
-    """Answer with the tasks that pass the filters, by id. Raises Invalid: a name is ambiguous."""
+    """Return a JSON response with the service tasks that match the filters, sorted by ID.
+
+    Raises:
+        InvalidArgumentError: If a service or node name in the filters is ambiguous.
+    """
     tasks = sorted(_selected(snapshot, filters), key=attrgetter("id"))
     views = TaskViews(snapshot)
     encoded: list[msgspec.Raw] = []
@@ -81,7 +89,7 @@ def _selected(snapshot: Snapshot, filters: Filters) -> Iterable[Task]:
     groups: Iterable[Group] = snapshot.tasks.by_service.values()
     if services:
         groups = [snapshot.tasks.by_service.get(ServiceId(i), NO_TASKS) for i in services]
-    elif nodes:  # a global service's task has its node while it still waits
+    elif nodes:  # a pending global task has a node, but is indexed under None
         groups = [snapshot.tasks.by_node.get(i, NO_TASKS) for i in (*map(NodeId, nodes), None)]
     tasks: Iterable[Task] = chain.from_iterable(group.values() for group in groups)
     tests: dict[str, Callable[[Task], bool]] = {
@@ -102,7 +110,7 @@ def _selected(snapshot: Snapshot, filters: Filters) -> Iterable[Task]:
 def _ids(
     find: Callable[[Snapshot, str], Service | Node], snapshot: Snapshot, names: Iterable[str]
 ) -> set[str]:
-    """Return the ids of what is named; tasks may outlive a service, which then has its id only."""
+    """Resolve names to IDs. Unknown names are kept, because tasks can outlive their service."""
     ids: set[str] = set()
     for name in names:
         try:

@@ -1,4 +1,4 @@
-"""Shows clients the cluster's CA certificate, as Docker does (pure)."""
+"""Renders the cluster's CA certificate as Docker's `TLSInfo` object (pure)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from cluster.model.node import NodeDescription
 
 @lru_cache(maxsize=4)
 def tls_info(certificate_pem: bytes) -> Mapping[str, str]:
-    """Return Docker's TLSInfo of a CA certificate; of an unreadable one only the PEM."""
+    """Return Docker's `TLSInfo` for a CA certificate; only `TrustRoot` if it is malformed."""
     trust = {"TrustRoot": certificate_pem.decode("ascii", "replace")}
     try:
         certificate = x509.load_pem_x509_certificate(certificate_pem)
@@ -33,13 +33,13 @@ def tls_info(certificate_pem: bytes) -> Mapping[str, str]:
 
 
 def desired_tls_info(cluster: Cluster) -> Mapping[str, str]:
-    """Return the TLSInfo that all nodes have once no root is being replaced."""
+    """Return the `TLSInfo` that every node reports once any root CA rotation has completed."""
     following = cluster.next_ca
     return tls_info(cluster.ca_certificate if following is None else following.root.certificate)
 
 
 def node_tls_info(cluster: Cluster, node: NodeDescription) -> Mapping[str, str]:
-    """Return the TLSInfo of one node, as it has said itself."""
+    """Return a node's `TLSInfo`, based on the issuer and trusted roots that the node reported."""
     following = cluster.next_ca
     if following is None and not node.issuer:
         return tls_info(cluster.ca_certificate)

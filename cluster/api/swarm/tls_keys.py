@@ -1,4 +1,4 @@
-"""The private keys of HTTPS sites: rotation, and checks on the set of nodes that hold them."""
+"""Rotates the private keys of HTTPS sites, and checks changes to the nodes that hold them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class TlsKeyRoutes:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the routes of this handler."""
+        """Return the route that rotates the keys of ACME certificates."""
         return [Route("POST", "/hivewire/tls-keys/rotate", self.rotate)]
 
     async def rotate(self, _request: web.Request) -> web.Response:
@@ -42,12 +42,12 @@ class TlsKeyRoutes:
 
 
 def check_tls_node_remains(before: Snapshot, after: Snapshot) -> None:
-    """Check that an update of a node or of the TLS constraints keeps the sites reachable.
+    """Check that an update of a node or of the TLS constraints keeps the HTTPS sites reachable.
 
     Draining every node is allowed, because that stops the services anyway.
 
     Raises:
-        FailedPrecondition: If the update excludes the last live node that terminates TLS.
+        FailedPreconditionError: If the update excludes the last live node that terminates TLS.
     """
     can_run_tasks = any(
         node.state is not NodeState.DOWN and node.spec.availability is not Availability.DRAIN
@@ -61,7 +61,7 @@ def check_tls_node_remains(before: Snapshot, after: Snapshot) -> None:
 
 
 def node_removal_warnings(snapshot: Snapshot) -> list[str]:
-    """Return advice on the keys that a removed node may know, including one drained earlier."""
+    """Return advice on rotating the TLS keys that a removed node may have held at any time."""
     sites = _sites(snapshot)
     advice = _secret_warnings(sites)
     if any(site.is_automatic for site in sites):

@@ -1,4 +1,4 @@
-"""Warns about Traefik labels with which an update or a drain loses requests (pure)."""
+"""Warns about Traefik labels that cause lost requests during updates and drains (pure)."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from cluster.model.labels import STOP_DELAY_LABEL, stop_delay_s
 from cluster.model.service import EndpointMode, ServiceSpec
 
 _TRUE = ("1", "t", "true")
-"""The values that Go's `strconv.ParseBool` takes for true, in lowercase."""
+"""The values that Go's `strconv.ParseBool` parses as true, in lowercase."""
 _VIP_LABELS = ("traefik.swarm.lbswarm", "traefik.docker.lbswarm")
-"""The current label, and that of Traefik 2."""
+"""Labels that make Traefik use the service's VIP: the current name, and the name in Traefik 2."""
 
 
 def traefik_warnings(spec: ServiceSpec) -> list[str]:

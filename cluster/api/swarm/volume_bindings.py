@@ -1,4 +1,4 @@
-"""`/hivewire/volume-bindings`, and the checks and warnings that protect stateful services."""
+"""Handles `/hivewire/volume-bindings`, and checks requests that affect stateful services."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ from cluster.state.volumes import (
 
 
 class VolumeBindingRoutes:
-    """Lists and releases volume bindings."""
+    """Handles requests to list and release the bindings between volumes and nodes."""
 
     def __init__(self, backend: ClusterStore) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the routes of this resource."""
+        """Return the routes for volume bindings and stale volume copies."""
         return [
             Route("GET", "/hivewire/volume-bindings", self.list),
             Route("DELETE", "/hivewire/volume-bindings", self.release),
@@ -44,12 +44,12 @@ class VolumeBindingRoutes:
         ]
 
     async def list(self, _: web.Request) -> web.Response:
-        """Return all bindings."""
+        """Handle `GET /hivewire/volume-bindings`: list bound volumes with their nodes."""
         snapshot = await fresh_snapshot(self._backend)
         return json_response([_view(snapshot, binding) for binding in all_bindings(snapshot)])
 
     async def list_stale(self, _: web.Request) -> web.Response:
-        """Return the copies that moves have left behind."""
+        """Handle `GET /hivewire/stale-volumes`: list the outdated copies left by volume moves."""
         snapshot = await fresh_snapshot(self._backend)
         copies = [
             {"Name": volume, "NodeID": node, "Node": node_name(snapshot.nodes[node])}
@@ -60,7 +60,12 @@ class VolumeBindingRoutes:
         return json_response(copies)
 
     async def release(self, request: web.Request) -> web.Response:
-        """Release the bindings that match the query parameters `volume` and `node` (an ID)."""
+        """Release the bindings that match the query parameters `volume` and `node` (an ID).
+
+        Raises:
+            FailedPreconditionError: If the volume is being moved or is in use on a live node.
+            NotFoundError: If the volume is not bound to the node.
+        """
         volume, node = request.query.get("volume", ""), NodeId(request.query.get("node", ""))
         snapshot = await fresh_snapshot(self._backend)
         if node in locked_nodes(snapshot, volume):
@@ -75,10 +80,15 @@ class VolumeBindingRoutes:
 def release_changes(snapshot: Snapshot, volume: str, node: NodeId) -> list[Change]:
     """Return the transaction that releases a volume, and stops its writers if the node is down.
 
-    A writer that is kept until its node returns would bind the volume again.
+    Otherwise a writer would bind the volume again when its node returns.
+
+    Args:
+        snapshot: The cluster state.
+        volume: Name of the volume.
+        node: The node that the volume is bound to.
 
     Raises:
-        FailedPrecondition: If the node is up and a task writes to the volume.
+        FailedPreconditionError: If the node is up and a task writes to the volume.
     """
     stops: list[Change] = []
     for task in filter(may_be_running, snapshot.tasks.by_node.get(node, NO_TASKS).values()):
@@ -93,7 +103,7 @@ def release_changes(snapshot: Snapshot, volume: str, node: NodeId) -> list[Chang
 
 
 def update_order_warnings(spec: ServiceSpec) -> list[str]:
-    """Return a warning if the spec asks for start-first and gets stop-first."""
+    """Return a warning if the service requests start-first updates but must use stop-first."""
     orders = (spec.update.order, spec.rollback.order)
     if UpdateOrder.START_FIRST not in orders or not is_at_most_one(spec.task, spec.labels):
         return []
@@ -135,7 +145,13 @@ def second_writer_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
 
 
 def bound_volume_warnings(snapshot: Snapshot, node: Node, consequence: str) -> list[str]:
-    """Return a warning, ending in `consequence`, if replicas are bound to the node."""
+    """Return a warning that lists the volumes binding replicas to a node, if there are any.
+
+    Args:
+        snapshot: The cluster state.
+        node: The node being drained or removed.
+        consequence: Text to append to the warning, such as the effect or the remedy.
+    """
     volumes = sorted(
         f"{it.volume} ({it.owner})"
         for it in all_bindings(snapshot)
@@ -149,9 +165,9 @@ def check_unforced_removal(snapshot: Snapshot, node: Node) -> None:
     """Check that a node can be removed without `--force`.
 
     Raises:
-        FailedPrecondition: If it holds bound volumes, or may be running an at-most-one task.
+        FailedPreconditionError: If it holds bound volumes, or may be running an at-most-one task.
     """
-    remedy = "make sure that the machine is off, then use --force"
+    remedy = "make sure that the host is powered off, then use --force"
     if warnings := bound_volume_warnings(snapshot, node, remedy):
         raise FailedPreconditionError(warnings[0])
     for task in snapshot.tasks.by_node.get(node.id, NO_TASKS).values():

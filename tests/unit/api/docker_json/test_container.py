@@ -1,4 +1,4 @@
-"""What Docker's clients show of a container."""
+"""Tasks are rendered as containers in the form that Docker's clients expect."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def published(*ports: PortSpec) -> Assignment:
     return Assignment(services={service.id: service})
 
 
-def test_one_that_has_ended_is_still_known() -> None:
+def test_exited_container_keeps_its_image_and_command() -> None:
     ended = replace(WEB, status=TaskStatus(TaskState.COMPLETE, 1.0))
     found = listed(Container(ended, Assignment(), image=IMAGE))
     assert (found["ImageID"], found["Command"], found["Ports"]) == (IMAGE.id, "serve 80", [])
@@ -49,8 +49,8 @@ def test_one_that_has_ended_is_still_known() -> None:
 @pytest.mark.parametrize(
     ("name", "shown"), [(f"nginx:1@{DIGEST}", DIGEST), ("nginx:1", ""), ("host", "host")]
 )
-def test_an_image_that_is_not_known_has_no_name_for_an_id(name: str, shown: str) -> None:
-    """Clients cut what is both the image's name and its id: `nginx:1` would be shown as `1`."""
+def test_image_id_is_not_the_name_when_image_is_unknown(name: str, shown: str) -> None:
+    """Clients truncate an image name that equals the image ID: `nginx:1` would be shown as `1`."""
     task = replace(WEB, spec=TaskSpec(name))
     assert listed(Container(task, Assignment()))["ImageID"] == shown
 
@@ -61,7 +61,7 @@ def test_each_port_is_shown_once() -> None:
     assert found == [{"PrivatePort": 9, "Type": "tcp"}, {"PrivatePort": 80, "Type": "tcp"}]
 
 
-def test_a_port_of_the_node_takes_the_place_of_what_the_image_exposes() -> None:
+def test_host_port_replaces_exposed_port() -> None:
     port = PortSpec("tcp", 80, 8080, PublishMode.HOST)
     bound = Container(replace(WEB, host_ports=(port,)), published(port), image=IMAGE)
     (found,) = listed(bound)["Ports"]
@@ -78,7 +78,7 @@ def test_a_port_of_the_node_takes_the_place_of_what_the_image_exposes() -> None:
         (NodeNetwork.NONE, "none", ""),
     ],
 )
-def test_one_without_networks_is_in_its_nodes_own(
+def test_container_uses_node_local_network_without_overlays(
     network: NodeNetwork | None, name: str, address: str
 ) -> None:
     spec = TaskSpec("nginx", options=ContainerOptions(network=network))

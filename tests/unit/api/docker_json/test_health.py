@@ -1,4 +1,4 @@
-"""Health checks are read and written as Docker does."""
+"""Health checks are parsed and rendered in Docker's format."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def read(check: object) -> HealthCheck:
 
 
 @given(st.builds(HealthCheck, TESTS, SECONDS, SECONDS, st.integers(0, 99), SECONDS, SECONDS))
-def test_a_health_check_reads_back(check: HealthCheck) -> None:
+def test_health_check_round_trips(check: HealthCheck) -> None:
     assert read(health_check_view(check)) == check
 
 
@@ -34,6 +34,6 @@ def test_a_health_check_reads_back(check: HealthCheck) -> None:
         ({"Retries": -1}, "Retries"),
     ],
 )
-def test_what_can_never_run_is_refused(check: object, message: str) -> None:
+def test_invalid_health_check_is_rejected(check: object, message: str) -> None:
     with pytest.raises(InvalidArgumentError, match=message):
         read(check)

@@ -1,4 +1,4 @@
-"""Making, joining, leaving and changing the cluster."""
+"""Initializing, joining, leaving and updating the cluster through the API."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller
 
 
-async def test_init_as_the_docker_cli_sends_it(outside: Caller, backend: MemoryBackend) -> None:
+async def test_init_accepts_docker_cli_request(outside: Caller, backend: MemoryBackend) -> None:
     node_id = await outside.post(
         "/v1.51/swarm/init",
         {
@@ -60,7 +60,7 @@ async def test_init_as_the_docker_cli_sends_it(outside: Caller, backend: MemoryB
         ({"DefaultAddrPool": ["ten"]}, 400, "invalid address pool"),
         ({"DefaultAddrPool": ["10.0.0.0/25"]}, 400, "smaller than one /24"),
         ({"DefaultAddrPool": ["10.0.0.0/8", "10.1.0.0/16"]}, 400, "overlaps"),
-        ({"GatewayAddrPool": "100.64.0.0/16"}, 400, "a /12 is needed"),
+        ({"GatewayAddrPool": "100.64.0.0/16"}, 400, "expected a /12 subnet"),
         ({"GatewayAddrPool": "100.64.0.1/12"}, 400, "invalid gateway address pool"),
         ({"SubnetSize": 30}, 400, "at most 29"),
         ({"Availability": "sometimes"}, 400, "invalid Availability"),
@@ -71,14 +71,16 @@ async def test_init_as_the_docker_cli_sends_it(outside: Caller, backend: MemoryB
         ({"ListenAddr": 5}, 400, "ListenAddr must be a string, not a number"),
     ],
 )
-async def test_init_refuses(
+async def test_init_rejects_invalid_settings(
     outside: Caller, backend: MemoryBackend, body: object, status: int, message: str
 ) -> None:
     assert message in await outside.refused("POST", "/swarm/init", status, body)
     assert backend.snapshot().cluster is None
 
 
-async def test_join(outside: Caller, backend: MemoryBackend) -> None:
+async def test_join_requires_token_address_and_inactive_node(
+    outside: Caller, backend: MemoryBackend
+) -> None:
     for body, message in (
         ({"JoinToken": "t"}, "at least 1 RemoteAddr"),
         ({"RemoteAddrs": ["10.9.0.1:2377"]}, "A valid join token is necessary"),
@@ -96,7 +98,7 @@ async def test_join(outside: Caller, backend: MemoryBackend) -> None:
     assert "already part of a swarm" in text
 
 
-async def test_leave(outside: Caller, backend: MemoryBackend) -> None:
+async def test_leave_requires_force_on_a_manager(outside: Caller, backend: MemoryBackend) -> None:
     text = await outside.refused("POST", "/swarm/leave", 503)
     assert text == "This node is not part of a swarm"
     await outside.post("/swarm/init", {})
@@ -108,7 +110,7 @@ async def test_leave(outside: Caller, backend: MemoryBackend) -> None:
     await outside.post("/swarm/leave")
 
 
-def test_leave_warning_counts_managers() -> None:
+def test_leave_warning_reports_loss_of_quorum() -> None:
     ids = [NodeId(text) for text in ("a", "b", "c")]
     three = RaftView(ids[0], dict.fromkeys(ids, Reachability.REACHABLE))
     assert "Removing this node leaves" not in leave_warning(three)
@@ -116,7 +118,7 @@ def test_leave_warning_counts_managers() -> None:
     assert "leaves 1 managers out of 3" in leave_warning(broken)
 
 
-async def test_update_settings(api: Caller) -> None:
+async def test_update_changes_settings_at_current_version_only(api: Caller) -> None:
     swarm = await api.get("/swarm")
     assert swarm["DefaultAddrPool"] == ["10.0.0.0/8"]
     assert (await api.get("/info"))["Swarm"]["Cluster"]["DefaultAddrPool"] is None
@@ -141,7 +143,9 @@ async def test_update_settings(api: Caller) -> None:
 
 @pytest.mark.parametrize(("flag", "kind"), [("rotateWorkerToken", "Worker"),
                                             ("rotateManagerToken", "Manager")])  # fmt: skip
-async def test_rotate_tokens(api: Caller, flag: str, kind: str) -> None:
+async def test_token_rotation_changes_only_the_selected_token(
+    api: Caller, flag: str, kind: str
+) -> None:
     swarm = await api.get("/swarm")
     version = str(swarm["Version"]["Index"])
     await api.call("POST", "/swarm/update", 200, swarm["Spec"], {"version": version, flag: "true"})
@@ -151,7 +155,7 @@ async def test_rotate_tokens(api: Caller, flag: str, kind: str) -> None:
     assert tokens[other] == swarm["JoinTokens"][other]
 
 
-async def test_unlock_keys(api: Caller) -> None:
+async def test_unlock_key_follows_autolock_and_rotation(api: Caller) -> None:
     async def update(*, lock: bool, rotate: str = "") -> str:
         swarm = await api.get("/swarm")
         spec = {**swarm["Spec"], "EncryptionConfig": {"AutoLockManagers": lock}}
@@ -168,7 +172,7 @@ async def test_unlock_keys(api: Caller) -> None:
     assert await update(lock=False) == ""
 
 
-async def test_services_get_automatic_certificates_from_an_authority(api: Caller) -> None:
+async def test_automatic_certificates_require_acme_settings(api: Caller) -> None:
     web: dict[str, object] = {
         "Name": "web",
         "Labels": {"hivewire.https": "a.org", "hivewire.https.port": "80"},
@@ -190,7 +194,7 @@ async def test_services_get_automatic_certificates_from_an_authority(api: Caller
     message = await api.refused(
         "POST", "/swarm/update", 400, {"ACME": {}}, version=await version(api)
     )
-    assert "services need certificates from an ACME authority: web" in message
+    assert "services use automatic certificates: web" in message
 
 
 async def version(api: Caller) -> str:

@@ -1,4 +1,4 @@
-"""Services that bring a certificate for their names on the web."""
+"""Services that provide their own certificate for their HTTPS hostnames."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def version(api: Caller, path: str) -> str:
     return str((await api.get(path))["Version"]["Index"])
 
 
-async def test_a_new_certificate_must_do_for_those_who_have_it(api: Caller) -> None:
+async def test_rotated_certificate_must_cover_hostnames_in_use(api: Caller) -> None:
     await api.post("/secrets/create", secret("a.test"), 201)
     await api.post("/services/create", web(), 201)
     path = "/hivewire/secrets/site/replace"
@@ -36,7 +36,7 @@ async def test_a_new_certificate_must_do_for_those_who_have_it(api: Caller) -> N
     await api.post(path, secret("a.test", "b.test"))
 
 
-async def test_an_expired_certificate_hinders_no_other_change(
+async def test_expired_certificate_does_not_block_scaling(
     api: Caller, backend: MemoryBackend
 ) -> None:
     await api.post("/secrets/create", secret("a.test", "b.test"), 201)
@@ -51,7 +51,7 @@ async def test_an_expired_certificate_hinders_no_other_change(
     assert "expired on 2120-01-01" in message
 
 
-async def test_balancers_are_the_same_for_all(api: Caller) -> None:
+async def test_conflicting_balancer_lists_are_rejected(api: Caller) -> None:
     for name, balancers in (("a", "10.0.0.0/8"), ("b", ""), ("c", "10.0.0.0/8")):
         spec = {**web(f"{name}.test", balancers=balancers, tls="passthrough"), "Name": name}
         await api.post("/services/create", spec, 201)
@@ -60,6 +60,6 @@ async def test_balancers_are_the_same_for_all(api: Caller) -> None:
     assert "service a has hivewire.https.balancers=10.0.0.0/8" in message
 
 
-async def test_a_rehearsal_knows_that_its_secret_is_to_come(api: Caller) -> None:
+async def test_dry_run_tolerates_missing_tls_secret(api: Caller) -> None:
     await api.post("/services/create", web(), 200, dryRun="true")
     assert "secret site of label" in await api.refused("POST", "/services/create", 400, web())

@@ -1,4 +1,4 @@
-"""No order of changes drops a client CA or lets an HTTP/2 service answer for another one."""
+"""No sequence of changes drops a client CA or routes another service's requests over HTTP/2."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def stored(backend: MemoryBackend) -> Service:
 
 
 async def store_unchecked(backend: MemoryBackend, https: Https) -> None:
-    """Store settings as a race or a rollback by the previous release can."""
+    """Store HTTPS settings without validation, as a race or an older release's rollback can."""
     service = stored(backend)
     changed = replace(service, spec=replace(service.spec, https=https))
     await backend.propose([PutService(changed, expect=service.meta.version)])

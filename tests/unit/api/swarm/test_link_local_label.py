@@ -1,4 +1,4 @@
-"""Validation of the label that opens link-local addresses."""
+"""Validation of the service label that allows connections to link-local addresses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Output of services as frames."""
+"""Service and task logs are streamed in Docker's frame format."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.unit.api.caller import Caller, service_spec
 LINE = TaskLogLine(TaskId("t"), NodeId("n"), LogLine(LogStream.STDERR, 1_500_000_000, b"oh\n"))
 
 
-def test_a_frame_is_what_the_docker_cli_reads() -> None:
+def test_frame_matches_docker_stream_format() -> None:
     assert frame(LINE, ServiceId("s")) == b"\x02\0\0\0\0\0\0\x03oh\n"
     assert frame(LINE, ServiceId("s"), details=True)[8:] == (
         b"com.docker.swarm.node.id=n,com.docker.swarm.service.id=s,com.docker.swarm.task.id=t oh\n"
@@ -43,7 +43,7 @@ async def read(api: Caller, path: str, **query: str) -> tuple[str, bytes]:
         return response.headers["Content-Type"], await response.read()
 
 
-async def test_logs_of_a_service_and_of_a_task(api: Caller) -> None:
+async def test_service_and_task_logs_are_streamed(api: Caller) -> None:
     await api.post("/services/create", service_spec(Mode={"Replicated": {"Replicas": 2}}), 201)
     kind, data = await read(api, "/services/web/logs", stdout="1", stderr="1")
     assert kind == "application/vnd.docker.multiplexed-stream"
@@ -55,7 +55,7 @@ async def test_logs_of_a_service_and_of_a_task(api: Caller) -> None:
     assert data == b"\x02\0\0\0\0\0\0\x03oh\n"
 
 
-async def test_following_a_service_goes_on_with_tasks_that_start_later(
+async def test_following_includes_tasks_that_start_later(
     api: Caller, backend: MemoryBackend
 ) -> None:
     await api.post("/services/create", service_spec(), 201)
@@ -86,7 +86,7 @@ async def test_following_reports_a_task_whose_node_goes_down(
         assert b"incomplete" not in await response.read()
 
 
-async def test_logs_refuse(api: Caller) -> None:
+async def test_logs_reject_unknown_objects_and_invalid_queries(api: Caller) -> None:
     await api.refused("GET", "/services/nope/logs", 404, stdout="1")
     await api.refused("GET", "/tasks/nope/logs", 404, stdout="1")
     await api.post("/services/create", service_spec(), 201)
@@ -100,18 +100,18 @@ async def test_logs_refuse(api: Caller) -> None:
      ("1.000000001", 1_000_000_001), ("1970-01-01T00:00:02Z", 2_000_000_000),
      ("1970-01-01T01:00:02+01:00", 2_000_000_000), ("1970-01-01T00:00:02", 2_000_000_000)],
 )  # fmt: skip
-def test_times(text: str, time_ns: int) -> None:
+def test_time_parses_unix_seconds_and_rfc3339(text: str, time_ns: int) -> None:
     assert read_time_ns_untrusted(text) == time_ns
 
 
 @given(st.text(max_size=30) | st.floats().map(str))
-def test_any_time_is_read_or_refused(text: str) -> None:
+def test_any_time_is_parsed_or_rejected(text: str) -> None:
     with contextlib.suppress(InvalidArgumentError):
         assert read_time_ns_untrusted(text) >= 0
 
 
 @given(st.dictionaries(st.sampled_from(["stdout", "tail", "since", "follow"]), st.text()))
-def test_any_query_is_read_or_refused(query: dict[str, str]) -> None:
+def test_any_query_is_parsed_or_rejected(query: dict[str, str]) -> None:
     try:
         options = read_options_untrusted(query)
     except InvalidArgumentError:
@@ -119,7 +119,7 @@ def test_any_query_is_read_or_refused(query: dict[str, str]) -> None:
     assert options.tail is None or options.tail >= 0
 
 
-async def test_a_client_that_goes_before_the_answer_is_no_error(
+async def test_early_client_disconnect_logs_no_error(
     api: Caller,
     backend: MemoryBackend,
     tmp_path: Path,

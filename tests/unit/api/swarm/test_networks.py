@@ -1,4 +1,4 @@
-"""Overlay networks."""
+"""Creating, listing, inspecting and deleting networks through the API."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def create(api: Caller, name: str, **changes: object) -> str:
     return str(answer["Id"])
 
 
-async def test_create_as_the_docker_cli_sends_it(api: Caller) -> None:
+async def test_create_accepts_docker_cli_request(api: Caller) -> None:
     network_id = await create(
         api, "net1", Driver="overlay", Scope="",
         IPAM={"Driver": "default", "Options": {}, "Config": [
@@ -41,7 +41,7 @@ async def test_create_as_the_docker_cli_sends_it(api: Caller) -> None:
     assert (await api.get("/networks/net2"))["IPAM"]["Config"][0]["Gateway"] == "10.0.2.1"
 
 
-async def test_unknown_fields_are_told(api: Caller) -> None:
+async def test_unknown_field_produces_warning(api: Caller) -> None:
     body = {"Name": "n", "Labels": {"a": "b"}, "IPAM": {"Subnets": "10.9.0.0/24"}}
     answer = await api.post("/networks/create", body, 201)
     assert answer["Warning"] == "IPAM.Subnets is not a known field and has no effect"
@@ -60,12 +60,12 @@ async def test_unknown_fields_are_told(api: Caller) -> None:
         ({"Name": "n", "Options": {"com.docker.network.driver.mtu": "1"}}, 400, "576 to 65485"),
         ({"Name": "n", "Options": {"com.docker.network.driver.mtu": "x"}}, 400, "invalid MTU"),
         ({"Name": "n", "Options": {"com.docker.network.driver.mtu": "9" * 5000}}, 400, "MTU"),
-        ({"Name": "n", "Options": {"other": "1"}}, 501, "'other' is not offered"),
+        ({"Name": "n", "Options": {"other": "1"}}, 501, "'other' is not supported"),
         ({"Name": "n", "EnableIPv6": True}, 501, "IPv6"),
         ({"Name": "n", "EnableIPv4": False}, 400, "IPv4"),
         ({"Name": "n", "ConfigOnly": True}, 501, "configuration-only"),
         ({"Name": "n", "IPAM": {"Driver": "mine"}}, 400, "IPAM driver"),
-        ({"Name": "n", "IPAM": {"Config": [{"Gateway": "10.1.0.1"}]}}, 400, "needs the subnet"),
+        ({"Name": "n", "IPAM": {"Config": [{"Gateway": "10.1.0.1"}]}}, 400, "requires a subnet"),
         ({"Name": "n", "IPAM": {"Config": [{"Subnet": "ten"}]}}, 400, "subnet"),
         ({"Name": "n", "IPAM": {"Config": [{"Subnet": "100.64.0.0/24"}]}}, 400, "reserves"),
         ({"Name": "n", "IPAM": {"Config": [{"Subnet": "10.0.0.0/24"}]}}, 409, "overlaps"),
@@ -77,13 +77,15 @@ async def test_unknown_fields_are_told(api: Caller) -> None:
         ({"Name": "n", "Labels": {"a": 1}}, 400, "Labels.a must be a string"),
     ],
 )
-async def test_create_refuses(api: Caller, body: object, status: int, message: str) -> None:
+async def test_create_rejects_invalid_network(
+    api: Caller, body: object, status: int, message: str
+) -> None:
     before = await api.get("/networks")
     assert message in await api.refused("POST", "/networks/create", status, body)
     assert await api.get("/networks") == before
 
 
-async def test_a_cluster_that_encrypts_every_network(outside: Caller) -> None:
+async def test_network_is_encrypted_when_cluster_requires_it(outside: Caller) -> None:
     await outside.post("/swarm/init", {"EncryptNetworks": True})
     assert (await outside.get("/swarm"))["EncryptNetworks"] is True
     await create(outside, "safe")
@@ -94,7 +96,7 @@ async def test_a_cluster_that_encrypts_every_network(outside: Caller) -> None:
     assert "encrypts every network" in refusal
 
 
-async def test_list_and_filters(api: Caller) -> None:
+async def test_list_applies_filters(api: Caller) -> None:
     network_id = await create(api, "shop-front", Labels={"a": "b"})
     names = {n["Name"] for n in await api.get("/networks")}
     assert names == {"bridge", "host", "none", "ingress", "shop-front"}
@@ -108,7 +110,7 @@ async def test_list_and_filters(api: Caller) -> None:
     await api.refused("GET", "/networks", 400, filters='{"dangling":["maybe"]}')
 
 
-async def test_every_node_has_networks_of_its_own(api: Caller) -> None:
+async def test_predefined_networks_are_usable_but_not_deletable(api: Caller) -> None:
     host = await api.get("/networks/host", scope="swarm")
     assert (host["Id"], host["Driver"], host["Scope"]) == ("host", "host", "local")
     assert "pre-defined" in await api.refused("DELETE", "/networks/host", 403)
@@ -119,7 +121,7 @@ async def test_every_node_has_networks_of_its_own(api: Caller) -> None:
         assert found == [{"Target": name, "Aliases": ["web"]}]
 
 
-async def test_delete_and_prune(api: Caller) -> None:
+async def test_delete_and_prune_remove_only_unused_networks(api: Caller) -> None:
     used = await create(api, "used")
     await create(api, "idle")
     await api.post("/services/create", service_spec(Networks=[{"Target": "used"}]), 201)
@@ -169,8 +171,8 @@ async def test_inspect_shows_the_tunnels_of_encrypted_networks(
         assert "Tunnel" not in str(network["Peers"])
 
 
-async def test_inspect_shows_what_new_clients_can_parse(api: Caller) -> None:
-    """Docker 29 parses every address: an empty text is one that is absent, `<nil>` is an error."""
+async def test_inspect_shows_empty_vip_for_dnsrr_service(api: Caller) -> None:
+    """Docker 29 parses every address: it accepts an empty string, but fails on `<nil>`."""
     await create(api, "shop")
     spec = service_spec(Networks=[{"Target": "shop"}], EndpointSpec={"Mode": "dnsrr"})
     await api.post("/services/create", spec, 201)
@@ -178,12 +180,12 @@ async def test_inspect_shows_what_new_clients_can_parse(api: Caller) -> None:
     assert network["Services"]["web"]["VIP"] == ""
 
 
-async def test_all_nodes_take_part_in_ingress(api: Caller) -> None:
+async def test_ingress_lists_all_nodes_as_peers(api: Caller) -> None:
     (peer,) = (await api.get("/networks/ingress"))["Peers"]
     assert peer["IP"] == "10.9.0.1"
 
 
-async def test_there_is_nothing_to_connect(api: Caller) -> None:
+async def test_connect_is_not_supported(api: Caller) -> None:
     await create(api, "shop")
     await api.refused("POST", "/networks/shop/connect", 501, {"Container": "c1"})
     await api.refused("POST", "/networks/nope/connect", 404, {"Container": "c1"})
@@ -197,7 +199,7 @@ async def test_delete_waits_for_tasks_that_are_stopping(
     await api.post("/services/create", service_spec(Networks=[{"Target": "shop"}]), 201)
     (service,) = backend.snapshot().services
     (task,) = backend.snapshot().tasks.values()
-    await backend.commit([DeleteService(service)])  # the world has not reacted yet
+    await backend.commit([DeleteService(service)])  # the task has not stopped yet
     async with asyncio.TaskGroup() as tasks:
         if how == "delete":
             deleting = tasks.create_task(api.delete(f"/networks/{network_id}", 204))

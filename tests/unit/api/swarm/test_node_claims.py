@@ -1,4 +1,4 @@
-"""A worker's self-reported hostname and gossip port take nothing from other nodes or services."""
+"""A worker cannot use its self-reported hostname or gossip port to displace nodes or services."""
 
 from __future__ import annotations
 

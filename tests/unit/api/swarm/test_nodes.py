@@ -1,4 +1,4 @@
-"""Members of the cluster."""
+"""Listing, updating and removing nodes through the API."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ W1, W2 = NodeId("w1" + "0" * 23), NodeId("w2" + "0" * 23)
 
 @pytest.fixture
 async def cluster(api: Caller, backend: MemoryBackend) -> Caller:
-    """Return a cluster of a manager n1 and the workers w1 (down) and w2."""
+    """Return a cluster with the manager n1 and the workers w1 (down) and w2."""
     down = replace(make_node(W1, "w1", Role.WORKER, 2), state=NodeState.DOWN)
     await backend.propose([PutNode(down), PutNode(make_node(W2, "w2", Role.WORKER, 3))])
     return api
 
 
-async def test_list(cluster: Caller) -> None:
+async def test_list_shows_status_spec_and_resources(cluster: Caller) -> None:
     nodes = {n["Description"]["Hostname"]: n for n in await cluster.get("/nodes")}
     assert nodes["n1"]["ManagerStatus"] == {
         "Leader": True,
@@ -44,7 +44,7 @@ async def test_info_warns_of_two_managers(cluster: Caller, backend: MemoryBacken
     assert (await cluster.get("/info"))["Warnings"] is None
 
 
-async def test_manager_that_has_left_has_no_standing(
+async def test_departed_manager_has_no_manager_status(
     cluster: Caller, backend: MemoryBackend
 ) -> None:
     left = make_node(NodeId("m9" + "0" * 23), "m9", Role.MANAGER, 9)
@@ -66,13 +66,15 @@ async def test_manager_that_has_left_has_no_standing(
         ({"node.label": ["zone"]}, set[str]()),
     ],
 )
-async def test_filters(cluster: Caller, wanted: dict[str, list[str]], names: set[str]) -> None:
+async def test_list_applies_filters(
+    cluster: Caller, wanted: dict[str, list[str]], names: set[str]
+) -> None:
     found = await cluster.get("/nodes", filters=filters(**wanted))
     assert {n["Description"]["Hostname"] for n in found} == names
 
 
 @pytest.mark.parametrize("text", ['{"color":["red"]}', "x", "[]", '{"name":5}', '{"name":[1]}'])
-async def test_bad_filters(cluster: Caller, text: str) -> None:
+async def test_list_rejects_invalid_filters(cluster: Caller, text: str) -> None:
     assert "invalid filter" in await cluster.refused("GET", "/nodes", 400, filters=text)
 
 
@@ -100,12 +102,14 @@ async def test_update_labels_and_availability(cluster: Caller) -> None:
     [({"Role": "king"}, 400), ({"Availability": "off"}, 400),
      ({"Labels": {"a": 5}}, 400), ({"Labels": []}, 400)],
 )  # fmt: skip
-async def test_update_refuses(cluster: Caller, spec: object, status: int) -> None:
+async def test_update_rejects_invalid_spec(cluster: Caller, spec: object, status: int) -> None:
     version = str((await cluster.get("/nodes/w2"))["Version"]["Index"])
     await cluster.refused("POST", f"/nodes/{W2}/update", status, spec, version=version)
 
 
-async def test_roles(cluster: Caller, backend: MemoryBackend) -> None:
+async def test_demotion_is_rejected_when_it_would_lose_quorum(
+    cluster: Caller, backend: MemoryBackend
+) -> None:
     async def give(node: str, role: str) -> None:
         found = await cluster.get(f"/nodes/{node}")
         version = str(found["Version"]["Index"])
@@ -125,7 +129,7 @@ async def test_roles(cluster: Caller, backend: MemoryBackend) -> None:
     assert (await cluster.get("/nodes/n1"))["Spec"]["Role"] == "worker"
 
 
-async def test_remove(cluster: Caller, backend: MemoryBackend) -> None:
+async def test_remove_requires_down_node_or_force(cluster: Caller, backend: MemoryBackend) -> None:
     assert "is not down" in await cluster.refused("DELETE", "/nodes/w2", 400)
     assert "must be demoted" in await cluster.refused("DELETE", "/nodes/n1", 400, force="1")
     await cluster.delete("/nodes/w1")

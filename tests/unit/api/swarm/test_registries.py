@@ -1,4 +1,4 @@
-"""What clients ask of registries through a node."""
+"""Registry requests that a node makes on behalf of clients."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class TestDistribution:
         assert answer["Descriptor"]["digest"] == first
         assert answer["Platforms"] == [{"architecture": "amd64", "os": "linux"}]
 
-    async def test_refusals_have_the_registrys_words(
+    async def test_registry_errors_are_passed_to_client(
         self, outside: Caller, registry: Registry
     ) -> None:
         missing = await outside.refused("GET", "/distribution/missing/x/json", 404)
@@ -64,14 +64,16 @@ class TestDistribution:
         assert (await call_with(outside, "GET", path, ALICE))[0] == 200
         await outside.refused("GET", "/distribution/Nginx/json", 400)
 
-    async def test_login(self, outside: Caller, registry: Registry) -> None:
+    async def test_login_verifies_password_with_registry(
+        self, outside: Caller, registry: Registry
+    ) -> None:
         body = {"username": USER, "password": PASSWORD, "serveraddress": registry.address}
         assert (await outside.post("/auth", body))["Status"] == "Login Succeeded"
         text = await outside.refused("POST", "/auth", 401, {**body, "password": "x"})
         assert text.startswith(f"login to {registry.address} failed: ")
 
 
-def test_each_refusal_has_its_status() -> None:
+def test_registry_error_maps_to_api_error() -> None:
     reference = parse_reference("shop/x")
 
     def kind(message: str) -> type[Exception]:
@@ -85,5 +87,5 @@ def test_each_refusal_has_its_status() -> None:
     assert kind("dial tcp 127.0.0.1:1: connect: connection refused") is UnavailableError
 
 
-async def test_search_is_refused(outside: Caller) -> None:
-    assert "not offered" in await outside.refused("GET", "/images/search", 501, term="x")
+async def test_search_is_not_supported(outside: Caller) -> None:
+    assert "not supported" in await outside.refused("GET", "/images/search", 501, term="x")

@@ -1,4 +1,4 @@
-"""The passwords that nodes pull with: X-Registry-Auth of `service create` and `update`."""
+"""Handling of `X-Registry-Auth` credentials in `service create` and `service update`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def update(
     return await call_with(api, "POST", path, headers, service_spec())
 
 
-async def test_nodes_pull_with_the_password_of_who_made_the_service(
+async def test_credentials_are_stored_hidden_and_kept_across_updates(
     api: Caller, backend: MemoryBackend
 ) -> None:
     def kept() -> str:
@@ -39,19 +39,21 @@ async def test_nodes_pull_with_the_password_of_who_made_the_service(
     assert PASSWORD not in shown
 
     assert (await update(api, service, {}))[0] == 200
-    assert kept() == ALICE["X-Registry-Auth"], "an update without a password keeps the one before"
+    assert kept() == ALICE["X-Registry-Auth"], "an update without credentials keeps them"
     bob = auth(username="bob", password=USER)
     assert (await update(api, service, bob))[0] == 200
     assert kept() == bob["X-Registry-Auth"]
     assert (await update(api, service, {}, "&registryAuthFrom=previous-spec"))[0] == 200
     assert kept() == ALICE["X-Registry-Auth"]
-    assert {task["ID"] for task in await api.get("/tasks")} == tasks, "no task is replaced for it"
+    assert {task["ID"] for task in await api.get("/tasks")} == tasks, (
+        "new credentials restart no task"
+    )
 
     assert (await update(api, service, {}, "&registryAuthFrom=x"))[0] == 400
     assert (await update(api, service, {"X-Registry-Auth": "bm8="}))[0] == 400
 
 
-async def test_who_is_nobody_sends_no_password(api: Caller, backend: MemoryBackend) -> None:
+async def test_anonymous_credentials_are_not_stored(api: Caller, backend: MemoryBackend) -> None:
     for nobody in (auth(), {"X-Registry-Auth": "bnVsbA=="}):
         service = await create(api, nobody)
         assert not backend.snapshot().services[ServiceId(service)].spec.task.registry_auth

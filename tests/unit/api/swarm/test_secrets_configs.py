@@ -1,4 +1,4 @@
-"""Secrets and configs, as Docker's clients write and read them."""
+"""Creating, reading, rotating and deleting secrets and configs through the API."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def reference(kind: str, identifier: str, name: str, target: str = "") -> dict[s
     return {"File": file, f"{kind}ID": identifier, f"{kind}Name": name}
 
 
-async def test_a_secret_shows_no_data(api: Caller) -> None:
+async def test_secret_data_is_not_returned(api: Caller) -> None:
     secret = await create(api, "secret", "key", Labels={"a": "b"})
     view = await api.get("/secrets/key")
     assert view["ID"] == secret
@@ -38,7 +38,7 @@ async def test_a_secret_shows_no_data(api: Caller) -> None:
     assert await api.get("/configs") == []
 
 
-async def test_a_config_is_read_back_as_it_was_written(api: Caller) -> None:
+async def test_config_data_round_trips(api: Caller) -> None:
     data = bytes(range(256))
     await create(api, "config", "page", data=data, Templating={"Name": "golang"})
     sent = spec("page", data, Templating={"Name": "golang"})
@@ -48,7 +48,7 @@ async def test_a_config_is_read_back_as_it_was_written(api: Caller) -> None:
     assert (await api.get("/configs/same"))["Spec"]["Data"] == b64encode(data).decode()
 
 
-async def test_only_labels_change(api: Caller) -> None:
+async def test_update_changes_only_labels(api: Caller) -> None:
     await create(api, "secret", "key")
     version = str((await api.get("/secrets/key"))["Version"]["Index"])
     await api.post("/secrets/key/update", {"Name": "key", "Labels": {"a": "b"}}, version=version)
@@ -71,7 +71,7 @@ async def test_only_labels_change(api: Caller) -> None:
         ("config", spec("key", b""), 400, "must be larger than 0"),
         ("secret", spec("-key"), 400, "invalid name, only 64 [a-zA-Z0-9-_.] characters"),
         ("secret", spec("k" * 65), 400, "invalid name"),
-        ("secret", {"Name": "key", "Data": "a"}, 400, "no base64"),
+        ("secret", {"Name": "key", "Data": "a"}, 400, "expected base64"),
         ("secret", spec("key", Driver={"Name": "vault"}), 501, "plugins"),
         ("config", spec("key", Templating={"Name": "jinja"}), 400, "'golang'"),
         ("config", spec("key", b"{{if 1}}", Templating=GOLANG), 501, "{{if 1}} is not supported"),
@@ -84,19 +84,19 @@ async def test_only_labels_change(api: Caller) -> None:
         ("secret", spec("taken"), 409, "AlreadyExists desc = secret taken already exists"),
     ],
 )
-async def test_what_is_refused(
+async def test_create_rejects_invalid_spec(
     api: Caller, kind: str, body: dict[str, object], status: int, message: str
 ) -> None:
     await create(api, "secret", "taken")
     assert message in await api.refused("POST", f"/{kind}s/create", status, body)
 
 
-async def test_largest_are_taken(api: Caller) -> None:
+async def test_create_accepts_maximum_size(api: Caller) -> None:
     await create(api, "secret", "key", data=bytes(SECRET_BYTES_MAX - 1))
     await create(api, "config", "key", data=bytes(CONFIG_BYTES_MAX - 1))
 
 
-async def test_a_service_uses_them(api: Caller) -> None:
+async def test_delete_is_rejected_while_a_service_uses_the_object(api: Caller) -> None:
     secret, config = await create(api, "secret", "key"), await create(api, "config", "page")
     secrets, configs = (
         [reference("Secret", secret, "key")],
@@ -117,21 +117,21 @@ async def test_a_service_uses_them(api: Caller) -> None:
 
 
 async def in_use(api: Caller, service: str) -> str:
-    """Return the id of the secret that a service has."""
+    """Return the ID of the secret that a service refers to."""
     view = await api.get(f"/services/{service}")
     (used,) = view["Spec"]["TaskTemplate"]["ContainerSpec"]["Secrets"]
     assert used["SecretName"] == "key"
     return str(used["SecretID"])
 
 
-async def test_new_data_goes_to_all_services_and_back(api: Caller) -> None:
+async def test_rotation_and_rollback_update_all_services(api: Caller) -> None:
     first = await create(api, "secret", "key", Labels={"a": "b"})
     for name in ("web", "db"):
         body = container(Secrets=[reference("Secret", first, "key")])
         await api.post("/services/create", {**body, "Name": name}, 201)
     path = "/hivewire/secrets/key"
     text = await api.refused("POST", f"{path}/rollback", 400, {})
-    assert text.endswith("secret key has no version to go back to")
+    assert text.endswith("secret key has no previous version to roll back to")
     answer = await api.post(f"{path}/replace", {"Data": "Mg=="})
     second = answer["ID"]
     assert len(answer["Services"]) == 2
@@ -150,7 +150,7 @@ async def test_new_data_goes_to_all_services_and_back(api: Caller) -> None:
     await api.delete("/secrets/key@1", 204)
 
 
-async def test_an_earlier_version_that_a_service_went_back_to_is_kept(api: Caller) -> None:
+async def test_earlier_version_is_kept_while_a_service_uses_it(api: Caller) -> None:
     first = await create(api, "secret", "key")
     await api.post("/services/create", container(Secrets=[reference("Secret", first, "key")]), 201)
     await api.post("/hivewire/secrets/key/replace", {"Data": "Mg=="})
@@ -163,7 +163,7 @@ async def test_an_earlier_version_that_a_service_went_back_to_is_kept(api: Calle
     assert names == ["key", "key@1", "key@2"]
 
 
-async def test_a_name_that_was_removed_goes_on_counting(api: Caller) -> None:
+async def test_revision_numbers_continue_after_name_is_reused(api: Caller) -> None:
     await create(api, "config", "page")
     for data in ("Mg==", "Mw=="):
         await api.post("/hivewire/configs/page/replace", {"Data": data})
@@ -172,7 +172,7 @@ async def test_a_name_that_was_removed_goes_on_counting(api: Caller) -> None:
         await create(api, "config", "page")
 
 
-async def test_references_are_checked(api: Caller) -> None:
+async def test_invalid_references_are_rejected(api: Caller) -> None:
     key = await create(api, "secret", "key")
     for secrets, message in (
         ([reference("Secret", "x", "gone")], "desc = secret not found: gone"),
@@ -181,7 +181,7 @@ async def test_references_are_checked(api: Caller) -> None:
         ([{"SecretID": key, "SecretName": "key"}], "invalid file target name provided"),
         ([{"SecretName": "key"}], "malformed secret reference"),
         ([{**reference("Secret", key, "key"), "File": {"Name": "key", "UID": "bin"}}],
-         "'bin' is no number of a user"),
+         "'bin': expected a numeric user"),
     ):  # fmt: skip
         body = container(Secrets=secrets)
         assert message in await api.refused("POST", "/services/create", 400, body)

@@ -1,4 +1,4 @@
-"""Services over HTTP: what reads back, what is refused, what an update changes."""
+"""Creating, inspecting, updating and deleting services through the API."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def create(api: Caller, spec: object) -> ServiceId:
     return ServiceId(answer["ID"])
 
 
-async def test_what_the_docker_cli_sends_is_understood(api: Caller, backend: MemoryBackend) -> None:
+async def test_create_accepts_docker_cli_request(api: Caller, backend: MemoryBackend) -> None:
     network = (await api.post("/networks/create", {"Name": "ov0"}, 201))["Id"]
     service_id = await create(api, {
         "Name": "full", "Labels": {"svc": "l"},
@@ -87,7 +87,7 @@ async def test_what_the_docker_cli_sends_is_understood(api: Caller, backend: Mem
     assert view["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"] == "host:latest"
 
 
-async def test_docker_py_sends_keys_in_other_case(api: Caller, backend: MemoryBackend) -> None:
+async def test_create_accepts_keys_in_any_case(api: Caller, backend: MemoryBackend) -> None:
     service_id = await create(api, {
         "name": "py", "taskTemplate": {"containerspec": {"image": "host", "args": ["x"],
                                                          "LABELS": {"Image": "kept"}}},
@@ -104,7 +104,9 @@ async def test_docker_py_sends_keys_in_other_case(api: Caller, backend: MemoryBa
     assert view["Labels"] == {}
 
 
-async def test_defaults(api: Caller, backend: MemoryBackend) -> None:
+async def test_defaults_are_applied_and_shown_on_request(
+    api: Caller, backend: MemoryBackend
+) -> None:
     service_id = await create(api, service_spec("web", Mode={"Replicated": {}}))
     spec = backend.snapshot().services[service_id].spec
     assert (spec.mode, spec.replicas) == (ServiceMode.REPLICATED, 1)
@@ -119,7 +121,7 @@ async def test_defaults(api: Caller, backend: MemoryBackend) -> None:
     assert full["TaskTemplate"]["ContainerSpec"]["StopGracePeriod"] == 10_000_000_000
 
 
-async def test_options_of_containers_are_read_back(api: Caller) -> None:
+async def test_container_options_round_trip(api: Caller) -> None:
     options = {
         "Groups": ["audio"], "Ulimits": [{"Name": "nofile", "Soft": 10, "Hard": -1}],
         "CapabilityAdd": ["CAP_NET_ADMIN"], "CapabilityDrop": ["ALL"], "Init": True,
@@ -132,7 +134,7 @@ async def test_options_of_containers_are_read_back(api: Caller) -> None:
     assert options.items() <= task["Spec"]["ContainerSpec"].items()
 
 
-async def test_a_service_without_name_gets_one(api: Caller) -> None:
+async def test_name_is_generated_when_omitted(api: Caller) -> None:
     service_id = await create(api, service_spec(""))
     assert (await api.get(f"/services/{service_id}"))["Spec"]["Name"] == f"service-{service_id[:8]}"
 
@@ -142,7 +144,9 @@ async def test_a_service_without_name_gets_one(api: Caller) -> None:
     [("host", "host"), ("host:latest", "host"), ("host@sha256:" + "a" * 64, "host"),
      ("/srv/rootfs", "/srv/rootfs"), ("nginx:1.27", "nginx:1.27"), ("r.example:5000/a/b",) * 2],
 )  # fmt: skip
-async def test_images(api: Caller, backend: MemoryBackend, image: str, typed: str) -> None:
+async def test_image_name_is_normalized(
+    api: Caller, backend: MemoryBackend, image: str, typed: str
+) -> None:
     service_id = await create(api, container(Image=image))
     assert backend.snapshot().services[service_id].spec.task.image == typed
 
@@ -163,7 +167,7 @@ def _secret_of(user: str) -> dict[str, object]:
 
 
 LONG = "9" * 5000
-"""Digits that `int` does not take."""
+"""More digits than `int` accepts."""
 REFUSED = [
     (service_spec("a b"), 400, "DNS name component"),
     (service_spec("-a"), 400, "DNS name component"),
@@ -171,11 +175,11 @@ REFUSED = [
     (service_spec("a" * 64), 400, "63 characters or fewer"),
     (service_spec("a" * 62 + "!"), 400, "DNS name component"),
     (service_spec(Mode={"Replicated": {"Replicas": -1}}), 400, "Replicas must be between"),
-    (service_spec(Mode={"Replicated": {"Replicas": 1.5}}), 400, "a whole number"),
+    (service_spec(Mode={"Replicated": {"Replicas": 1.5}}), 400, "an integer"),
     (service_spec(Mode={"Replicated": {"Replicas": 10_001}}), 400, "at most 10000"),
     (service_spec(Mode={"Replicated": {}, "Global": {}}), 400, "only one service mode"),
     (service_spec(Mode={"Sometimes": {}}), 400, "unknown service mode"),
-    (service_spec(Mode={"GlobalJob": {}}, UpdateConfig={"Order": "stop-first"}), 400, "a job has"),
+    (service_spec(Mode={"GlobalJob": {}}, UpdateConfig={"Order": "stop-first"}), 400, "a job cannot"),
     (service_spec(Mode=5), 400, "Mode must be an object"),
     (service_spec(Labels={"a": None, "b": 1}), 400, "Labels.b must be a string"),
     (service_spec(TaskTemplate={}), 400, "image reference must be provided"),
@@ -189,22 +193,23 @@ REFUSED = [
      "Env: template expression {{if .Node.ID}} is not supported"),
     (container(Hostname="h-{{.Task.Place}}"), 400,
      "Hostname: unknown template field {{.Task.Place}}"),
-    (container(Hostname="a b"), 400, "no host name"),
-    (_task(Networks=[{"Target": "shop", "Aliases": ["a b"]}]), 400, "no host name"),
+    (container(Hostname="a b"), 400, "expected a hostname"),
+    (_task(Networks=[{"Target": "shop", "Aliases": ["a b"]}]), 400, "expected a hostname"),
     (container(Dir="tmp"), 400, "absolute path"),
-    (container(Hosts=["extra 10.0.0.1"]), 400, "no IP address"),
+    (container(Hosts=["extra 10.0.0.1"]), 400, "expected an IP address"),
     (container(StopSignal="SIGNOPE"), 400, "invalid stop signal"),
     (container(StopGracePeriod=-1), 400, "StopGracePeriod must be between"),
     (container(Mounts=[{"Type": "bind", "Source": "x", "Target": "/x"}]), 400, "absolute path"),
-    (container(ReadOnly=True), 501, "ReadOnly is offered to container images only"),
+    (container(ReadOnly=True), 501, "ReadOnly is supported only for container images"),
     (container(CapabilityDrop=["FLY"]), 400, 'unknown capability: "FLY"'),
     (container(Image="x", Ulimits=[{"Name": "n"}]), 400, "invalid ulimit type: n"),
     (container(Image="x", Ulimits=[{"Name": "cpu", "Soft": 2, "Hard": 1}]), 400, "ulimit soft"),
     (container(Image="x", Sysctls={"kernel.panic": "1"}), 400, "not in a separate kernel"),
-    (container(Privileges={"Seccomp": {"Mode": "unconfined"}}), 501, "unconfined is not offered"),
-    (container(DNSConfig={"Nameservers": ["ns1"]}), 400, "no IP address"),
-    (container(DNSConfig={"Nameservers": ["10.0.0.53"] * 4}), 400, "3 at most"),
-    (container(DNSConfig={"Options": ["a b"]}), 400, "not one word"),
+    (container(Privileges={"Seccomp": {"Mode": "unconfined"}}), 501,
+     "unconfined is not supported"),
+    (container(DNSConfig={"Nameservers": ["ns1"]}), 400, "expected an IP address"),
+    (container(DNSConfig={"Nameservers": ["10.0.0.53"] * 4}), 400, "at most 3 servers"),
+    (container(DNSConfig={"Options": ["a b"]}), 400, "expected a single word"),
     (_task(Resources={"Limits": {"NanoCPUs": 5}}), 400, "Must be at least 0.001"),
     (_task(Resources={"Limits": {"MemoryBytes": 5}}), 400, "Must be at least 4MiB"),
     (_task(Resources={"Limits": {"Pids": -1}}), 400, "Pids must be between 0 and"),
@@ -214,17 +219,17 @@ REFUSED = [
     (_task(Networks=[{"Target": "nope"}]), 404, "network nope not found"),
     (_task(Networks=[{"Target": "host"}, {"Target": "shop"}]), 400, "cannot be combined"),
     (_task(Networks=[{"Target": "bridge"}, {"Target": "none"}]), 400, "cannot be combined"),
-    ({**_ports({"TargetPort": 80}), **_task(Networks=[{"Target": "host"}])}, 400, "own ports"),
+    ({**_ports({"TargetPort": 80}), **_task(Networks=[{"Target": "host"}])}, 400, "host's ports"),
     (_task(Networks=[{"Target": "ingress"}]), 400, "ingress network"),
     (_task(Networks=[{"Target": "shop"}, {"Target": "shop"}]), 400, "more than once"),
     (_task(Networks=[{"Target": "shop", "DriverOpts": {"x": "y"}}]), 501, "DriverOpts"),
     (_task(Runtime="plugin"), 501, "plugin"),
-    (_task(LogDriver={"Name": "gelf"}), 501, 'logging driver "gelf" is not offered'),
+    (_task(LogDriver={"Name": "gelf"}), 501, 'logging driver "gelf" is not supported'),
     (_task(LogDriver={"Options": {"max-size": "10x"}}), 400, "invalid max-size"),
     (_task(LogDriver={"Options": {"max-file": "0"}}), 400, "max-file must be"),
     (_task(LogDriver={"Options": {"max-file": LONG}}), 400, "max-file must be"),
     (_task(LogDriver={"Options": {"max-size": LONG}}), 400, "invalid max-size"),
-    (_secret_of(LONG), 400, "no number of a user or group"),
+    (_secret_of(LONG), 400, "expected a numeric user or group ID"),
     (_task(LogDriver={"Options": {"colour": "x"}}), 400, "unknown log opt 'colour'"),
     (service_spec(UpdateConfig={"Order": "last"}), 400, "unrecognized update order last"),
     (service_spec(UpdateConfig={"FailureAction": "x"}), 400, "unrecognized update failure action"),
@@ -249,7 +254,7 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("spec", "status", "message"), REFUSED)
-async def test_create_refuses(
+async def test_create_rejects_invalid_spec(
     api: Caller, backend: MemoryBackend, spec: object, status: int, message: str
 ) -> None:
     await api.post("/networks/create", {"Name": "shop"}, 201)
@@ -260,7 +265,7 @@ async def test_create_refuses(
     assert backend.snapshot() is before
 
 
-async def test_update_replaces_the_spec_and_keeps_the_one_before(api: Caller) -> None:
+async def test_update_replaces_spec_and_keeps_previous_spec(api: Caller) -> None:
     await create(api, service_spec())
     old = await api.get("/services/web")
     assert "PreviousSpec" not in old
@@ -280,8 +285,8 @@ async def test_update_replaces_the_spec_and_keeps_the_one_before(api: Caller) ->
         assert text.endswith("update out of sequence")
 
 
-async def test_update_as_docker_29_sends_it(api: Caller) -> None:
-    """It names the rollback that it does not want; real engines take that like an absent one."""
+async def test_update_accepts_rollback_none(api: Caller) -> None:
+    """Docker 29 sends `rollback=none`, which the Docker Engine treats as an absent parameter."""
     await create(api, service_spec())
     old = await api.get("/services/web")
     version, spec = str(old["Version"]["Index"]), {**old["Spec"], "Labels": {"a": "b"}}
@@ -306,7 +311,7 @@ async def test_platforms_are_kept_for_the_scheduler(api: Caller, backend: Memory
     assert task["Spec"]["Placement"] == placement_json
 
 
-async def test_rollback(api: Caller) -> None:
+async def test_rollback_restores_previous_spec(api: Caller) -> None:
     await create(api, service_spec())
     old = await api.get("/services/web")
     version = str(old["Version"]["Index"])
@@ -327,7 +332,9 @@ async def test_rollback(api: Caller) -> None:
     ("change", "status"),
     [({"Name": "other"}, 501), ({"Mode": {"Global": {}}}, 501), ({"Name": ""}, 400)],
 )
-async def test_update_refuses(api: Caller, change: dict[str, object], status: int) -> None:
+async def test_update_rejects_rename_and_mode_change(
+    api: Caller, change: dict[str, object], status: int
+) -> None:
     await create(api, service_spec())
     view = await api.get("/services/web")
     spec = {**view["Spec"], **change}
@@ -337,7 +344,7 @@ async def test_update_refuses(api: Caller, change: dict[str, object], status: in
     await api.refused("POST", "/services/nope/update", 404, service_spec(), version=version)
 
 
-async def test_list_filters(api: Caller) -> None:
+async def test_list_applies_filters(api: Caller) -> None:
     first = await create(api, service_spec("web", Labels={"a": "b"}))
     await create(api, service_spec("webshop", Mode={"Global": {}}))
     for wanted, count in (
@@ -350,15 +357,13 @@ async def test_list_filters(api: Caller) -> None:
     await api.refused("GET", "/services", 400, filters='{"nome":["webs"]}')
 
 
-async def test_wishes_without_effect_are_told(api: Caller) -> None:
+async def test_ignored_log_option_produces_warning(api: Caller) -> None:
     driver = {"Name": "json-file", "Options": {"tag": "x", "max-size": "1m"}}
     answer = await api.post("/services/create", _task(LogDriver=driver), 201)
-    assert answer["Warnings"] == [
-        "TaskTemplate.LogDriver.Options.tag is kept, but has no effect yet"
-    ]
+    assert answer["Warnings"] == ["TaskTemplate.LogDriver.Options.tag is stored, but has no effect"]
 
 
-async def test_unknown_fields_are_told(api: Caller) -> None:
+async def test_unknown_fields_produce_warnings(api: Caller) -> None:
     ports = [{"TargetPort": 80, "targetport ": 81}]
     spec = service_spec(
         Replicas_=2, Labels={"any": "key"}, EndpointSpec={"Ports": ports}, endpointspecs={}
@@ -373,14 +378,14 @@ async def test_unknown_fields_are_told(api: Caller) -> None:
     assert len((await api.post("/services/create", many, 201))["Warnings"]) == 10
 
 
-async def test_delete(api: Caller) -> None:
+async def test_delete_removes_service_and_tasks(api: Caller) -> None:
     await create(api, service_spec())
     await api.delete("/services/web")
     assert await api.refused("DELETE", "/services/web", 404) == "service web not found"
     assert await api.get("/tasks") == []
 
 
-async def test_endpoint_shows_what_was_allocated(api: Caller) -> None:
+async def test_endpoint_shows_allocated_port_and_vip(api: Caller) -> None:
     await api.post("/networks/create", {"Name": "shop"}, 201)
     await create(api, service_spec(Networks=[{"Target": "shop"}],
                                    EndpointSpec={"Ports": [{"TargetPort": 80}]}))  # fmt: skip
@@ -392,7 +397,7 @@ async def test_endpoint_shows_what_was_allocated(api: Caller) -> None:
     assert endpoint["VirtualIPs"][0]["Addr"] == "10.0.0.2/24"
 
 
-async def test_limits_that_a_node_cannot_keep_are_warned_of(
+async def test_limits_produce_warning_when_node_lacks_cgroups(
     api: Caller, backend: MemoryBackend
 ) -> None:
     def without(name: str, index: int) -> PutNode:
@@ -407,7 +412,7 @@ async def test_limits_that_a_node_cannot_keep_are_warned_of(
     limited = _task(Resources={"Limits": {"MemoryBytes": 1 << 26}})
     answer = await api.post("/services/create", limited, 201)
     (warning,) = answer["Warnings"]
-    assert "no effect on w1, w2: no control groups" in warning
+    assert "no effect on w1, w2: cgroups are not available" in warning
     service = await api.get(f"/services/{answer['ID']}")
     path, version = f"/services/{answer['ID']}/update", str(service["Version"]["Index"])
     assert await api.post(path, limited, version=version) == {"Warnings": [warning]}
@@ -419,7 +424,9 @@ async def test_limits_that_a_node_cannot_keep_are_warned_of(
         assert (await api.post("/services/create", spec, 201))["Warnings"] is None
 
 
-async def test_a_user_that_no_node_has_is_warned_of(api: Caller, backend: MemoryBackend) -> None:
+async def test_user_produces_warning_when_no_node_supports_it(
+    api: Caller, backend: MemoryBackend
+) -> None:
     (node,) = backend.snapshot().nodes.values()
     poor = replace(node.description, features=frozenset({Feature.LIMITS}))
     await backend.propose([PutNode(replace(node, description=poor))])
@@ -438,7 +445,7 @@ async def test_a_user_that_no_node_has_is_warned_of(api: Caller, backend: Memory
         assert (await api.post("/services/create", spec, 201))["Warnings"] is None
 
 
-async def test_images_that_no_node_can_run_are_warned_of(
+async def test_image_produces_warning_when_no_node_supports_it(
     api: Caller, backend: MemoryBackend
 ) -> None:
     (node,) = backend.snapshot().nodes.values()
@@ -451,7 +458,7 @@ async def test_images_that_no_node_can_run_are_warned_of(
     assert (await api.post("/services/create", process, 201))["Warnings"] is None
 
 
-async def test_ports_that_do_not_answer_on_the_host_are_warned_of(
+async def test_privileged_port_produces_warning_when_rootless(
     api: Caller, backend: MemoryBackend
 ) -> None:
     backend.published_port_min = 1024
@@ -459,8 +466,8 @@ async def test_ports_that_do_not_answer_on_the_host_are_warned_of(
     ports = [low, {**low, "PublishedPort": 8080}, {**low, "PublishedPort": 0},
              {**low, "PublishedPort": 81, "PublishMode": "host"}]  # fmt: skip
     (warning,) = (await api.post("/services/create", _ports(*ports), 201))["Warnings"]
-    assert warning.startswith("port 80/tcp does not answer at this machine's 127.0.x.y addresses")
-    assert "ports below 1024 need root" in warning
+    assert warning.startswith("port 80/tcp is not reachable at this host's 127.0.x.y addresses")
+    assert "ports below 1024 require root" in warning
 
 
 async def test_dry_run_checks_and_changes_nothing(api: Caller) -> None:

@@ -1,4 +1,4 @@
-"""Tasks, as clients poll them while they wait for a service."""
+"""Listing and inspecting tasks, as clients do while they wait for a service to converge."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.unit.api.caller import Caller, filters, service_spec
 
 @pytest.fixture
 async def web(api: Caller) -> str:
-    """Return the id of a service of two tasks in the network shop."""
+    """Create a service with two tasks on the network `shop`, and return its ID."""
     await api.post("/networks/create", {"Name": "shop"}, 201)
     spec = service_spec(
         Mode={"Replicated": {"Replicas": 2}},
@@ -31,7 +31,7 @@ async def web(api: Caller) -> str:
     return str((await api.post("/services/create", spec, 201))["ID"])
 
 
-async def test_a_running_task(api: Caller, web: str) -> None:
+async def test_running_task_shows_status_ports_and_addresses(api: Caller, web: str) -> None:
     first, second = await api.get("/tasks")
     assert {first["Slot"], second["Slot"]} == {1, 2}
     task = await api.get(f"/tasks/{first['ID']}")
@@ -51,7 +51,7 @@ async def test_a_running_task(api: Caller, web: str) -> None:
     assert attachment["Addresses"] == [f"10.0.1.{10 + task['Slot']}/24"]
 
 
-async def test_filters(api: Caller, web: str) -> None:
+async def test_list_applies_filters(api: Caller, web: str) -> None:
     (first, _) = await api.get("/tasks")
     for wanted, count in (
         ({"service": [web]}, 2), ({"service": ["web"]}, 2), ({"service": ["nope"]}, 0),
@@ -66,7 +66,7 @@ async def test_filters(api: Caller, web: str) -> None:
 
 
 @pytest.mark.usefixtures("web")
-async def test_a_task_that_never_started(api: Caller, backend: MemoryBackend) -> None:
+async def test_rejected_task_shows_error_and_exit_code(api: Caller, backend: MemoryBackend) -> None:
     (task, _) = [t for _, t in sorted(backend.snapshot().tasks.items())]
     failed = TaskStatus(TaskState.REJECTED, 1.0, "preparing", "command not found", 127)
     await backend.propose([ReportStatus(task.id, task.node, failed)])
@@ -76,10 +76,10 @@ async def test_a_task_that_never_started(api: Caller, backend: MemoryBackend) ->
     assert status["PortStatus"] == {}
 
 
-async def test_an_ended_task_is_wanted_no_more(
+async def test_exited_task_has_desired_state_shutdown(
     api: Caller, backend: MemoryBackend, web: str
 ) -> None:
-    """As Swarm says it: who waits for a one-shot task filters by its desired state."""
+    """As with Swarm, clients that wait for a one-shot task filter by its desired state."""
     (task, _) = backend.snapshot().tasks.values()
     ended = TaskStatus(TaskState.COMPLETE, backend.now() + 60.0, "finished")
     await backend.commit([ReportStatus(task.id, task.node, ended)])
@@ -91,7 +91,7 @@ async def test_an_ended_task_is_wanted_no_more(
         assert len(await api.get("/tasks", filters=wanted)) == 1
 
 
-async def test_services_and_nodes_are_found_by_their_whole_names(api: Caller, web: str) -> None:
+async def test_filters_require_full_service_and_node_names(api: Caller, web: str) -> None:
     await api.post("/services/create", service_spec("web2"), 201)
     (node,) = await api.get("/nodes")
     for name in ("web", web, web[:9]):
@@ -102,7 +102,7 @@ async def test_services_and_nodes_are_found_by_their_whole_names(api: Caller, we
         assert await api.get("/tasks", filters=filters(**{kind: ["we"]})) == []
 
 
-async def test_out_of_date_tasks_are_told_apart(
+async def test_up_to_date_filter_excludes_outdated_tasks(
     api: Caller, backend: MemoryBackend, web: str
 ) -> None:
     (task, _) = [t for _, t in sorted(backend.snapshot().tasks.items())]
@@ -115,9 +115,7 @@ async def test_out_of_date_tasks_are_told_apart(
     assert len(current) == 2
 
 
-async def test_a_node_s_tasks_include_those_that_wait_for_it(
-    backend: MemoryBackend, web: str
-) -> None:
+async def test_node_filter_includes_pending_tasks(backend: MemoryBackend, web: str) -> None:
     task = next(iter(backend.snapshot().tasks.values()))
     other = replace(task.spec, user="other")
     waiting = replace(task, id=TaskId("w"), status=TaskStatus(TaskState.PENDING), spec=other)

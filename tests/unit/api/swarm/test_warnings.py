@@ -1,4 +1,4 @@
-"""What a user is told of wishes that some nodes cannot fulfil."""
+"""Users are warned when a host process occupies a published port."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ SPEC = ServiceSpec(
 )
 
 
-def test_nodes_where_a_program_has_the_published_port_are_named() -> None:
+def test_warning_names_nodes_with_port_conflict() -> None:
     (warning,) = capability_warnings(SPEC, Snapshot(nodes=NODES), MemoryBackend().engine_info())
     assert warning.startswith("port 22/tcp is in use on m1 (sshd), w1: ")
 
 
-def test_a_task_says_that_its_node_does_not_take_the_port() -> None:
+def test_task_error_reports_port_conflict() -> None:
     service = Service(ServiceId("s"), SPEC, endpoint=Endpoint(SPEC.ports))
     task = Task(
         TaskId("t"), service.id, "web", SPEC.task, slot=1, node=NodeId("a"),
@@ -42,4 +42,4 @@ def test_a_task_says_that_its_node_does_not_take_the_port() -> None:
     snapshot = Snapshot(nodes=NODES, services={service.id: service}, tasks=tasks_of([task]))
     status = task_view(task, snapshot)["Status"]
     assert isinstance(status, dict)
-    assert status["Err"] == "port taken on this node: 22/tcp (sshd)"
+    assert status["Err"] == "port already in use on this node: 22/tcp (sshd)"
