@@ -1,27 +1,27 @@
-"""Compose files -> what the API is asked for: the part of `docker stack deploy` that thinks.
+"""Translates Compose files into Engine API requests, like the client side of `docker stack deploy`.
 
-Pure: files come in through a function that reads them, requests go out as JSON. The objects are the
-same that Docker's client makes, so either client can manage a stack.
+The package is pure: files are read through a callback, and requests are returned as JSON. The
+resulting objects match those that Docker's client creates, so either client can manage a stack.
 
     reader -> interpolation -> schema -> project (extends, include, merge) -> stack (translate)
 
 Modules:
-    environment: Variables: `.env` and `env_file` texts, and the environment of a service (pure).
-    fields: What readers of services and objects share: Docker's JSON without what is empty (pure).
-    ignored: Keys that a cluster of nodes has no use for, and what happens instead (pure).
-    interpolation: `$VAR`, `${VAR:-default}` and the like in the texts of a tree (pure).
-    merge: Joins what several files say of one project (pure).
-    mounts: `volumes`, `tmpfs` and `shm_size` of a service -> its mounts (pure).
-    objects: Networks, secrets and configs of a project -> what the API takes (pure).
-    plan: What a deployment changes: objects to create, update and remove, and in which fields
+    environment: Parses `.env` and `env_file` files, and builds the environment of a service (pure).
+    fields: Helpers for translating Compose values into Docker's JSON (pure).
+    ignored: Reports the Compose service keys that have no effect in a cluster (pure).
+    interpolation: Interpolates variables such as `$VAR` and `${VAR:-default}` in Compose files
         (pure).
-    ports: `ports` of a service -> the ports of its endpoint (pure).
-    project: Compose files -> one project: read, filled in, checked, extended and merged.
-    reader: YAML text -> tree, and back. The only door to PyYAML.
+    merge: Merges several Compose files into one project (pure).
+    mounts: Translates a service's `volumes`, `tmpfs` and `shm_size` into mounts (pure).
+    objects: Translates a project's networks, secrets and configs into API requests (pure).
+    plan: Compares deployed and desired specs, and formats the changes of a stack deployment (pure).
+    ports: Translates a service's `ports` into published ports (pure).
+    project: Loads Compose files into one project: parses, interpolates, validates and merges them
+        (pure).
+    reader: Parses and writes YAML. This is the only module that imports PyYAML.
     schema: Validates a Compose file against the JSON Schema of the Compose specification (pure).
-    service: A service of a Compose file -> the spec that the API takes (pure).
-    stack: A project -> all that a stack needs from the API, as `docker stack deploy` asks for it
+    service: Translates a Compose service into a service spec in Docker's JSON (pure).
+    stack: Translates a Compose project into all the API requests that deploy it as a stack (pure).
+    tree: A YAML tree that records the location of each value, so that errors can name a line
         (pure).
-    tree: What a Compose file says, with the place of every value, so that any complaint can name
-        its line.
 """

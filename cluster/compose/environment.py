@@ -1,4 +1,4 @@
-"""Variables: `.env` and `env_file` texts, and the environment of a service (pure)."""
+"""Parses `.env` and `env_file` files, and builds the environment of a service (pure)."""
 
 from __future__ import annotations
 
@@ -18,13 +18,17 @@ _ESCAPES = {"n": "\n", "r": "\r", "t": "\t"}
 
 
 def read_env(text: str, file: str, variables: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that a file sets, by the specification's rules.
+    """Parse an environment file according to the Compose specification.
 
-    Quotes are taken off, variables are filled in except between single quotes, and a name alone
-    takes its value from `variables`, if it is there.
+    Quotes are removed, and variables are interpolated except within single quotes.
+
+    Args:
+        text: Content of the file.
+        file: Name of the file, for error messages.
+        variables: Values for interpolation, and for lines that consist of only a name.
 
     Raises:
-        ComposeError: with the line that makes no sense.
+        ComposeError: If a line is malformed or its interpolation fails.
     """
     found: dict[str, str] = {}
     position = 0
@@ -37,7 +41,9 @@ def read_env(text: str, file: str, variables: Mapping[str, str]) -> dict[str, st
         location = Location(file, text.count("\n", 0, position) + 1)
         match = _LINE.match(text, position)
         if match is None:
-            raise ComposeError([Problem(location, "", f"{line[:40]!r} is no NAME=VALUE")])
+            raise ComposeError(
+                [Problem(location, "", f"invalid line {line[:40]!r}: expected NAME=VALUE")]
+            )
         position = match.end()
         name, value = match["name"], match["value"]
         if value is None:
@@ -63,7 +69,7 @@ def _value(text: str, variables: Mapping[str, str]) -> str:
 
 
 def read_raw_env(text: str) -> dict[str, str]:
-    """Return the variables of a file in the format `raw`: each line as it stands."""
+    """Parse an environment file in the `raw` format, without unquoting or interpolation."""
     lines = [line for line in text.splitlines() if line.strip() and not line.startswith("#")]
     return {name: value for name, _, value in (line.partition("=") for line in lines)}
 
@@ -71,10 +77,13 @@ def read_raw_env(text: str) -> dict[str, str]:
 def service_environment(
     service: YamlNode, files: Mapping[str, str], variables: Mapping[str, str]
 ) -> list[str]:
-    """Return `NAME=VALUE` lines in order of names.
+    """Return a service's environment as sorted `NAME=VALUE` strings.
 
-    files: what the service's env_file say. A name without a value takes it from `variables`; if it
-    is not there either, the name stands alone, and the API takes its value for empty.
+    Args:
+        service: The service definition. Its `environment` key overrides `files`.
+        files: The variables from the service's `env_file` entries.
+        variables: Values for entries that have only a name. An entry that is not found here is
+            returned without `=`, which the API treats as an empty value.
     """
     found: dict[str, str | None] = dict(files)
     for name, value in as_mapping(service.at("environment"), "=").entries().items():

@@ -1,4 +1,4 @@
-"""What readers of services and objects share: Docker's JSON without what is empty (pure)."""
+"""Helpers for translating Compose values into Docker's JSON (pure)."""
 
 from __future__ import annotations
 
@@ -10,37 +10,41 @@ from cluster.compose.tree import YamlNode
 Json = dict[str, object]
 
 STACK_LABEL = "com.docker.stack.namespace"
-"""By this label both clients know what belongs to a stack."""
+"""The label by which both Docker's client and hivewire identify the objects of a stack."""
 IMAGE_LABEL = "com.docker.stack.image"
 
 
 def scoped(stack: str, name: str) -> str:
-    """Return the cluster's name of something in a stack."""
+    """Return the cluster-wide name of an object in a stack: `STACK_NAME`."""
     return f"{stack}_{name}"
 
 
 def non_empty(**fields: object) -> Json:
-    """Return the fields that say something: no null, false, 0, and nothing empty."""
+    """Return the keyword arguments as a JSON object, without null, false, 0 or empty values."""
     return {key: value for key, value in fields.items() if value}
 
 
 def texts(node: YamlNode) -> list[YamlNode]:
-    """Return one text, or a list of them, as a list."""
+    """Normalize a value that may be null, a single scalar or a list to a list of nodes."""
     if isinstance(node.value, list):
         return node.value
     return [] if node.is_null else [node]
 
 
 def words(node: YamlNode) -> list[str]:
-    """Return a command: a list as it is, a line split as a shell does."""
+    """Return a command as an argument list, splitting a string by shell quoting rules.
+
+    Raises:
+        ComposeError: If the string has unbalanced quotes or ends in an escape character.
+    """
     if isinstance(node.value, list):
         return [item.text() for item in node.value]
     try:
         return shlex.split(node.text())
     except ValueError as error:
-        raise node.error(f"no command line: {error}") from None
+        raise node.error(f"invalid command line: {error}") from None
 
 
 def labels(node: YamlNode) -> dict[str, str]:
-    """Return labels from a mapping or a list."""
+    """Return the key-value pairs of a mapping or of a list of `KEY=VALUE` strings."""
     return {key: value.text() for key, value in as_mapping(node, "=").entries().items()}

@@ -1,4 +1,4 @@
-"""Keys that a cluster of nodes has no use for, and what happens instead (pure)."""
+"""Reports the Compose service keys that have no effect in a cluster (pure)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`$VAR`, `${VAR:-default}` and the like in the texts of a tree (pure).
+"""Interpolates variables such as `$VAR` and `${VAR:-default}` in Compose files (pure).
 
 Source: the Compose specification, "Interpolation".
 """
@@ -14,11 +14,17 @@ _NAME = re.compile(r"[_a-zA-Z][_a-zA-Z0-9]*")
 _BRACED = re.compile(r"([_a-zA-Z][_a-zA-Z0-9]*)(?:(:?)([-?+])(.*))?", re.DOTALL)
 _BRACE = re.compile(r"\$\{|\}")
 DEPTH_MAX = 16
-"""Variables in defaults of variables."""
+"""Maximum nesting depth of variables within default values."""
 
 
 def interpolate(tree: YamlNode, variables: Mapping[str, str], problems: Problems) -> YamlNode:
-    """Return the tree with the variables in its values filled in; keys stay as they are."""
+    """Return a copy of a YAML tree with variables substituted in its values, but not in its keys.
+
+    Args:
+        tree: The parsed file.
+        variables: Variable values by name.
+        problems: Receives interpolation errors. The affected values are left unchanged.
+    """
     value = tree.value
     if isinstance(value, dict):
         return tree.with_value({k: interpolate(v, variables, problems) for k, v in value.items()})
@@ -34,10 +40,15 @@ def interpolate(tree: YamlNode, variables: Mapping[str, str], problems: Problems
 
 
 def substitute(text: str, variables: Mapping[str, str], depth: int = 0) -> str:
-    """Return a text with its variables filled in.
+    """Return a string with its variable references replaced.
+
+    Args:
+        text: The string to interpolate.
+        variables: Variable values by name. An unset variable expands to an empty string.
+        depth: Current nesting depth, used for recursion.
 
     Raises:
-        ValueError: a variable that is needed is not set, or a `$` starts nothing.
+        ValueError: If a required variable is not set, or a `$` does not start a valid reference.
     """
     if depth > DEPTH_MAX:
         raise ValueError(f"variables nested deeper than {DEPTH_MAX} levels")
@@ -58,12 +69,14 @@ def substitute(text: str, variables: Mapping[str, str], depth: int = 0) -> str:
             filled.append(variables.get(name[0], ""))
             position = name.end()
         else:
-            raise ValueError(f"{text[dollar:][:12]!r} is no variable: write $$ for a plain $")
+            raise ValueError(
+                f"invalid variable reference {text[dollar:][:12]!r}: write $$ for a literal $"
+            )
     return "".join([*filled, text[position:]])
 
 
 def _closing_brace(text: str, start: int) -> int:
-    """Return where the `${` at `start` ends; those inside it end first."""
+    """Return the index of the brace that closes the `${` at `start`, allowing for nesting."""
     depth = 0
     for mark in _BRACE.finditer(text, start):
         depth += -1 if mark[0] == "}" else 1
@@ -73,10 +86,10 @@ def _closing_brace(text: str, start: int) -> int:
 
 
 def _braced(text: str, variables: Mapping[str, str], depth: int) -> str:
-    """Return what `${text}` stands for; a word that is not needed is not looked at."""
+    """Evaluate `${text}`. A default or alternative value is interpolated only if it is used."""
     parts = _BRACED.fullmatch(text)
     if parts is None:
-        raise ValueError(f"'${{{text[:20]}}}' is no variable: write $$ for a plain $")
+        raise ValueError(f"invalid variable reference '${{{text[:20]}}}': write $$ for a literal $")
     name, colon, operator, word = parts.groups()
     value = variables.get(name)
     is_present = bool(value) if colon else value is not None

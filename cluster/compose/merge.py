@@ -1,7 +1,7 @@
-"""Joins what several files say of one project (pure).
+"""Merges several Compose files into one project (pure).
 
-Source: the Compose specification, "Merge": mappings are joined key by key, lists are appended, a
-few lists are sets by a key of their items, and commands are replaced.
+Source: the Compose specification, "Merge". Mappings are merged key by key and lists are appended.
+Some lists are deduplicated by a key of their items, and commands are replaced.
 """
 
 from __future__ import annotations
@@ -16,14 +16,17 @@ _MAPPINGS: Mapping[str, str] = {
     "environment": "=", "labels": "=", "sysctls": "=", "annotations": "=",
     "depends_on": "", "networks": "",
 }  # fmt: skip
-"""Keys whose list form is a mapping in short, and what stands between key and value."""
+"""Keys whose list form is shorthand for a mapping, with the separator between key and value."""
 _SERVICE_KEY = re.compile(r"services\.[^.]+\.(?:deploy\.)?([a-z_]+)")
 
 
 def merge(earlier: YamlNode, later: YamlNode, path: str = "") -> YamlNode:
-    """Return what both say together; where they differ, the later one counts.
+    """Merge two YAML trees according to Compose's rules.
 
-    path: of both, with the services' real names.
+    Args:
+        earlier: The base tree.
+        later: The tree that takes precedence. Its `!reset` and `!override` tags are honored.
+        path: Dotted path of both trees in the project, such as `services.web`. It selects the rule.
     """
     if later.tag == "!reset":
         return later.with_value(None)
@@ -49,7 +52,7 @@ def merge(earlier: YamlNode, later: YamlNode, path: str = "") -> YamlNode:
 
 
 def as_mapping(node: YamlNode, separator: str) -> YamlNode:
-    """Return a list of `KEY=VALUE`, or of names, as the mapping that it is short for."""
+    """Convert a list of `KEY=VALUE` strings or of names to a mapping; other nodes are unchanged."""
     if not isinstance(node.value, list):
         return node
     entries: dict[str, YamlNode] = {}
@@ -76,7 +79,7 @@ def _identity(item: YamlNode) -> str:
 
 
 def _volume(item: YamlNode) -> str:
-    """Return where it is mounted."""
+    """Return the target path of a mount."""
     if isinstance(item.value, dict):
         return item.at("target").text()
     parts = item.text().split(":")
@@ -84,7 +87,7 @@ def _volume(item: YamlNode) -> str:
 
 
 def _file(item: YamlNode) -> str:
-    """Return where a secret or config is seen."""
+    """Return the target name of a secret or config reference."""
     if isinstance(item.value, dict):
         return item.at("target").text() or item.at("source").text()
     return item.text()
@@ -104,4 +107,4 @@ _IDENTITIES: Mapping[str, Callable[[YamlNode], str]] = {
     "configs": _file,
     "ports": _port,
 }
-"""Lists that are sets: what makes two items the same."""
+"""For each list that is merged as a set, the function that returns an item's unique key."""

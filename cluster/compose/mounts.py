@@ -1,4 +1,4 @@
-"""`volumes`, `tmpfs` and `shm_size` of a service -> its mounts (pure)."""
+"""Translates a service's `volumes`, `tmpfs` and `shm_size` into mounts (pure)."""
 
 from __future__ import annotations
 
@@ -13,13 +13,20 @@ from cluster.model.units import parse_size_bytes
 _SHM = "/dev/shm"  # noqa: S108
 _PROPAGATIONS = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
 _IGNORED_OPTIONS = ("rw", "z", "Z", "cached", "delegated", "consistent")
-"""Writable is the default; the others are for SELinux and for macOS."""
+"""Options without effect: `rw` is the default, and the others apply to SELinux or macOS."""
 
 
 def read_mounts(
     service: YamlNode, volumes: Mapping[str, YamlNode], stack: str, home: str
 ) -> list[Json]:
-    """Return the mounts of a service. volumes: the stack's own; home: what `~` stands for."""
+    """Return the `Mounts` list of a Compose service.
+
+    Args:
+        service: The service definition.
+        volumes: The project's top-level volume definitions.
+        stack: Name of the stack, which prefixes the names of its volumes.
+        home: The directory that `~` expands to.
+    """
     mounts = [_mount(item, volumes, stack, home) for item in service.at("volumes").items()]
     mounts += [_tmpfs(item) for item in texts(service.at("tmpfs"))]
     shm_bytes = service.at("shm_size").read(parse_size_bytes) if service.has("shm_size") else 0
@@ -36,17 +43,19 @@ def _mount(node: YamlNode, volumes: Mapping[str, YamlNode], stack: str, home: st
         case "volume" if mount.get("Source"):
             mount |= _named(node, mount, volumes, stack)
         case "npipe" | "cluster" | "image":
-            raise node.error(f"mounts of type {mount['Type']} are not offered")
+            raise node.error(f"mounts of type {mount['Type']} are not supported")
         case _:
             pass
     return mount
 
 
 def _short(node: YamlNode) -> Json:
-    """Read `source:target:options`, `source:target` or `target`."""
+    """Parse the short syntax: `source:target:options`, `source:target` or `target`."""
     parts = node.text().split(":")
     if len(parts) > 3 or not all(parts):  # noqa: PLR2004  (source, target, options)
-        raise node.error(f"{node.text()!r} is no mount: use source:target, or source:target:ro")
+        raise node.error(
+            f"invalid mount {node.text()!r}: expected source:target or source:target:options"
+        )
     source, target = (parts[0], parts[1]) if len(parts) > 1 else ("", parts[0])
     is_bind = source.startswith(("/", ".", "~"))
     mount: Json = {"Type": "bind" if is_bind else "volume", "Target": target}
@@ -60,7 +69,10 @@ def _short(node: YamlNode) -> Json:
         elif option in _PROPAGATIONS:
             mount["BindOptions"] = {"Propagation": option}
         elif option not in _IGNORED_OPTIONS:
-            raise node.error(f"unknown option {option!r}: there are ro, rw, nocopy and rslave, …")
+            raise node.error(
+                f"invalid mount option {option!r}: expected ro, rw, nocopy or a propagation mode "
+                "such as rslave"
+            )
     return mount
 
 
@@ -69,7 +81,7 @@ def _long(node: YamlNode) -> Json:
     bind, volume, tmpfs = node.at("bind"), node.at("volume"), node.at("tmpfs")
     recursive = bind.at("recursive").text()
     if not node.has("target"):
-        raise node.error("needs a target, the path inside the container")
+        raise node.error("missing key target: expected the mount path inside the container")
     return {
         "Type": kind,
         "Target": node.at("target").text(),
@@ -99,7 +111,7 @@ def _long(node: YamlNode) -> Json:
 
 def _path(node: YamlNode, source: str, home: str) -> str:
     if not source:
-        raise node.error("a bind mount needs a source, a path of the node")
+        raise node.error("missing key source: a bind mount requires a path on the host")
     if source.startswith("~"):
         source = home + source[1:]
     if source.startswith("/"):
@@ -111,8 +123,8 @@ def _named(node: YamlNode, mount: Json, volumes: Mapping[str, YamlNode], stack: 
     name = str(mount["Source"])
     if name not in volumes:
         raise node.error(
-            f"there is no volume {name!r}: add it below the top-level volumes (`{name}:`), or "
-            f"write ./{name} for a directory beside this file"
+            f"undefined volume {name!r}: declare it under the top-level `volumes`, or write "
+            f"./{name} to mount a directory next to this file"
         )
     volume = volumes[name]
     known = dict(cast("Json", mount.get("VolumeOptions") or {}))
@@ -131,18 +143,18 @@ def _named(node: YamlNode, mount: Json, volumes: Mapping[str, YamlNode], stack: 
 
 
 def is_external(node: YamlNode) -> bool:
-    """Return whether something exists outside the stack."""
+    """Return whether an object is declared `external`, so that the stack does not create it."""
     external = node.at("external")
     return isinstance(external.value, dict) or external.flag()
 
 
 def external_name(node: YamlNode, key: str) -> str:
-    """Return the name of something external: the old form has it below `external`."""
+    """Return the name of an external object: the legacy `external.name`, `name`, or else `key`."""
     return node.at("external").at("name").text() or node.at("name").text() or key
 
 
 def _tmpfs(node: YamlNode) -> Json:
-    """Read a path, or `path:size=64m,mode=1777`, as `docker run --tmpfs` has it."""
+    """Parse `path` or `path:size=64m,mode=1777`, the syntax of `docker run --tmpfs`."""
     target, _, words = node.text().partition(":")
     options: Json = {}
     for word in filter(None, words.split(",")):

@@ -1,4 +1,4 @@
-"""Networks, secrets and configs of a project -> what the API takes (pure)."""
+"""Translates a project's networks, secrets and configs into API requests (pure)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,13 @@ from cluster.compose.tree import YamlNode
 
 
 def read_network(name: str, node: YamlNode, stack: str) -> Json:
-    """Return the request that creates a network. name: the cluster's."""
+    """Return the body of the request that creates a stack's network.
+
+    Args:
+        name: The network's cluster-wide name.
+        node: Its definition in the Compose file.
+        stack: Name of the stack, for the stack label.
+    """
     ipam = node.at("ipam")
     config = [
         non_empty(
@@ -39,7 +45,18 @@ def read_network(name: str, node: YamlNode, stack: str) -> Json:
 def read_file_object(
     key: str, node: YamlNode, stack: str, variables: Mapping[str, str], read: ReadFile
 ) -> Json:
-    """Return the request that creates a secret or config, with its content."""
+    """Return the body of the request that creates a secret or config, including its data.
+
+    Args:
+        key: The object's key in the Compose file.
+        node: Its definition.
+        stack: Name of the stack.
+        variables: Variable values, for an object whose source is `environment`.
+        read: Reads the file of an object whose source is `file`.
+
+    Raises:
+        ComposeError: If the object does not have exactly one source, or the source is unavailable.
+    """
     driver = node.at("driver").text()
     options = {name: value.text() for name, value in node.at("driver_opts").entries().items()}
     data = b"" if driver else _content(node, variables, read)
@@ -57,7 +74,7 @@ def read_file_object(
 def _content(node: YamlNode, variables: Mapping[str, str], read: ReadFile) -> bytes:
     sources = [key for key in ("file", "content", "environment") if node.has(key)]
     if len(sources) != 1:
-        raise node.error("needs one of: file, content, environment, external: true")
+        raise node.error("expected exactly one of: file, content, environment, external: true")
     source = node.at(sources[0])
     if sources == ["content"]:
         return source.text().encode()
@@ -69,4 +86,4 @@ def _content(node: YamlNode, variables: Mapping[str, str], read: ReadFile) -> by
     try:
         return read(path)
     except OSError as error:
-        raise source.error(f"cannot read {path}: {error.strerror}") from None
+        raise source.error(f"failed to read {path}: {error.strerror}") from None

@@ -1,4 +1,4 @@
-"""What a deployment changes: objects to create, update and remove, and in which fields (pure)."""
+"""Compares deployed and desired specs, and formats the changes of a stack deployment (pure)."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from typing import cast
 from cluster.compose.fields import IMAGE_LABEL, Json
 
 _USER_KEYS = frozenset({"Labels", "Options", "DriverOpts", "Sysctls"})
-"""Objects whose keys are the user's: there an empty value says something."""
+"""Objects with user-defined keys, in which empty values are significant."""
 _MEANINGFUL = frozenset({
     "Replicas", "Parallelism", "Replicated", "Global", "ReplicatedJob", "GlobalJob",
     "MaxConcurrent", "TotalCompletions", "StopGracePeriod", "Delay",
 })  # fmt: skip
-"""Fields whose 0 or empty object says something."""
+"""Fields for which 0 or an empty object differs from an absent value."""
 _HIDDEN = frozenset({f"Labels.{IMAGE_LABEL}", "TaskTemplate.ForceUpdate", "TaskTemplate.Runtime"})
-"""Fields that follow from others."""
+"""Fields that are excluded from comparisons, because they are derived or set by the server."""
 TEXT_CHARS_MAX = 60
 
 
 class StackAction(StrEnum):
-    """What happens to an object."""
+    """The effect of a deployment on one object of a stack."""
 
     CREATE = "create"
     UPDATE = "update"
@@ -33,23 +33,23 @@ class StackAction(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class StackChange:
-    """One object of a stack, and what becomes of it."""
+    """The planned action for one network, secret, config or service of a stack."""
 
     action: StackAction
     kind: str
     """`network`, `secret`, `config` or `service`."""
     name: str
     differences: tuple[str, ...] = ()
-    """Of an update, for people: `Image: nginx:1 -> nginx:2`."""
+    """For an update, one human-readable line per changed field: `Image: nginx:1 -> nginx:2`."""
 
 
 def differences(old: object, new: object) -> tuple[str, ...]:
-    """Return what differs between two specs in Docker's JSON; what is empty counts as absent."""
+    """Return one line for each difference between two JSON specs. Empty values count as absent."""
     return tuple(_differences(without_empty_values(old), without_empty_values(new), ""))
 
 
 def without_empty_values(value: object, key: str = "") -> object:
-    """Return JSON without what says nothing, so that two clients' ways to write it are equal."""
+    """Remove insignificant empty values from JSON, so that specs of different clients match."""
     if isinstance(value, dict):
         fields = cast("Json", value)
         if key in _USER_KEYS:
@@ -78,7 +78,7 @@ def _differences(old: object, new: object, path: str) -> Iterator[str]:
         yield from (f"{name}: - {_text(item)}" for item in gone)
         yield from (f"{name}: + {_text(item)}" for item in added)
         if not gone and not added:
-            yield f"{name}: in another order"
+            yield f"{name}: order changed"
     else:
         yield f"{name}: {change}"
 
@@ -98,7 +98,7 @@ def _text(value: object) -> str:
 
 
 def render(changes: list[StackChange]) -> list[str]:
-    """Return the lines that tell people what will happen."""
+    """Format planned changes as lines for the terminal, each followed by its field differences."""
     signs = {
         StackAction.CREATE: "+",
         StackAction.UPDATE: "~",

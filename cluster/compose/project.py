@@ -1,6 +1,6 @@
-"""Compose files -> one project: read, filled in, checked, extended and merged.
+"""Loads Compose files into one project: parses, interpolates, validates and merges them (pure).
 
-Does no I/O itself: files come through the `ReadFile` that it is given.
+All files are read through a `ReadFile` callback that the caller provides.
 """
 
 from __future__ import annotations
@@ -17,26 +17,26 @@ from cluster.compose.schema import schema_problems
 from cluster.compose.tree import ComposeError, Location, Problem, Problems, YamlNode
 
 ReadFile = Callable[[str], bytes]
-"""Returns a file's content. Raises OSError."""
+"""A function that returns the content of the file at a path, or raises `OSError`."""
 
 SECTIONS = ("services", "networks", "volumes", "secrets", "configs")
 INCLUDE_DEPTH_MAX = 16
-"""Files that include or extend one another deeper than that go round in circles."""
+"""Maximum depth of `include` and `extends`. The limit also stops circular references."""
 
 
 @dataclass(frozen=True, slots=True)
 class Project:
-    """What the files say together, as written but for variables."""
+    """The merged content of a set of Compose files, after variable interpolation."""
 
     name: str
-    """As the files give it; empty if they don't."""
+    """The top-level `name`, or an empty string if no file sets it."""
     services: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
     networks: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
     volumes: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
     secrets: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
     configs: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
     variables: Mapping[str, str] = field(default_factory=dict[str, str])
-    """Those that its files were filled in with."""
+    """The variables that were used for interpolation, including those from `.env`."""
 
 
 def load(
@@ -45,12 +45,17 @@ def load(
     read: ReadFile,
     profiles: Sequence[str] = (),
 ) -> Project:
-    """Return the project that files describe together; later files count more.
+    """Load Compose files, resolve `include` and `extends`, and merge them into a project.
 
-    Relative paths start from the first file's directory, where a `.env` adds to the variables.
+    Args:
+        paths: The files; later ones override earlier ones. Relative paths in the files, and `.env`,
+            are resolved against the directory of the first file.
+        variables: Values for interpolation. They override the values in `.env`.
+        read: Returns the content of a file.
+        profiles: The active profiles, or `*` for all. Services in other profiles are omitted.
 
     Raises:
-        ComposeError: with everything that is wrong.
+        ComposeError: With all problems that were found.
     """
     problems = Problems()
     loader = _Loader(read, problems)
@@ -79,7 +84,7 @@ class _Loader:
         self._problems = problems
 
     def variables(self, directory: str, known: Mapping[str, str]) -> Mapping[str, str]:
-        """Return what the `.env` of a directory sets."""
+        """Return the variables in a directory's `.env` file, if it can be read."""
         path = posixpath.join(directory, ".env")
         try:
             text = self._read(path).decode("utf-8", "replace")
@@ -95,7 +100,7 @@ class _Loader:
         depth: int = 0,
         referenced_at: Location | None = None,
     ) -> YamlNode:
-        """Return what files say together, with what they include and extend."""
+        """Return the merged tree of the files, with `include` and `extends` resolved."""
         whole = YamlNode({}, Location(paths[0], 0, directory))
         for path in paths:
             with self._problems.collect():
@@ -107,16 +112,18 @@ class _Loader:
     def _file(
         self, path: str, directory: str, variables: Mapping[str, str], referenced_at: Location
     ) -> YamlNode:
-        """Return one file, filled in and checked."""
+        """Parse, interpolate and validate one file."""
         try:
             text = self._read(path).decode()
         except OSError as error:
-            message = f"cannot read {path}: {error.strerror}"
+            message = f"failed to read {path}: {error.strerror}"
             raise ComposeError([Problem(referenced_at, "", message)]) from None
         except UnicodeDecodeError:
-            raise ComposeError([Problem(Location(path, 0), "", "this is no UTF-8 text")]) from None
+            raise ComposeError(
+                [Problem(Location(path, 0), "", "the file is not valid UTF-8")]
+            ) from None
         tree = read_yaml(text, path, directory)
-        # Old files have a version, which says nothing any more.
+        # The top-level `version` key is obsolete.
         tree = tree.with_value({k: v for k, v in tree.entries().items() if k != "version"})
         tree = interpolate(tree, variables, self._problems)
         problems = schema_problems(tree)
@@ -156,17 +163,19 @@ class _Loader:
                 other = earlier.at(section).entries().get(name)
                 if other is not None and other != node:
                     self._problems.add(
-                        node.problem(f"is another one in {other.location}; rename one")
+                        node.problem(
+                            f"conflicts with the definition at {other.location}: rename one of them"
+                        )
                     )
 
     def _text(self, path: str, reference: YamlNode) -> str:
         try:
             return self._read(path).decode("utf-8", "replace")
         except OSError as error:
-            raise reference.error(f"cannot read {path}: {error.strerror}") from None
+            raise reference.error(f"failed to read {path}: {error.strerror}") from None
 
     def _extended(self, tree: YamlNode, variables: Mapping[str, str], depth: int) -> YamlNode:
-        """Return a file whose services have what they extend."""
+        """Return a file's tree with the `extends` key of every service resolved."""
         services = tree.at("services")
         if services.is_null:
             return tree
@@ -197,11 +206,13 @@ class _Loader:
 
 def _check_depth(node: YamlNode, depth: int) -> None:
     if depth >= INCLUDE_DEPTH_MAX:
-        raise node.error("goes round in circles")
+        raise node.error(
+            f"circular include or extends, or nested more than {INCLUDE_DEPTH_MAX} levels"
+        )
 
 
 def _texts(node: YamlNode) -> list[YamlNode]:
-    """Return one text or a list of them as a list."""
+    """Normalize a string or a list of strings to a list of nodes."""
     return [node] if isinstance(node.value, str) else node.items()
 
 

@@ -1,7 +1,8 @@
-"""YAML text -> tree, and back. The only door to PyYAML.
+"""Parses and writes YAML. This is the only module that imports PyYAML.
 
-Plain scalars mean what they mean to Docker's clients (YAML 1.2, with 1.1's octal numbers): `on`,
-`no` and `22:22` are texts. PyYAML's own reading would make 1342 of the port `22:22`.
+Plain scalars are resolved as in Docker's clients (YAML 1.2, plus the octal numbers of YAML 1.1), so
+`on`, `no` and `22:22` are strings. PyYAML's own resolver would turn the port mapping `22:22` into
+1342.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import yaml
 from cluster.compose.tree import ComposeError, Location, Problem, Scalar, YamlNode
 
 NODES_MAX = 100_000
-"""Values in one file, aliases counted at each use: a few lines of them can mean billions."""
+"""Maximum number of values per file. Aliases count at each use, which stops YAML bombs."""
 DEPTH_MAX = 64
 MERGE_TAGS = ("!reset", "!override")
 _INTEGER = re.compile(r"[-+]?(0[xX][0-9a-fA-F]+|0[oO]?[0-7]+|0[bB][01]+|[1-9][0-9]*|0)")
@@ -26,36 +27,42 @@ _WORDS: dict[str, Scalar] = {
 
 
 def read_yaml(text: str, file: str, directory: str) -> YamlNode:
-    """Return the tree of a file; file: its name in messages.
+    """Parse a YAML document into a tree that records the location of every value.
+
+    Args:
+        text: The document.
+        file: Name of the file, for error messages.
+        directory: Base directory for relative paths in the document.
 
     Raises:
-        ComposeError: it is no YAML, has a key twice, or is larger than a stack can be.
+        ComposeError: If the document is empty, is not valid YAML, has a duplicate key, or exceeds
+            `NODES_MAX` or `DEPTH_MAX`.
     """
     start = Location(file, 0, directory)
     try:
         root = yaml.compose(text, Loader=yaml.BaseLoader)
     except yaml.MarkedYAMLError as error:
         line = error.problem_mark.line + 1 if error.problem_mark else 0
-        message = f"this is no YAML: {error.problem}" + (
+        message = f"invalid YAML: {error.problem}" + (
             f" ({error.context})" if error.context else ""
         )
         raise ComposeError([Problem(Location(file, line, directory), "", message)]) from None
     except yaml.YAMLError as error:
-        raise ComposeError([Problem(start, "", f"this is no YAML: {error}")]) from None
+        raise ComposeError([Problem(start, "", f"invalid YAML: {error}")]) from None
     except RecursionError:
-        raise ComposeError([Problem(start, "", "nested too deep")]) from None
+        raise ComposeError([Problem(start, "", "the file is nested too deeply")]) from None
     if root is None:
-        raise ComposeError([Problem(start, "", "this file is empty")])
+        raise ComposeError([Problem(start, "", "the file is empty")])
     return _Reader(file, directory).node(root, "", 0)
 
 
 def write_yaml(value: object) -> str:
-    """Return JSON-like data as YAML, in the order that it has."""
+    """Serialize JSON-compatible data as YAML, preserving the order of keys."""
     return yaml.dump(value, Dumper=_Writer, sort_keys=False, allow_unicode=True)
 
 
 class _Writer(yaml.SafeDumper):
-    """Quotes the texts that are numbers to `read_yaml` but not to PyYAML: `1e3`, `089`, `0o7`."""
+    """Quotes strings that `read_yaml` would parse as numbers but PyYAML would not: `1e3`, `089`."""
 
     def represent_scalar(self, tag: str, value: str, style: str | None = None) -> yaml.ScalarNode:
         number = value.replace("_", "")
@@ -78,7 +85,7 @@ class _Reader:
         self._count += 1
         if depth > DEPTH_MAX or self._count > NODES_MAX:
             raise ComposeError(
-                [Problem(location, path, "too much, or nested too deep, for a stack")]
+                [Problem(location, path, "the file has too many values or is nested too deeply")]
             )
         tag = node.tag if node.tag in MERGE_TAGS else ""
         if isinstance(node, yaml.ScalarNode):
@@ -95,22 +102,24 @@ class _Reader:
             name = key.value if isinstance(key, yaml.ScalarNode) else ""
             line = Location(self._file, key.start_mark.line + 1, self._directory)
             if not isinstance(key, yaml.ScalarNode):
-                raise ComposeError([Problem(line, path, "keys must be texts")])
+                raise ComposeError([Problem(line, path, "mapping keys must be strings")])
             where = f"{path}.{name}" if path else name
             if name == "<<" and key.style is None:
                 merged = {**self._merged(self.node(value, path, depth + 1)), **merged}
                 continue
             if name in entries:
                 first = entries[name].location.line
-                message = f"is given twice (first in line {first}): join the two, or delete one"
+                message = (
+                    f"duplicate key (first defined on line {first}): merge the two or remove one"
+                )
                 raise ComposeError([Problem(line, where, message)])
             below = self.node(value, where, depth + 1)
-            # A key's own line is what people look for, not that of the first value below it.
+            # Report errors at the line of the key rather than the line where its value starts.
             entries[name] = YamlNode(below.value, line, where, below.tag)
         return {**merged, **entries}
 
     def _merged(self, node: YamlNode) -> dict[str, YamlNode]:
-        """Return what `<<` brings: a mapping, or several, of which the first wins."""
+        """Return the entries that a `<<` merge key adds. In a list, the first mapping wins."""
         if not isinstance(node.value, list):
             return node.entries()
         merged: dict[str, YamlNode] = {}
@@ -121,7 +130,7 @@ class _Reader:
 
 def _scalar(node: yaml.Node) -> Scalar:
     text = str(node.value)
-    # A scalar longer in the file than its text is quoted, has lines, or is tagged `!!str`.
+    # A scalar whose source is longer than its value is quoted, multiline or tagged `!!str`.
     if node.style is not None or node.end_mark.index - node.start_mark.index != len(text):
         return text if node.tag not in MERGE_TAGS else None
     if text in _WORDS:

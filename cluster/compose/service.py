@@ -1,7 +1,8 @@
-"""A service of a Compose file -> the spec that the API takes (pure).
+"""Translates a Compose service into a service spec in Docker's JSON (pure).
 
-The result equals what `docker stack deploy` sends, but for what is empty, and for keys that Docker
-leaves out silently and hivewire can honour: `tmpfs`, `security_opt`, `mem_limit` and others.
+The result equals the request of `docker stack deploy`, with two exceptions. Empty values are
+omitted, and some keys that Docker silently drops are applied, such as `tmpfs`, `security_opt` and
+`mem_limit`.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from cluster.model.units import parse_duration_ns, parse_nano_cpus, parse_size_b
 
 DEFAULT_NETWORK = "default"
 NODE_NETWORKS = ("host", "none", "bridge")
-"""Networks of a node, which know no names."""
+"""The predefined node-local networks, which do not support DNS aliases."""
 _MODES = {
     "": "Replicated", "replicated": "Replicated", "global": "Global",
     "replicated-job": "ReplicatedJob", "global-job": "GlobalJob",
@@ -44,9 +45,17 @@ def read_service(
     environment: Sequence[str],
     problems: Problems,
 ) -> Json:
-    """Return the spec of a service; what is wrong with it goes to the problems.
+    """Return the body of the request that creates a Compose service.
 
-    environment: `NAME=VALUE` lines. References to secrets and configs have names, no ids yet.
+    References to secrets and configs contain only names; the caller adds the IDs.
+
+    Args:
+        name: The service's key in the Compose file.
+        node: Its definition.
+        project: The project, for its top-level networks, volumes, secrets and configs.
+        stack: Name of the stack.
+        environment: The resolved environment, as `NAME=VALUE` strings.
+        problems: Receives validation errors. Invalid sections are omitted from the result.
     """
     deploy = node.at("deploy")
     spec: Json = {"Name": scoped(stack, name)}
@@ -85,7 +94,7 @@ def read_service(
 
 
 def _with_tag(image: str) -> str:
-    """Return an image's reference, with `latest` if it needs a tag and has none."""
+    """Append `:latest` to a registry reference that has neither a tag nor a digest."""
     is_tagged = ":" in image.rpartition("/")[2] or "@" in image
     return image if is_tagged or image == "host" or image.startswith("/") else f"{image}:latest"
 
@@ -93,10 +102,10 @@ def _with_tag(image: str) -> str:
 def _no_image(node: YamlNode) -> Problem:
     if node.has("build"):
         return node.at("build").problem(
-            "images are not built here: build it, push it to a registry that the nodes reach, and "
-            "name it with `image:`"
+            "building images is not supported: build the image, push it to a registry that "
+            "the nodes can reach, and set `image:`"
         )
-    return node.problem("needs an image")
+    return node.problem("missing required key image")
 
 
 def _container(node: YamlNode, environment: Sequence[str]) -> Json:
@@ -128,7 +137,7 @@ def _container(node: YamlNode, environment: Sequence[str]) -> Json:
 
 
 def _hosts(node: YamlNode) -> list[str]:
-    """Read `name:address` or `name=address`, or a mapping; an address may have colons itself."""
+    """Parse `extra_hosts`: a mapping, or `name:address` or `name=address` items (IPv4 or IPv6)."""
     if isinstance(node.value, dict):
         return [f"{a.text()} {name}" for name, value in node.value.items() for a in texts(value)]
     hosts: list[str] = []
@@ -137,7 +146,7 @@ def _hosts(node: YamlNode) -> list[str]:
         separator = "=" if "=" in line else ":"
         name, found, address = line.partition(separator)
         if not found or not address:
-            raise item.error(f"{line!r} is no line for /etc/hosts: use name:address")
+            raise item.error(f"invalid extra host {line!r}: expected name:address")
         hosts.append(f"{address.strip('[]')} {name}")
     return hosts
 
@@ -157,7 +166,10 @@ def _health(node: YamlNode) -> Json:
         return {"Test": ["NONE"]}
     command = ["CMD-SHELL", test.text()] if isinstance(test.value, str) else words(test)
     if command and command[0] not in ("NONE", "CMD", "CMD-SHELL"):
-        raise test.error("a list begins with CMD or CMD-SHELL; or write one line, for a shell")
+        raise test.error(
+            "invalid health check: expected a list that starts with NONE, CMD or CMD-SHELL, or a "
+            "shell command as a string"
+        )
     times = {
         "Interval": "interval", "Timeout": "timeout", "StartPeriod": "start_period",
         "StartInterval": "start_interval",
@@ -174,7 +186,7 @@ def _duration(node: YamlNode) -> int:
 
 
 def _explicit_duration(key: str, node: YamlNode) -> Json:
-    """Return a duration whose default is not 0, so that `0s` must be sent."""
+    """Return `{key: nanoseconds}` if a duration is set, even to 0, which is not the default."""
     return {} if node.is_null else {key: node.read(parse_duration_ns)}
 
 
@@ -199,13 +211,13 @@ def _capability(name: str) -> str:
 
 
 def _files(node: YamlNode, kind: str, known: Mapping[str, YamlNode], stack: str) -> list[Json]:
-    """Return what a service sees of secrets or configs, in the order of their names."""
+    """Return a service's secret or config references, sorted by name."""
     references: list[Json] = []
     for item in node.at(f"{kind}s").items():
         is_long = isinstance(item.value, dict)
         key = (item.at("source") if is_long else item).text()
         if key not in known:
-            raise item.error(f"there is no {kind} {key!r}: add it below the top-level {kind}s")
+            raise item.error(f"undefined {kind} {key!r}: declare it under the top-level `{kind}s`")
         outer = known[key]
         name = external_name(outer, key) if is_external(outer) else outer.at("name").text()
         file: Json = {
@@ -219,7 +231,7 @@ def _files(node: YamlNode, kind: str, known: Mapping[str, YamlNode], stack: str)
 
 
 def _file_mode(node: YamlNode) -> int:
-    """Return a file's mode: 0440 is octal already, the text "0440" is too."""
+    """Return a file mode. Both the YAML integer 0440 and the string "0440" are octal."""
     if isinstance(node.value, str):
         return node.read(lambda text: int(text, 8))
     return node.number(0o444)
@@ -257,7 +269,7 @@ def _first(reader: Callable[[str], int], *nodes: YamlNode) -> int:
 
 
 def _restart(node: YamlNode, policy: YamlNode) -> Json:
-    """Return the restart policy; `restart`, which is Compose's own, counts if there is none."""
+    """Return `deploy.restart_policy`, falling back to the service-level `restart` key."""
     if not policy.is_null:
         return _explicit_duration("Delay", policy.at("delay")) | non_empty(
             Condition=policy.at("condition").text(),
@@ -267,7 +279,7 @@ def _restart(node: YamlNode, policy: YamlNode) -> Json:
     if not node.has("restart"):
         return {}
     restart = node.at("restart")
-    # `no` without quotes is a text here, but `false` in files that other tools wrote.
+    # `read_yaml` keeps an unquoted `no` as a string, but other tools rewrite it as `false`.
     word, _, attempts = ("no" if restart.value is False else restart.text()).partition(":")
     if word not in _RESTARTS:
         raise restart.error(f"must be no, always, unless-stopped or on-failure, not {word!r}")
@@ -295,7 +307,9 @@ def _mode(node: YamlNode, deploy: YamlNode) -> Json:
     if replicas.is_null:
         return {kind: {}}
     if kind.startswith("Global"):
-        raise replicas.error("a global service has one task on every node, so no number of them")
+        raise replicas.error(
+            "replicas cannot be set for a global service, which runs one task on every node"
+        )
     count = replicas.number()
     if kind == "ReplicatedJob":
         return {kind: {"MaxConcurrent": count, "TotalCompletions": count}}
@@ -319,14 +333,16 @@ def _update(node: YamlNode) -> Json:
 
 
 def _networks(name: str, node: YamlNode, known: Mapping[str, YamlNode], stack: str) -> list[Json]:
-    """Return what a service attaches to; it has its short name in each network."""
+    """Return a service's network attachments, with its short name as an alias on each overlay."""
     requested = as_mapping(node.at("networks"), "").entries() or {
         DEFAULT_NETWORK: node.at("networks")
     }
     attachments: list[Json] = []
     for key, options in requested.items():
         if key not in known and key != DEFAULT_NETWORK:
-            raise options.error(f"there is no network {key!r}: add it below the top-level networks")
+            raise options.error(
+                f"undefined network {key!r}: declare it under the top-level `networks`"
+            )
         target = network_name(key, known.get(key), stack)
         aliases = [item.text() for item in options.at("aliases").items()]
         drivers = {k: v.text() for k, v in options.at("driver_opts").entries().items()}
@@ -337,7 +353,13 @@ def _networks(name: str, node: YamlNode, known: Mapping[str, YamlNode], stack: s
 
 
 def network_name(key: str, node: YamlNode | None, stack: str) -> str:
-    """Return the cluster's name of a network that a stack calls `key`."""
+    """Return the cluster-wide name of a network in a Compose file.
+
+    Args:
+        key: The network's key in the file.
+        node: Its top-level definition, or None for the implicit default network.
+        stack: Name of the stack.
+    """
     if node is None:
         return scoped(stack, key)
     if is_external(node):

@@ -1,4 +1,4 @@
-"""A project -> all that a stack needs from the API, as `docker stack deploy` asks for it (pure)."""
+"""Translates a Compose project into all the API requests that deploy it as a stack (pure)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from cluster.compose.tree import Location, Problems, YamlNode
 
 @dataclass(frozen=True, slots=True)
 class ExternalObject:
-    """Something that must exist before the stack."""
+    """A network, secret or config that must already exist when the stack is deployed."""
 
     kind: str
     """`network`, `secret` or `config`."""
@@ -29,26 +29,31 @@ class ExternalObject:
 
 @dataclass(frozen=True, slots=True)
 class Stack:
-    """Requests that create a stack's objects, by kind, and what they take for granted."""
+    """The request bodies that create a stack's objects, and the external objects it requires."""
 
     name: str
     networks: list[Json] = field(default_factory=list[Json])
     secrets: list[Json] = field(default_factory=list[Json])
     configs: list[Json] = field(default_factory=list[Json])
     services: list[Json] = field(default_factory=list[Json])
-    """In the order of `depends_on`."""
+    """Service specs, with each service after those in its `depends_on`."""
     externals: list[ExternalObject] = field(default_factory=list[ExternalObject])
     notes: list[str] = field(default_factory=list[str])
-    """What its author should know."""
+    """Messages for the user about keys that are ignored."""
     definitions: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
-    """Where each object is written, by its name in the cluster."""
+    """The definition of each object in the Compose file, by its cluster-wide name."""
 
 
 def translate(project: Project, name: str, read: ReadFile) -> Stack:
-    """Return the stack that a project describes.
+    """Translate a Compose project into the requests that deploy it.
+
+    Args:
+        project: The loaded project.
+        name: Name of the stack, which prefixes the names of its objects.
+        read: Reads environment files and the files of secrets and configs.
 
     Raises:
-        ComposeError: with everything that is wrong.
+        ComposeError: With all problems that were found.
     """
     problems = Problems()
     stack = Stack(name, definitions={})
@@ -83,7 +88,7 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
 def _add_networks(
     stack: Stack, project: Project, problems: Problems, definitions: dict[str, YamlNode]
 ) -> None:
-    """Add the networks that services use; others are not made, as with Docker."""
+    """Add the networks that services use. As in Docker, unused networks are not created."""
     used: dict[str, None] = {}
     for service in project.services.values():
         with problems.collect():
@@ -93,7 +98,7 @@ def _add_networks(
     for key in used:
         node = project.networks.get(key)
         if node is None and key != DEFAULT_NETWORK:
-            continue  # its service says so
+            continue  # already reported for the service
         name = network_name(key, node, stack.name)
         if node is not None and is_external(node):
             stack.externals.append(ExternalObject("network", name, node))
@@ -105,7 +110,7 @@ def _add_networks(
 
 
 def _in_order(services: Mapping[str, YamlNode], problems: Problems) -> Mapping[str, YamlNode]:
-    """Return the services, each after those that it depends on."""
+    """Return the services in dependency order, according to `depends_on`."""
     ordered: dict[str, YamlNode] = {}
     pending: dict[str, None] = {}
 
@@ -115,9 +120,9 @@ def _in_order(services: Mapping[str, YamlNode], problems: Problems) -> Mapping[s
             if other not in services:
                 is_optional = reference.has("required") and not reference.at("required").flag()
                 if not is_optional:
-                    problems.add(reference.problem(f"there is no service {other!r}"))
+                    problems.add(reference.problem(f"undefined service {other!r}"))
             elif other in pending and other not in ordered:
-                problems.add(reference.problem(f"{name} and {other} depend on one another"))
+                problems.add(reference.problem(f"circular dependency between {name} and {other}"))
             elif other not in ordered:
                 visit(other)
         ordered[name] = services[name]
@@ -139,7 +144,7 @@ def _env_files(service: YamlNode, variables: Mapping[str, str], read: ReadFile) 
         except OSError as error:
             if is_long and item.has("required") and not item.at("required").flag():
                 continue
-            raise reference.error(f"cannot read {path}: {error.strerror}") from None
+            raise reference.error(f"failed to read {path}: {error.strerror}") from None
         is_raw = is_long and item.at("format").text() == "raw"
         found |= read_raw_env(text) if is_raw else read_env(text, path, {**found, **variables})
     return found

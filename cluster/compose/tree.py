@@ -1,6 +1,6 @@
-"""What a Compose file says, with the place of every value, so that any complaint can name its line.
+"""A YAML tree that records the location of each value, so that errors can name a line (pure).
 
-Problems are collected, not raised one by one: who writes a file wants to hear all of them at once.
+Problems are collected instead of raised one by one, so that the user sees all of them at once.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ Scalar = str | int | float | bool | None
 
 @dataclass(frozen=True, slots=True)
 class Location:
-    """Where something is written."""
+    """A position in a Compose file. Line 0 refers to the file as a whole."""
 
     file: str
     line: int
     directory: str = ""
-    """What relative paths in it start from."""
+    """Base directory for relative paths at this position."""
 
     def __str__(self) -> str:
         return f"{self.file}:{self.line}" if self.line else self.file
@@ -27,20 +27,20 @@ class Location:
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """Something in a file that cannot be as it is."""
+    """One error in a Compose file, with its location."""
 
     location: Location
     path: str
-    """`services.web.ports[0]`; empty: the whole file."""
+    """Path of the value, such as `services.web.ports[0]`; empty if it concerns the whole file."""
     message: str
-    """What is wrong, and what to do."""
+    """Description of the error and, where possible, its remedy."""
 
     def __str__(self) -> str:
         return ": ".join(part for part in (str(self.location), self.path, self.message) if part)
 
 
 class ComposeError(Exception):
-    """Files that cannot be deployed as they are."""
+    """One or more problems that prevent Compose files from being deployed."""
 
     def __init__(self, problems: list[Problem]) -> None:
         super().__init__("\n".join(map(str, problems)))
@@ -49,70 +49,78 @@ class ComposeError(Exception):
 
 @dataclass(slots=True)
 class Problems:
-    """Collects what is wrong, each once."""
+    """Collects the problems in Compose files, ignoring duplicates."""
 
     found: list[Problem] = field(default_factory=list[Problem])
 
     @contextmanager
     def collect(self) -> Generator[None]:
-        """Keep the problems that the block raises; what it was to do is left out."""
+        """Suppress a `ComposeError` raised in the `with` block, and record its problems."""
         try:
             yield
         except ComposeError as error:
             self.add(*error.problems)
 
     def add(self, *problems: Problem) -> None:
-        """Keep problems."""
+        """Record the problems that have not been recorded yet."""
         self.found += [problem for problem in problems if problem not in self.found]
 
     def check(self) -> None:
-        """Raise ComposeError if there are any, in the order of the files' lines."""
+        """Fail if any problems were recorded.
+
+        Raises:
+            ComposeError: With all recorded problems, sorted by file and line.
+        """
         if self.found:
             raise ComposeError(sorted(self.found, key=lambda p: (p.location.file, p.location.line)))
 
 
 @dataclass(frozen=True, slots=True)
 class YamlNode:
-    """One value: a scalar, a list or a mapping. Mappings keep the file's order."""
+    """A YAML scalar, list or mapping with its source location. Mappings preserve key order."""
 
     value: Scalar | list[YamlNode] | dict[str, YamlNode]
     location: Location
     path: str = ""
     tag: str = ""
-    """`!reset` or `!override`: how it merges with what an earlier file says."""
+    """The merge tag, `!reset` or `!override`, or an empty string."""
 
     def problem(self, message: str) -> Problem:
-        """Return a problem with this value."""
+        """Return a `Problem` with the given message, located at this node."""
         return Problem(self.location, self.path, message)
 
     def error(self, message: str) -> ComposeError:
-        """Return an error for this value, to be raised."""
+        """Return a `ComposeError` located at this node, for the caller to raise."""
         return ComposeError([self.problem(message)])
 
     def with_value(self, value: Scalar | list[YamlNode] | dict[str, YamlNode]) -> YamlNode:
-        """Return another value at the same place."""
+        """Return a copy of this node that has a different value but the same location."""
         return replace(self, value=value)
 
     def key(self, name: str) -> str:
-        """Return the path of a key of this mapping."""
+        """Return the dotted path of the child `name`, such as `services.web`."""
         return f"{self.path}.{name}" if self.path else name
 
     def has(self, key: str) -> bool:
-        """Return whether a mapping has a value for the key."""
+        """Return whether this node is a mapping with a non-null value for `key`."""
         return isinstance(self.value, dict) and key in self.value and not self.at(key).is_null
 
     @property
     def is_null(self) -> bool:
-        """Return whether nothing is said."""
+        """Whether the value is null or absent."""
         return self.value is None
 
     def at(self, key: str) -> YamlNode:
-        """Return the value of a key; a null where there is none."""
+        """Return the child node for `key`, or a null node if it is absent."""
         found = self.value.get(key) if isinstance(self.value, dict) else None
         return found or YamlNode(None, self.location, self.key(key))
 
     def entries(self) -> dict[str, YamlNode]:
-        """Return a mapping's entries; none of a null."""
+        """Return the entries of a mapping; null counts as an empty mapping.
+
+        Raises:
+            ComposeError: If the value is a scalar or a list.
+        """
         if self.value is None:
             return {}
         if not isinstance(self.value, dict):
@@ -120,7 +128,11 @@ class YamlNode:
         return self.value
 
     def items(self) -> list[YamlNode]:
-        """Return a list's items; none of a null."""
+        """Return the items of a list; null counts as an empty list.
+
+        Raises:
+            ComposeError: If the value is a scalar or a mapping.
+        """
         if self.value is None:
             return []
         if not isinstance(self.value, list):
@@ -128,15 +140,23 @@ class YamlNode:
         return self.value
 
     def text(self, default: str = "") -> str:
-        """Return a scalar as text, spelled as Docker's clients do."""
+        """Return a scalar as a string, formatted as Docker's clients do, or `default` for null.
+
+        Raises:
+            ComposeError: If the value is a list or a mapping.
+        """
         if self.value is None:
             return default
         if isinstance(self.value, list | dict):
-            raise self.error("must be a text")
+            raise self.error("must be a string")
         return scalar_text(self.value)
 
     def flag(self) -> bool:
-        """Return a boolean; False of a null."""
+        """Return the value as a boolean, also accepting strings such as `yes`. Null is false.
+
+        Raises:
+            ComposeError: If the value is not a recognized boolean.
+        """
         if isinstance(self.value, bool) or self.value is None:
             return bool(self.value)
         if self.text().lower() in ("true", "yes", "on", "y", "1"):
@@ -146,23 +166,27 @@ class YamlNode:
         raise self.error(f"must be true or false, not {self.text()!r}")
 
     def number(self, default: int = 0) -> int:
-        """Return a whole number, also where a variable made a text of it."""
+        """Return the value as an integer, or `default` for null. Numeric strings are accepted."""
         if self.value is None:
             return default
         return self.read(lambda text: int(text, 0 if text.lower().startswith("0x") else 10))
 
     def read(self, reader: Callable[[str], int]) -> int:
-        """Return what a reader of texts makes of this value; its ValueError names the place."""
+        """Parse the value's string form with `reader`, such as a duration or size parser.
+
+        Raises:
+            ComposeError: If `reader` raises `ValueError`. The error includes this node's location.
+        """
         try:
             return reader(self.text())
         except ValueError as error:
             known = str(error)
             is_plain = known.startswith("invalid literal")
-            message = f"must be a whole number, not {self.text()!r}" if is_plain else known
+            message = f"must be an integer, not {self.text()!r}" if is_plain else known
             raise self.error(message) from None
 
     def walk(self) -> Iterator[YamlNode]:
-        """Return this node and all below it."""
+        """Yield this node and all its descendants, in document order."""
         yield self
         below = self.value.values() if isinstance(self.value, dict) else self.value
         for node in below if not isinstance(below, str | int | float | None) else ():
@@ -170,7 +194,7 @@ class YamlNode:
 
 
 def scalar_text(value: Scalar) -> str:
-    """Return a scalar as Go prints it: 1.10 is 1.1, and 1.0 is 1, as with Docker's clients."""
+    """Format a scalar as Go does in Docker's clients: 1.10 becomes `1.1`, and 1.0 becomes `1`."""
     match value:
         case None:
             return ""
@@ -187,7 +211,7 @@ def _shortest(value: float) -> str:
 
 
 def plain(node: YamlNode) -> object:
-    """Return a node as what JSON and YAML writers take."""
+    """Convert a YAML tree to plain dictionaries, lists and scalars, dropping the locations."""
     if isinstance(node.value, dict):
         return {key: plain(item) for key, item in node.value.items()}
     if isinstance(node.value, list):

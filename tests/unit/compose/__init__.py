@@ -1,1 +1,1 @@
-"""Compose files -> requests."""
+"""Tests of `cluster.compose`."""

@@ -1,4 +1,4 @@
-"""The command's tests call it as those of all other commands do."""
+"""Re-exports the CLI fixtures for the tests of `hivewire stack`."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""Writes down what the real `docker stack deploy` sends for each of our stack files.
+"""Records the requests that the real `docker stack deploy` sends for each test stack file.
 
     python -m tests.unit.compose.record
 
-A small engine of its own answers the client; the differences of `recorded.json` show what a newer
-client does otherwise.
+A stub engine responds to the client. After a client upgrade, the diff of `recorded.json` shows how
+its behavior changed.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ NAME = "st"
 
 
 class _Engine(BaseHTTPRequestHandler):
-    """A manager of a cluster where every external object exists and no other."""
+    """A stub manager on which all external objects exist and no other objects do."""
 
     protocol_version = "HTTP/1.1"
     sent: list[tuple[str, dict[str, object]]]
@@ -89,7 +89,7 @@ def _engine(socket: Path) -> Generator[list[tuple[str, dict[str, object]]]]:
 
 
 def main() -> None:
-    """Record all files."""
+    """Record every stack file, and overwrite `recorded.json`."""
     recorded: dict[str, object] = {}
     with tempfile.TemporaryDirectory() as directory:
         socket = Path(directory) / "s"

@@ -1,4 +1,4 @@
-"""`hivewire stack` over a real API in memory."""
+"""`hivewire stack` against the real API with an in-memory backend."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return directory
 
 
-async def test_deploy_says_what_changes_and_does_it(shell: Shell, here: Path) -> None:
+async def test_deploy_prints_and_applies_changes(shell: Shell, here: Path) -> None:
     (here / "compose.yaml").write_text(FIRST)
 
     planned = await shell.run("stack", "deploy", "--dry-run")
@@ -83,9 +83,7 @@ async def test_deploy_says_what_changes_and_does_it(shell: Shell, here: Path) ->
     assert "Removed network myshop_front" in removed
 
 
-async def test_what_is_refused_is_said_at_once_and_changes_nothing(
-    shell: Shell, here: Path
-) -> None:
+async def test_deploy_reports_all_errors_and_changes_nothing(shell: Shell, here: Path) -> None:
     (here / "stack.yml").write_text("""
 services:
   a: {image: host, command: "true", networks: [ours, theirs]}
@@ -107,7 +105,7 @@ networks:
 
 
 @pytest.mark.parametrize("kind", ["secret", "config"])
-async def test_other_content_is_refused_before_anything_changes(
+async def test_changed_content_is_rejected_before_any_change(
     shell: Shell, here: Path, kind: str
 ) -> None:
     files = f"{kind}s: {{key: {{file: ./key}}, more: {{file: ./more}}}}\n"
@@ -128,14 +126,14 @@ async def test_other_content_is_refused_before_anything_changes(
     assert names.split() == ["myshop_old", "myshop_web"]
 
 
-async def test_why_a_stack_does_not_come_up(shell: Shell, here: Path) -> None:
+async def test_deploy_reports_why_tasks_fail_to_start(shell: Shell, here: Path) -> None:
     (here / "stack.yml").write_text("services: {a: {image: host, command: gone}}")
     shell.backend.rejection = "no such command: gone"
     output = await shell.run("stack", "deploy", "x", code=1)
     assert "x_a failed to start (0 of 1 running): no such command: gone" in output
 
 
-async def test_a_release_that_was_rolled_back_is_no_success(shell: Shell, here: Path) -> None:
+async def test_deploy_fails_when_update_is_rolled_back(shell: Shell, here: Path) -> None:
     (here / "stack.yml").write_text("services: {a: {image: host, command: serve}}")
     await shell.run("stack", "deploy", "x")
     (service,) = shell.backend.snapshot().services.values()
@@ -145,14 +143,14 @@ async def test_a_release_that_was_rolled_back_is_no_success(shell: Shell, here: 
     daemon = Client(f"unix://{shell.socket}")
     with pytest.raises(CliError, match=r"x_a failed to start.*the update was rolled back"):
         await asyncio.to_thread(progress.wait_until_up, daemon, "x", frozenset[str](), quiet=True)
-    assert "running" in await shell.run("stack", "deploy", "x")  # that was an earlier deployment
+    assert "running" in await shell.run("stack", "deploy", "x")  # an earlier rollback is ignored
 
 
 @pytest.mark.parametrize(
     ("text", "reason"),
     [("", "is empty"), ("# later", "is empty"), ("services: {}", "has no services")],
 )
-async def test_a_file_without_services_is_no_stack(
+async def test_file_without_services_is_rejected(
     shell: Shell, here: Path, text: str, reason: str
 ) -> None:
     (here / "stack.yml").write_text(text)

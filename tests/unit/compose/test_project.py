@@ -1,4 +1,4 @@
-"""Several files, and what they include and extend, become one project."""
+"""Loading Compose files: YAML parsing, interpolation, merging, `include` and `extends`."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def service(found: Project, name: str) -> Any:  # noqa: ANN401
     ("${A:+y}${N:+z}${B+w}", "yw"), ("${N:-${M:-${A}}}!", "a!"), ("${N:-{}}", "{}"),
     ("${A:?no}", "a"), ("100%", "100%"),
 ])  # fmt: skip
-def test_variables(text: str, filled: str) -> None:
+def test_variables_are_substituted(text: str, filled: str) -> None:
     assert substitute(text, {"A": "a", "B": ""}) == filled
 
 
@@ -42,12 +42,12 @@ def test_variables(text: str, filled: str) -> None:
     ("${N:?give it}", "variable N is not set: give it"), ("${B:?}", "variable B is not set"),
     ("$1", "write $$"), ("${A", "no closing"), ("${A*}", "write $$"), ("cost: $", "write $$"),
 ])  # fmt: skip
-def test_variables_that_cannot_be_filled_in(text: str, why: str) -> None:
+def test_invalid_interpolation_is_rejected(text: str, why: str) -> None:
     with pytest.raises(ValueError, match=why.replace("$", r"\$")):
         substitute(text, {"A": "a", "B": ""})
 
 
-def test_scalars_mean_what_they_mean_to_docker() -> None:
+def test_scalars_are_resolved_like_docker() -> None:
     text = "[22:22, on, no, yes, 010, 0x10, 1.50, 1_000, ~, '1', !!str 2, 2026-01-01, 089, True]"
     read = plain(read_yaml(text, "f", ""))
     assert read == [
@@ -68,7 +68,7 @@ def test_scalars_mean_what_they_mean_to_docker() -> None:
     ]
 
 
-def test_later_files_add_and_replace() -> None:
+def test_later_files_extend_and_override_earlier_ones() -> None:
     files = {
         "a.yml": """
 services:
@@ -99,7 +99,7 @@ services:
     }  # fmt: skip
 
 
-def test_extends_includes_and_profiles() -> None:
+def test_extends_include_and_profiles_are_resolved() -> None:
     files = {
         "a.yml": """
 name: shop
@@ -133,19 +133,19 @@ BILLION = "x: &a [1,1,1,1,1,1,1,1]\n" + "".join(
     f"{after}: &{after} [{','.join([f'*{before}'] * 8)}]\n"
     for before, after in zip("abcdefg", "bcdefgh", strict=True)
 )
-"""A short file whose aliases mean 8^8 values."""
+"""A short file whose aliases expand to 8^8 values."""
 
 
 @pytest.mark.parametrize(("text", "why"), [
-    ("a: [", "a.yml:1: this is no YAML: "), ("services:\n  a: {image: x}\n  a: {image: y}",
-     "a.yml:3: services.a: is given twice (first in line 2): join the two, or delete one"),
-    ("include: [a.yml]", "a.yml:1: include[0]: goes round in circles"),
-    ("services: {a: {extends: a}}", "a.yml:1: services.a.extends: goes round in circles"),
+    ("a: [", "a.yml:1: invalid YAML: "), ("services:\n  a: {image: x}\n  a: {image: y}",
+     "a.yml:3: services.a: duplicate key (first defined on line 2): merge the two or remove one"),
+    ("include: [a.yml]", "a.yml:1: include[0]: circular include or extends"),
+    ("services: {a: {extends: a}}", "a.yml:1: services.a.extends: circular include or extends"),
     ("services: {a: {extends: b}}", "a.yml:1: services.a.extends: a.yml has no service 'b'"),
-    ("include: [b.yml]", "a.yml:1: cannot read b.yml: No such file or directory"),
-    (BILLION, "too much"),
+    ("include: [b.yml]", "a.yml:1: failed to read b.yml: No such file or directory"),
+    (BILLION, "too many values"),
 ])  # fmt: skip
-def test_files_that_cannot_be(text: str, why: str) -> None:
+def test_invalid_file_is_rejected_with_location(text: str, why: str) -> None:
     with pytest.raises(ComposeError) as caught:
         project({"a.yml": text})
     assert why in str(caught.value)
@@ -164,7 +164,7 @@ _values = st.recursive(
 
 
 @given(st.dictionaries(_words, _values, max_size=4) | st.text("{}[]:&*!-\n a$'\"<?|>", max_size=40))
-def test_any_file_is_understood_or_refused(content: object) -> None:
+def test_any_file_is_translated_or_rejected(content: object) -> None:
     text = content if isinstance(content, str) else write_yaml(content)
     with contextlib.suppress(ComposeError):
         found = project({"a.yml": text})

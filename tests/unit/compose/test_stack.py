@@ -1,4 +1,4 @@
-"""Our stack files become the same requests as with Docker's client, and more where it is silent."""
+"""Stack files produce the same requests as with Docker's client, plus the keys that it drops."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def read(path: str) -> bytes:
 
 
 def deploy(text: str, files: Mapping[str, str] | None = None, /, **variables: str) -> Stack:
-    """Return the stack of one file; more files by their names."""
+    """Translate one Compose file. `files` holds the content of other files by name."""
     known = {"/s/compose.yaml": text, **{f"/s/{k}": v for k, v in (files or {}).items()}}
 
     def read_known(path: str) -> bytes:
@@ -60,11 +60,11 @@ def test_requests_equal_those_of_dockers_client(name: str) -> None:
                 for used in (
                     item.get("TaskTemplate", {}).get("ContainerSpec", {}).get(f"{reference}s", [])
                 ):
-                    del used[f"{reference}ID"]  # ids are filled in when the object exists
+                    del used[f"{reference}ID"]  # IDs are added at deployment
         assert differences(recorded.get(kind, {}), ours) == ()
 
 
-def test_what_docker_leaves_out_silently_is_done() -> None:
+def test_keys_that_docker_drops_are_applied() -> None:
     stack = deploy("""
 services:
   a:
@@ -93,7 +93,7 @@ services:
     assert spec["Mode"] == {"Replicated": {"Replicas": 3}}
 
 
-def test_configs_and_secrets_without_files() -> None:
+def test_configs_and_secrets_accept_inline_and_environment_sources() -> None:
     stack = deploy("""
 services: {a: {image: x, configs: [c], secrets: [s]}}
 configs: {c: {content: "port ${PORT:-80}"}}
@@ -104,7 +104,7 @@ secrets: {s: {environment: TOKEN}}
     ]  # fmt: skip
 
 
-def test_services_start_after_those_they_need() -> None:
+def test_services_are_ordered_by_depends_on() -> None:
     stack = deploy("""
 services:
   web:
@@ -119,7 +119,7 @@ services:
     assert stack.notes[0].startswith("depends_on (web, app) only sets the creation order")
 
 
-def test_environment_of_files() -> None:
+def test_env_files_are_merged_with_environment() -> None:
     files = {
         "a.env": "A='1'\nB=\"two\\n\" # why\nC=${A}x # no\nexport D\nE=#\n",
         "raw": "F='1' # x",
@@ -143,7 +143,7 @@ services:
     ]
 
 
-def test_everything_wrong_is_said_at_once() -> None:
+def test_all_problems_are_reported_together() -> None:
     assert problems("""
 services:
   web:
@@ -183,7 +183,7 @@ services:
     )
 
 
-def test_a_duration_of_zero_is_not_the_default() -> None:
+def test_zero_duration_differs_from_default() -> None:
     zero = "stop_grace_period: 0s, deploy: {restart_policy: {delay: 0s}}"
     old, new = (deploy(f"services: {{a: {{image: x, {keys}}}}}").services[0] for keys in ("", zero))
     assert differences(old, new) == (
@@ -193,7 +193,7 @@ def test_a_duration_of_zero_is_not_the_default() -> None:
 
 
 @pytest.mark.parametrize("text", ["1e3", "089", "0o7", "_1", "a\x85b"])
-def test_a_written_text_is_read_as_the_same_text(text: str) -> None:
+def test_written_string_round_trips(text: str) -> None:
     written = write_yaml({"services": {"a": {"image": "x", "environment": {"A": text}}}})
     assert container(deploy(written))["Env"] == [f"A={text}"]
 
