@@ -1,19 +1,19 @@
-"""A Docker Swarm's objects -> files that create the same here: the core of `hivewire import`.
+"""Converts a Docker Swarm's objects into files that recreate them, for `hivewire import`.
 
-Pure: the Swarm's answers come in as JSON, files go out as bytes. Differences are not listed by
-hand: `compose` reads each stack file back, the result is compared with the Swarm's specs, and the
-API's own checks say what hivewire refuses. So a field of a future Docker is reported, too.
+The package is pure: it takes the Swarm's API responses as JSON and returns file contents. There is
+no hand-written list of differences. Instead, each generated stack file is read back with
+`cluster.compose`, compared with the Swarm's specs, and validated by the API's own readers. Fields
+added by future Docker releases are therefore reported too.
 
     source -> stack_file (service) -> review -> bundle (script, guide)
 
 Modules:
-    bundle: All files of an import (pure).
-    guide: The README of an import: the differences, and the steps with this Swarm's values (pure).
-    review: Finds what differs from the Swarm after an import, and what hivewire refuses (pure).
-    script: The shell script that creates a Swarm's objects in a hivewire cluster (pure).
-    service: A service's spec -> its keys in a Compose file: the inverse of `compose.service`
+    bundle: Assembles all output files of an import (pure).
+    guide: Generates an import's README, with the differences and the migration steps (pure).
+    review: Finds the settings that an import changes and the settings that hivewire rejects (pure).
+    script: Generates the shell script that creates a Swarm's objects in a hivewire cluster (pure).
+    service: Converts a service spec into Compose keys; the inverse of `cluster.compose.service`
         (pure).
-    source: The objects of the Swarm that is imported (pure).
-    stack_file: The services of one stack -> a Compose file that Docker's client and ours both read
-        (pure).
+    source: Parses the API responses of the Swarm that is being imported (pure).
+    stack_file: Generates a stack's Compose file, for both the Docker CLI and hivewire (pure).
 """

@@ -1,4 +1,4 @@
-"""All files of an import (pure)."""
+"""Assembles all output files of an import (pure)."""
 
 from __future__ import annotations
 
@@ -23,28 +23,34 @@ _FILE_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.@-]*")
 
 @dataclass(frozen=True, slots=True)
 class ImportBundle:
-    """The result of an import."""
+    """The files that an import generates, and the differences from the Swarm that it found."""
 
     files: Mapping[str, bytes] = field(repr=False)
-    """By relative path: `STACK.yml`, `configs/NAME`, the script and the guide."""
+    """File contents by relative path: `STACK.yml`, `configs/NAME`, the script and the guide."""
     notes: list[ImportNote]
 
 
 def bundle_untrusted(
     responses: Json, *, port_offset: int = 0, is_side_by_side: bool = False
 ) -> ImportBundle:
-    """Return the files that create a Swarm's objects here.
+    """Generate the files that recreate a Swarm's objects in a hivewire cluster.
 
-    answers: see `read_source`. port_offset: added to every published port.
-    is_side_by_side: the Swarm keeps running on the same machines.
+    Args:
+        responses: The Swarm's API responses, as described in `read_source`.
+        port_offset: Added to every published port.
+        is_side_by_side: Whether the Swarm keeps running on the same hosts.
 
     Raises:
-        Invalid, Unimplemented: the answers are not those of a Swarm.
+        InvalidArgumentError: If the responses are malformed.
+        UnimplementedError: If a config uses a driver plugin.
     """
     source = read_source(responses)
     for name in (*source.secrets, *source.configs):
-        if not _FILE_NAME.fullmatch(name):  # it becomes a path
-            raise InvalidArgumentError(f"{name!r} is no name of a secret or config")
+        if not _FILE_NAME.fullmatch(name):  # the name is used as a path
+            raise InvalidArgumentError(
+                f"invalid secret or config name {name!r}: expected letters, digits, '_', '.', '@' "
+                "or '-'"
+            )
     notes = review(source, port_offset)
     texts = {
         GUIDE: write_guide(source, notes, is_side_by_side=is_side_by_side),

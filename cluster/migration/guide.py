@@ -1,8 +1,8 @@
-"""The README of an import: the differences, and the steps with this Swarm's values (pure).
+"""Generates an import's README, with the differences and the migration steps (pure).
 
-The new cluster gets other ports than the Swarm if both share machines. That is all it needs:
-the kernel tells VXLAN devices apart by UDP port and VNI together, and overlay subnets exist only in
-the tasks' namespaces, so VNIs and subnets may be equal.
+If both clusters share hosts, the new cluster only needs different ports. The kernel identifies a
+VXLAN device by UDP port and VNI together, and overlay subnets exist only in the tasks' namespaces,
+so the two clusters may use the same VNIs and subnets.
 """
 
 from __future__ import annotations
@@ -21,26 +21,27 @@ from cluster.model.units import exact_duration
 _CONTROL_PORT = 12377
 _GOSSIP_PORT = 17946
 _DATA_PATH_PORT = 14789
-"""Swarm's ports plus 10000. Their neighbours belong to etcd, encrypted networks and VXLAN-GPE."""
+"""Swarm's ports plus 10000. The adjacent ports belong to etcd, encrypted networks and VXLAN-GPE."""
 
 _TEXT = """\
-# From Docker Swarm to hivewire
+# Migrating from Docker Swarm to hivewire
 
-## Change these in the stack files first
+## Required changes to the stack files
 {blocking}
 
 ## Differences
 {differences}
 
-A service that belonged to no stack gets a stack's prefix; its old name still resolves in DNS.
-Not imported: containers of `docker run`, images that are in no registry, the settings in
-daemon.json, the history of tasks, and the specs that `service rollback` returns to.
-Ids, join tokens, certificates, VNIs, virtual IPs and the addresses of tasks are new.
+A service that was not part of a stack gets a stack name as a prefix. Its old name still resolves
+in DNS.
+The following are not imported: containers created by `docker run`, images that are not in a
+registry, settings in daemon.json, task history, and the previous specs used by `service rollback`.
+IDs, join tokens, certificates, VNIs, virtual IPs and task addresses will change.
 
 ## 1. Create the cluster
 {where}
 
-| node | role | address | options of `hivewire daemon` |
+| Node | Role | Address | Options for `hivewire daemon` |
 |---|---|---|---|
 {nodes}
 
@@ -50,46 +51,59 @@ On the first manager:
 
     hivewire swarm init {init}
 
-On each other node, with the token of `hivewire swarm join-token manager` (or `worker`) as input:
+On every other node, pass the token from `hivewire swarm join-token manager` (or `worker`) on
+standard input:
 
     hivewire swarm join {join}
 
-Then run `hivewire doctor` on each node. It prints the command that opens Docker's firewall.
+Then run `hivewire doctor` on each node. If Docker's firewall rules block cluster traffic, it
+prints the command that allows it.
 
-## 2. Write the secrets' data to secrets/
-Docker's API does not return it. Each command reads one, on a node that runs the service.
+## 2. Export the secrets to secrets/
+Docker's API does not return secret data. Run each command on a node that runs the named service.
 Delete the files after step 4.
 
 {secrets}
 
 ## 3. Copy the volumes
-As root on each node that has volume NAME, while its service is stopped in the Swarm:
+Stop the service in the Swarm. Then run this as root on each node that has the volume NAME:
 
     from=$(docker volume inspect --format '{{{{.Mountpoint}}}}' NAME) &&
     hivewire volume create NAME &&
     to=$(hivewire volume inspect --format '{{{{.Mountpoint}}}}' NAME) &&
     cp -aT "$from" "$to"
 
-The sources of bind mounts must exist on the nodes.
+The source paths of bind mounts must exist on the nodes.
 
 ## 4. Deploy
-On a manager, after `docker login` if images are private (the nodes get that login):
+If any images are private, run `docker login` first; the credentials are passed to the nodes.
+Then run this on a manager:
 
     ./apply.sh            # or one stack at a time: ./apply.sh STACK
     hivewire service ls
 """
 _ALONE = """\
-These commands use Swarm's ports. For machines on which the Swarm still runs, import again with
-`--side-by-side`."""
+These commands use the same ports as Swarm. If the Swarm will keep running on the same hosts, repeat
+the import with `--side-by-side`."""
 _SIDE_BY_SIDE = """\
-These commands leave the Swarm's ports to it. Open between the nodes: {control}/tcp, {gossip}/tcp
-and udp, {data}/udp, and 7947/udp. With its own data path port, the cluster may have the same VNIs
-and subnets as the Swarm. Services of the two reach each other by published ports only.
-A port that both publish stays the Swarm's; hivewire takes it five seconds after its release."""
+These commands avoid the Swarm's ports. Open these ports between the nodes: {control}/tcp,
+{gossip}/tcp and udp, {data}/udp, and 7947/udp. Because the new cluster has its own data path port,
+it can use the same VNIs and subnets as the Swarm. Services in different clusters can reach each
+other only through published ports. If both clusters publish a port, the Swarm keeps it; hivewire
+takes it over five seconds after the Swarm releases it."""
 
 
 def write_guide(source: SourceSwarm, notes: Sequence[ImportNote], *, is_side_by_side: bool) -> str:
-    """Return the README as Markdown. Raises Invalid: a value has the wrong type."""
+    """Return the migration guide in Markdown, filled in with the Swarm's settings and nodes.
+
+    Args:
+        source: The Swarm's objects.
+        notes: The differences to list.
+        is_side_by_side: Choose ports that do not conflict with a Swarm on the same hosts.
+
+    Raises:
+        InvalidArgumentError: If a value in the Swarm's responses has the wrong type.
+    """
     init = ["--advertise-addr", "ADDRESS", *_settings(source.swarm)]
     data = source.swarm.integer("DataPathPort") or 4789
     where, join, daemon = _ALONE, "--token - MANAGER:2377", list[str]()
@@ -108,7 +122,7 @@ def write_guide(source: SourceSwarm, notes: Sequence[ImportNote], *, is_side_by_
         nodes="\n".join(sorted(_node(node, daemon) for node in source.nodes)),
         init=shlex.join([*init, "--data-path-port", str(data)]),
         join=join,
-        secrets="\n".join(_secrets(source)) or "This Swarm has none.",
+        secrets="\n".join(_secrets(source)) or "This Swarm has no secrets.",
     )
 
 
@@ -117,7 +131,7 @@ def _list(notes: Sequence[ImportNote]) -> str:
 
 
 def _settings(swarm: Fields) -> Iterator[str]:
-    """Yield the options of `swarm init` that repeat the Swarm's settings."""
+    """Yield the `swarm init` options that reproduce the Swarm's non-default settings."""
     spec = swarm.fields("Spec")
     for pool in swarm.texts("DefaultAddrPool"):
         yield from ("--default-addr-pool", pool)

@@ -1,7 +1,7 @@
-"""Finds what differs from the Swarm after an import, and what hivewire refuses (pure).
+"""Finds the settings that an import changes and the settings that hivewire rejects (pure).
 
-A refused setting stays in its stack file, so `stack deploy` stops there: a volume whose driver was
-dropped silently would start its database empty.
+A rejected setting stays in the stack file, so that `stack deploy` fails on it. Dropping it would be
+unsafe: a database whose volume driver was silently removed would start with an empty volume.
 """
 
 from __future__ import annotations
@@ -31,28 +31,36 @@ _DOCKER_ROOT = "/var/lib/docker"
 
 @dataclass(frozen=True, slots=True)
 class ImportNote:
-    """One difference."""
+    """One difference between an object in the Swarm and its imported version."""
 
     subject: str
-    """Kind and name in the Swarm: `service shop_web`."""
+    """The object's kind and its name in the Swarm, such as `service shop_web`."""
     text: str
     is_blocking: bool = False
-    """Whether a stack cannot be deployed until its file is changed."""
+    """Whether the stack file must be edited before it can be deployed."""
 
 
 def review(source: SourceSwarm, port_offset: int) -> list[ImportNote]:
-    """Return all differences. Raises Invalid: a value has the wrong type."""
+    """Return all differences between the Swarm and the result of importing it.
+
+    Raises:
+        InvalidArgumentError: If a value in the Swarm's responses has the wrong type.
+    """
     notes = [ImportNote("swarm", text) for text in _swarm(source.swarm.fields("Spec"))]
     for network in source.networks.values():
         notes += (ImportNote(f"network {network.text('Name')}", text) for text in _network(network))
     for name, secret in source.secrets.items():
         if driver := secret.fields("Driver").text("Name"):
             notes.append(
-                ImportNote(f"secret {name}", f"comes from a file, not from driver {driver}")
+                ImportNote(
+                    f"secret {name}",
+                    f"will be created from a file, because driver {driver} is not supported",
+                )
             )
     for stack, services in source.stacks.items():
         for service in services:
-            # A file for each service: one that cannot be read back hides nothing of the others.
+            # Use one file per service, so that an unreadable service does not hide the differences
+            # of the others.
             file = StackFile(stack, source, port_offset)
             file.add(service)
             notes += _service(service.fields("Spec"), file.text(), stack, source)
@@ -61,7 +69,7 @@ def review(source: SourceSwarm, port_offset: int) -> list[ImportNote]:
 
 def _swarm(spec: Fields) -> Iterator[str]:
     if spec.fields("CAConfig").items("ExternalCAs"):
-        yield "external CAs are not used: the managers sign the nodes' certificates"
+        yield "external CAs are not imported: the managers sign the node certificates"
     yield from differences({key: spec.raw().get(key) for key in ("Labels", "TaskDefaults")}, {})
 
 
@@ -72,7 +80,7 @@ def _network(network: Fields) -> Iterator[str]:
             options[ENCRYPTED_OPTION] = ""
         yield from differences({**network.raw(), "Options": options}, supported(network).raw())
     elif network.text("Scope") == "swarm" and network.text("Name") not in NODE_NETWORKS:
-        yield f"is not created: driver {network.text('Driver')} is not offered, only overlay"
+        yield f"will not be created: driver {network.text('Driver')} is not supported, only overlay"
 
 
 def _service(old: Fields, text: str, stack: str, source: SourceSwarm) -> Iterator[ImportNote]:
@@ -94,7 +102,9 @@ def _service(old: Fields, text: str, stack: str, source: SourceSwarm) -> Iterato
     for difference in differences(_comparable(old, source), _comparable(new, source, old)):
         yield ImportNote(subject, difference)
     if keys := _unknown_to_docker(new.fields("TaskTemplate").fields("ContainerSpec")):
-        yield ImportNote(subject, f"needs `hivewire stack deploy`: docker's client lacks {keys}")
+        yield ImportNote(
+            subject, f"requires `hivewire stack deploy`: the Docker CLI does not support {keys}"
+        )
     for part in _parts(new):
         try:
             yield from (
@@ -106,28 +116,31 @@ def _service(old: Fields, text: str, stack: str, source: SourceSwarm) -> Iterato
 
 
 def _cautions(spec: Fields) -> Iterator[str]:
-    """Yield what has the same spec here, but another effect."""
+    """Yield warnings about settings that are imported unchanged but will behave differently."""
     task = spec.fields("TaskTemplate")
     if spec.fields("Mode").has("ReplicatedJob") or spec.fields("Mode").has("GlobalJob"):
-        yield "is a job: it runs again when it is deployed"
+        yield "is a job and will run again when it is deployed"
     for constraint in task.fields("Placement").texts("Constraints"):
         if constraint.strip().lower().startswith("node.id"):
-            yield f"constraint `{constraint}`: nodes get new ids; use node.hostname"
+            yield (
+                f"constraint `{constraint}` must be updated because nodes get new IDs; use "
+                "node.hostname"
+            )
     for mount in task.fields("ContainerSpec").items("Mounts"):
         kind, path = mount.text("Type"), mount.text("Source")
         is_remote = mount.fields("VolumeOptions").fields("DriverConfig").text_map("Options")
         if path in ENGINE_SOCKETS:
-            yield f"{path} leads to hivewire's API, not to Docker's"
+            yield f"{path} will connect to hivewire's API instead of Docker's"
         elif path.startswith(_DOCKER_ROOT):
-            yield f"{path} holds nothing of hivewire's containers and volumes"
+            yield f"{path} does not contain hivewire's containers or volumes"
         elif path and kind == "volume" and not is_remote:
             yield f"volume {path} starts empty: copy its data"
         elif (kind == "bind" or is_remote) and not mount.flag("ReadOnly"):
-            yield f"writes to {path}: stop it in the Swarm first, or both write there"
+            yield f"writes to {path}: stop the service in the Swarm first to avoid two writers"
 
 
 def _unknown_to_docker(container: Fields) -> str:
-    """Return the keys that `docker stack deploy` refuses or ignores."""
+    """Return the Compose keys in use that `docker stack deploy` rejects or ignores."""
     mounts = container.items("Mounts")
     used = {
         "group_add": container.has("Groups"),
@@ -144,12 +157,12 @@ def _unknown_to_docker(container: Fields) -> str:
 
 
 def _parts(spec: Fields) -> Iterator[Json]:
-    """Yield a small spec for each setting: the API names its first refusal only."""
+    """Yield a minimal spec for each setting, because the API reports only the first error."""
     task = spec.fields("TaskTemplate")
     container = task.fields("ContainerSpec")
     base = {"Image": container.text("Image"), "Args": ["true"]}
     settings: list[Json] = [{"Mounts": [mount.raw()]} for mount in container.items("Mounts")]
-    # References to secrets and configs have no ids yet.
+    # References to secrets and configs have no IDs yet, so they would be rejected.
     settings += ({k: v} for k, v in container.raw().items() if k not in ("Secrets", "Configs"))
     for setting in settings:
         yield {"Name": "part", "TaskTemplate": {"ContainerSpec": base | setting}}
@@ -160,9 +173,13 @@ def _parts(spec: Fields) -> Iterator[Json]:
 
 
 def _comparable(spec: Fields, source: SourceSwarm, original: Fields | None = None) -> Json:
-    """Return a spec without what changes nothing: ids, order, defaults, the labels of stacks.
+    """Normalize a spec for comparison by removing IDs, ordering, defaults and stack labels.
 
-    original: the service in the Swarm, whose name is an alias here if it belonged to no stack.
+    Args:
+        spec: The spec to normalize.
+        source: The Swarm's objects, for network names.
+        original: The spec in the Swarm. Its name is ignored as an alias, because a service that had
+            no stack keeps its old name as one.
     """
     task, endpoint = spec.fields("TaskTemplate"), spec.fields("EndpointSpec")
     own = (original or spec).text("Name")
@@ -187,7 +204,7 @@ def _comparable(spec: Fields, source: SourceSwarm, original: Fields | None = Non
             **task.raw(),
             "ContainerSpec": _comparable_container(task.fields("ContainerSpec")),
             "Networks": None,
-            # Clients look the image's platforms up at each deployment.
+            # Clients resolve the image's platforms on every deployment.
             "Placement": {**task.fields("Placement").raw(), "Platforms": None},
         },
     }

@@ -1,7 +1,7 @@
-"""The shell script that creates a Swarm's objects in a hivewire cluster (pure).
+"""Generates the shell script that creates a Swarm's objects in a hivewire cluster (pure).
 
-Invariants: every word that comes from the Swarm is quoted; the script can be run again; it changes
-nothing if it reaches Docker, or if a secret's data is missing.
+Invariants: every value from the Swarm is shell-quoted. The script is idempotent. It changes nothing
+if it is connected to Docker, or if the data of a secret is missing.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from cluster.model.cluster import DEFAULT_ADDRESS_POOL, DEFAULT_SUBNET_SIZE
 
 _HEAD = """\
 #!/bin/sh
-# Creates the Swarm's objects in a hivewire cluster; read README.md first. It can be run again.
-# Usage: ./apply.sh [STACK...]    (all stacks if none is named)
+# Creates the Swarm's objects in a hivewire cluster. Read README.md first. Safe to run repeatedly.
+# Usage: ./apply.sh [STACK...]    (default: all stacks)
 set -eu
 cd "$(dirname "$0")"
 
@@ -24,20 +24,21 @@ fail() { echo "$*" >&2; exit 1; }
 has() { hivewire "$1" ls --format '{{.Name}}' | grep -qxF -- "$2"; }
 joined() {
     hivewire node inspect -- "$1" >/dev/null && return
-    echo "Run this again when node $1 has joined." >&2
+    echo "Run this script again after node $1 has joined." >&2
     return 1
 }
 
-# DOCKER_HOST may still name the Swarm, which would obey the commands below. It has no gossip API.
+# DOCKER_HOST may still point to the Swarm, which would accept the commands below. Only hivewire
+# has a gossip API, so use that to check.
 hivewire gossip members >/dev/null && hivewire node ls >/dev/null ||
-    fail "This needs a manager of hivewire: name its socket in HIVEWIRE_HOST."
+    fail "This script requires a hivewire manager: set HIVEWIRE_HOST to its socket."
 """
 _SECRETS = """\
 missing=
 for name in {names}; do
     [ -s "secrets/$name" ] || has secret "$name" || missing="$missing secrets/$name"
 done
-[ -z "$missing" ] || fail "Docker does not hand out secrets. Write their data to:$missing"
+[ -z "$missing" ] || fail "Docker's API does not export secrets. Write their data to:$missing"
 """
 _STACKS = """\
 [ $# -gt 0 ] || set -- {names}
@@ -48,7 +49,11 @@ for stack; do deploy "$stack" --detach; done
 
 
 def write_script(source: SourceSwarm) -> str:
-    """Return the script. Raises Invalid: a value has the wrong type."""
+    """Return the content of `apply.sh`, which creates the Swarm's objects and deploys its stacks.
+
+    Raises:
+        InvalidArgumentError: If a value in the Swarm's responses has the wrong type.
+    """
     networks = [supported(n) for n in source.networks.values() if is_overlay(n)]
     secrets = used_secrets(source)
     paragraphs = [
@@ -69,7 +74,7 @@ def write_script(source: SourceSwarm) -> str:
 
 
 def used_secrets(source: SourceSwarm) -> dict[str, tuple[str, str]]:
-    """Return, for each secret that is in use, one service that has it and its file name there."""
+    """Map the name of each secret in use to one service that mounts it and the target file name."""
     specs = [service.fields("Spec") for services in source.stacks.values() for service in services]
     return {
         reference.text("SecretName"): (spec.text("Name"), reference.fields("File").text("Name"))
@@ -79,12 +84,12 @@ def used_secrets(source: SourceSwarm) -> dict[str, tuple[str, str]]:
 
 
 def repeated(option: str, values: Mapping[str, str]) -> list[str]:
-    """Return `option KEY=VALUE` for each value, as words."""
+    """Return the command-line arguments `option KEY=VALUE` for every entry of `values`."""
     return [word for key, value in values.items() for word in (option, f"{key}={value}")]
 
 
 def _nodes(nodes: list[Fields]) -> Iterator[str]:
-    # A machine that joined the Swarm twice has left a node that is down: the live one counts.
+    # A host that rejoined the Swarm also has a stale node entry. Prefer the one that is ready.
     ordered = sorted(nodes, key=lambda node: node.fields("Status").text("State") == "ready")
     specs = {node.fields("Description").text("Hostname"): node.fields("Spec") for node in ordered}
     for name, spec in sorted(specs.items()):
@@ -97,7 +102,7 @@ def _nodes(nodes: list[Fields]) -> Iterator[str]:
 
 
 def _ingress(network: Fields, swarm: Fields) -> str:
-    """Return the commands that replace the ingress network, unless `swarm init` makes the same."""
+    """Return the commands that recreate the ingress network, unless it matches the default."""
     pool = next(iter(swarm.texts("DefaultAddrPool")), DEFAULT_ADDRESS_POOL[0])
     default = f"{pool.partition('/')[0]}/{swarm.integer('SubnetSize') or DEFAULT_SUBNET_SIZE}"
     subnets = [config.text("Subnet") for config in network.fields("IPAM").items("Config")]
@@ -107,7 +112,7 @@ def _ingress(network: Fields, swarm: Fields) -> str:
         'if [ -z "$(hivewire service ls -q)" ]; then\n'
         f"    hivewire network rm --force -- ingress {shlex.quote(network.text('Name'))}\n"
         f"    {_create_network(network)}\n"
-        'else echo "services exist: the ingress network stays as it is" >&2; fi\n'
+        'else echo "The ingress network was not replaced because services already exist." >&2; fi\n'
     )
 
 
@@ -123,7 +128,7 @@ def _create_network(network: Fields) -> str:
 
 
 def _files(kind: str, specs: Mapping[str, Fields]) -> Iterator[str]:
-    """Yield the commands for secrets or configs; one without a file is left out."""
+    """Yield the commands that create secrets or configs; each is skipped if its file is missing."""
     for name, spec in sorted(specs.items()):
         path = f"{kind}s/{name}"
         words = repeated("--label", spec.text_map("Labels"))

@@ -1,6 +1,6 @@
-"""A service's spec -> its keys in a Compose file: the inverse of `compose.service` (pure).
+"""Converts a service spec into Compose keys; the inverse of `cluster.compose.service` (pure).
 
-Keys that refer to other objects (networks, volumes, secrets, configs) are in `stack_file`.
+Keys that refer to networks, volumes, secrets and configs are written by `stack_file`.
 """
 
 from __future__ import annotations
@@ -13,14 +13,18 @@ from cluster.model.units import exact_duration, exact_size
 
 
 def write_service(spec: Fields) -> Json:
-    """Return the Compose keys of a ServiceSpec. Raises Invalid: a value has the wrong type."""
+    """Return the Compose service definition for a ServiceSpec in Docker's JSON.
+
+    Raises:
+        InvalidArgumentError: If a value has the wrong type.
+    """
     task = spec.fields("TaskTemplate")
     container = task.fields("ContainerSpec")
     is_strict = container.fields("Privileges").flag("NoNewPrivileges")
     dns = container.fields("DNSConfig")
     return non_empty(
         **renamed(container, image="Image", entrypoint="Command", command="Args"),
-        # A name without a value would take one from the shell that deploys the file.
+        # Skip names without a value, which Compose would fill from the deploying shell.
         environment=dict(line.split("=", 1) for line in container.texts("Env") if "=" in line),
         labels=user_labels(container),
         **renamed(
@@ -44,17 +48,17 @@ def write_service(spec: Fields) -> Json:
 
 
 def renamed(fields: Fields, **keys: str) -> Json:
-    """Return the values that are not empty; keys: Compose's name -> Docker's."""
+    """Copy non-empty values under new keys. Each keyword maps a Compose key to a Docker key."""
     return non_empty(**{name: fields.raw().get(key) for name, key in keys.items()})
 
 
 def user_labels(item: Fields) -> dict[str, str]:
-    """Return an object's labels, without those that `stack deploy` adds."""
+    """Return an object's labels, excluding the ones that `stack deploy` adds."""
     return {k: v for k, v in item.text_map("Labels").items() if k not in (STACK_LABEL, IMAGE_LABEL)}
 
 
 def extra_hosts(container: Fields) -> list[str]:
-    """Return `name:address` for each name in the container's lines of /etc/hosts."""
+    """Convert a ContainerSpec's `Hosts` lines to the `name:address` items of `extra_hosts`."""
     lines = map(str.split, container.texts("Hosts"))
     return [f"{name}:{words[0]}" for words in lines for name in words[1:]]
 

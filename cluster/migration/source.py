@@ -1,4 +1,4 @@
-"""The objects of the Swarm that is imported (pure)."""
+"""Parses the API responses of the Swarm that is being imported (pure)."""
 
 from __future__ import annotations
 
@@ -11,35 +11,39 @@ from cluster.compose.fields import STACK_LABEL, non_empty
 from cluster.model.network import ENCRYPTED_OPTION, MTU_OPTION
 
 DEFAULT_STACK = "imported"
-"""Takes the services that belong to no stack."""
+"""Name of the stack that receives the services that belong to no stack."""
 _STACK_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_-]{0,39}")
 
 
 @dataclass(frozen=True, slots=True)
 class SourceSwarm:
-    """A manager's answers, in Docker's JSON."""
+    """The objects of the Swarm that is being imported, in Docker's JSON."""
 
     swarm: Fields
     nodes: list[Fields]
     networks: Mapping[str, Fields]
-    """By id."""
+    """Networks by ID."""
     secrets: Mapping[str, Fields]
-    """Specs by name; Docker never returns their data."""
+    """Secret specs by name. Docker's API never returns their data."""
     configs: Mapping[str, Fields]
-    """Specs by name."""
+    """Config specs by name."""
     stacks: Mapping[str, list[Fields]]
-    """Services, by the stack that they will belong to."""
+    """Services, grouped by the name of the stack that they will belong to."""
 
     def network(self, target: str) -> Fields:
-        """Return the network that a service attaches to; of an unknown one, only a name."""
+        """Return the network with this ID, or a placeholder named `target` if it is unknown."""
         return self.networks.get(target, Fields({"Name": target}))
 
 
 def read_source(responses: Json) -> SourceSwarm:
-    """Return the objects in the answers to `GET /swarm`, `/nodes` …, keyed `swarm`, `nodes` ….
+    """Index a Swarm's API responses, and group its services into stacks.
+
+    Args:
+        responses: Response bodies under the keys `swarm`, `nodes`, `networks`, `services`,
+            `secrets` and `configs`, each from the `GET` request of that name.
 
     Raises:
-        Invalid: a value has the wrong type.
+        InvalidArgumentError: If a value has the wrong type.
     """
     fields = Fields(responses)
     services = sorted(fields.items("services"), key=lambda s: s.fields("Spec").text("Name"))
@@ -65,31 +69,31 @@ def _name(item: Fields) -> str:
 
 
 def _stack_of(spec: Fields) -> str:
-    """Return a service's stack; empty if no stack file can give the service its name."""
+    """Return a service's stack, or an empty string if that stack could not produce its name."""
     stack = stack_label(spec)
     return stack if _STACK_NAME.fullmatch(stack) and _name(spec).startswith(f"{stack}_") else ""
 
 
 def stack_label(item: Fields) -> str:
-    """Return the stack in an object's labels; empty: none."""
+    """Return the stack name from an object's labels, or an empty string if it has none."""
     return item.text_map("Labels").get(STACK_LABEL, "")
 
 
 def attachments(spec: Fields) -> list[Fields]:
-    """Return a service's networks; clients before API 1.25 put them beside the task template."""
+    """Return a service's network attachments, including the top-level ones from before API 1.25."""
     return spec.fields("TaskTemplate").items("Networks") or spec.items("Networks")
 
 
 def is_overlay(network: Fields) -> bool:
-    """Return whether hivewire has this kind of network."""
+    """Return whether a network uses the overlay driver, the only one that can be imported."""
     return network.text("Driver") == "overlay"
 
 
 def supported(network: Fields) -> Fields:
-    """Return an overlay network with only the settings that hivewire has."""
+    """Return a copy of an overlay network with only the settings that hivewire supports."""
     old = network.text_map("Options")
     options = non_empty(**{MTU_OPTION: old.get(MTU_OPTION)})
-    if ENCRYPTED_OPTION in old:  # Docker encrypts whatever the value is, also with `false`
+    if ENCRYPTED_OPTION in old:  # Docker encrypts for any value, even `false`
         options[ENCRYPTED_OPTION] = ""
     subnets = [
         {key: config.text(key) for key in ("Subnet", "Gateway", "IPRange")}

@@ -1,7 +1,7 @@
-"""The services of one stack -> a Compose file that Docker's client and ours both read (pure).
+"""Generates a stack's Compose file, for both the Docker CLI and hivewire (pure).
 
 The file defines the networks, volumes and configs that carry the stack's label. All others are
-external, and so is every secret: its data need not stay on a disk.
+external. Secrets are always external, so that their data does not have to stay on disk.
 """
 
 from __future__ import annotations
@@ -15,16 +15,22 @@ from cluster.migration.service import renamed, user_labels, write_service
 from cluster.migration.source import SourceSwarm, attachments, is_overlay, stack_label, supported
 
 NO_NETWORK = "bridge"
-"""For a service without networks: Compose would otherwise attach it to the stack's default."""
+"""Network for services that have none; Compose would otherwise attach them to `default`."""
 _NEWER_KEYS = re.compile(r"^ +(start_interval|oom_score_adj):", re.MULTILINE)
-"""Keys that format 3.9 lacks, the latest of Debian 12's docker client."""
+"""Keys that are not in Compose format 3.9, the latest that Debian 12's Docker CLI supports."""
 
 
 class StackFile:
-    """Collects services and the objects that they refer to."""
+    """Builds one Compose file from services and the objects that they refer to."""
 
     def __init__(self, name: str, source: SourceSwarm, port_offset: int) -> None:
-        """port_offset: added to every published port."""
+        """Start an empty Compose file.
+
+        Args:
+            name: Name of the stack.
+            source: The Swarm's objects.
+            port_offset: Added to every published port.
+        """
         self._name = name
         self._source = source
         self._port_offset = port_offset
@@ -33,13 +39,17 @@ class StackFile:
         }
 
     def add(self, service: Fields) -> None:
-        """Add a service of `GET /services`. Raises Invalid: a value has the wrong type."""
+        """Add a service from `GET /services`, and declare the objects that it refers to.
+
+        Raises:
+            InvalidArgumentError: If a value has the wrong type.
+        """
         spec = service.fields("Spec")
         container = spec.fields("TaskTemplate").fields("ContainerSpec")
         key = spec.text("Name")
         if stack_label(spec) == self._name:
             key = key.removeprefix(f"{self._name}_")
-        # The endpoint has the numbers that Swarm chose, which clients know by now.
+        # Keep the ports that Swarm assigned automatically, because clients may depend on them.
         ports = service.fields("Endpoint").items("Ports")
         self._sections["services"][key] = write_service(spec) | non_empty(
             ports=list(map(self._port, ports or spec.fields("EndpointSpec").items("Ports"))),
@@ -50,12 +60,12 @@ class StackFile:
         )
 
     def text(self) -> str:
-        """Return the file as YAML."""
+        """Return the Compose file as YAML, with `$` escaped in all values."""
         text = write_yaml(_escaped(non_empty(**self._sections)))
         return write_yaml({"version": "3.13" if _NEWER_KEYS.search(text) else "3.9"}) + text
 
     def _declare(self, section: str, name: str, definition: Json | None) -> str:
-        """Return the key of a top-level object, which is added if new; None: it is external."""
+        """Declare a top-level object (external if `definition` is None), and return its key."""
         key = re.sub(r"[^a-zA-Z0-9._-]+", "-", name.removeprefix(f"{self._name}_")) or "-"
         while True:
             if definition is None:
@@ -136,7 +146,7 @@ def _file(key: str, reference: Fields) -> Json:
 
 
 def _escaped(value: object) -> object:
-    """Return JSON in whose values Compose finds no variables."""
+    """Escape `$` in all string values, so that Compose does not interpolate them."""
     if (fields := as_object(value)) is not None:
         return {key: _escaped(item) for key, item in fields.items()}
     if (items := as_list(value)) is not None:

@@ -1,4 +1,4 @@
-"""Replays what a real Swarm (Docker 20.10.24, five nodes) answered, less certificates."""
+"""Replays the API responses of a real five-node Swarm (Docker 20.10.24), without certificates."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from tests.unit.compose.record import STACKS
 
 
 def recorded(image: str = "tiny:1") -> dict[str, Any]:
-    """Return the answers by path, with this image in all services."""
+    """Return the recorded responses by path, with `image` substituted in all services."""
     text = (STACKS.parent / "docker-swarm.json").read_text()
     return dict(json.loads(text.replace("tiny:1", image)))
 
 
 @contextmanager
 def docker_api(responses: Mapping[str, object]) -> Generator[str]:
-    """Serve the answers, and yield the host. Like that Docker, it refuses our API version."""
+    """Serve the responses and yield the host URL. Like Docker 20.10, reject newer API versions."""
 
     class Handler(StreamRequestHandler):
         def handle(self) -> None:

@@ -1,4 +1,4 @@
-"""A stack file gives back the specs that it was written from, or the import says what differs."""
+"""A generated stack file reproduces the original specs, or the import reports the differences."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def read_back(bundle: ImportBundle, name: str) -> Stack:
 
 
 def responses_of(stack: Stack) -> dict[str, Any]:
-    """Return what a Swarm lists after `stack deploy`, which fills in the number of replicas."""
+    """Return the responses of a Swarm after `stack deploy`, including the default replica count."""
     for spec in stack.services:
         if spec["Mode"] == {"Replicated": {}}:
             spec["Mode"] = {"Replicated": {"Replicas": 1}}
@@ -46,7 +46,7 @@ def service(name: str = "a", **keys: object) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_round_trip(name: str) -> None:
+def test_stack_round_trips_through_import(name: str) -> None:
     old = translate(load([str(STACKS / f"{name}.yml")], {"HOME": HOME}, read), NAME, read)
     bundle = bundle_untrusted(responses_of(old))
     new = read_back(bundle, NAME)
@@ -58,13 +58,13 @@ def test_round_trip(name: str) -> None:
 
 
 @given(st.lists(st.sampled_from("${}:-=01e_ #~'\"\\\n\t\x85é")).map("".join))
-def test_every_text_comes_back(text: str) -> None:
+def test_any_string_round_trips_through_import(text: str) -> None:
     old = service(Env=[f"A$={text}"], Args=[text], Labels={f"k{text}": text})
     new = container(read_back(bundle_untrusted({"services": [old]}), "imported"))
     assert (new["Env"], new["Args"], new["Labels"][f"k{text}"]) == ([f"A$={text}"], [text], text)
 
 
-def test_every_refusal_and_every_lost_field_is_named() -> None:
+def test_rejected_and_lost_fields_are_reported() -> None:
     plugin = {"DriverConfig": {"Name": "rexray"}}
     mounts = [
         {"Type": "volume", "Source": "data", "Target": "/a", "VolumeOptions": plugin},
@@ -81,7 +81,7 @@ def test_every_refusal_and_every_lost_field_is_named() -> None:
     assert lost <= {note.text for note in notes}
 
 
-def test_a_port_that_swarm_chose_is_kept_and_moved() -> None:
+def test_assigned_port_is_kept_and_offset() -> None:
     old = service()
     old["Spec"]["EndpointSpec"] = {"Ports": [{"TargetPort": 80}]}
     old["Endpoint"] = {"Ports": [{"TargetPort": 80, "PublishedPort": 30001}]}
@@ -90,12 +90,12 @@ def test_a_port_that_swarm_chose_is_kept_and_moved() -> None:
     assert beyond.notes[-1].is_blocking
 
 
-def test_services_without_networks_stay_apart() -> None:
+def test_services_without_networks_get_no_default_network() -> None:
     bundle = bundle_untrusted({"services": [service("a"), service("b")]})
     assert read_back(bundle, "imported").networks == []
 
 
-def test_the_swarm_chooses_no_path() -> None:
+def test_swarm_names_cannot_traverse_paths() -> None:
     with pytest.raises(InvalidArgumentError):
         bundle_untrusted({"configs": [{"Spec": {"Name": "../x", "Data": "eA=="}}]})
     old = service("../x_a")
@@ -103,7 +103,7 @@ def test_the_swarm_chooses_no_path() -> None:
     assert not any("/" in path for path in bundle_untrusted({"services": [old]}).files)
 
 
-def test_the_swarm_chooses_no_command(tmp_path: Path) -> None:
+def test_swarm_values_cannot_inject_shell_commands(tmp_path: Path) -> None:
     evil = "'\"\n$(touch hit); `touch hit`"
     network = {"Name": evil, "Driver": "overlay", "Labels": {evil: evil}}
     responses: dict[str, object] = {
@@ -116,13 +116,13 @@ def test_the_swarm_chooses_no_command(tmp_path: Path) -> None:
 
 
 def places(value: object) -> list[tuple[Any, object]]:
-    """Return holder and key of every value in a JSON document."""
+    """Return the container and key of every value in a JSON document."""
     items = [*(as_object(value) or {}).items(), *enumerate(as_list(value) or [])]
     return [place for key, item in items for place in ((value, key), *places(item))]
 
 
 @given(st.data(), st.sampled_from(["null", "-1", "1e30", "true", '""', '"é ="', "[[]]", "{}"]))
-def test_damaged_answers_raise_only_our_errors(data: st.DataObject, junk: str) -> None:
+def test_malformed_responses_raise_only_cluster_errors(data: st.DataObject, junk: str) -> None:
     responses = recorded()
     responses["services"] = [data.draw(st.sampled_from(responses["services"]))]
     holder, key = data.draw(st.sampled_from(places(responses)))
@@ -131,7 +131,7 @@ def test_damaged_answers_raise_only_our_errors(data: st.DataObject, junk: str) -
         bundle_untrusted(responses)
 
 
-def test_nothing_is_copied_on_a_node_that_lacks_the_volume() -> None:
+def test_copy_step_is_skipped_when_node_lacks_volume() -> None:
     step = bundle_untrusted({}).files[GUIDE].decode().partition("## 3.")[2].split("\n\n")[1]
     for status, copies in ((0, 1), (1, 0)):
         stubs = f"docker() {{ return {status}; }}; hivewire() {{ :; }}; cp() {{ echo cp; }}\n"

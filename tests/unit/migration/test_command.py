@@ -1,4 +1,4 @@
-"""`hivewire import` against the recorded answers of a real Swarm."""
+"""`hivewire import` against the recorded responses of a real Swarm."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def run(host: str, directory: Path, *options: str, code: int = 0) -> str:
     return result.output
 
 
-def test_files_and_differences(tmp_path: Path) -> None:
+def test_import_writes_files_and_lists_differences(tmp_path: Path) -> None:
     with docker_api(recorded()) as host:
         *lines, last = run(host, tmp_path).splitlines()
         assert "is not empty" in run(host, tmp_path, code=1)
@@ -29,16 +29,16 @@ def test_files_and_differences(tmp_path: Path) -> None:
         "network ov6: IPAM.Config: - Subnet=fd00:32::/64 Gateway=fd00:32::1",
         "service full: volume v1 starts empty: copy its data",
         "service full: Networks.ov2.DriverOpts.x: y -> (none)",
-        "service full: needs `hivewire stack deploy`: docker's client lacks dns_opt",
-        "service gjob: is a job: it runs again when it is deployed",
-        "service job: is a job: it runs again when it is deployed",
+        "service full: requires `hivewire stack deploy`: the Docker CLI does not support dns_opt",
+        "service gjob: is a job and will run again when it is deployed",
+        "service job: is a job and will run again when it is deployed",
         "service job: Mode.ReplicatedJob.MaxConcurrent: 2 -> 4",
     ]
     assert (tmp_path / "configs/c1").read_text() == "hello config\n"
     assert not any(path.stat().st_mode & 0o077 for path in tmp_path.rglob("*"))
 
 
-def test_advised_commands_exist(tmp_path: Path) -> None:
+def test_generated_commands_exist_in_cli(tmp_path: Path) -> None:
     responses = recorded()
     responses["swarm"] |= {"DefaultAddrPool": ["10.9.0.0/16"], "DataPathPort": 14789}
     responses["swarm"]["Spec"]["EncryptionConfig"]["AutoLockManagers"] = True
