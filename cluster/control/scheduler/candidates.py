@@ -152,7 +152,7 @@ class Candidates:
         if node not in self._created:
             load = self.load(node)
             recent = [service for service, at in load.failures if at > self._since]
-            failures = Counter(recent) if recent else {}
+            failures: Mapping[ServiceId, int] = Counter(recent) if recent else {}
             self._created[node] = Candidate(self.nodes[node], load, failures)
         return self._created[node]
 
