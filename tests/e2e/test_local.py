@@ -87,17 +87,15 @@ def test_every_node_balances_exactly(layout: Layout) -> None:
 
 
 def test_udp_reaches_the_replicas(layout: Layout) -> None:
-    def send_request(node: LocalNode) -> str:
+    def echo(node: LocalNode) -> str:
         with connect(layout, node, PORT, "udp") as client:
             client.send(b"who?")
             return str(json.loads(client.recv(4096))["task"])
 
     for node in layout.nodes:
         # Another worker of the test run may not have waited for the service yet.
-        wait_until(
-            "all take datagrams", lambda node=node: len({send_request(node) for _ in range(4)}) == 4
-        )  # type: ignore[misc]
-        assert len({send_request(node) for _ in range(8)}) == 4
+        wait_until("all take datagrams", lambda node=node: len({echo(node) for _ in range(4)}) == 4)  # type: ignore[misc]
+        assert len({echo(node) for _ in range(8)}) == 4
 
 
 def test_published_port_answers_on_the_host(layout: Layout) -> None:
