@@ -29,7 +29,7 @@ from bench.certificates import CLUSTER, make_certificates
 from cluster.ca.files import CertificateDirectory
 from cluster.ca.tls import node_of_untrusted, tls_contexts
 from cluster.model.ids import NodeId
-from gossip.peer import GossipConfig, MemberEntry, Peer, SecretKeys, State
+from gossip.peer import GossipConfig, MemberEntry, MemberState, Peer, SecretKeys
 
 _LOOK_S = 0.05
 _START_S = 60.0
@@ -184,7 +184,7 @@ class Fleet:
                     watching.cancel()
                 watching = group.create_task(self._watch(peer, number))
                 await asyncio.sleep(max(0.0, float(at) - time.monotonic()))
-                peer.set_list(listed)
+                peer.set_members(listed)
             running.cancel()
             if watching is not None:
                 watching.cancel()
@@ -197,11 +197,11 @@ class Fleet:
             while True:
                 changed.clear()
                 states = {NodeId(view.node_id): view.state for view in peer.members()}
-                up = sum(state <= State.SUSPECT for state in states.values())
+                up = sum(state <= MemberState.SUSPECT for state in states.values())
                 if up == self.size and not is_full:
                     self._say(number, "full", 0)
                 is_full = up == self.size
-                gone = {node for node, state in states.items() if state is State.DEAD}
+                gone = {node for node, state in states.items() if state is MemberState.DEAD}
                 for node in gone - dead:
                     self._say(number, "dead", numbers[node])
                 dead = gone

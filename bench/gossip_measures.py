@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 
 from gossip.core import GossipConfig
-from gossip.messages import State
+from gossip.messages import MemberState
 from gossip.simulation.hosts import Node
 from gossip.simulation.network import SimNetwork
 from gossip.simulation.scenarios import NET, Detection, cluster, kill
@@ -148,7 +148,7 @@ def _apply(net: SimNetwork, change: Change, late: str) -> Callable[[str], bool]:
             return lambda name: not holds(name)
         case Change.JOIN_NETWORK:
             net.attach(late, NET)
-            return lambda name: name == late or late in net.machine(name).peers(NET)
+            return lambda name: name == late or late in net.protocol(name).peers(NET)
         case Change.WRITE_AFTER_JOIN:
             net.attach(late, NET)
             net.publish(late, NET, "key", b"v")
@@ -156,7 +156,7 @@ def _apply(net: SimNetwork, change: Change, late: str) -> Callable[[str], bool]:
 
 
 def _holder(net: SimNetwork, owner: str, key: str) -> Callable[[str], bool]:
-    return lambda name: net.machine(name).holds(NET, owner, key)
+    return lambda name: net.protocol(name).holds(NET, owner, key)
 
 
 # Detection.
@@ -205,8 +205,8 @@ def hops(nodes: int, *, seed: int) -> int:
     found = {"n0": 0}
 
     def note(node: Node) -> None:
-        if node.name not in found and node.machine.holds(NET, "n0", "key"):
-            found[node.name] = found.get(node.heard_from, 0) + 1
+        if node.name not in found and node.protocol.holds(NET, "n0", "key"):
+            found[node.name] = found.get(node.last_sender, 0) + 1
 
     net.publish("n0", NET, "key", b"v")
     net.on_step = note
@@ -228,16 +228,16 @@ def repair_s(nodes: int, *, seed: int, config: GossipConfig | None = None) -> fl
     net.attach("late", NET)
     net.run(1.0)
     net.heal()
-    machine = net.machine("n1")
+    protocol = net.protocol("n1")
 
     def has_both() -> bool:
-        return machine.holds(NET, "n0", "key") and "late" in machine.peers(NET)
+        return protocol.holds(NET, "n0", "key") and "late" in protocol.peers(NET)
 
     return _wait_s(net, has_both, "repair", _STEP_S)
 
 
 def _sent(net: SimNetwork) -> tuple[int, int]:
-    counters = [node.machine.counters for node in net.up]
+    counters = [node.protocol.counters for node in net.up]
     return sum(c.datagrams_out for c in counters), sum(c.bytes_out for c in counters)
 
 
@@ -290,7 +290,7 @@ def false_alarms(cell: Cell, config: GossipConfig, *, seed: int, nodes: int = 12
     """Who says it, and of whom."""
 
     def note(node: Node, event: Event) -> None:
-        if isinstance(event, MemberChanged) and event.state is State.DEAD:
+        if isinstance(event, MemberChanged) and event.state is MemberState.DEAD:
             deaths.append((node.name, event.node_id))
 
     def block(name: str) -> None:

@@ -4,11 +4,11 @@ The managers list the members with their public keys. Two nodes seal what they s
 a key of their own. What others say of a member only makes a node ask the member itself. This room
 moves opaque names and values; it knows nothing of services or networks.
 
-An update on its way: a datagram comes to `transport` and `machine`, `keys` opens it, `packets`
+An update on its way: a datagram comes to `transport` and `protocol`, `keys` opens it, `packets`
 reads it, `validation` checks it by `signatures`, `scopes` and `logs` keep it, `dissemination` and
 `queues` pass it on, and `outbox` packs it for the next nodes.
 
-Read first: `machine` (what its caller must do), `members`, `handshake`, `membership`, `probing`;
+Read first: `protocol` (what its caller must do), `members`, `handshake`, `membership`, `probing`;
 then `logs`, `scopes`, `validation`; then `anti_entropy`. `tests/sim/testdata` has recorded walks.
 Only `transport`, `connections` and `peer` do I/O.
 

@@ -30,7 +30,7 @@ _BATCH = 128
 class AcceptQueue:
     """The connections that come to one listening socket."""
 
-    def __init__(self, listener: socket.socket, *, waiting_max: int, silent_s: float) -> None:
+    def __init__(self, listener: socket.socket, *, waiting_max: int, defer_accept_s: float) -> None:
         """Begin to listen on a bound, non-blocking TCP socket.
 
         silent_s: who connects and says nothing stays in the kernel for so long.
@@ -39,13 +39,13 @@ class AcceptQueue:
         self._waiting = ConnectionLimit[tuple[socket.socket, Address]](waiting_max)
         self._latest: socket.socket | None = None
         """Handed out, but perhaps nobody's yet."""
-        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, ceil(silent_s))
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, ceil(defer_accept_s))
         listener.listen(BACKLOG)
 
     @property
     def shed(self) -> int:
         """Connections closed because too many waited."""
-        return self._waiting.gave_way
+        return self._waiting.evictions
 
     async def accept(self) -> tuple[socket.socket, Address]:
         """Return the next connection, non-blocking, and where it is from.
@@ -63,7 +63,7 @@ class AcceptQueue:
         self._latest, address = self._waiting.take()[1]
         return self._latest, address
 
-    def begin(self, connection: socket.socket) -> None:
+    def claim(self, connection: socket.socket) -> None:
         """Note that the task which is to serve a connection has begun: it closes that, too."""
         if connection is self._latest:
             self._latest = None
@@ -121,7 +121,7 @@ class ConnectionLimit(Generic[_C]):
         self._held: dict[str, dict[_C, None]] = {}
         """Connections oldest first; holders likewise, or by turns."""
         self._total = 0
-        self.gave_way = 0
+        self.evictions = 0
         """How many `add` has returned."""
 
     def __len__(self) -> int:
@@ -138,7 +138,7 @@ class ConnectionLimit(Generic[_C]):
             greediest = max(self._held, key=lambda held: len(self._held[held]))
         else:
             return None
-        self.gave_way += 1
+        self.evictions += 1
         return self._drop_oldest(greediest)
 
     def remove(self, holder: str, connection: _C) -> None:

@@ -92,7 +92,7 @@ class Core:
     """One machine's."""
 
     node_id: str
-    life: int
+    incarnation: int
     """Drawn at random when the process starts."""
     config: GossipConfig
     keys: NodeKeys
@@ -106,5 +106,5 @@ class Core:
     def cipher(self, member: Member) -> Cipher:
         """Return what this node and a member seal with: 0.1 ms for the first packet."""
         if member.cipher is None:
-            member.cipher = self.keys.pair(member.listed.public)
+            member.cipher = self.keys.pair(member.entry.public)
         return member.cipher

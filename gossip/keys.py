@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from gossip.messages import MalformedPacketError
 
-SEAL_OVERHEAD_BYTES = 30 + 16
+ENCRYPTION_OVERHEAD_BYTES = 30 + 16
 """What sealing adds to a body: header and tag."""
 _HEADER = struct.Struct(">2s8s8s8sI")
 _MAGIC = b"hW"
@@ -124,7 +124,7 @@ def node_tag(node_id: str) -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class Envelope:
+class PacketHeader:
     """What a packet's header says."""
 
     sender: bytes
@@ -133,12 +133,12 @@ class Envelope:
     counter: int
 
 
-def read_envelope_untrusted(packet: bytes) -> Envelope:
+def parse_header_untrusted(packet: bytes) -> PacketHeader:
     """Return what is written on a packet, or raise MalformedPacketError."""
-    if len(packet) < SEAL_OVERHEAD_BYTES or packet[:2] != _MAGIC:
+    if len(packet) < ENCRYPTION_OVERHEAD_BYTES or packet[:2] != _MAGIC:
         raise MalformedPacketError("no gossip packet")
     _, *fields = _HEADER.unpack_from(packet)
-    return Envelope(*fields)
+    return PacketHeader(*fields)
 
 
 class PacketCipher:
@@ -150,7 +150,7 @@ class PacketCipher:
         self.salt = salt
         self._counter = 0
 
-    def seal(self, body: bytes, cipher: Cipher, receiver: bytes) -> bytes:
+    def encrypt(self, body: bytes, cipher: Cipher, receiver: bytes) -> bytes:
         """Return the packet of `body` for the node with tag `receiver`."""
         if self._counter == _COUNTER_MAX:
             self._counter, self.salt = 0, hashlib.blake2b(self.salt, digest_size=8).digest()
@@ -158,10 +158,10 @@ class PacketCipher:
         header = _HEADER.pack(_MAGIC, self.tag, receiver, self.salt, self._counter)
         return header + cipher.encrypt(header[-12:], body, header + self._cluster)
 
-    def open_untrusted(self, packet: bytes, cipher: Cipher) -> bytes:
+    def decrypt_untrusted(self, packet: bytes, cipher: Cipher) -> bytes:
         """Return what a packet holds, or raise InvalidTag."""
         header = packet[: _HEADER.size]
         return cipher.decrypt(header[-12:], packet[_HEADER.size :], header + self._cluster)
 
 
-__all__ = ["Cipher", "Envelope", "InvalidTag", "NodeKeys", "PacketCipher", "SecretKeys"]
+__all__ = ["Cipher", "InvalidTag", "NodeKeys", "PacketCipher", "PacketHeader", "SecretKeys"]

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from gossip.keys import Cipher, node_tag
-from gossip.messages import Address, State
+from gossip.messages import Address, MemberState
 
 _WINDOW_BITS = 128
 """Packets older than this many are taken for replays."""
@@ -38,7 +38,7 @@ class MemberEntry:
 class Member:
     """One listed node."""
 
-    listed: MemberEntry
+    entry: MemberEntry
     node_id: str
     tag: bytes
     address: Address
@@ -46,14 +46,14 @@ class Member:
     data_address: str
     since: float
     """When the state was taken, on this node's clock."""
-    state: State = State.UNSEEN
+    state: MemberState = MemberState.UNSEEN
     is_live: bool = False
     """Whether it counts as up (a suspect does)."""
-    accuser: str | None = None
+    reporter: str | None = None
     """Who did not get an answer, if it is a suspect or dead."""
-    life: int = 0
+    incarnation: int = 0
     """As its latest Hello said; its records count with this stamp only."""
-    last_life: int = 0
+    previous_incarnation: int = 0
     """The one before."""
     salt: bytes = b""
     """Of the packets of that life."""
@@ -63,11 +63,11 @@ class Member:
     """Made when it is first needed."""
     windows: dict[bytes, tuple[int, int]] = field(default_factory=dict[bytes, tuple[int, int]])
     """Replay windows by salt: the highest counter, and a bitmap whose bit i is highest - i."""
-    question: int = 0
+    challenge: int = 0
     """What it was last asked, and has not answered."""
-    drawn_at: float = -1e9
-    """When `question` was generated. Repeating it does not extend its validity."""
-    asked_at: float = -1e9
+    challenge_created_at: float = -1e9
+    """When `challenge` was generated. Repeating it does not extend its validity."""
+    challenge_sent_at: float = -1e9
     retry_at: float = 0.0
     retry_s: float = 0.0
 
@@ -76,7 +76,7 @@ class Member:
         """Where packets go. Whoever translates a port lets in answers alone (RFC 4787)."""
         return self.translated or self.address
 
-    def take_counter(self, salt: bytes, counter: int) -> bool:
+    def accept_counter(self, salt: bytes, counter: int) -> bool:
         """Record an authenticated packet; return False if it is a replay (RFC 4303, 3.4.3).
 
         Salts without a completed handshake have windows too. Otherwise one recorded packet could
@@ -132,18 +132,18 @@ class Members:
         """
         return self._live
 
-    def gone(self) -> list[Member]:
+    def not_live(self) -> list[Member]:
         """Return the members that are not up."""
         return list(self._gone.values())
 
-    def set_list(self, listed: Iterable[MemberEntry], *, now: float) -> list[Member]:
+    def set_members(self, listed: Iterable[MemberEntry], *, now: float) -> list[Member]:
         """Take the managers' list, without this node; return who is gone."""
-        wanted = {one.node_id: one for one in listed}
-        removed = [member for member in self._all.values() if member.node_id not in wanted]
+        desired = {one.node_id: one for one in listed}
+        removed = [member for member in self._all.values() if member.node_id not in desired]
         for member in removed:
             del self._all[member.node_id], self._tags[member.tag]
             self._gone.pop(member.node_id, None)
-        for node_id, one in wanted.items():
+        for node_id, one in desired.items():
             held = self._all.get(node_id)
             if held is not None:
                 self._relist(held, one)
@@ -153,14 +153,16 @@ class Members:
             self._all[node_id] = self._tags[tag] = self._gone[node_id] = member
             self.version += 1
         if removed:
-            self._live = [node_id for node_id in self._live if node_id in wanted]
+            self._live = [node_id for node_id in self._live if node_id in desired]
             self.version += 1
         return removed
 
-    def set_state(self, member: Member, state: State, *, now: float, by: str | None = None) -> None:
+    def set_state(
+        self, member: Member, state: MemberState, *, now: float, by: str | None = None
+    ) -> None:
         """Believe something else of a member; `by`: who did not get an answer."""
-        member.state, member.accuser, member.since = state, by, now
-        was_live, member.is_live = member.is_live, state <= State.SUSPECT
+        member.state, member.reporter, member.since = state, by, now
+        was_live, member.is_live = member.is_live, state <= MemberState.SUSPECT
         if member.is_live and not was_live:
             self._live = [*self._live, member.node_id]
             del self._gone[member.node_id]
@@ -174,23 +176,23 @@ class Members:
         if source == member.address:
             member.translated = None
         elif source[0] == member.address[0]:
-            is_helper = any(source == other.address for other in self._all.values())
-            member.translated = member.translated if is_helper else source
+            is_relay = any(source == other.address for other in self._all.values())
+            member.translated = member.translated if is_relay else source
 
-    def meet(self, members: Iterable[Member]) -> None:
+    def mark_alive(self, members: Iterable[Member]) -> None:
         """Take many members for alive at once."""
         for member in members:
-            member.state, member.is_live = State.ALIVE, True
+            member.state, member.is_live = MemberState.ALIVE, True
             self._gone.pop(member.node_id, None)
         self._live = [node_id for node_id, member in self._all.items() if member.is_live]
         self.version += 1
 
     def _relist(self, member: Member, listed: MemberEntry) -> None:
-        if listed == member.listed:
+        if listed == member.entry:
             return
-        if listed.public != member.listed.public:
+        if listed.public != member.entry.public:
             member.cipher = None
-        member.listed = listed
+        member.entry = listed
         member.address, member.data_address = (listed.host, listed.port), listed.data_address
         member.translated = None
         member.retry_s = member.retry_at = 0.0  # until now it was greeted in vain

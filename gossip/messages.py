@@ -43,7 +43,7 @@ class MalformedPacketError(GossipError):
     """Bytes from the network are not a gossip packet; they are dropped and change no state."""
 
 
-class State(IntEnum):
+class MemberState(IntEnum):
     """What this node believes of a listed node."""
 
     ALIVE = 0
@@ -57,7 +57,7 @@ class State(IntEnum):
 class Stamp(NamedTuple):
     """Which life of a log a record belongs to: a newer stamp replaces the whole log."""
 
-    life: int
+    incarnation: int
     """The owner's: a number that it draws when it starts."""
     attachment: int
     """Version of the owner's attachment to the scope; 0 in scope `NODES`."""
@@ -80,14 +80,14 @@ class Record:
 class Hello:
     """Introduces the sender, asks the receiver to answer, and answers what it asked."""
 
-    life: int
+    incarnation: int
     host: str
     port: int
     data_address: str
     """Where the data plane reaches the sender."""
-    question: int
+    challenge: int
     """64 random bits that the answer must hold; 0: none is wanted."""
-    answer: int
+    response: int
     """The receiver's question; 0: it asked nothing."""
 
 
@@ -125,11 +125,11 @@ class Nack:
 
 @dataclass(frozen=True, slots=True)
 class Suspect:
-    """Says that a node did not answer `accuser`; whoever hears it probes the node itself."""
+    """Says that a node did not answer `reporter`; whoever hears it probes the node itself."""
 
     subject: str
-    life: int
-    accuser: str
+    incarnation: int
+    reporter: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +142,7 @@ class Update:
     record: Record
 
 
-class Stage(IntEnum):
+class DigestStage(IntEnum):
     """What a digest asks of its receiver."""
 
     COMPARE = 0
@@ -153,7 +153,7 @@ class Stage(IntEnum):
     """Nothing differs."""
 
 
-WHOLE = 1
+NEEDS_SNAPSHOT = 1
 """In place of a mark: the records were let go, or contradict each other; a part will not do."""
 
 
@@ -164,7 +164,7 @@ class DigestEntry(NamedTuple):
     stamp: Stamp
     maximum: int = 0
     gc: int = 0
-    proved: int = 0
+    proof_mark: int = 0
     """Mark of the head that proves just this (`signatures.head_mark`); 0: none is known."""
 
 
@@ -173,7 +173,7 @@ class Digest:
     """What the sender knows of a scope, as hashes or as entries."""
 
     scope: str
-    stage: Stage
+    stage: DigestStage
     mask: int = 0
     """The buckets (bit set of 64) of which `entries` are complete."""
     hashes: bytes = b""

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from gossip.core import Core
-from gossip.keys import SEAL_OVERHEAD_BYTES, PacketCipher
+from gossip.keys import ENCRYPTION_OVERHEAD_BYTES, PacketCipher
 from gossip.members import Member
 from gossip.messages import Address, Message
 from gossip.packets import PACK_OVERHEAD_BYTES, encode, pack
@@ -20,14 +20,14 @@ from gossip.queues import Queues
 from gossip.scopes import Scopes
 from gossip.timers import TokenBuckets
 
-_ANSWERS_PER_S = 200.0
-_ANSWERS_BURST = 1000.0
+_RESPONSES_PER_S = 200.0
+_RESPONSES_BURST = 1000.0
 """What one member is told because it asked. A unit is about half a millisecond's work or one
 kilobyte."""
 
 
 @dataclass(slots=True)
-class _Parcel:
+class _Batch:
     member: Member
     messages: list[bytes]
     is_filled: bool = False
@@ -46,51 +46,60 @@ class StreamPush:
 class Outbox:
     """One node's outgoing packets."""
 
-    def __init__(self, core: Core, sealer: PacketCipher, scopes: Scopes, queues: Queues) -> None:
-        self.room = core.config.packet_bytes_max - SEAL_OVERHEAD_BYTES - PACK_OVERHEAD_BYTES
+    def __init__(
+        self, core: Core, packet_cipher: PacketCipher, scopes: Scopes, queues: Queues
+    ) -> None:
+        self.capacity_bytes = (
+            core.config.packet_bytes_max - ENCRYPTION_OVERHEAD_BYTES - PACK_OVERHEAD_BYTES
+        )
         """Bytes of messages that one datagram holds."""
-        self._core, self._sealer, self._scopes, self._queues = core, sealer, scopes, queues
-        self._answers = TokenBuckets(rate=_ANSWERS_PER_S, most=_ANSWERS_BURST)
-        self.parcels: dict[tuple[str, Address], _Parcel] = {}
-        self.passed_on: list[tuple[bytes, Address]] = []
+        self._core, self._packet_cipher, self._scopes, self._queues = (
+            core,
+            packet_cipher,
+            scopes,
+            queues,
+        )
+        self._response_budgets = TokenBuckets(rate=_RESPONSES_PER_S, burst=_RESPONSES_BURST)
+        self.batches: dict[tuple[str, Address], _Batch] = {}
+        self.forwarded: list[tuple[bytes, Address]] = []
         """Sealed packets of others."""
         self.pushes: list[StreamPush] = []
 
-    def may_answer(self, member: Member, units: float = 1.0, *, now: float) -> bool:
+    def may_respond(self, member: Member, units: float = 1.0, *, now: float) -> bool:
         """Tell whether a member is to be told more because it asked; counted if not."""
-        may = self._answers.take(member.node_id, units, now=now)
-        self._core.counters.answers_put_off += not may
+        may = self._response_budgets.take(member.node_id, units, now=now)
+        self._core.counters.responses_deferred += not may
         return may
 
     def send(self, member: Member, *messages: Message, to: Address | None = None) -> None:
         """Say something to a member; `to`: where its question came from, if not from its home."""
-        fit = self._parcel(member, to or member.reached_at).messages
+        fit = self._batch(member, to or member.reached_at).messages
         for message in messages:
             data = encode(message)
-            if len(data) <= self.room:
+            if len(data) <= self.capacity_bytes:
                 fit.append(data)
             else:
                 self._core.counters.oversized += 1
 
     def send_encoded(self, member: Member, messages: Iterable[bytes]) -> None:
         """As `send`, for messages that are encoded already, and fit a datagram."""
-        self._parcel(member, member.reached_at).messages.extend(messages)
+        self._batch(member, member.reached_at).messages.extend(messages)
 
     def send_updates(self, member: Member) -> int:
         """Send a packet of queued updates, now rather than with something else.
 
         Returns how many there are in it.
         """
-        updates = self._queues.take(self.room, self._scopes.shared_with(member.node_id))
+        updates = self._queues.take(self.capacity_bytes, self._scopes.shared_with(member.node_id))
         if updates:
-            parcel = self._parcel(member, member.reached_at)
-            parcel.messages.extend(updates)
-            parcel.is_filled = True
+            batch = self._batch(member, member.reached_at)
+            batch.messages.extend(updates)
+            batch.is_filled = True
         return len(updates)
 
-    def sealed(self, member: Member, message: Message) -> bytes:
+    def encrypt_for_relay(self, member: Member, message: Message) -> bytes:
         """Return a packet for a member that somebody else is to pass on."""
-        return self._seal(member, [encode(message)])
+        return self._encrypt(member, [encode(message)])
 
     def push(self, member: Member, bodies: Iterable[list[bytes]]) -> None:
         """Send whole bodies over a stream, whose TLS seals them."""
@@ -98,37 +107,37 @@ class Outbox:
 
     def drain(self) -> list[tuple[bytes, Address]]:
         """Return and forget the datagrams to send."""
-        out, self.passed_on = self.passed_on, []
-        for (_, address), parcel in self.parcels.items():
-            for body in self._bodies(parcel, address):
+        out, self.forwarded = self.forwarded, []
+        for (_, address), batch in self.batches.items():
+            for body in self._bodies(batch, address):
                 if body:
-                    out.append((self._seal(parcel.member, body), address))
-        self.parcels.clear()
+                    out.append((self._encrypt(batch.member, body), address))
+        self.batches.clear()
         counters = self._core.counters
         counters.datagrams_out += len(out)
         counters.bytes_out += sum(len(data) for data, _ in out)
         return out
 
-    def _seal(self, member: Member, messages: list[bytes]) -> bytes:
-        return self._sealer.seal(pack(messages), self._core.cipher(member), member.tag)
+    def _encrypt(self, member: Member, messages: list[bytes]) -> bytes:
+        return self._packet_cipher.encrypt(pack(messages), self._core.cipher(member), member.tag)
 
-    def _parcel(self, member: Member, address: Address) -> _Parcel:
-        parcel = self.parcels.get((member.node_id, address))
-        if parcel is None:
-            parcel = self.parcels[member.node_id, address] = _Parcel(member, [])
-        return parcel
+    def _batch(self, member: Member, address: Address) -> _Batch:
+        batch = self.batches.get((member.node_id, address))
+        if batch is None:
+            batch = self.batches[member.node_id, address] = _Batch(member, [])
+        return batch
 
-    def _bodies(self, parcel: _Parcel, address: Address) -> Iterable[list[bytes]]:
-        batch: list[bytes] = []
-        room = self.room
-        for data in parcel.messages:
-            if len(data) > room:
-                yield batch
-                batch, room = [], self.room
-            batch.append(data)
-            room -= len(data)
-        member = parcel.member
-        has_room = not (parcel.is_filled or self._queues.is_empty)
-        if has_room and member.is_live and member.reached_at == address:
-            batch += self._queues.take(room, self._scopes.shared_with(member.node_id))
-        yield batch
+    def _bodies(self, batch: _Batch, address: Address) -> Iterable[list[bytes]]:
+        body: list[bytes] = []
+        capacity_bytes = self.capacity_bytes
+        for data in batch.messages:
+            if len(data) > capacity_bytes:
+                yield body
+                body, capacity_bytes = [], self.capacity_bytes
+            body.append(data)
+            capacity_bytes -= len(data)
+        member = batch.member
+        can_piggyback = not (batch.is_filled or self._queues.is_empty)
+        if can_piggyback and member.is_live and member.reached_at == address:
+            body += self._queues.take(capacity_bytes, self._scopes.shared_with(member.node_id))
+        yield body

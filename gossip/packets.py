@@ -86,18 +86,18 @@ def _fields(message: wire.Message) -> tuple[object, ...]:  # noqa: PLR0911 - one
             return (0, sequence, is_suspect)
         case wire.Ack(sequence):
             return (1, sequence)
-        case wire.Hello(life, host, port, data_address, question, answer):
-            return (2, life, host, port, data_address, question, answer)
+        case wire.Hello(incarnation, host, port, data_address, challenge, response):
+            return (2, incarnation, host, port, data_address, challenge, response)
         case wire.PingRequest(sequence, target, packet):
             return (3, sequence, target, packet)
         case wire.Nack(sequence):
             return (4, sequence)
-        case wire.Suspect(subject, life, accuser):
-            return (5, subject, life, accuser)
+        case wire.Suspect(subject, incarnation, reporter):
+            return (5, subject, incarnation, reporter)
         case wire.Update(scope, owner, stamp, record):
             return (6, scope, owner, *stamp, *_record_fields(record))
         case wire.Digest(scope, stage, mask, hashes, entries):
-            known = [(e.owner, *e.stamp, e.maximum, e.gc, e.proved) for e in entries]
+            known = [(e.owner, *e.stamp, e.maximum, e.gc, e.proof_mark) for e in entries]
             return (7, scope, int(stage), mask, hashes, known)
         case wire.Delta(scope, owner, stamp, start, end, gc, records, h):
             head = None if h is None else (h.maximum, h.gc, h.count, h.root, h.hlc, h.signature)
@@ -123,8 +123,8 @@ def _decode(raw: object) -> wire.Message:  # noqa: PLR0911 - one for each kind
             return wire.PingRequest(_count(sequence), _name(target), _blob(packet, _PING_BYTES_MAX))
         case [4, sequence]:
             return wire.Nack(_count(sequence))
-        case [5, subject, life, accuser]:
-            return wire.Suspect(_name(subject), _count(life), _name(accuser))
+        case [5, subject, incarnation, reporter]:
+            return wire.Suspect(_name(subject), _count(incarnation), _name(reporter))
         case [6, *fields]:
             return _update(*fields)
         case [7, *fields]:
@@ -136,10 +136,15 @@ def _decode(raw: object) -> wire.Message:  # noqa: PLR0911 - one for each kind
 
 
 def _hello(  # noqa: PLR0917 - one parameter for each field on the wire
-    life: object, host: object, port: object, data_address: object, question: object, answer: object
+    incarnation: object,
+    host: object,
+    port: object,
+    data_address: object,
+    challenge: object,
+    response: object,
 ) -> wire.Hello:
     where = (_host(host), _count(port, 65535), _host(data_address))
-    return wire.Hello(_count(life), *where, _count(question), _count(answer))
+    return wire.Hello(_count(incarnation), *where, _count(challenge), _count(response))
 
 
 def _record(
@@ -154,35 +159,37 @@ def _record(
     return wire.Record(key, number, _count(hlc), content, _blob(signature, _SIGNATURE_BYTES_MAX))
 
 
-def _stamp(life: object, attachment: object) -> wire.Stamp:
-    return wire.Stamp(_count(life), _count(attachment))
+def _stamp(incarnation: object, attachment: object) -> wire.Stamp:
+    return wire.Stamp(_count(incarnation), _count(attachment))
 
 
 def _update(
-    scope: object, owner: object, life: object, attachment: object, *record: object
+    scope: object, owner: object, incarnation: object, attachment: object, *record: object
 ) -> wire.Update:
-    return wire.Update(_scope(scope), _name(owner), _stamp(life, attachment), _record(*record))
+    return wire.Update(
+        _scope(scope), _name(owner), _stamp(incarnation, attachment), _record(*record)
+    )
 
 
 def _digest(
     scope: object, stage: object, mask: object, hashes: object, entries: object
 ) -> wire.Digest:
     found = _blob(hashes, _HASHES_BYTES_MAX)
-    told = tuple(_digest_entry(*_array(entry)) for entry in _array(entries))
-    return wire.Digest(_scope(scope), wire.Stage(_count(stage)), _count(mask), found, told)
+    decoded = tuple(_digest_entry(*_array(entry)) for entry in _array(entries))
+    return wire.Digest(_scope(scope), wire.DigestStage(_count(stage)), _count(mask), found, decoded)
 
 
 def _digest_entry(
-    owner: object, life: object, attachment: object, *fields: object
+    owner: object, incarnation: object, attachment: object, *fields: object
 ) -> wire.DigestEntry:
-    maximum, gc, proved = map(_count, fields)
-    return wire.DigestEntry(_name(owner), _stamp(life, attachment), maximum, gc, proved)
+    maximum, gc, proof_mark = map(_count, fields)
+    return wire.DigestEntry(_name(owner), _stamp(incarnation, attachment), maximum, gc, proof_mark)
 
 
 def _delta(  # noqa: PLR0917 - one parameter for each field on the wire
     scope: object,
     owner: object,
-    life: object,
+    incarnation: object,
     attachment: object,
     start: object,
     end: object,
@@ -193,12 +200,12 @@ def _delta(  # noqa: PLR0917 - one parameter for each field on the wire
     first, last = _count(start), _count(end)
     if first > last:
         raise wire.MalformedPacketError("a delta ends before it starts")
-    told = tuple(_record(*_array(record)) for record in _array(records))
-    if any(not first < record.version <= last for record in told):
+    decoded = tuple(_record(*_array(record)) for record in _array(records))
+    if any(not first < record.version <= last for record in decoded):
         raise wire.MalformedPacketError("a record lies outside its delta")
-    where = (_scope(scope), _name(owner), _stamp(life, attachment))
+    where = (_scope(scope), _name(owner), _stamp(incarnation, attachment))
     proof = None if head is None else _head(*_array(head))
-    return wire.Delta(*where, first, last, _count(gc), told, proof)
+    return wire.Delta(*where, first, last, _count(gc), decoded, proof)
 
 
 def _head(  # noqa: PLR0917 - one parameter for each field on the wire
@@ -214,8 +221,8 @@ def _array(value: object) -> list[object]:
     return cast("list[object]", value)
 
 
-def _count(value: object, most: int = 2**64 - 1) -> int:
-    if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= most:
+def _count(value: object, limit: int = 2**64 - 1) -> int:
+    if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= limit:
         raise wire.MalformedPacketError("not a count")
     return value
 
@@ -244,7 +251,7 @@ def _check_ip(text: str) -> None:
     ipaddress.ip_address(text)
 
 
-def _blob(value: object, most: int) -> bytes:
-    if not isinstance(value, bytes) or len(value) > most:
+def _blob(value: object, limit: int) -> bytes:
+    if not isinstance(value, bytes) or len(value) > limit:
         raise wire.MalformedPacketError("bad byte string")
     return value

@@ -20,21 +20,21 @@ from random import Random
 from gossip.core import GossipConfig
 from gossip.keys import NodeKeys, SecretKeys
 from gossip.members import MemberEntry
-from gossip.messages import NODE_ID_CHARS_MAX, Address, InvalidError, State
+from gossip.messages import NODE_ID_CHARS_MAX, Address, InvalidError, MemberState
 from gossip.protocol import GossipProtocol
 from gossip.transport import Sockets, Transport
 from gossip.views import (
     Event,
     GossipStats,
+    IdentityConflict,
     LogView,
     MemberChanged,
     MemberView,
     PathChanged,
     RecordView,
     ResponsivenessChanged,
-    SecretShared,
-    ShellCounters,
     StoredView,
+    TransportCounters,
 )
 
 __all__ = [
@@ -44,12 +44,12 @@ __all__ = [
     "InvalidError",
     "LogView",
     "MemberEntry",
+    "MemberState",
     "MemberView",
     "Peer",
     "PeerStats",
     "RecordView",
     "SecretKeys",
-    "State",
     "StoredView",
 ]
 
@@ -64,8 +64,8 @@ _LEAVE_TICK_S = 0.02
 class PeerStats:
     """What a peer counts."""
 
-    machine: GossipStats
-    shell: ShellCounters
+    protocol: GossipStats
+    transport: TransportCounters
     """A copy is not needed: it is replaced when the peer runs again."""
 
 
@@ -103,7 +103,7 @@ class Peer:
         self._client_ssl, self._node_of_untrusted = client_ssl, node_of_untrusted
         self._transport: Transport | None = None
         self._watchers: set[asyncio.Event] = set()
-        self._machine = GossipProtocol(
+        self._protocol = GossipProtocol(
             node_id=node_id,
             cluster_id=cluster_id,
             config=config,
@@ -120,7 +120,7 @@ class Peer:
         _check_ip(advertise[0])
         sockets = Sockets(bind)
         transport = Transport(
-            self._machine,
+            self._protocol,
             sockets,
             clock=self._clock,
             wall=_unix_s,
@@ -131,7 +131,7 @@ class Peer:
         )
         try:
             self.advertised = (advertise[0], advertise[1] or sockets.port)
-            self._machine.start(self.advertised, self._data_address, now=self._clock())
+            self._protocol.start(self.advertised, self._data_address, now=self._clock())
             self._transport = transport
             self.ready.set()
             logger.info("gossip serves node=%s port=%d", self.node_id, sockets.port)
@@ -140,19 +140,19 @@ class Peer:
             self.ready.clear()
             sockets.close()
 
-    def set_list(self, listed: Iterable[MemberEntry]) -> None:
+    def set_members(self, listed: Iterable[MemberEntry]) -> None:
         """Take the managers' list of nodes, in place of the last: nobody else is a member."""
-        self._machine.set_list(listed, now=self._clock())
+        self._protocol.set_members(listed, now=self._clock())
         self._flush()
 
     def attach(self, scope: str) -> None:
         """Take part in a scope; nothing happens if this node does already. Raises InvalidError."""
-        self._machine.attach(scope, now=self._clock())
+        self._protocol.attach(scope, now=self._clock())
         self._flush()
 
     def detach(self, scope: str) -> None:
         """Leave a scope; this node's records in it are gone, for everyone."""
-        self._machine.detach(scope, now=self._clock())
+        self._protocol.detach(scope, now=self._clock())
         self._flush()
 
     def publish(self, scope: str, key: str, value: bytes) -> None:
@@ -160,29 +160,29 @@ class Peer:
 
         Raises InvalidError if the scope is not attached or a limit is passed.
         """
-        self._machine.publish(scope, key, value, now=self._clock())
+        self._protocol.publish(scope, key, value, now=self._clock())
         self._flush()
 
     def withdraw(self, scope: str, key: str) -> None:
         """Take back what was published under `key`, if anything."""
-        self._machine.withdraw(scope, key, now=self._clock())
+        self._protocol.withdraw(scope, key, now=self._clock())
         self._flush()
 
     def members(self) -> Sequence[MemberView]:
         """Return what is believed of every known node, this one first."""
-        return self._machine.members()
+        return self._protocol.members()
 
     def records(self, scope: str) -> Sequence[RecordView]:
         """Return the visible records of an attached scope, by owner and key, own ones included."""
-        return self._machine.records(scope)
+        return self._protocol.records(scope)
 
     def logs(self) -> Sequence[LogView]:
         """Return what is held of every owner's log in every scope, by scope and owner."""
-        return self._machine.logs()
+        return self._protocol.logs()
 
     def stored(self, scope: str) -> Sequence[StoredView]:
         """Return every record held in a scope, hidden and deleted ones included."""
-        return self._machine.stored(scope)
+        return self._protocol.stored(scope)
 
     def unix_s(self, at: float) -> float:
         """Return the unix time of a moment on this node's monotonic clock, by the clocks now."""
@@ -200,18 +200,18 @@ class Peer:
 
     async def leave(self) -> None:
         """Tell the others that this node leaves, and give the news a moment to spread."""
-        self._machine.leave(now=self._clock())
+        self._protocol.leave(now=self._clock())
         self._flush()
         if self._transport is None:
             return
         deadline = self._clock() + _LEAVE_S
-        while not self._machine.is_idle and self._clock() < deadline:  # noqa: ASYNC110 - bounded
+        while not self._protocol.is_idle and self._clock() < deadline:  # noqa: ASYNC110 - bounded
             await asyncio.sleep(_LEAVE_TICK_S)
 
     def stats(self) -> PeerStats:
         """Return the counters."""
-        shell = ShellCounters() if self._transport is None else self._transport.counters
-        return PeerStats(self._machine.stats(), shell)
+        transport = TransportCounters() if self._transport is None else self._transport.counters
+        return PeerStats(self._protocol.stats(), transport)
 
     def _flush(self) -> None:
         if self._transport is not None:
@@ -235,7 +235,7 @@ class Peer:
                     node_id,
                     not is_unresponsive,
                 )
-            case SecretShared():
+            case IdentityConflict():
                 logger.warning(
                     "two machines speak as one member (a copied disk?): stop one of them, "
                     "remove its state, and let it join anew node=%s",

@@ -1,7 +1,7 @@
 """One node's gossip without I/O: bytes, time and wishes in, bytes and events out (pure).
 
 The caller's duties:
-    1. call `start` once, and `set_list` whenever the managers' list of nodes changes;
+    1. call `start` once, and `set_members` whenever the managers' list of nodes changes;
     2. hand over every datagram (`receive_datagram`) and every frame of a stream (`receive_frame`);
     3. call `handle_timer` when `next_timer` is due;
     4. after each call, send `datagrams_to_send` and `streams_to_send`, and take `events`.
@@ -21,9 +21,9 @@ from typing import assert_never
 from gossip import messages as wire
 from gossip import report
 from gossip.core import Core, GossipConfig
-from gossip.keys import InvalidTag, NodeKeys, PacketCipher, read_envelope_untrusted
+from gossip.keys import InvalidTag, NodeKeys, PacketCipher, parse_header_untrusted
 from gossip.members import Member, MemberEntry
-from gossip.messages import NODES, Address, Delta, DigestEntry, InvalidError, Message, State
+from gossip.messages import NODES, Address, Delta, DigestEntry, InvalidError, MemberState, Message
 from gossip.outbox import Outbox, StreamPush
 from gossip.packets import unpack_untrusted
 from gossip.queues import Queues
@@ -47,7 +47,7 @@ from gossip.views import (
     StoredView,
 )
 
-_INTRODUCTIONS_S = (0.05, 0.5)
+_REPUBLISH_DELAYS_S = (0.05, 0.5)
 """When a node that found the cluster repeats what it wrote before: nobody heard it."""
 _SWEEP_S = 30.0
 """How often old tombstones and records of the dead are looked for."""
@@ -69,17 +69,17 @@ class GossipProtocol:
         """`wall_offset_s`: unix time minus the machine's clock, for hybrid logical clocks."""
         core = self._core = Core(
             node_id=node_id,
-            life=rng.getrandbits(63) | 1,
+            incarnation=rng.getrandbits(63) | 1,
             config=config,
             keys=keys,
             rng=rng,
             clock=HybridClock(wall_offset_s),
         )
-        self._sealer = PacketCipher(node_id, cluster_id, rng.randbytes(8))
+        self._packet_cipher = PacketCipher(node_id, cluster_id, rng.randbytes(8))
         self._signatures = Signatures(core, cluster_id)
-        scopes = self._scopes = Scopes(core, self._signatures.sign_update, self._take_departure)
+        scopes = self._scopes = Scopes(core, self._signatures.sign_update, self._on_member_left)
         queues = self._queues = Queues()
-        outbox = self._outbox = Outbox(core, self._sealer, scopes, queues)
+        outbox = self._outbox = Outbox(core, self._packet_cipher, scopes, queues)
         disseminator = self._disseminator = Disseminator(core, scopes, queues, outbox)
         self._membership = Membership(core, outbox, scopes, disseminator, self._resync)
         digests = self._digests = Digests(core, scopes)
@@ -104,9 +104,9 @@ class GossipProtocol:
         return self._core.counters
 
     @property
-    def introduction(self) -> tuple[str, int, bytes]:
+    def identity(self) -> tuple[str, int, bytes]:
         """What a handshake tells: node id, life, and the salt of its packets."""
-        return self._core.node_id, self._core.life, self._sealer.salt
+        return self._core.node_id, self._core.incarnation, self._packet_cipher.salt
 
     @property
     def is_idle(self) -> bool:
@@ -119,32 +119,34 @@ class GossipProtocol:
             raise InvalidError("this node is running already")
         self._since = now
         (host, port), handshakes = advertise, self._membership.handshakes
-        handshakes.me = replace(handshakes.me, host=host, port=port, data_address=data_address)
+        handshakes.local_hello = replace(
+            handshakes.local_hello, host=host, port=port, data_address=data_address
+        )
         self._membership.prober.start(now=now)
         self._sync.start(NODES, now=now)
-        handshakes.greet_soon(now=now)
+        handshakes.schedule_hellos(now=now)
         self._core.timers.at(now + _SWEEP_S, self._sweep)
 
-    def set_list(self, listed: Iterable[MemberEntry], *, now: float) -> None:
+    def set_members(self, listed: Iterable[MemberEntry], *, now: float) -> None:
         """Take the managers' list of nodes, in place of the last: nobody else is a member."""
         others = [one for one in listed if one.node_id != self._core.node_id]
-        self._membership.set_list(others, now=now)
+        self._membership.set_members(others, now=now)
 
-    def meet(self, others: Iterable[GossipProtocol]) -> None:
+    def assume_alive(self, others: Iterable[GossipProtocol]) -> None:
         """Take listed members for met, as nodes of a simulated cluster do; nothing is sent."""
         met: list[Member] = []
-        for node_id, life, salt in (other.introduction for other in others):
+        for node_id, incarnation, salt in (other.identity for other in others):
             member = self._core.members.get(node_id)
             if member is not None:
-                member.life, member.salt = life, salt
+                member.incarnation, member.salt = incarnation, salt
                 met.append(member)
-        self._core.members.meet(met)
+        self._core.members.mark_alive(met)
         self._scopes.dirty.update(member.node_id for member in met)
 
     def own_deltas(self, scope: str) -> list[Delta]:
         """Return all that this node has written in a scope, as anti-entropy would tell it."""
         mine = self._digests.entry(scope, self._core.node_id)
-        return [] if mine is None else self._digests.deltas(scope, mine, None, room=None)
+        return [] if mine is None else self._digests.deltas(scope, mine, None, capacity_bytes=None)
 
     def set_wall_offset(self, wall_offset_s: float) -> None:
         """Take note of unix time minus this machine's clock, which may have changed."""
@@ -193,13 +195,13 @@ class GossipProtocol:
         counters.datagrams_in += 1
         counters.bytes_in += len(data)
         try:
-            envelope = read_envelope_untrusted(data)
-            member = self._core.members.by_tag(envelope.sender)
-            if member is None or envelope.receiver != self._sealer.tag:
-                is_for_another = self._membership.prober.pass_on(data, envelope)
-                counters.strangers += not is_for_another
+            header = parse_header_untrusted(data)
+            member = self._core.members.by_tag(header.sender)
+            if member is None or header.receiver != self._packet_cipher.tag:
+                is_for_another = self._membership.prober.forward(data, header)
+                counters.unknown_senders += not is_for_another
                 return
-            body = self._sealer.open_untrusted(data, self._core.cipher(member))
+            body = self._packet_cipher.decrypt_untrusted(data, self._core.cipher(member))
             messages = unpack_untrusted(body)
         except wire.MalformedPacketError:
             counters.malformed += 1
@@ -207,12 +209,12 @@ class GossipProtocol:
         except InvalidTag:
             counters.unauthentic += 1
             return
-        if not member.take_counter(envelope.salt, envelope.counter):
+        if not member.accept_counter(header.salt, header.counter):
             counters.replayed += 1
-        elif envelope.salt != member.salt:
-            self._take_unproven(messages, member, envelope.salt, source, now=now)
+        elif header.salt != member.salt:
+            self._handle_unverified(messages, member, header.salt, source, now=now)
         else:
-            self._take_proven(messages, member, envelope.salt, source, now=now)
+            self._handle_verified(messages, member, header.salt, source, now=now)
 
     def receive_frame(self, data: bytes, *, peer: str, now: float) -> bool:
         """Take a frame of a stream from the node whose certificate it has shown.
@@ -222,17 +224,17 @@ class GossipProtocol:
         self._core.counters.bytes_in += len(data)
         member = self._core.members.get(peer)
         if member is None:
-            self._core.counters.strangers += 1
+            self._core.counters.unknown_senders += 1
             return False
         try:
             messages = unpack_untrusted(data)
         except wire.MalformedPacketError:
             self._core.counters.malformed += 1
             return False
-        self._signatures.hear(peer)
+        self._signatures.begin_packet(peer)
         for message in messages:
             if isinstance(message, Delta):  # no questions: a frame has room for many
-                self._take_delta(message, member, now=now)
+                self._handle_delta(message, member, now=now)
         return True
 
     @property
@@ -240,7 +242,7 @@ class GossipProtocol:
         """Whether there are events, datagrams or streams to hand out."""
         outbox = self._outbox
         output: tuple[Collection[object], ...] = (
-            outbox.parcels, outbox.passed_on, outbox.pushes, self._core.events, self._scopes.changed
+            outbox.batches, outbox.forwarded, outbox.pushes, self._core.events, self._scopes.changed
         )  # fmt: skip
         return any(output)
 
@@ -287,7 +289,7 @@ class GossipProtocol:
 
     def members(self) -> list[MemberView]:
         """Return what is believed of every member, this node first."""
-        state = State.LEFT if self._has_left else State.ALIVE
+        state = MemberState.LEFT if self._has_left else MemberState.ALIVE
         return report.members(self._core, self._membership, since=self._since or 0.0, state=state)
 
     def records(self, scope: str) -> Sequence[RecordView]:
@@ -318,69 +320,69 @@ class GossipProtocol:
         """Return the counters."""
         return report.stats(self._core, self._membership, self._scopes, self._queues)
 
-    def _take_unproven(
+    def _handle_unverified(
         self, messages: list[Message], member: Member, salt: bytes, source: Address, *, now: float
     ) -> None:
         """Take what may be said twice from a life that has not shown itself yet, or a recording."""
         for message in messages:
             if isinstance(message, wire.Ping):  # a recorded suspicion would slow this node down
-                self._take(wire.Ping(message.sequence), member, salt, source, now=now)
+                self._dispatch(wire.Ping(message.sequence), member, salt, source, now=now)
             elif isinstance(message, wire.Hello | wire.Ack):
-                self._take(message, member, salt, source, now=now)
+                self._dispatch(message, member, salt, source, now=now)
         if member.salt != salt:
-            self._membership.handshakes.hint(member, now=now, to=source)
+            self._membership.handshakes.reverify(member, now=now, to=source)
 
-    def _take_proven(
+    def _handle_verified(
         self, messages: list[Message], member: Member, salt: bytes, source: Address, *, now: float
     ) -> None:
-        self._signatures.hear(member.node_id)
+        self._signatures.begin_packet(member.node_id)
         if source != member.reached_at:
             self._core.members.note_source(member, source)
         for message in messages:
-            self._take(message, member, salt, source, now=now)
+            self._dispatch(message, member, salt, source, now=now)
         if member.is_live:
-            self._membership.suspicions.isolation.heard(now)
+            self._membership.suspicions.isolation.note_packet(now)
         else:
-            self._membership.handshakes.hint(member, now=now)
+            self._membership.handshakes.reverify(member, now=now)
 
-    def _take(
+    def _dispatch(
         self, message: Message, member: Member, salt: bytes, source: Address, *, now: float
     ) -> None:
         prober = self._membership.prober
         match message:
             case wire.Ping():  # first what comes most
-                prober.answer(message, member, source, now=now)
+                prober.handle_ping(message, member, source, now=now)
             case wire.Ack():
-                prober.take_ack(message, member, now=now)
+                prober.handle_ack(message, member, now=now)
             case wire.Digest():
-                self._sync.take_digest(message, member, now=now)
+                self._sync.handle_digest(message, member, now=now)
             case wire.Update():
-                self._validator.take_update(message, now=now)
+                self._validator.handle_update(message, now=now)
             case Delta():
-                self._take_delta(message, member, now=now)
+                self._handle_delta(message, member, now=now)
             case wire.Suspect():
-                self._membership.take_accusation(message, now=now)
+                self._membership.handle_suspect(message, now=now)
             case wire.Hello():
-                self._membership.handshakes.take(message, member, salt, source, now)
+                self._membership.handshakes.handle_hello(message, member, salt, source, now)
             case wire.PingRequest():
-                prober.take_request(message, member, now=now)
+                prober.handle_ping_request(message, member, now=now)
             case wire.Nack():
-                prober.take_nack(message, member)
+                prober.handle_nack(message, member)
             case _:
                 assert_never(message)
 
-    def _take_delta(self, delta: Delta, member: Member, *, now: float) -> None:
+    def _handle_delta(self, delta: Delta, member: Member, *, now: float) -> None:
         self._sync.answered(delta.scope, member.node_id)
-        self._validator.take_delta(delta, member, now=now)
+        self._validator.handle_delta(delta, member, now=now)
 
-    def _take_departure(self, node_id: str) -> None:
+    def _on_member_left(self, node_id: str) -> None:
         member = self._core.members.get(node_id)
         if member is not None:
             self._membership.left(member, now=self._now)
 
     def _resync(self, node_id: str, now: float) -> None:
         if len(self._core.members.live()) == 1:  # company at last
-            for pause_s in _INTRODUCTIONS_S:
+            for pause_s in _REPUBLISH_DELAYS_S:
                 self._core.timers.at(now + pause_s, self._validator.republish)
         self._sync.resync_with(node_id, now=now)
 
@@ -388,4 +390,4 @@ class GossipProtocol:
         self._core.timers.at(now + _SWEEP_S, self._sweep)
         for scope in sorted(self._scopes.collect(now=now)):
             self._validator.plan_head(scope, now=now)
-        self._scopes.hollow_dead(now=now)
+        self._scopes.evict_dead(now=now)

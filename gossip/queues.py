@@ -24,10 +24,10 @@ _MISFITS_MAX = 8
 _SLACK = 64
 
 
-class Rank(IntEnum):
+class Priority(IntEnum):
     """What goes first."""
 
-    ACCUSATION = 0
+    OWN_SUSPECT = 0
     """A claim this node makes."""
     OWN_RECORD = 1
     RELAYED_MEMBERSHIP = 2
@@ -75,32 +75,32 @@ class _Tiers:
                     return True
         return False
 
-    def take(self, room: int, out: list[bytes]) -> int:
-        """Append to `out` what fits into `room` bytes; return the room left."""
+    def take(self, capacity_bytes: int, out: list[bytes]) -> int:
+        """Append to `out` what fits into `capacity_bytes` bytes; return the room left."""
         taken: list[_Item] = []
         misfits = 0
         for tier in self._tiers:
             if not tier:
                 continue
-            if room <= 0 or misfits >= _MISFITS_MAX:
+            if capacity_bytes <= 0 or misfits >= _MISFITS_MAX:
                 break
             passed: list[_Item] = []
-            while tier and room > 0 and misfits < _MISFITS_MAX:
+            while tier and capacity_bytes > 0 and misfits < _MISFITS_MAX:
                 item = tier.popleft()
                 if not item.left:
                     continue
-                if len(item.data) > room:
+                if len(item.data) > capacity_bytes:
                     passed.append(item)
                     misfits += 1
                     continue
-                room -= len(item.data)
+                capacity_bytes -= len(item.data)
                 out.append(item.data)
                 taken.append(item)
             if passed:
                 tier.extendleft(reversed(passed))
         for item in taken:
             self._put_back(item)
-        return room
+        return capacity_bytes
 
     def _put_back(self, item: _Item) -> None:
         item.left -= 1
@@ -116,63 +116,67 @@ class _Tiers:
 class Queues:
     """All updates a node has to pass on, by scope."""
 
-    __slots__ = ("_ranks", "dropped")
+    __slots__ = ("_by_priority", "dropped")
 
     def __init__(self) -> None:
         self.dropped = 0
-        self._ranks: tuple[dict[str, _Tiers], ...] = tuple({} for _ in Rank)
+        self._by_priority: tuple[dict[str, _Tiers], ...] = tuple({} for _ in Priority)
 
     @property
     def is_empty(self) -> bool:
         """Whether nothing waits."""
-        return not any(self._ranks)
+        return not any(self._by_priority)
 
     def __len__(self) -> int:
-        return sum(len(tiers) for scopes in self._ranks for tiers in scopes.values())
+        return sum(len(tiers) for scopes in self._by_priority for tiers in scopes.values())
 
-    def put(self, scope: str, rank: Rank, name: Hashable, data: bytes, *, packets: int) -> None:
+    def put(
+        self, scope: str, priority: Priority, name: Hashable, data: bytes, *, packets: int
+    ) -> None:
         """Queue an update, in place of one of the same name, to ride in `packets` packets."""
         if packets <= 0:
             return
         if len(self) >= QUEUE_MAX:
             self._drop_one()
-        self._ranks[rank].setdefault(scope, _Tiers()).put(name, data, packets)
+        self._by_priority[priority].setdefault(scope, _Tiers()).put(name, data, packets)
 
-    def take(self, room: int, scopes: Container[str]) -> list[bytes]:
-        """Return updates of `scopes` for one packet, at most `room` bytes."""
+    def take(self, capacity_bytes: int, scopes: Container[str]) -> list[bytes]:
+        """Return updates of `scopes` for one packet, at most `capacity_bytes` bytes."""
         out: list[bytes] = []
-        for rank in self._ranks:
-            for scope in list(rank):
-                if room > 0 and scope in scopes:
-                    tiers = rank[scope]
-                    room = tiers.take(room, out)
+        for priority in self._by_priority:
+            for scope in list(priority):
+                if capacity_bytes > 0 and scope in scopes:
+                    tiers = priority[scope]
+                    capacity_bytes = tiers.take(capacity_bytes, out)
                     if not tiers:
-                        del rank[scope]
+                        del priority[scope]
         return out
 
     def has(self, scope: str) -> bool:
         """Tell whether updates of `scope` wait."""
-        return any(scope in rank for rank in self._ranks)
+        return any(scope in priority for priority in self._by_priority)
 
     def count(self, scope: str) -> int:
         """Return how many updates of `scope` wait."""
-        return sum(len(rank[scope]) for rank in self._ranks if scope in rank)
+        return sum(len(priority[scope]) for priority in self._by_priority if scope in priority)
 
     def has_unsent(self, scope: str) -> bool:
         """Tell whether updates of `scope` wait that have not been sent at all."""
-        return any(rank[scope].has_unsent for rank in self._ranks if scope in rank)
+        return any(
+            priority[scope].has_unsent for priority in self._by_priority if scope in priority
+        )
 
     def forget(self, scope: str) -> None:
         """Drop the updates of a scope."""
-        for rank in self._ranks:
-            rank.pop(scope, None)
+        for priority in self._by_priority:
+            priority.pop(scope, None)
 
     def _drop_one(self) -> None:
-        for rank in reversed(self._ranks):
-            for scope in list(rank):
-                is_dropped = rank[scope].drop_oldest()
-                if not rank[scope]:
-                    del rank[scope]
+        for priority in reversed(self._by_priority):
+            for scope in list(priority):
+                is_dropped = priority[scope].drop_oldest()
+                if not priority[scope]:
+                    del priority[scope]
                 if is_dropped:
                     self.dropped += 1
                     return

@@ -38,7 +38,7 @@ from gossip.messages import (
     Stamp,
     Update,
 )
-from gossip.signatures import rank
+from gossip.signatures import head_order
 
 _RECORD_OVERHEAD_BYTES = 90
 """Version, clock and signature."""
@@ -48,7 +48,7 @@ _AHEAD_MAX = 1024
 """Versions remembered beyond a gap; when there are more, anti-entropy closes the gap anyway."""
 
 
-class Verdict(Enum):
+class MergeResult(Enum):
     """What became of a record."""
 
     NEW = "new"
@@ -57,12 +57,12 @@ class Verdict(Enum):
     """It says what is held already."""
     STALE = "stale"
     """It is older than what is held."""
-    AHEAD = "ahead"
+    REJECTED = "rejected"
     """It is refused: a snapshot or room is needed, or its owner's life is not known."""
 
 
 @dataclass(slots=True)
-class Log:
+class RecordLog:
     """One owner's records in one scope, as far as they are known here."""
 
     stamp: Stamp
@@ -72,7 +72,7 @@ class Log:
     """All versions up to here are covered."""
     gc: int = 0
     """The owner has forgotten its tombstones up to here."""
-    is_hollow: bool = False
+    is_evicted: bool = False
     """The records were let go; only a snapshot of at least `maximum` fills the log again."""
     records: dict[str, Record] = field(default_factory=dict[str, Record])
     ahead: set[int] = field(default_factory=set[int])
@@ -88,14 +88,14 @@ class Log:
     @property
     def position(self) -> tuple[int, int]:
         """How far the log is known, as digests tell it: (maximum, gc)."""
-        return (0, 0) if self.is_hollow else (self.maximum, self.gc)
+        return (0, 0) if self.is_evicted else (self.maximum, self.gc)
 
     def after(self, version: int) -> list[Record]:
         """Return the records above `version`, by version."""
         found = [record for record in self.records.values() if record.version > version]
         return sorted(found, key=lambda record: record.version)
 
-    def has_room(self, record: Record) -> bool:
+    def fits(self, record: Record) -> bool:
         """Tell whether `record` fits within the limits."""
         old = self.records.get(record.key)
         size = self.size_bytes + _size(record) - (0 if old is None else _size(old))
@@ -103,7 +103,7 @@ class Log:
         live = self.live + _is_live(record) - _is_live(old)
         return count <= RECORDS_PER_LOG_MAX and size <= LOG_BYTES_MAX and live <= self.live_max
 
-    def has_room_for(self, records: Sequence[Record]) -> bool:
+    def fits_all(self, records: Sequence[Record]) -> bool:
         """Tell whether `records`, in place of all that is held, are within the limits."""
         return (
             len(records) <= RECORDS_PER_LOG_MAX
@@ -192,17 +192,17 @@ class Log:
                 self.remove(record.key)
 
 
-class Table:
+class LogTable:
     """All logs of the scopes this node takes part in, its own among them."""
 
     def __init__(self) -> None:
-        self._scopes: dict[str, dict[str, Log]] = {}
+        self._scopes: dict[str, dict[str, RecordLog]] = {}
 
-    def get(self, scope: str, owner: str) -> Log | None:
+    def get(self, scope: str, owner: str) -> RecordLog | None:
         """Return a log, or None."""
         return self._scopes.get(scope, {}).get(owner)
 
-    def logs(self, scope: str) -> dict[str, Log]:
+    def logs(self, scope: str) -> dict[str, RecordLog]:
         """Return the logs of a scope by owner; do not change the dictionary."""
         return self._scopes.get(scope, {})
 
@@ -221,39 +221,39 @@ class Table:
         if log is None:
             raise InvalidError(f"scope {scope}: stamp {stamp} is not the newest")
         record = Record(key, log.maximum + 1, hlc, value)
-        if not log.has_room(record):
+        if not log.fits(record):
             raise InvalidError(f"scope {scope}: too many records or bytes; withdraw some first")
         log.set(record)
         log.cover(record.version)
         return record
 
-    def judge(self, update: Update) -> Verdict:
+    def classify(self, update: Update) -> MergeResult:
         """Tell what one record would change: NEW if anything, be it only that it is known."""
         log = self.get(update.scope, update.owner)
         if log is None or log.stamp < update.stamp:
-            return Verdict.NEW
+            return MergeResult.NEW
         if log.stamp > update.stamp:
-            return Verdict.STALE
-        if log.is_hollow:
-            return Verdict.AHEAD
+            return MergeResult.STALE
+        if log.is_evicted:
+            return MergeResult.REJECTED
         record, held = update.record, log.records.get(update.record.key)
         if log.settles(record.version):
-            return Verdict.KNOWN
+            return MergeResult.KNOWN
         if held is not None and held.version < record.version:
-            return Verdict.NEW
+            return MergeResult.NEW
         is_covered = record.version <= log.maximum or record.version in log.ahead
-        return Verdict.KNOWN if is_covered else Verdict.NEW
+        return MergeResult.KNOWN if is_covered else MergeResult.NEW
 
-    def put(self, update: Update) -> Verdict:
+    def put(self, update: Update) -> MergeResult:
         """Merge one record of another owner. AHEAD means refused: a snapshot or room is needed."""
         log = self._open(update.scope, update.owner, update.stamp)
         if log is None:
-            return Verdict.STALE
-        if log.is_hollow:
-            return Verdict.AHEAD
+            return MergeResult.STALE
+        if log.is_evicted:
+            return MergeResult.REJECTED
         return _merge(log, update.record)
 
-    def outcome(self, delta: Delta) -> list[Record] | None:
+    def records_after(self, delta: Delta) -> list[Record] | None:
         """Return all records that a log would hold at `delta.end` if nothing is missing.
 
         None if a newer log is held.
@@ -262,7 +262,7 @@ class Table:
         if log is not None and log.stamp > delta.stamp:
             return None
         if delta.start == 0 or log is None or log.stamp != delta.stamp:
-            log = Log(delta.stamp)
+            log = RecordLog(delta.stamp)
         return log.at(delta.end, delta.gc, delta.records)
 
     def contradicts(self, delta: Delta) -> bool:
@@ -272,35 +272,35 @@ class Table:
         two logs for one version, or whoever told it left something out.
         """
         log = self.get(delta.scope, delta.owner)
-        if log is None or log.stamp != delta.stamp or log.is_hollow:
+        if log is None or log.stamp != delta.stamp or log.is_evicted:
             return False
         newest = max((record.version for record in log.records.values()), default=0)
         return 0 < delta.start <= log.maximum and newest <= delta.end
 
-    def put_proven(self, delta: Delta, records: Sequence[Record]) -> Verdict:
-        """Merge a log's `outcome` of which it is proven that nothing is missing.
+    def put_proven(self, delta: Delta, records: Sequence[Record]) -> MergeResult:
+        """Merge a log's `records_after` of which it is proven that nothing is missing.
 
         AHEAD means that it is over the limits.
         """
         log = self._open(delta.scope, delta.owner, delta.stamp)
         if log is None or not _reaches(delta, log):
-            return Verdict.STALE
-        if not log.has_room_for(records):
-            return Verdict.AHEAD
+            return MergeResult.STALE
+        if not log.fits_all(records):
+            return MergeResult.REJECTED
         before = log.records
         kept = [record for record in log.records.values() if record.version > delta.end]
         log.clear()
         for record in records:
             log.set(record)
-        log.is_hollow = False
+        log.is_evicted = False
         log.cover(delta.end)
         log.gc = delta.gc
         if delta.head is not None:
             log.set_head(delta.head)
         for record in kept:
-            if log.has_room(record):
+            if log.fits(record):
                 log.set(record)
-        return Verdict.KNOWN if _says_the_same(before, log.records) else Verdict.NEW
+        return MergeResult.KNOWN if _has_same_content(before, log.records) else MergeResult.NEW
 
     def drop(self, scope: str, owner: str) -> bool:
         """Forget a log; tell whether there was one."""
@@ -310,53 +310,53 @@ class Table:
         """Forget all logs of a scope."""
         self._scopes.pop(scope, None)
 
-    def hollow(self, scope: str, owner: str) -> None:
+    def evict(self, scope: str, owner: str) -> None:
         """Let go of a log's records but not of how far it was known."""
         log = self.get(scope, owner)
         if log is not None:
             log.clear()
-            log.ahead, log.is_hollow, log.head = set(), True, None
+            log.ahead, log.is_evicted, log.head = set(), True, None
             log.past.clear()
 
-    def _open(self, scope: str, owner: str, stamp: Stamp) -> Log | None:
+    def _open(self, scope: str, owner: str, stamp: Stamp) -> RecordLog | None:
         """Return the log that lives under `stamp`, new if need be; None if a newer one does."""
         logs = self._scopes.setdefault(scope, {})
         log = logs.get(owner)
         if log is None or log.stamp < stamp:
             limit = SCOPES_PER_OWNER_MAX if scope == NODES else RECORDS_PER_LOG_MAX
-            log = logs[owner] = Log(stamp, limit)
+            log = logs[owner] = RecordLog(stamp, limit)
         return log if log.stamp == stamp else None
 
 
-def _reaches(delta: Delta, log: Log) -> bool:
+def _reaches(delta: Delta, log: RecordLog) -> bool:
     """Tell whether a proven delta takes nothing back: newer records are kept, but by a hollow log.
 
     Of two heads the later is right, even if it has collected less: its owner contradicts itself.
     """
-    if log.is_hollow and (delta.end, delta.gc) < (log.maximum, log.gc):
+    if log.is_evicted and (delta.end, delta.gc) < (log.maximum, log.gc):
         return False
-    return delta.head is None or log.head is None or rank(delta.head) >= rank(log.head)
+    return delta.head is None or log.head is None or head_order(delta.head) >= head_order(log.head)
 
 
-def _merge(log: Log, record: Record) -> Verdict:
+def _merge(log: RecordLog, record: Record) -> MergeResult:
     held = log.records.get(record.key)
     if held is None and record.version <= log.maximum:
-        return Verdict.STALE  # its tombstone has come and gone
+        return MergeResult.STALE  # its tombstone has come and gone
     if log.settles(record.version):
-        return Verdict.KNOWN
+        return MergeResult.KNOWN
     if held is not None and held.version >= record.version:
         if held.version > record.version:
             log.past.append(record)
         log.note(record.version)
-        return Verdict.KNOWN
-    if not log.has_room(record):
-        return Verdict.AHEAD
+        return MergeResult.KNOWN
+    if not log.fits(record):
+        return MergeResult.REJECTED
     log.set(record)
     log.note(record.version)
-    return Verdict.NEW
+    return MergeResult.NEW
 
 
-def _says_the_same(before: dict[str, Record], after: dict[str, Record]) -> bool:
+def _has_same_content(before: dict[str, Record], after: dict[str, Record]) -> bool:
     """Compare all but signatures, which are others once a certificate was renewed."""
     return before.keys() == after.keys() and all(
         record.version == after[key].version and record.value == after[key].value

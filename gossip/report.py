@@ -5,40 +5,44 @@ from __future__ import annotations
 from copy import deepcopy
 
 from gossip.core import Core
-from gossip.messages import State
+from gossip.messages import MemberState
 from gossip.queues import Queues
 from gossip.scopes import Scopes
 from gossip.swim.membership import Membership
 from gossip.views import GossipStats, LogView, MemberView, StoredView
 
 
-def members(core: Core, membership: Membership, *, since: float, state: State) -> list[MemberView]:
+def members(
+    core: Core, membership: Membership, *, since: float, state: MemberState
+) -> list[MemberView]:
     """Return what is believed of every member that has been met, this node first."""
-    me = membership.handshakes.me
-    views = [MemberView(core.node_id, state, me.host, me.port, me.data_address, me.life, since)]
+    me = membership.handshakes.local_hello
+    views = [
+        MemberView(core.node_id, state, me.host, me.port, me.data_address, me.incarnation, since)
+    ]
     views += (
         MemberView(
-            *(m.node_id, m.state, *m.address, m.data_address, m.life, m.since, m.accuser),
+            *(m.node_id, m.state, *m.address, m.data_address, m.incarnation, m.since, m.reporter),
             suspicion_ends_at=membership.suspicions.deadline(m.node_id),
             round_trip_s=membership.reachability.round_trip_s(m.node_id),
             is_relay_only=membership.reachability.is_relay_only(m.node_id),
             is_unresponsive=membership.suspicions.is_unresponsive(m.node_id),
         )
         for m in core.members.all()
-        if m.state is not State.UNSEEN
+        if m.state is not MemberState.UNSEEN
     )
     return views
 
 
 def stats(core: Core, membership: Membership, scopes: Scopes, queues: Queues) -> GossipStats:
     """Return the counters."""
-    states = [State.ALIVE, *(member.state for member in core.members.all())]
+    states = [MemberState.ALIVE, *(member.state for member in core.members.all())]
     kept = [log for scope in scopes.table.scopes() for log in scopes.table.logs(scope).values()]
     return GossipStats(
-        alive=states.count(State.ALIVE),
-        suspect=states.count(State.SUSPECT),
-        dead=states.count(State.DEAD),
-        left=states.count(State.LEFT),
+        alive=states.count(MemberState.ALIVE),
+        suspect=states.count(MemberState.SUSPECT),
+        dead=states.count(MemberState.DEAD),
+        left=states.count(MemberState.LEFT),
         relay_only=membership.reachability.relay_only(),
         scopes=len(scopes.scopes),
         records=sum(len(log.records) for log in kept),
@@ -56,7 +60,7 @@ def logs(scopes: Scopes) -> list[LogView]:
         LogView(
             scope=scope,
             owner=owner,
-            life=log.stamp.life,
+            incarnation=log.stamp.incarnation,
             attachment=log.stamp.attachment,
             version=log.maximum,
             gc=log.gc,

@@ -26,12 +26,12 @@ from gossip.messages import (
     Delta,
     Head,
     InvalidError,
+    MemberState,
     Record,
     Stamp,
-    State,
     Update,
 )
-from gossip.record_log import Table, Verdict
+from gossip.record_log import LogTable, MergeResult
 from gossip.views import RecordView
 
 
@@ -43,7 +43,7 @@ class Scopes:
     ) -> None:
         """`sign`: signs a record of this node. `on_left`: a member says that it leaves."""
         self.node_id = core.node_id
-        self.table = Table()
+        self.table = LogTable()
         self.changed: set[str] = set()
         """Scopes to be looked at again; the machine empties it."""
         self.dirty: set[str] = set()
@@ -141,7 +141,7 @@ class Scopes:
         if scope == NODES:
             return 0
         log = self.table.get(NODES, owner)
-        if log is None or log.stamp.life != member.life:
+        if log is None or log.stamp.incarnation != member.incarnation:
             return None
         record = log.records.get(scope)
         return record.version if record is not None and record.value is not None else None
@@ -168,11 +168,11 @@ class Scopes:
     def is_current(self, scope: str, owner: str) -> bool:
         """Tell whether an owner's log in a scope counts: owner up, attached, stamp current."""
         log = self.table.get(scope, owner)
-        if log is None or log.is_hollow:
+        if log is None or log.is_evicted:
             return False
         if owner != self.node_id:
             member = self._members.get(owner)
-            if member is None or not member.is_live or member.life != log.stamp.life:
+            if member is None or not member.is_live or member.incarnation != log.stamp.incarnation:
                 return False
         return log.stamp.attachment == self.attachment(owner, scope)
 
@@ -200,26 +200,26 @@ class Scopes:
         is_there = record is not None and record.value is not None
         return is_there and scope in self._attachments and self.is_current(scope, owner)
 
-    def judge_update(self, update: Update) -> Verdict:
-        """Tell what `take_update` would do: NEW if anything; AHEAD if it cannot be taken."""
-        if not self.is_welcome(update.scope, update.owner, update.stamp):
-            return Verdict.AHEAD
-        return self.table.judge(update)
+    def classify_update(self, update: Update) -> MergeResult:
+        """Tell what `merge_update` would do: NEW if anything; AHEAD if it cannot be taken."""
+        if not self.accepts(update.scope, update.owner, update.stamp):
+            return MergeResult.REJECTED
+        return self.table.classify(update)
 
-    def take_update(self, update: Update) -> Verdict:
+    def merge_update(self, update: Update) -> MergeResult:
         """Merge one record of another owner, known to be its own; AHEAD if it cannot be taken."""
-        verdict = self.table.put(update)
-        if verdict is Verdict.NEW:
+        result = self.table.put(update)
+        if result is MergeResult.NEW:
             self._merged(update.scope, update.owner)
-        return verdict
+        return result
 
-    def take_proven(self, delta: Delta, records: Sequence[Record]) -> Verdict:
-        """Merge a proven `Table.outcome`; KNOWN if the records are the same as before."""
-        verdict = self.table.put_proven(delta, records)
+    def merge_proven(self, delta: Delta, records: Sequence[Record]) -> MergeResult:
+        """Merge a proven `LogTable.records_after`; KNOWN if the records are the same as before."""
+        result = self.table.put_proven(delta, records)
         self.dirty.add(delta.owner)
-        if verdict is Verdict.NEW:
+        if result is MergeResult.NEW:
             self._merged(delta.scope, delta.owner)
-        return verdict
+        return result
 
     def set_head(self, scope: str, head: Head) -> None:
         """Keep the head of one of this node's logs."""
@@ -236,35 +236,35 @@ class Scopes:
             log = self.table.get(scope, node_id)
             if log is None:
                 continue
-            has_left = member is not None and member.state is State.LEFT and scope != NODES
-            if member is None or has_left or log.stamp.life != member.life:
+            has_left = member is not None and member.state is MemberState.LEFT and scope != NODES
+            if member is None or has_left or log.stamp.incarnation != member.incarnation:
                 self.table.drop(scope, node_id)
             self._touch(scope)
 
-    def hollow_dead(self, *, now: float) -> None:
+    def evict_dead(self, *, now: float) -> None:
         """Let go of the records of members that have been dead for too long."""
         then = now - self._core.config.tombstone_s
         for member in self._members.all():
-            if member.state is State.DEAD and member.since < then:
+            if member.state is MemberState.DEAD and member.since < then:
                 self.dirty.add(member.node_id)
                 for scope in self.table.scopes():
                     if scope != NODES:
-                        self.table.hollow(scope, member.node_id)
+                        self.table.evict(scope, member.node_id)
 
-    def is_welcome(self, scope: str, owner: str, stamp: Stamp) -> bool:
+    def accepts(self, scope: str, owner: str, stamp: Stamp) -> bool:
         """Tell whether records are kept here: only those of the life that the owner has shown."""
         if owner == self.node_id or not self.is_attached(scope):
             return False
         member = self._members.get(owner)
-        if member is None or stamp.life != member.life:
+        if member is None or stamp.incarnation != member.incarnation:
             return False
-        if member.state is State.LEFT and scope != NODES:
+        if member.state is MemberState.LEFT and scope != NODES:
             return False
         nodes = self.table.get(NODES, owner)
         attached = None if nodes is None else nodes.records.get(scope)
         if nodes is None or attached is None:
             return True
-        return stamp >= Stamp(nodes.stamp.life, attached.version if scope != NODES else 0)
+        return stamp >= Stamp(nodes.stamp.incarnation, attached.version if scope != NODES else 0)
 
     def _merged(self, scope: str, owner: str) -> None:
         self.dirty.add(owner)
@@ -279,7 +279,7 @@ class Scopes:
             log = self.table.get(mine, owner)
             record = nodes.records.get(mine)
             if log is not None and record is not None:
-                if log.stamp < Stamp(nodes.stamp.life, record.version):
+                if log.stamp < Stamp(nodes.stamp.incarnation, record.version):
                     self.table.drop(mine, owner)
                 self._touch(mine)
 
@@ -292,10 +292,10 @@ class Scopes:
 
     @property
     def _nodes_stamp(self) -> Stamp:
-        return Stamp(self._core.life, 0)
+        return Stamp(self._core.incarnation, 0)
 
     def _stamp(self, scope: str) -> Stamp:
-        return Stamp(self._core.life, self._attachments[scope])
+        return Stamp(self._core.incarnation, self._attachments[scope])
 
     def _own(self, scope: str, key: str) -> Record | None:
         log = self.table.get(scope, self.node_id)

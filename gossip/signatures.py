@@ -7,7 +7,7 @@ A head is one signature for a whole log. It says: at version `maximum`, with the
 `gc` forgotten, my log is exactly the records whose hashes make `root`. It proves records and, as no
 record's own signature can, that none is missing. For 4,096 records it takes 6 ms, checking their
 signatures 310 ms. Of two heads for one version, which only an owner that contradicts itself signs,
-the later by `rank` is right for everybody: whoever holds the records of the other asks for the
+the later by `head_order` is right for everybody: whoever holds the records of the other asks for the
 whole log.
 
 Invariant: checks for one packet, and a second for each member that sends, are bounded.
@@ -28,7 +28,7 @@ _CHECKS_PER_S = 1000.0
 """Signatures checked a second of what one member sends; 0.13 ms each."""
 _HASHES_PER_CHECK = 50.0
 """Records that are hashed in the time of one check."""
-_LOOKS_PER_CHECK = 500.0
+_SCANS_PER_CHECK = 500.0
 """Records that are looked at, to put a log together, in the time of one check."""
 _CHECKS_BURST = 8000.0
 """What joining a large cluster takes at once."""
@@ -43,13 +43,13 @@ class Signatures:
     def __init__(self, core: Core, cluster_id: str) -> None:
         self._core = core
         self._context = b"hivewire gossip\0" + cluster_id.encode() + b"\0"
-        self._budgets = TokenBuckets(rate=_CHECKS_PER_S, most=_CHECKS_BURST)
-        self._speaker = ""
+        self._budgets = TokenBuckets(rate=_CHECKS_PER_S, burst=_CHECKS_BURST)
+        self._sender = ""
         self._left = _CHECKS_PER_PACKET
 
-    def hear(self, node_id: str) -> None:
+    def begin_packet(self, node_id: str) -> None:
         """Begin with a packet: who sent it pays for its checks, and they are bounded."""
-        self._speaker, self._left = node_id, _CHECKS_PER_PACKET
+        self._sender, self._left = node_id, _CHECKS_PER_PACKET
 
     def sign_update(self, update: Update) -> Update:
         """Return a record of this node, signed."""
@@ -77,8 +77,8 @@ class Signatures:
         The budget pays for hashing the records that it speaks of, too, and for looking for them
         among those of the delta and the `held` ones.
         """
-        looks = (held + len(delta.records)) / _LOOKS_PER_CHECK
-        if not self._may_check(now, 1 + head.count / _HASHES_PER_CHECK + looks):
+        scans = (held + len(delta.records)) / _SCANS_PER_CHECK
+        if not self._may_check(now, 1 + head.count / _HASHES_PER_CHECK + scans):
             return False
         statement = _head_statement(delta.scope, delta.owner, delta.stamp, head)
         return self._is_signed(delta.owner, head.signature, statement, head.hlc, now=now)
@@ -98,14 +98,14 @@ class Signatures:
         counters.clocks_ahead += self._core.clock.is_ahead(hlc, now=now)  # and believed (0011)
         counters.checked += 1
         is_signed = member is not None and self._core.keys.verify(
-            member.listed.public, signature, self._context + data
+            member.entry.public, signature, self._context + data
         )
         counters.refused_forged += not is_signed
         return is_signed
 
     def _may_check(self, now: float, count: float = 1.0) -> bool:
-        if count > self._left or not self._budgets.take(self._speaker, count, now=now):
-            self._core.counters.checks_put_off += 1
+        if count > self._left or not self._budgets.take(self._sender, count, now=now):
+            self._core.counters.checks_deferred += 1
             return False
         self._left -= count
         return True
@@ -136,7 +136,7 @@ def head_of(records: Collection[Record], *, maximum: int, gc: int, hlc: int) -> 
     return Head(maximum, gc, len(records), root(records), hlc)
 
 
-def rank(head: Head) -> tuple[int, int, int, int, bytes]:
+def head_order(head: Head) -> tuple[int, int, int, int, bytes]:
     """Return what is greater the later one owner's head is; for no two that differ it is equal.
 
     The mark comes first, for digests tell no more: else clocks beyond its range would be ordered in

@@ -71,17 +71,17 @@ class Timers:
 
 
 class TokenBucket:
-    """Fills with `rate` tokens a second, up to `most`; full at first."""
+    """Fills with `rate` tokens a second, up to `burst`; full at first."""
 
-    __slots__ = ("_at", "_most", "_rate", "_tokens")
+    __slots__ = ("_at", "_burst", "_rate", "_tokens")
 
-    def __init__(self, *, rate: float, most: float) -> None:
-        self._rate, self._most, self._tokens = rate, most, most
+    def __init__(self, *, rate: float, burst: float) -> None:
+        self._rate, self._burst, self._tokens = rate, burst, burst
         self._at = 0.0
 
     def left(self, *, now: float) -> float:
         """Return how many tokens are there."""
-        self._tokens = min(self._most, self._tokens + max(0.0, now - self._at) * self._rate)
+        self._tokens = min(self._burst, self._tokens + max(0.0, now - self._at) * self._rate)
         self._at = now
         return self._tokens
 
@@ -96,15 +96,15 @@ class TokenBucket:
 class TokenBuckets:
     """A bucket for each account, so that nobody uses up what others need."""
 
-    def __init__(self, *, rate: float, most: float) -> None:
-        self._rate, self._most = rate, most
+    def __init__(self, *, rate: float, burst: float) -> None:
+        self._rate, self._burst = rate, burst
         self._accounts: OrderedDict[str, TokenBucket] = OrderedDict()
 
     def take(self, account: str, count: float = 1.0, *, now: float) -> bool:
         """Take `count` tokens of an account's if they are there; tell whether they were."""
         bucket = self._accounts.get(account)
         if bucket is None:
-            bucket = self._accounts[account] = TokenBucket(rate=self._rate, most=self._most)
+            bucket = self._accounts[account] = TokenBucket(rate=self._rate, burst=self._burst)
             if len(self._accounts) > _ACCOUNTS_MAX:
                 self._accounts.popitem(last=False)
         self._accounts.move_to_end(account)

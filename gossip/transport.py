@@ -24,7 +24,7 @@ from gossip.connections import AcceptQueue, ConnectionLimit
 from gossip.messages import Address
 from gossip.outbox import StreamPush
 from gossip.protocol import GossipProtocol
-from gossip.views import Event, ShellCounters
+from gossip.views import Event, TransportCounters
 
 logger = logging.getLogger(__name__)
 
@@ -64,7 +64,7 @@ class Sockets:
                     raise
             else:
                 self.accepting = AcceptQueue(
-                    self.tcp, waiting_max=HANDSHAKES_MAX, silent_s=_HANDSHAKE_S
+                    self.tcp, waiting_max=HANDSHAKES_MAX, defer_accept_s=_HANDSHAKE_S
                 )
                 return
 
@@ -84,7 +84,7 @@ class Transport:
 
     def __init__(
         self,
-        machine: GossipProtocol,
+        protocol: GossipProtocol,
         sockets: Sockets,
         *,
         clock: Callable[[], float],
@@ -95,8 +95,8 @@ class Transport:
         node_of_untrusted: Callable[[bytes], str | None],
     ) -> None:
         """See `Peer` for the TLS contexts and `node_of_untrusted`."""
-        self.counters = ShellCounters()
-        self._machine, self._sockets, self._clock, self._wall = machine, sockets, clock, wall
+        self.counters = TransportCounters()
+        self._protocol, self._sockets, self._clock, self._wall = protocol, sockets, clock, wall
         self._on_event, self._server_ssl, self._client_ssl = on_event, server_ssl, client_ssl
         self._node_of_untrusted = node_of_untrusted
         self._timer: asyncio.TimerHandle | None = None
@@ -132,13 +132,13 @@ class Transport:
         """Do what the machine wants done; to be called after every call to it."""
         if self._loop is None:
             return
-        for event in self._machine.events():
+        for event in self._protocol.events():
             self._on_event(event)
-        for data, address in self._machine.datagrams_to_send():
+        for data, address in self._protocol.datagrams_to_send():
             self._send(data, address)
-        for push in self._machine.streams_to_send():
+        for push in self._protocol.streams_to_send():
             self._start_push(push)
-        due = self._machine.next_timer()
+        due = self._protocol.next_timer()
         if self._timer is None or due != self._timer_at:
             if self._timer is not None:
                 self._timer.cancel()  # cheaper than to wake for what is no longer due
@@ -169,9 +169,9 @@ class Transport:
     def _fire(self) -> None:
         self._timer = None
         now = self._clock()
-        self._machine.set_wall_offset(self._wall() - now)
-        if self._machine.next_timer() <= now:
-            self._machine.handle_timer(now=now)
+        self._protocol.set_wall_offset(self._wall() - now)
+        if self._protocol.next_timer() <= now:
+            self._protocol.handle_timer(now=now)
         self.flush()
 
     def _read(self) -> None:
@@ -184,7 +184,7 @@ class Transport:
                 self.counters.receive_errors += 1
                 continue
             source = (str(address[0]), int(address[1]))
-            self._machine.receive_datagram(data, source, now=self._clock())
+            self._protocol.receive_datagram(data, source, now=self._clock())
         self.flush()
 
     async def _accept(self, group: asyncio.TaskGroup) -> None:
@@ -200,7 +200,7 @@ class Transport:
                 group.create_task(self._serve(connection, source))
 
     async def _serve(self, connection: socket.socket, source: Address) -> None:
-        self._sockets.accepting.begin(connection)
+        self._sockets.accepting.claim(connection)
         context = self._server_ssl()
         reader = asyncio.StreamReader()
         transport: asyncio.BaseTransport | None = None
@@ -217,7 +217,7 @@ class Transport:
                 peer = self._peer(transport)
                 with self._counted(self._streams_in, peer, connection):
                     await self._read_frames(reader, peer)
-        except (OSError, TimeoutError, asyncio.IncompleteReadError, _JunkError) as exc:
+        except (OSError, TimeoutError, asyncio.IncompleteReadError, _InvalidStreamError) as exc:
             self.counters.streams_broken += 1
             logger.debug("gossip stream broken peer=%s error=%r", source[0], exc)
             exc.__traceback__ = None  # its frames and it hold each other, and the buffers of TLS
@@ -226,7 +226,7 @@ class Transport:
             connection.close()
 
     def _handshakes_at(self, host: str) -> ConnectionLimit[socket.socket]:
-        is_member = self._machine.is_member_host(host)
+        is_member = self._protocol.is_member_host(host)
         return self._member_handshakes if is_member else self._other_handshakes
 
     @contextlib.contextmanager
@@ -249,14 +249,14 @@ class Transport:
         tls = transport.get_extra_info("ssl_object")
         peer = self._node_of_untrusted(tls.getpeercert(binary_form=True) or b"")
         if peer is None:
-            raise _JunkError("a certificate of no node of this cluster")
+            raise _InvalidStreamError("a certificate of no node of this cluster")
         return peer
 
     def _check_peer(self, transport: asyncio.BaseTransport, node_id: str) -> None:
         peer = self._peer(transport)
         if peer != node_id:
-            self.counters.streams_astray += 1
-            raise _JunkError(f"node {peer} is where node {node_id} should be")
+            self.counters.streams_wrong_peer += 1
+            raise _InvalidStreamError(f"node {peer} is where node {node_id} should be")
 
     async def _read_frames(self, reader: asyncio.StreamReader, peer: str) -> None:
         total = 0
@@ -268,16 +268,16 @@ class Transport:
             size = int.from_bytes(head, "big")
             total += size
             if size > _FRAME_BYTES_MAX or total > _STREAM_BYTES_MAX:
-                raise _JunkError("frame or stream too long")
+                raise _InvalidStreamError("frame or stream too long")
             frame = await reader.readexactly(size)
-            if not self._machine.receive_frame(frame, peer=peer, now=self._clock()):
-                raise _JunkError("not a frame of this cluster")
+            if not self._protocol.receive_frame(frame, peer=peer, now=self._clock()):
+                raise _InvalidStreamError("not a frame of this cluster")
             self.flush()
             await asyncio.sleep(0)  # many small frames may be here already
 
     def _start_push(self, push: StreamPush) -> None:
         if self._group is None or self._streams_out >= STREAMS_MAX:
-            self._machine.stream_done(push.node_id, is_sent=False, now=self._clock())
+            self._protocol.stream_done(push.node_id, is_sent=False, now=self._clock())
             return
         self._streams_out += 1
         self._group.create_task(self._push(push))
@@ -297,16 +297,16 @@ class Transport:
                 writer.close()
                 await writer.wait_closed()
                 is_sent = True
-        except (OSError, TimeoutError, _JunkError) as exc:
+        except (OSError, TimeoutError, _InvalidStreamError) as exc:
             logger.debug("gossip stream not sent peer=%s error=%r", push.address[0], exc)
         finally:
             self._streams_out -= 1
             if writer is not None:
                 _abort(writer.transport)
-            self._machine.stream_done(push.node_id, is_sent=is_sent, now=self._clock())
+            self._protocol.stream_done(push.node_id, is_sent=is_sent, now=self._clock())
 
 
-class _JunkError(Exception):
+class _InvalidStreamError(Exception):
     """A stream carries something else than frames of this cluster, or leads to another node."""
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from dataclasses import dataclass, field
 
-from gossip.messages import State
+from gossip.messages import MemberState
 
 
 @dataclass(frozen=True, slots=True)
@@ -13,14 +13,14 @@ class MemberView:
     """What this node believes of one member (itself included)."""
 
     node_id: str
-    state: State
+    state: MemberState
     address: str
     port: int
     data_address: str
-    life: int
+    incarnation: int
     since: float
     """When the member entered this state, on this node's monotonic clock."""
-    accuser: str | None = None
+    reporter: str | None = None
     """Whose word a state other than ALIVE rests on."""
     suspicion_ends_at: float | None = None
     """When a suspect is declared dead unless it answers, as things stand, on the same clock."""
@@ -49,9 +49,9 @@ class LogView:
 
     scope: str
     owner: str
-    life: int
+    incarnation: int
     attachment: int
-    """Version of the owner's attachment to the scope; with `life`, which life of the log."""
+    """Version of the owner's attachment to the scope; with `incarnation`, which life of the log."""
     version: int
     """All versions up to here are known."""
     gc: int
@@ -84,7 +84,7 @@ class MemberChanged:
     """The belief about a member changed."""
 
     node_id: str
-    state: State
+    state: MemberState
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,27 +111,27 @@ class RecordsChanged:
 
 
 @dataclass(frozen=True, slots=True)
-class SecretShared:
+class IdentityConflict:
     """Two machines speak as one member: its disk was copied."""
 
     node_id: str
 
 
-Event = MemberChanged | PathChanged | RecordsChanged | ResponsivenessChanged | SecretShared
+Event = MemberChanged | PathChanged | RecordsChanged | ResponsivenessChanged | IdentityConflict
 
 
 LAG_BOUNDS_S = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
-"""Upper bounds of the buckets of `Lags`; one more is for what took longer."""
+"""Upper bounds of the buckets of `LagHistogram`; one more is for what took longer."""
 
 
 @dataclass(slots=True)
-class Lags:
+class LagHistogram:
     """How long after they were written records came here, by their owners' clocks."""
 
     counts: list[int] = field(default_factory=lambda: [0] * (len(LAG_BOUNDS_S) + 1))
     total_s: float = 0.0
 
-    def note(self, lag_s: float) -> None:
+    def observe(self, lag_s: float) -> None:
         """Count one record; clocks that disagree make no lag negative."""
         lag_s = max(0.0, lag_s)
         self.counts[bisect_left(LAG_BOUNDS_S, lag_s)] += 1
@@ -148,7 +148,7 @@ class Counters:
     bytes_out: int = 0
     malformed: int = 0
     unauthentic: int = 0
-    strangers: int = 0
+    unknown_senders: int = 0
     """Packets of nodes that are not listed, and for others that asked for no help."""
     replayed: int = 0
     probes: int = 0
@@ -169,10 +169,10 @@ class Counters:
     """Signatures made."""
     checked: int = 0
     """Signatures checked."""
-    checks_put_off: int = 0
+    checks_deferred: int = 0
     """Checks not made because there were too many; anti-entropy comes back to them."""
-    answers_put_off: int = 0
-    """Answers not given because too much was asked; as `checks_put_off`."""
+    responses_deferred: int = 0
+    """Answers not given because too much was asked; as `checks_deferred`."""
     refused_forged: int = 0
     """Records that their node did not sign."""
     refused_quota: int = 0
@@ -181,9 +181,9 @@ class Counters:
     """Times that a member was back in a life that had ended: two machines have its id."""
     clocks_ahead: int = 0
     """Records stamped more than ten seconds ahead of this node's clock: one of the two is wrong."""
-    lag_eager: Lags = field(default_factory=Lags)
+    lag_eager: LagHistogram = field(default_factory=LagHistogram)
     """Of new records that came by dissemination."""
-    lag_repaired: Lags = field(default_factory=Lags)
+    lag_repaired: LagHistogram = field(default_factory=LagHistogram)
     """Of records in deltas that repaired a log; not of whole logs, which are old by nature."""
     syncs: int = 0
     syncs_repeated: int = 0
@@ -223,7 +223,7 @@ class GossipStats:
 
 
 @dataclass(slots=True)
-class ShellCounters:
+class TransportCounters:
     """What the sockets have counted."""
 
     send_errors: int = 0
@@ -235,5 +235,5 @@ class ShellCounters:
     """Connections closed before their turn because too many waited for it."""
     streams_broken: int = 0
     """Connections that ended in junk, a time-out or a failed handshake."""
-    streams_astray: int = 0
+    streams_wrong_peer: int = 0
     """Streams at whose other end was another node than the one they were for."""

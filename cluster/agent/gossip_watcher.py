@@ -36,7 +36,7 @@ from cluster.allocation.tokens import Verifier
 from cluster.model.assignment import ClusterInfo
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import RESTART_GRACE_S
-from gossip.messages import State
+from gossip.messages import MemberState
 
 logger = logging.getLogger(__name__)
 
@@ -254,14 +254,16 @@ class GossipWatcher:
 
 def _incarnations(gossip: Gossip) -> dict[NodeId, int]:
     """Return which life each live member is in."""
-    return {NodeId(m.node_id): m.life for m in gossip.members() if m.state <= State.SUSPECT}
+    return {
+        NodeId(m.node_id): m.incarnation for m in gossip.members() if m.state <= MemberState.SUSPECT
+    }
 
 
 def _dead(gossip: Gossip) -> dict[NodeId, DeadMember]:
     return {
         NodeId(m.node_id): DeadMember(m.address, m.port, m.data_address)
         for m in gossip.members()
-        if m.state is State.DEAD
+        if m.state is MemberState.DEAD
     }
 
 
@@ -271,12 +273,12 @@ def _gossip_view(gossip: Gossip, scopes: frozenset[str], cached: GossipView) -> 
     After a start the newest records come first: half of what an owner has would cut off the rest.
     """
     members = gossip.members()
-    is_live = {member.node_id: member.state <= State.SUSPECT for member in members}
+    is_live = {member.node_id: member.state <= MemberState.SUSPECT for member in members}
     partial = _partial(gossip, cached)
     return GossipView(
         live={NodeId(m.node_id): m.data_address for m in members if is_live[m.node_id]},
         dead=frozenset(NodeId(m.node_id) for m in members if not is_live[m.node_id]),
-        suspects=frozenset(NodeId(m.node_id) for m in members if m.state is State.SUSPECT),
+        suspects=frozenset(NodeId(m.node_id) for m in members if m.state is MemberState.SUSPECT),
         records={
             scope: tuple(
                 RawRecord(NodeId(record.owner), record.key, record.value)

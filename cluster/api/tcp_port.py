@@ -72,7 +72,7 @@ class TcpPort:
         family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
         listener = socket.create_server(address, family=family)
         listener.setblocking(False)
-        self._queue = AcceptQueue(listener, waiting_max=HANDSHAKES_MAX, silent_s=HANDSHAKE_S)
+        self._queue = AcceptQueue(listener, waiting_max=HANDSHAKES_MAX, defer_accept_s=HANDSHAKE_S)
         self._handshakes = ConnectionLimit[socket.socket](HANDSHAKES_MAX)
         self._connections = ConnectionLimit[socket.socket](CONNECTIONS_MAX)
         self._context = lru_cache(maxsize=1)(self._make_context)
@@ -100,7 +100,7 @@ class TcpPort:
         return server_context(ca, (*self._names, address), self._backend.now())
 
     async def _serve(self, tcp: socket.socket, host: str) -> None:
-        self._queue.begin(tcp)
+        self._queue.claim(tcp)
         cluster = self._backend.snapshot().cluster
         with tcp:
             if cluster is None or cluster.user_ca is None:

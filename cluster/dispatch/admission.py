@@ -158,7 +158,7 @@ class Admission:
         self._clock = clock
         self._rng = rng
         self._join_lock = asyncio.Lock()
-        self._joins = TokenBuckets(rate=JOINS_PER_ADDRESS_S, most=JOINS_PER_ADDRESS)
+        self._joins = TokenBuckets(rate=JOINS_PER_ADDRESS_S, burst=JOINS_PER_ADDRESS)
         """By address."""
 
     def authority(self) -> CertificateAuthority:

@@ -90,7 +90,7 @@ class ConnectionSlots:
     @property
     def handshakes_ended(self) -> int:
         """Handshakes that gave way since the start."""
-        return sum(limit.gave_way for limit in self._handshakes)
+        return sum(limit.evictions for limit in self._handshakes)
 
     @property
     def connections(self) -> int:
@@ -100,7 +100,7 @@ class ConnectionSlots:
     @property
     def connections_ended(self) -> int:
         """Connections that gave way after their handshake, since the start."""
-        return sum(limit.gave_way for limit in self._established)
+        return sum(limit.evictions for limit in self._established)
 
     def close(self) -> None:
         """End all connections."""

@@ -110,7 +110,7 @@ class ControlPort:
         )
         listener.setblocking(False)
         self._queue = AcceptQueue(
-            listener, waiting_max=self._limits.handshakes, silent_s=self._handshake_s
+            listener, waiting_max=self._limits.handshakes, defer_accept_s=self._handshake_s
         )
         await self._runner.setup()
         bound = listener.getsockname()
@@ -151,7 +151,7 @@ class ControlPort:
         )
 
     async def _handshake(self, queue: AcceptQueue, accepted: socket.socket, host: str) -> None:
-        queue.begin(accepted)
+        queue.claim(accepted)
         connection = Connection(partial(self._choose, host), accepted)
         self._slots.begin(connection, host)
         try:

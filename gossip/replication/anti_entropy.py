@@ -20,7 +20,7 @@ from functools import partial
 from gossip.core import Core
 from gossip.handshake import Handshakes
 from gossip.members import Member
-from gossip.messages import NODES, WHOLE, Delta, Digest, DigestEntry, Stage, Stamp
+from gossip.messages import NEEDS_SNAPSHOT, NODES, Delta, Digest, DigestEntry, DigestStage, Stamp
 from gossip.outbox import Outbox
 from gossip.replication.digests import (
     ALL_BUCKETS,
@@ -38,13 +38,13 @@ _ENTRY_BYTES = 64
 """Rough size of an encoded digest entry."""
 _FEW_ENTRIES = 6
 """Up to so many entries are sent at once instead of their hash."""
-_WHOLE_PAUSE_S = 20.0
-_WHOLE_BURST = 3.0
+_SNAPSHOT_INTERVAL_S = 20.0
+_SNAPSHOT_BURST = 3.0
 """How often one log is asked for anew because a part does not fit: an owner that contradicts itself
 may say so in few bytes, and its log may have megabytes."""
 _DIGEST_UNITS = 0.2
 _OWNERS_PER_UNIT = 256
-"""What it takes to answer a digest (`Outbox.may_answer`)."""
+"""What it takes to answer a digest (`Outbox.may_respond`)."""
 _REPEATS_MAX = 3
 """Repetitions of a round without an answer, after 1/2, 1 and 2 shortest intervals."""
 _REPEATS_PER_S = 10.0
@@ -57,7 +57,7 @@ class _Schedule:
     interval_s: float
     timer: int
     next_at: float
-    greeting_until: float = -math.inf
+    extra_rounds_until: float = -math.inf
     """Extra rounds for members that came back are under way until then."""
     extra_asked: tuple[str, ...] = ()
     """Whom the latest extra rounds asked."""
@@ -86,17 +86,17 @@ class Syncer:
         self._scopes, self._digests, self._transfer = scopes, digests, transfer
         self._outbox, self._handshakes = outbox, handshakes
         self._schedules: dict[str, _Schedule] = {}
-        self._repeats = TokenBucket(rate=_REPEATS_PER_S, most=_REPEATS_BURST)
-        self._pulled_whole = TokenBuckets(rate=1 / _WHOLE_PAUSE_S, most=_WHOLE_BURST)
+        self._repeats = TokenBucket(rate=_REPEATS_PER_S, burst=_REPEATS_BURST)
+        self._snapshot_budgets = TokenBuckets(rate=1 / _SNAPSHOT_INTERVAL_S, burst=_SNAPSHOT_BURST)
         """By scope and owner."""
 
     def start(self, scope: str, *, now: float) -> None:
         """Begin rounds in a scope, the first ones soon and with different peers."""
         self._schedules[scope] = _Schedule(self._config.sync_interval_s, 0, now)
         self._arm(scope, now=now)
-        self.ask_many(scope, now=now)
+        self.schedule_extra_rounds(scope, now=now)
 
-    def ask_many(self, scope: str, *, now: float) -> None:
+    def schedule_extra_rounds(self, scope: str, *, now: float) -> None:
         """Add a few rounds soon: there is much to learn."""
         for pause in (0.0, *self._config.sync_extra_s):
             self._timers.at(now + pause, partial(self._extra_round, scope))
@@ -126,9 +126,9 @@ class Syncer:
         for scope in sorted(self._scopes.shared_with(node_id)):
             self.reset_interval(scope, now=now)
             schedule = self._schedules.get(scope)
-            if schedule is not None and now >= schedule.greeting_until:
-                schedule.greeting_until = now + self._config.sync_extra_s[-1]
-                self.ask_many(scope, now=now)
+            if schedule is not None and now >= schedule.extra_rounds_until:
+                schedule.extra_rounds_until = now + self._config.sync_extra_s[-1]
+                self.schedule_extra_rounds(scope, now=now)
 
     def piggyback(self, node_id: str, now: float) -> None:
         """Bring rounds forward that are due about now: a packet goes to a member anyway."""
@@ -143,31 +143,33 @@ class Syncer:
         if schedule is not None and node_id in schedule.asked:
             self._timers.cancel(schedule.repeat)
 
-    def pull_whole(self, delta: Delta, teller: Member, *, now: float) -> None:
+    def pull_snapshot(self, delta: Delta, sender: Member, *, now: float) -> None:
         """Ask for the whole log that a delta is of, now and then: a part of it does not fit."""
-        if self._pulled_whole.take(f"{delta.scope} {delta.owner}", now=now):
-            entry = DigestEntry(delta.owner, delta.stamp, proved=WHOLE)
-            self._outbox.send(teller, Digest(delta.scope, Stage.PULL, 0, b"", (entry,)))
+        if self._snapshot_budgets.take(f"{delta.scope} {delta.owner}", now=now):
+            entry = DigestEntry(delta.owner, delta.stamp, proof_mark=NEEDS_SNAPSHOT)
+            self._outbox.send(sender, Digest(delta.scope, DigestStage.PULL, 0, b"", (entry,)))
 
-    def take_digest(self, digest: Digest, sender: Member, *, now: float) -> None:
+    def handle_digest(self, digest: Digest, sender: Member, *, now: float) -> None:
         """Answer a digest."""
         if not self._scopes.is_attached(digest.scope):
             return
-        if digest.stage is not Stage.COMPARE:  # that may be a round of its own
+        if digest.stage is not DigestStage.COMPARE:  # that may be a round of its own
             self.answered(digest.scope, sender.node_id)
-        if digest.stage is Stage.EQUAL:
+        if digest.stage is DigestStage.EQUAL:
             self._core.counters.syncs_equal += 1
             self._back_off(digest.scope)
             return
         units = _DIGEST_UNITS
         if len(digest.hashes) != HASH_BYTES:
             units += self._digests.count(digest.scope) / _OWNERS_PER_UNIT
-        if not self._outbox.may_answer(sender, units, now=now):
+        if not self._outbox.may_respond(sender, units, now=now):
             return
-        answers, gaps = self._compare(digest, sender, now=now)
-        if all(answer.stage is Stage.EQUAL for answer in answers):  # it has no more to say
+        responses, gaps = self._compare(digest, sender, now=now)
+        if all(
+            response.stage is DigestStage.EQUAL for response in responses
+        ):  # it has no more to say
             self.answered(digest.scope, sender.node_id)
-        self._outbox.send(sender, *answers)
+        self._outbox.send(sender, *responses)
         if gaps:
             self._transfer.fill(digest.scope, gaps, sender, now=now)
 
@@ -189,9 +191,9 @@ class Syncer:
         self._arm(scope, now=now)
         peers = self._scopes.peers(scope)
         if probed is not None and self._scopes.attachment(probed, scope) is not None:
-            self._ask(scope, probed, now=now)
+            self._request(scope, probed, now=now)
         elif peers:
-            self._ask(scope, self._rng.choice(peers), now=now)
+            self._request(scope, self._rng.choice(peers), now=now)
 
     def _extra_round(self, scope: str, now: float) -> None:
         schedule = self._schedules.get(scope)
@@ -202,7 +204,7 @@ class Syncer:
         if peers:
             peer = self._rng.choice(peers)
             schedule.extra_asked = (*asked, peer)[-len(self._config.sync_extra_s) :]
-            self._ask(scope, peer, now=now)
+            self._request(scope, peer, now=now)
 
     def _repeat_round(self, scope: str, repeats: int, now: float) -> None:
         """Ask another member than those that did not answer, if there is another."""
@@ -211,9 +213,9 @@ class Syncer:
         others = [node_id for node_id in peers if node_id not in asked] or peers
         if others and self._repeats.take(1.0, now=now):
             self._core.counters.syncs_repeated += 1
-            self._ask(scope, self._rng.choice(others), now=now, repeats=repeats)
+            self._request(scope, self._rng.choice(others), now=now, repeats=repeats)
 
-    def _ask(self, scope: str, node_id: str, *, now: float, repeats: int = 0) -> None:
+    def _request(self, scope: str, node_id: str, *, now: float, repeats: int = 0) -> None:
         """Begin a round; it is the so-many-th repetition of one that was not answered."""
         member = self._core.members.known(node_id)
         schedule = self._schedules[scope]
@@ -229,8 +231,8 @@ class Syncer:
     def _opening(self, scope: str) -> Digest:
         if self._digests.count(scope) <= _FEW_ENTRIES:
             entries = self._digests.entries(scope)
-            return Digest(scope, Stage.COMPARE, ALL_BUCKETS, b"", entries)
-        return Digest(scope, Stage.COMPARE, 0, self._digests.total(scope))
+            return Digest(scope, DigestStage.COMPARE, ALL_BUCKETS, b"", entries)
+        return Digest(scope, DigestStage.COMPARE, 0, self._digests.total(scope))
 
     def _compare(
         self, digest: Digest, peer: Member, *, now: float
@@ -244,12 +246,12 @@ class Syncer:
         scope = digest.scope
         if len(digest.hashes) == HASH_BYTES:
             if digest.hashes == self._digests.total(scope):
-                return Digest(scope, Stage.EQUAL)
-            if self._digests.count(scope) * _ENTRY_BYTES <= self._outbox.room:
+                return Digest(scope, DigestStage.EQUAL)
+            if self._digests.count(scope) * _ENTRY_BYTES <= self._outbox.capacity_bytes:
                 entries = self._digests.entries(scope)
-                return Digest(scope, Stage.COMPARE, ALL_BUCKETS, b"", entries)
+                return Digest(scope, DigestStage.COMPARE, ALL_BUCKETS, b"", entries)
             hashes = (bucket.to_bytes(HASH_BYTES, "big") for bucket in self._digests.hashes(scope))
-            return Digest(scope, Stage.COMPARE, 0, b"".join(hashes))
+            return Digest(scope, DigestStage.COMPARE, 0, b"".join(hashes))
         mine = self._digests.hashes(scope)
         data = digest.hashes.ljust(BUCKETS * HASH_BYTES, b"\0")
         theirs = [
@@ -261,18 +263,18 @@ class Syncer:
     def _some_entries(self, scope: str, buckets: list[int]) -> Digest:
         """Return the entries of `buckets`, as many as fit; a later round brings the rest."""
         if not buckets:
-            return Digest(scope, Stage.EQUAL)
+            return Digest(scope, DigestStage.EQUAL)
         self._rng.shuffle(buckets)
         held = self._digests.entries_by_bucket(scope, sum(1 << bucket for bucket in buckets))
         mask = 0
         entries: list[DigestEntry] = []
         for bucket in buckets:
             more = held.get(bucket, [])
-            if mask and (len(entries) + len(more)) * _ENTRY_BYTES > self._outbox.room:
+            if mask and (len(entries) + len(more)) * _ENTRY_BYTES > self._outbox.capacity_bytes:
                 break
             mask |= 1 << bucket
             entries += more
-        return Digest(scope, Stage.COMPARE, mask, b"", tuple(entries))
+        return Digest(scope, DigestStage.COMPARE, mask, b"", tuple(entries))
 
     def _compare_entries(
         self, digest: Digest, peer: Member, *, now: float
@@ -284,25 +286,25 @@ class Syncer:
         mine = self._entries_for(digest)
         for owner, entry in mine.items():
             other = theirs.get(owner)
-            if other is not None and other.stamp.life != entry.stamp.life:
-                if other.stamp.life or scope == NODES:
-                    self._look_at(owner, other.stamp.life, peer, now=now)
+            if other is not None and other.stamp.incarnation != entry.stamp.incarnation:
+                if other.stamp.incarnation or scope == NODES:
+                    self._reverify_owner(owner, other.stamp.incarnation, peer, now=now)
                     continue
                 other = None  # it asks for all
-            lead = DigestOrder.MINE if other is None else compare(entry, other)
-            if lead is DigestOrder.MINE and (
+            order = DigestOrder.MINE if other is None else compare(entry, other)
+            if order is DigestOrder.MINE and (
                 other is not None or self._digests.counts(scope, entry)
             ):
                 gaps.append((entry, other))
-            elif lead is DigestOrder.THEIRS:
+            elif order is DigestOrder.THEIRS:
                 pull.append(entry)
         if scope != NODES:
             pull += (DigestEntry(owner, Stamp(0, 0)) for owner in theirs if owner not in mine)
-        if digest.stage is Stage.PULL:
+        if digest.stage is DigestStage.PULL:
             return [], gaps
         if pull or gaps:
             return list(self._pulls(scope, pull)), gaps
-        return [Digest(scope, Stage.EQUAL)], []
+        return [Digest(scope, DigestStage.EQUAL)], []
 
     def _entries_for(self, digest: Digest) -> dict[str, DigestEntry]:
         """Return what is known of the owners that a digest speaks of."""
@@ -310,13 +312,13 @@ class Syncer:
         known = (*self._digests.entries(digest.scope, digest.mask), *named)
         return {entry.owner: entry for entry in known if entry is not None}
 
-    def _look_at(self, owner: str, life: int, peer: Member, *, now: float) -> None:
+    def _reverify_owner(self, owner: str, incarnation: int, peer: Member, *, now: float) -> None:
         """Ask a member which life it is in, since another has met one that is not known here."""
         member = peer if owner == self._core.node_id else self._core.members.get(owner)
-        if member is not None and life:
-            self._handshakes.hint(member, now=now)
+        if member is not None and incarnation:
+            self._handshakes.reverify(member, now=now)
 
     def _pulls(self, scope: str, pull: list[DigestEntry]) -> Iterable[Digest]:
-        most = self._outbox.room // _ENTRY_BYTES
-        for at in range(0, min(len(pull), most * DATAGRAMS_MAX), most):
-            yield Digest(scope, Stage.PULL, 0, b"", tuple(pull[at : at + most]))
+        limit = self._outbox.capacity_bytes // _ENTRY_BYTES
+        for at in range(0, min(len(pull), limit * DATAGRAMS_MAX), limit):
+            yield Digest(scope, DigestStage.PULL, 0, b"", tuple(pull[at : at + limit]))

@@ -17,8 +17,17 @@ from enum import Enum
 from functools import lru_cache
 
 from gossip.core import Core
-from gossip.messages import NODES, WHOLE, Delta, DigestEntry, Head, Record, Stamp, State
-from gossip.record_log import Log
+from gossip.messages import (
+    NEEDS_SNAPSHOT,
+    NODES,
+    Delta,
+    DigestEntry,
+    Head,
+    MemberState,
+    Record,
+    Stamp,
+)
+from gossip.record_log import RecordLog
 from gossip.scopes import Scopes
 from gossip.signatures import head_mark
 
@@ -49,7 +58,7 @@ class _Hashes:
 
 
 @dataclass(frozen=True, slots=True)
-class _Stretch:
+class _Segment:
     start: int
     end: int
     gc: int
@@ -68,17 +77,19 @@ class Digests:
     def entry(self, scope: str, owner: str) -> DigestEntry | None:
         """Return what is known of one owner, None if nothing."""
         member = self._core.members.get(owner)
-        is_gone = member is not None and not member.is_live and member.state is not State.LEFT
+        is_gone = member is not None and not member.is_live and member.state is not MemberState.LEFT
         if scope == NODES and is_gone:
             return DigestEntry(owner, Stamp(0, 0))  # whoever has met it says so
         log = self._scopes.table.get(scope, owner)
         if log is not None:
-            unproved = WHOLE if log.is_hollow else 0
-            proved = unproved if log.proof is None else head_mark(log.proof)
-            return DigestEntry(owner, log.stamp, *log.position, proved)
+            unproved = NEEDS_SNAPSHOT if log.is_evicted else 0
+            proof_mark = unproved if log.proof is None else head_mark(log.proof)
+            return DigestEntry(owner, log.stamp, *log.position, proof_mark)
         if scope != NODES or (member is None and owner != self._core.node_id):
             return None
-        return DigestEntry(owner, Stamp(self._core.life if member is None else member.life, 0))
+        return DigestEntry(
+            owner, Stamp(self._core.incarnation if member is None else member.incarnation, 0)
+        )
 
     def entries(self, scope: str, mask: int = ALL_BUCKETS) -> tuple[DigestEntry, ...]:
         """Return what is known of the owners in the buckets of `mask`."""
@@ -122,33 +133,40 @@ class Digests:
         return entry.owner == self._core.node_id or (member is not None and member.is_live)
 
     def deltas(
-        self, scope: str, mine: DigestEntry, other: DigestEntry | None, *, room: int | None
+        self,
+        scope: str,
+        mine: DigestEntry,
+        other: DigestEntry | None,
+        *,
+        capacity_bytes: int | None,
     ) -> list[Delta]:
-        """Return what brings a peer at `other` to `mine`, in messages of about `room` bytes.
+        """Return what brings a peer at `other` to `mine`, in messages of about `capacity_bytes` bytes.
 
-        First comes what the owner's head proves as a whole, then what is newer. Without `room`,
+        First comes what the owner's head proves as a whole, then what is newer. Without `capacity_bytes`,
         either is one message. A whole log under which tombstones were forgotten is one message,
         however long: a part of it could not say which keys are gone. So it is for a peer that has
-        let go of the records (`Table.hollow`): it may have known more than a part says.
+        let go of the records (`Table.evict`): it may have known more than a part says.
         """
         log = self._scopes.table.get(scope, mine.owner)
         held = None if other is None or other.stamp != mine.stamp else other
         start = held.maximum if held is not None and held.maximum >= mine.gc else 0
-        is_whole = start == 0 and (mine.gc > 0 or (held is not None and held.proved == WHOLE))
+        is_snapshot = start == 0 and (
+            mine.gc > 0 or (held is not None and held.proof_mark == NEEDS_SNAPSHOT)
+        )
         found: list[Delta] = []
-        for stretch in _stretches(log, mine, start):
-            if not stretch.records and stretch.head is None:
+        for segment in _segments(log, mine, start):
+            if not segment.records and segment.head is None:
                 continue  # it would tell nothing
-            at = stretch.start
-            if room is None or (is_whole and at == 0):
-                parts = [stretch.records]
+            at = segment.start
+            if capacity_bytes is None or (is_snapshot and at == 0):
+                parts = [segment.records]
             else:
-                parts = _parts(stretch.records, room - _DELTA_OVERHEAD_BYTES)
+                parts = _parts(segment.records, capacity_bytes - _DELTA_OVERHEAD_BYTES)
             for number, part in enumerate(parts):
                 is_last = number == len(parts) - 1
-                end = stretch.end if is_last else part[-1].version
-                span = (at, end, stretch.gc)
-                head = stretch.head if is_last else None
+                end = segment.end if is_last else part[-1].version
+                span = (at, end, segment.gc)
+                head = segment.head if is_last else None
                 found.append(Delta(scope, mine.owner, mine.stamp, *span, tuple(part), head))
                 at = end
         return found
@@ -184,28 +202,28 @@ class Digests:
 
 def compare(mine: DigestEntry, other: DigestEntry) -> DigestOrder:
     """Tell who knows more of an owner; nobody if they speak of two lives of it."""
-    if mine.stamp.life != other.stamp.life:
+    if mine.stamp.incarnation != other.stamp.incarnation:
         return DigestOrder.NONE
     if mine.stamp != other.stamp:
         return DigestOrder.MINE if mine.stamp > other.stamp else DigestOrder.THEIRS
     ours, theirs = (mine.maximum, mine.gc), (other.maximum, other.gc)
-    if mine.maximum == other.maximum and bool(mine.proved) != bool(other.proved):
+    if mine.maximum == other.maximum and bool(mine.proof_mark) != bool(other.proof_mark):
         # An earlier head than the one that is known there told what was collected here: it can be
         # more only if the owner contradicts itself, and then the later head is right.
         ours = theirs
     if ours == theirs:
-        ours, theirs = (mine.proved, 0), (other.proved, 0)
+        ours, theirs = (mine.proof_mark, 0), (other.proof_mark, 0)
     if ours == theirs:
         return DigestOrder.NONE
     return DigestOrder.MINE if ours > theirs else DigestOrder.THEIRS
 
 
-def _stretches(log: Log | None, mine: DigestEntry, start: int) -> list[_Stretch]:
+def _segments(log: RecordLog | None, mine: DigestEntry, start: int) -> list[_Segment]:
     """Return what is above `start`: what a head proves, and what is newer."""
     if log is None or log.stamp != mine.stamp:
-        return [_Stretch(start, max(start, mine.maximum), mine.gc, [], None)]
+        return [_Segment(start, max(start, mine.maximum), mine.gc, [], None)]
     records = [r for r in log.after(start) if r.version <= mine.maximum]
-    everything = _Stretch(start, max(start, mine.maximum), mine.gc, records, log.proof)
+    everything = _Segment(start, max(start, mine.maximum), mine.gc, records, log.proof)
     head = log.head
     if head is None or log.proof is not None or start >= head.maximum:
         return [everything]
@@ -214,20 +232,20 @@ def _stretches(log: Log | None, mine: DigestEntry, start: int) -> list[_Stretch]
         return [everything]
     before = sorted((r for r in held if r.version > start), key=lambda r: r.version)
     after = [r for r in records if r.version > head.maximum]
-    first = _Stretch(start, head.maximum, head.gc, before, head)
-    rest = _Stretch(head.maximum, everything.end, mine.gc, after, None)
+    first = _Segment(start, head.maximum, head.gc, before, head)
+    rest = _Segment(head.maximum, everything.end, mine.gc, after, None)
     return [first, rest] if after else [first]
 
 
-def _parts(records: list[Record], room: int) -> list[list[Record]]:
+def _parts(records: list[Record], capacity_bytes: int) -> list[list[Record]]:
     parts: list[list[Record]] = [[]]
-    left = room
+    left = capacity_bytes
     for record in records:
         value = 0 if record.value is None else len(record.value)
         size = len(record.key.encode()) + value + len(record.signature) + _RECORD_OVERHEAD_BYTES
         if size > left and parts[-1]:
             parts.append([])
-            left = room
+            left = capacity_bytes
         parts[-1].append(record)
         left -= size
     return parts
@@ -235,7 +253,7 @@ def _parts(records: list[Record], room: int) -> list[list[Record]]:
 
 @lru_cache(_CACHED_MAX)
 def _hash(entry: DigestEntry) -> int:
-    fields = (*entry.stamp, entry.maximum, entry.gc, entry.proved)
+    fields = (*entry.stamp, entry.maximum, entry.gc, entry.proof_mark)
     data = entry.owner.encode() + _FIELDS.pack(*fields)
     return int.from_bytes(hashlib.blake2b(data, digest_size=HASH_BYTES).digest(), "big")
 

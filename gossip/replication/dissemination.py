@@ -18,7 +18,7 @@ from gossip.core import Core
 from gossip.messages import Message
 from gossip.outbox import Outbox
 from gossip.packets import encode
-from gossip.queues import Queues, Rank
+from gossip.queues import Priority, Queues
 from gossip.scopes import Scopes
 from gossip.timers import TokenBucket
 
@@ -36,17 +36,19 @@ class Disseminator:
         self._due: dict[str, tuple[float, int]] = {}
         self._step: dict[str, int] = {}
         self._turn: dict[str, list[str]] = {}
-        self._tokens = TokenBucket(rate=core.config.packet_rate, most=core.config.packet_rate)
+        self._tokens = TokenBucket(rate=core.config.packet_rate, burst=core.config.packet_rate)
         """One for each packet."""
 
-    def put(self, scope: str, rank: Rank, name: Hashable, message: Message, *, now: float) -> None:
+    def put(
+        self, scope: str, priority: Priority, name: Hashable, message: Message, *, now: float
+    ) -> None:
         """Spread a message among the peers of `scope`, in place of an older one of that name."""
         peers = len(self._scopes.peers(scope))
         packets = _rounds(peers + 1) * min(self._config.fanout, peers)
         data = encode(message)
-        if packets == 0 or len(data) > self._outbox.room:
+        if packets == 0 or len(data) > self._outbox.capacity_bytes:
             return  # anti-entropy tells those who come later
-        self._queues.put(scope, rank, name, data, packets=packets)
+        self._queues.put(scope, priority, name, data, packets=packets)
         self._step[scope] = 0
         due = now + self._core.rng.uniform(*self._config.batch_window_s)
         if scope not in self._due or self._due[scope][0] > due:

@@ -31,7 +31,7 @@ _STREAMS_BURST = 8.0
 much in more scopes at once gets the rest by datagrams, or in later rounds."""
 _GAP_UNITS = 0.1
 _RECORDS_PER_UNIT = 256
-"""What it takes to look for what one log lacks (`Outbox.may_answer`)."""
+"""What it takes to look for what one log lacks (`Outbox.may_respond`)."""
 
 Gap = tuple[DigestEntry, DigestEntry | None]
 """What is known of an owner here, and at a peer that knows less."""
@@ -44,13 +44,13 @@ class Transfer:
         self._core, self._scopes, self._digests, self._outbox = core, scopes, digests, outbox
         self._streaming: dict[str, float] = {}
         self._no_stream: dict[str, float] = {}
-        self._pushed = TokenBuckets(rate=_STREAMS_PER_S, most=_STREAMS_BURST)
+        self._pushed = TokenBuckets(rate=_STREAMS_PER_S, burst=_STREAMS_BURST)
         """By member."""
 
     def fill(self, scope: str, gaps: list[Gap], peer: Member, *, now: float) -> None:
         """Send what fills the gaps to whoever asked."""
         messages, is_all = self._first(
-            self._encoded(scope, gaps, peer, room=self._outbox.room, now=now)
+            self._encoded(scope, gaps, peer, capacity_bytes=self._outbox.capacity_bytes, now=now)
         )
         if not is_all and now >= self._no_stream.get(peer.node_id, now):
             if now < self._streaming.get(peer.node_id, now):
@@ -58,7 +58,7 @@ class Transfer:
             if self._pushed.take(peer.node_id, now=now):
                 self._streaming[peer.node_id] = now + _STREAM_PAUSE_S
                 self._core.counters.streams_out += 1
-                frames = _frames(self._encoded(scope, gaps, peer, room=None, now=now))
+                frames = _frames(self._encoded(scope, gaps, peer, capacity_bytes=None, now=now))
                 self._outbox.push(peer, frames)
                 return
         self._outbox.send_encoded(peer, messages)
@@ -73,12 +73,12 @@ class Transfer:
 
     def _first(self, messages: Iterable[bytes]) -> tuple[list[bytes], bool]:
         """Return those that fit a few datagrams, and whether these are all."""
-        room = self._outbox.room
-        left = room * DATAGRAMS_MAX
+        capacity_bytes = self._outbox.capacity_bytes
+        left = capacity_bytes * DATAGRAMS_MAX
         found: list[bytes] = []
         is_all = True
         for data in messages:
-            if len(data) > room:
+            if len(data) > capacity_bytes:
                 is_all = False
                 continue
             left -= len(data)
@@ -88,18 +88,24 @@ class Transfer:
         return found, is_all
 
     def _encoded(
-        self, scope: str, gaps: list[Gap], asker: Member, *, room: int | None, now: float
+        self,
+        scope: str,
+        gaps: list[Gap],
+        requester: Member,
+        *,
+        capacity_bytes: int | None,
+        now: float,
     ) -> Iterable[bytes]:
         """Yield what fills the gaps, one by one: most callers want the first few only."""
         logs = self._scopes.table.logs(scope)
         for mine, other in gaps:
             log = logs.get(mine.owner)
             records = 0 if log is None else len(log.records)
-            if not self._outbox.may_answer(
-                asker, _GAP_UNITS + records / _RECORDS_PER_UNIT, now=now
+            if not self._outbox.may_respond(
+                requester, _GAP_UNITS + records / _RECORDS_PER_UNIT, now=now
             ):
                 return
-            for delta in self._digests.deltas(scope, mine, other, room=room):
+            for delta in self._digests.deltas(scope, mine, other, capacity_bytes=capacity_bytes):
                 yield encode(delta)
 
 

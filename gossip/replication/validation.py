@@ -21,12 +21,12 @@ from functools import partial
 from gossip.core import Core
 from gossip.members import Member
 from gossip.messages import NODES, RECORDS_PER_LOG_MAX, Delta, Head, Record, Update
-from gossip.queues import Rank
-from gossip.record_log import Verdict
+from gossip.queues import Priority
+from gossip.record_log import MergeResult
 from gossip.replication.anti_entropy import Syncer
 from gossip.replication.dissemination import Disseminator
 from gossip.scopes import Scopes
-from gossip.signatures import Signatures, head_of, is_proven, rank
+from gossip.signatures import Signatures, head_of, head_order, is_proven
 
 _HEAD_PAUSE_S = 1.0
 """Least time between two heads of one log."""
@@ -53,7 +53,7 @@ class Validator:
     def publish(self, update: Update, *, now: float) -> None:
         """Tell others of a record of this node, and soon of its head."""
         name = (update.scope, update.owner, update.record.key)
-        self._disseminator.put(update.scope, Rank.OWN_RECORD, name, update, now=now)
+        self._disseminator.put(update.scope, Priority.OWN_RECORD, name, update, now=now)
         self._sync.reset_interval(update.scope, now=now)
         self.plan_head(update.scope, now=now)
 
@@ -77,66 +77,66 @@ class Validator:
         """Drop what is remembered of a scope that this node left."""
         self._signed_at.pop(scope, None)
 
-    def take_update(self, update: Update, *, now: float) -> None:
+    def handle_update(self, update: Update, *, now: float) -> None:
         """Take one record of another, and pass it on if it is new."""
         counters = self._core.counters
         match self._merge(update, now=now):
-            case Verdict.NEW:
+            case MergeResult.NEW:
                 counters.updates_new += 1
-                counters.lag_eager.note(self._signatures.age_s(update.record.hlc, now=now))
+                counters.lag_eager.observe(self._signatures.age_s(update.record.hlc, now=now))
                 name = (update.scope, update.owner, update.record.key)
-                self._disseminator.put(update.scope, Rank.RELAYED_RECORD, name, update, now=now)
-            case Verdict.KNOWN | Verdict.STALE:
+                self._disseminator.put(update.scope, Priority.RELAYED_RECORD, name, update, now=now)
+            case MergeResult.KNOWN | MergeResult.STALE:
                 counters.updates_known += 1
-            case Verdict.AHEAD:
+            case MergeResult.REJECTED:
                 counters.updates_refused += 1
 
-    def take_delta(self, delta: Delta, teller: Member, *, now: float) -> None:
-        """Take a stretch of another's log, or a head alone, which `teller` has sent."""
+    def handle_delta(self, delta: Delta, sender: Member, *, now: float) -> None:
+        """Take a stretch of another's log, or a head alone, which `sender` has sent."""
         counters = self._core.counters
         counters.deltas_in += 1
-        if not self._scopes.is_welcome(delta.scope, delta.owner, delta.stamp):
+        if not self._scopes.accepts(delta.scope, delta.owner, delta.stamp):
             counters.deltas_refused += 1
             return
         is_head_new = self._is_head_new(delta, now=now)
-        records = self._outcome(delta) if is_head_new else None
+        records = self._proven_records(delta) if is_head_new else None
         if records is None:
             if is_head_new and self._scopes.table.contradicts(delta):
-                self._sync.pull_whole(delta, teller, now=now)
+                self._sync.pull_snapshot(delta, sender, now=now)
                 return  # a part of one log and a part of another are none
             updates = (Update(delta.scope, delta.owner, delta.stamp, r) for r in delta.records)
-            taken = [u.record for u in updates if self._merge(u, now=now) is Verdict.NEW]
+            taken = [u.record for u in updates if self._merge(u, now=now) is MergeResult.NEW]
             self._count_repair(delta, taken, now=now)
             return
-        verdict = self._scopes.take_proven(delta, records)
-        counters.refused_quota += verdict is Verdict.AHEAD
-        if verdict is Verdict.NEW:
+        result = self._scopes.merge_proven(delta, records)
+        counters.refused_quota += result is MergeResult.REJECTED
+        if result is MergeResult.NEW:
             counters.snapshots_in += delta.start == 0
             self._count_repair(delta, delta.records, now=now)
             self._sync.reset_interval(delta.scope, now=now)
-        if verdict in {Verdict.NEW, Verdict.KNOWN} and not delta.records:
+        if result in {MergeResult.NEW, MergeResult.KNOWN} and not delta.records:
             name = ("head", delta.scope, delta.owner)
-            self._disseminator.put(delta.scope, Rank.RELAYED_RECORD, name, delta, now=now)
+            self._disseminator.put(delta.scope, Priority.RELAYED_RECORD, name, delta, now=now)
 
     def _count_repair(self, delta: Delta, records: Sequence[Record], *, now: float) -> None:
         """Count what anti-entropy brought; a head alone, or a whole log, tells nothing of lag."""
         self._core.counters.repairs += bool(records)
         for record in records if delta.start else ():
             age_s = self._signatures.age_s(record.hlc, now=now)
-            self._core.counters.lag_repaired.note(age_s)
+            self._core.counters.lag_repaired.observe(age_s)
 
-    def _merge(self, update: Update, *, now: float) -> Verdict:
+    def _merge(self, update: Update, *, now: float) -> MergeResult:
         """Merge one record that its owner signed; AHEAD if it is refused."""
-        verdict = self._scopes.judge_update(update)
-        if verdict is not Verdict.NEW:
-            return verdict
+        result = self._scopes.classify_update(update)
+        if result is not MergeResult.NEW:
+            return result
         if not self._signatures.is_update_signed(update, now=now):
-            return Verdict.AHEAD
-        verdict = self._scopes.take_update(update)
-        self._core.counters.refused_quota += verdict is Verdict.AHEAD
-        if verdict is Verdict.NEW:
+            return MergeResult.REJECTED
+        result = self._scopes.merge_update(update)
+        self._core.counters.refused_quota += result is MergeResult.REJECTED
+        if result is MergeResult.NEW:
             self._sync.reset_interval(update.scope, now=now)
-        return verdict
+        return result
 
     def _is_head_new(self, delta: Delta, *, now: float) -> bool:
         """Tell whether a delta has its owner's word on the whole log, later than the one held."""
@@ -145,15 +145,17 @@ class Validator:
             return False
         log = self._scopes.table.get(delta.scope, delta.owner)
         known = None if log is None or log.stamp != delta.stamp else log.head
-        if head.count > RECORDS_PER_LOG_MAX or (known is not None and rank(head) <= rank(known)):
+        if head.count > RECORDS_PER_LOG_MAX or (
+            known is not None and head_order(head) <= head_order(known)
+        ):
             return False
         # Before the outcome is hashed: that takes far longer.
         held = 0 if log is None else len(log.records) + len(log.past)
         return self._signatures.is_head_signed(delta, head, held=held, now=now)
 
-    def _outcome(self, delta: Delta) -> list[Record] | None:
+    def _proven_records(self, delta: Delta) -> list[Record] | None:
         """Return what the log is after `delta`, if its head proves it."""
-        records = self._scopes.table.outcome(delta)
+        records = self._scopes.table.records_after(delta)
         if records is None or delta.head is None or not is_proven(records, delta.head):
             return None
         return records
@@ -171,4 +173,4 @@ class Validator:
         self._scopes.set_head(scope, head)
         delta = Delta(scope, owner, log.stamp, log.maximum, log.maximum, log.gc, (), head)
         name = ("head", scope, owner)
-        self._disseminator.put(scope, Rank.OWN_RECORD, name, delta, now=now)
+        self._disseminator.put(scope, Priority.OWN_RECORD, name, delta, now=now)

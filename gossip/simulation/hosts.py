@@ -69,7 +69,7 @@ class Node:
     name: str
     number: int
     address: Address
-    machine: GossipProtocol
+    protocol: GossipProtocol
     service_s: float
     """How long it is busy with one packet: an inbox is never processed in zero time."""
     source: Address
@@ -89,16 +89,16 @@ class Node:
     busy_until: float = 0.0
     is_serving: bool = False
     """Whether an event is set that takes the next packet of the inbox."""
-    heard_from: str = ""
+    last_sender: str = ""
     """Who sent the packet that it took last."""
     inbox: deque[tuple[bytes, Node]] = field(default_factory=deque["tuple[bytes, Node]"])
     """Packets and who sent them."""
     outbox: list[tuple[bytes, Address]] = field(default_factory=list[tuple[bytes, Address]])
     """What waits while it is blocked."""
 
-    def begin(self, machine: GossipProtocol) -> None:
+    def begin(self, protocol: GossipProtocol) -> None:
         """Begin a new life."""
-        self.machine = machine
+        self.protocol = protocol
         self.is_up, self.is_paused, self.is_blocked, self.is_serving = True, False, False, False
         self.alarm_at, self.busy_until = NEVER, 0.0
         self.inbox.clear()

@@ -20,7 +20,7 @@ from random import Random
 
 from gossip.core import GossipConfig
 from gossip.members import MemberEntry
-from gossip.messages import Address, State
+from gossip.messages import Address, MemberState
 from gossip.outbox import StreamPush
 from gossip.protocol import GossipProtocol
 from gossip.simulation.hosts import NEVER, Clock, Faults, MemoryKeys, Node
@@ -50,11 +50,11 @@ class SimNetwork:
         service_s: float = 0.00005,
         streams: bool = True,
         list_delay_s: tuple[float, float] = (0.0, 0.2),
-        is_met: bool = False,
+        skip_handshakes: bool = False,
     ) -> None:
         """`list_delay_s`: when a node is told that the managers' list has changed.
 
-        `is_met`: the nodes know each other from the start.
+        `skip_handshakes`: the nodes know each other from the start.
         """
         self.seed = seed
         self.rng = Random(seed)  # noqa: S311 - a simulation must be repeatable
@@ -77,7 +77,7 @@ class SimNetwork:
         """Called with every datagram that a node takes."""
         self.listed: dict[str, MemberEntry] = {}
         """The managers' list."""
-        self.untold: set[str] = set()
+        self.disconnected: set[str] = set()
         """Nodes without a session: they are told nothing."""
         self._clock = Clock()
         # Probes follow Unix time, so scripted events at whole seconds would coincide with them.
@@ -88,7 +88,7 @@ class SimNetwork:
         nodes = [self._list(f"n{number}") for number in range(size)]
         for node in nodes:
             node.listed = list(self.listed.values())
-            self._boot(node, met=nodes if is_met else ())
+            self._boot(node, met=nodes if skip_handshakes else ())
 
     @property
     def now(self) -> float:
@@ -110,22 +110,22 @@ class SimNetwork:
         """The nodes that run."""
         return [node for node in self.nodes.values() if node.is_up]
 
-    def machine(self, name: str) -> GossipProtocol:
+    def protocol(self, name: str) -> GossipProtocol:
         """Return a node's machine."""
-        return self.nodes[name].machine
+        return self.nodes[name].protocol
 
     def add(self, name: str) -> Node:
         """Let the managers list a new node, and start it."""
         node = self._list(name)
         node.listed = list(self.listed.values())
         self._boot(node)
-        self.tell()
+        self.distribute_members()
         return node
 
     def _list(self, name: str) -> Node:
         number = len(self.nodes)
         address = (f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}", 7946)
-        node = Node(name, number, address, self.make_machine(name), self.service_s, address)
+        node = Node(name, number, address, self.make_protocol(name), self.service_s, address)
         self.nodes[name] = self._by_address[address] = node
         self.listed[name] = MemberEntry(name, *address, "10.1.0.1", MemoryKeys(name).public)
         return node
@@ -133,25 +133,25 @@ class SimNetwork:
     def remove(self, name: str) -> None:
         """Let the managers remove a node, which goes on."""
         del self.listed[name]
-        self.tell()
+        self.distribute_members()
 
-    def tell(self) -> None:
+    def distribute_members(self) -> None:
         """Let the managers tell all nodes the list."""
         for node in self.nodes.values():
             if not node.is_list_due:
                 node.is_list_due = True
-                self.at(self.rng.uniform(*self._list_delay_s), partial(self._tell, node))
+                self.at(self.rng.uniform(*self._list_delay_s), partial(self._deliver_members, node))
 
-    def _tell(self, node: Node) -> None:
+    def _deliver_members(self, node: Node) -> None:
         node.is_list_due = False
-        if node.is_up and node.name not in self.untold and node.name in self.listed:
+        if node.is_up and node.name not in self.disconnected and node.name in self.listed:
             node.listed = list(self.listed.values())
-            self.do(node.name, lambda m: m.set_list(node.listed, now=self.now))
+            self.do(node.name, lambda m: m.set_members(node.listed, now=self.now))
 
     def do(self, name: str, action: Callable[[GossipProtocol], object]) -> None:
         """Let a node do something now."""
         node = self.nodes[name]
-        action(node.machine)
+        action(node.protocol)
         self._flush(node)
 
     def receive_frame(self, name: str, frame: bytes, *, peer: str) -> None:
@@ -184,9 +184,9 @@ class SimNetwork:
     def restart(self, name: str, *, clock_s: float = 0.0) -> None:
         """Start a node again, in a new life; its wall clock is `clock_s` ahead of the others'."""
         node = self.nodes[name]
-        node.begin(self.make_machine(name, clock_s=clock_s))
+        node.begin(self.make_protocol(name, clock_s=clock_s))
         self._boot(node)
-        self.tell()  # its session does
+        self.distribute_members()  # its session does
 
     def pause(self, name: str) -> None:
         """Stop a node as SIGSTOP does: its socket goes on to receive."""
@@ -196,7 +196,7 @@ class SimNetwork:
         """Let a paused node go on: its timers first, then what it received meanwhile."""
         node = self.nodes[name]
         node.is_paused = False
-        self._set_alarm(node, node.machine.next_timer())
+        self._set_alarm(node, node.protocol.next_timer())
         self._serve_inbox(node)
 
     def block(self, name: str) -> None:
@@ -212,9 +212,9 @@ class SimNetwork:
             self._send(node, data, address)
         self._serve_inbox(node)
 
-    def set_clock(self, name: str, wrong_s: float) -> None:
-        """Let a node's wall clock jump: it is wrong by `wrong_s` from now on."""
-        self.do(name, lambda m: m.set_wall_offset(self._epoch_s + wrong_s))
+    def set_clock(self, name: str, skew_s: float) -> None:
+        """Let a node's wall clock jump: it is wrong by `skew_s` from now on."""
+        self.do(name, lambda m: m.set_wall_offset(self._epoch_s + skew_s))
 
     def split(self, *groups: Iterable[str]) -> None:
         """Part the network; nodes in no group stay together."""
@@ -239,11 +239,11 @@ class SimNetwork:
         """Do something later, while the simulation runs."""
         self._clock.at(self.now + delay_s, action)
 
-    def states(self, name: str) -> dict[str, State]:
+    def states(self, name: str) -> dict[str, MemberState]:
         """Return what a node believes of all members."""
-        return {view.node_id: view.state for view in self.machine(name).members()}
+        return {view.node_id: view.state for view in self.protocol(name).members()}
 
-    def say(self, name: str, state: State) -> bool:
+    def all_report(self, name: str, state: MemberState) -> bool:
         """Tell whether every other running node believes `state` of a node."""
         return all(self.states(n.name).get(name) is state for n in self.up if n.name != name)
 
@@ -251,15 +251,15 @@ class SimNetwork:
         """Tell whether the running nodes see each other, and nobody else, alive."""
         names = {node.name for node in self.up}
         return all(
-            {v.node_id for v in node.machine.members() if v.state is State.ALIVE} == names
+            {v.node_id for v in node.protocol.members() if v.state is MemberState.ALIVE} == names
             for node in self.up
         )
 
     def seen(self, name: str, scope: str) -> dict[tuple[str, str], bytes]:
         """Return the records a node sees in a scope."""
-        return {(r.owner, r.key): r.value for r in self.machine(name).records(scope)}
+        return {(r.owner, r.key): r.value for r in self.protocol(name).records(scope)}
 
-    def make_machine(self, name: str, *, clock_s: float = 0.0) -> GossipProtocol:
+    def make_protocol(self, name: str, *, clock_s: float = 0.0) -> GossipProtocol:
         """Return a machine of this network, not started yet."""
         return GossipProtocol(
             node_id=name,
@@ -272,31 +272,31 @@ class SimNetwork:
 
     def _boot(self, node: Node, met: Iterable[Node] = ()) -> None:
         """Start a node that has met others already."""
-        node.machine.set_list(node.listed, now=self.now)
-        node.machine.meet(other.machine for other in met)
-        node.machine.start(node.address, "10.1.0.1", now=self.now)
+        node.protocol.set_members(node.listed, now=self.now)
+        node.protocol.assume_alive(other.protocol for other in met)
+        node.protocol.start(node.address, "10.1.0.1", now=self.now)
         self._flush(node)
 
     def _flush(self, node: Node) -> None:
-        machine = node.machine
-        if machine.has_output:
-            self._hand_out(node, machine)
-        due = machine.next_timer()
+        protocol = node.protocol
+        if protocol.has_output:
+            self._drain_output(node, protocol)
+        due = protocol.next_timer()
         if due < node.alarm_at:
             self._set_alarm(node, due)
         if self.on_step is not None:
             self.on_step(node)
 
-    def _hand_out(self, node: Node, machine: GossipProtocol) -> None:
-        for event in machine.events():
+    def _drain_output(self, node: Node, protocol: GossipProtocol) -> None:
+        for event in protocol.events():
             if self.on_event is not None:
                 self.on_event(node, event)
-        for data, address in machine.datagrams_to_send():
+        for data, address in protocol.datagrams_to_send():
             if node.is_blocked:
                 node.outbox.append((data, address))
             else:
                 self._send(node, data, address)
-        for push in machine.streams_to_send():
+        for push in protocol.streams_to_send():
             self._push(node, push)
 
     def _set_alarm(self, node: Node, due: float) -> None:
@@ -309,12 +309,12 @@ class SimNetwork:
         node.alarm_at = NEVER
         if not node.is_up or node.is_paused:
             return
-        machine, now = node.machine, self._clock.now
-        due = machine.next_timer()
+        protocol, now = node.protocol, self._clock.now
+        due = protocol.next_timer()
         if due > now:  # what the alarm was set for has been cancelled
             self._set_alarm(node, due)
             return
-        machine.handle_timer(now=now)
+        protocol.handle_timer(now=now)
         self._flush(node)
 
     def _passes(self, node: Node, other: Node) -> bool:
@@ -353,20 +353,20 @@ class SimNetwork:
         self.delivered += 1
         # Hashes of numbers do not depend on the process, unlike those of text.
         self._trace = hash((self._trace, now, node.number, len(data)))
-        node.heard_from = sender.name
+        node.last_sender = sender.name
         if self.on_packet is not None:
             self.on_packet(node, data)
-        node.machine.receive_datagram(data, sender.source, now=now)
+        node.protocol.receive_datagram(data, sender.source, now=now)
         self._flush(node)
 
     def _serve_inbox(self, node: Node) -> None:
         if node.inbox and not (node.is_serving or node.is_paused or node.is_blocked):
             node.is_serving = True
             at = max(self.now, node.busy_until)
-            self._clock.at(at, self._serve_next, node, node.machine)
+            self._clock.at(at, self._serve_next, node, node.protocol)
 
-    def _serve_next(self, node: Node, machine: GossipProtocol) -> None:
-        if node.machine is not machine:
+    def _serve_next(self, node: Node, protocol: GossipProtocol) -> None:
+        if node.protocol is not protocol:
             return
         node.is_serving = False
         if node.is_paused or node.is_blocked or not node.is_up or not node.inbox:
@@ -380,17 +380,17 @@ class SimNetwork:
         other = self._by_address.get(push.address)
         works = other is not None and self.faults.streams and self._passes(node, other)
         wait = 4 * self.rng.uniform(*self.faults.latency_s) if works else _STREAM_S
-        finish = partial(self._finish_push, node, node.machine, other if works else None, push)
+        finish = partial(self._finish_push, node, node.protocol, other if works else None, push)
         self._clock.at(self.now + wait, finish)
 
     def _finish_push(
-        self, node: Node, machine: GossipProtocol, other: Node | None, push: StreamPush
+        self, node: Node, protocol: GossipProtocol, other: Node | None, push: StreamPush
     ) -> None:
         is_sent = other is not None and self._passes(node, other)
         if is_sent and other is not None and not other.is_paused:
             for frame in push.frames:
-                other.machine.receive_frame(frame, peer=node.name, now=self.now)
+                other.protocol.receive_frame(frame, peer=node.name, now=self.now)
             self._flush(other)
-        if node.machine is machine and node.is_up and not node.is_paused:
-            machine.stream_done(push.node_id, is_sent=is_sent, now=self.now)
+        if node.protocol is protocol and node.is_up and not node.is_paused:
+            protocol.stream_done(push.node_id, is_sent=is_sent, now=self.now)
             self._flush(node)

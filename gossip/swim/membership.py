@@ -15,18 +15,18 @@ from collections.abc import Callable, Iterable
 from gossip.core import Core
 from gossip.handshake import Handshakes
 from gossip.members import Member, MemberEntry
-from gossip.messages import NODES, Hello, State, Suspect
+from gossip.messages import NODES, Hello, MemberState, Suspect
 from gossip.outbox import Outbox
-from gossip.queues import Rank
+from gossip.queues import Priority
 from gossip.replication.dissemination import Disseminator
 from gossip.scopes import Scopes
 from gossip.swim.probing import Prober, Reachability
 from gossip.swim.suspicion import Suspicions
 from gossip.timers import TokenBucket
-from gossip.views import MemberChanged, PathChanged, SecretShared
+from gossip.views import IdentityConflict, MemberChanged, PathChanged
 
-_HEARSAY_PER_S = 50.0
-_HEARSAY_BURST = 512.0
+_SUSPECT_REPORTS_PER_S = 50.0
+_SUSPECT_REPORTS_BURST = 512.0
 """Members that are probed because others accuse them; a liar gains no more than these pings."""
 _ALARM_PAUSE_S = 60.0
 
@@ -56,57 +56,59 @@ class Membership:
             on_answer=self._answered,
             on_failure=self._failed,
         )
-        self.handshakes = Handshakes(core, outbox, self._met)
-        self.handshakes.ask_helpers = self.prober.ask_helpers
+        self.handshakes = Handshakes(core, outbox, self._on_verified)
+        self.handshakes.send_via_relays = self.prober.send_via_relays
         self._core, self._scopes, self._disseminator = core, scopes, disseminator
         self._on_return = on_return
-        self._hearsay = TokenBucket(rate=_HEARSAY_PER_S, most=_HEARSAY_BURST)
-        self._alarms = TokenBucket(rate=1 / _ALARM_PAUSE_S, most=1)
+        self._report_budget = TokenBucket(rate=_SUSPECT_REPORTS_PER_S, burst=_SUSPECT_REPORTS_BURST)
+        self._alarms = TokenBucket(rate=1 / _ALARM_PAUSE_S, burst=1)
 
-    def set_list(self, listed: Iterable[MemberEntry], *, now: float) -> None:
+    def set_members(self, listed: Iterable[MemberEntry], *, now: float) -> None:
         """Take the managers' list of nodes, without this one, in place of the last."""
-        for member in self._core.members.set_list(listed, now=now):
+        for member in self._core.members.set_members(listed, now=now):
             self._forget(member)
-        self.handshakes.greet_soon(now=now)
+        self.handshakes.schedule_hellos(now=now)
 
-    def take_accusation(self, accusation: Suspect, *, now: float) -> None:
+    def handle_suspect(self, suspect: Suspect, *, now: float) -> None:
         """Probe whom another accuses, and pass the accusation on if it matters."""
-        member = self._core.members.get(accusation.subject)
-        accuser = self._core.members.get(accusation.accuser)
-        if member is None or accuser is None or not (member.is_live and accuser.is_live):
+        member = self._core.members.get(suspect.subject)
+        reporter = self._core.members.get(suspect.reporter)
+        if member is None or reporter is None or not (member.is_live and reporter.is_live):
             return
-        if accusation.life != member.life or not self._hearsay.take(1, now=now):
+        if suspect.incarnation != member.incarnation or not self._report_budget.take(1, now=now):
             return
-        if self.suspicions.add(member.node_id, accuser.node_id, now=now):
-            self._accuse(member, accuser.node_id, Rank.RELAYED_MEMBERSHIP, now=now)
+        if self.suspicions.add(member.node_id, reporter.node_id, now=now):
+            self._send_suspect(member, reporter.node_id, Priority.RELAYED_MEMBERSHIP, now=now)
             self.prober.check(member.node_id, now=now)
 
     def left(self, member: Member, *, now: float) -> None:
         """Take a member's own, signed word that it leaves."""
-        if member.state is not State.LEFT:
-            self._core.members.set_state(member, State.LEFT, now=now, by=member.node_id)
+        if member.state is not MemberState.LEFT:
+            self._core.members.set_state(member, MemberState.LEFT, now=now, by=member.node_id)
             self._forget(member)
 
-    def _met(self, member: Member, hello: Hello, salt: bytes, now: float) -> None:
+    def _on_verified(self, member: Member, hello: Hello, salt: bytes, now: float) -> None:
         """Take a member's answer to a question of this process."""
-        is_new_life = member.life != hello.life
+        is_new_incarnation = member.incarnation != hello.incarnation
         was_live = member.is_live
         member.salt = salt
-        if is_new_life:
-            if hello.life == member.last_life:  # no process that has ended answers again
+        if is_new_incarnation:
+            if (
+                hello.incarnation == member.previous_incarnation
+            ):  # no process that has ended answers again
                 self._core.counters.identity_conflicts += 1
                 if self._alarms.take(1, now=now):
-                    self._core.events.append(SecretShared(member.node_id))
-            member.last_life = member.life
-        member.life, member.data_address = hello.life, hello.data_address
+                    self._core.events.append(IdentityConflict(member.node_id))
+            member.previous_incarnation = member.incarnation
+        member.incarnation, member.data_address = hello.incarnation, hello.data_address
         member.retry_s = member.retry_at = 0.0
         self.suspicions.clear(member.node_id)
-        if is_new_life or member.state is not State.ALIVE:
-            if member.state is State.LEFT and not is_new_life:
+        if is_new_incarnation or member.state is not MemberState.ALIVE:
+            if member.state is MemberState.LEFT and not is_new_incarnation:
                 return
-            self._core.members.set_state(member, State.ALIVE, now=now)
+            self._core.members.set_state(member, MemberState.ALIVE, now=now)
             self._changed(member)
-        if is_new_life or not was_live:
+        if is_new_incarnation or not was_live:
             self._on_return(member.node_id, now)
 
     def _answered(self, node_id: str, now: float) -> None:
@@ -114,8 +116,8 @@ class Membership:
         if member is None:
             return
         self.suspicions.clear(node_id)
-        if member.state is State.SUSPECT:
-            self._core.members.set_state(member, State.ALIVE, now=now)
+        if member.state is MemberState.SUSPECT:
+            self._core.members.set_state(member, MemberState.ALIVE, now=now)
             self._changed(member)
 
     def _failed(self, node_id: str, now: float) -> None:
@@ -124,35 +126,37 @@ class Membership:
         if member is None or not member.is_live:
             return
         if self.suspicions.add(node_id, me, now=now):
-            self._accuse(member, me, Rank.ACCUSATION, now=now)
-        if member.state is State.ALIVE:
-            self._core.members.set_state(member, State.SUSPECT, now=now, by=me)
+            self._send_suspect(member, me, Priority.OWN_SUSPECT, now=now)
+        if member.state is MemberState.ALIVE:
+            self._core.members.set_state(member, MemberState.SUSPECT, now=now, by=me)
             self._changed(member)
         self.prober.check(node_id, now=now)
 
-    def _accuse(self, member: Member, accuser: str, rank: Rank, *, now: float) -> None:
-        accusation = Suspect(member.node_id, member.life, accuser)
-        name = ("accused", member.node_id, accuser)
-        self._disseminator.put(NODES, rank, name, accusation, now=now)
+    def _send_suspect(
+        self, member: Member, reporter: str, priority: Priority, *, now: float
+    ) -> None:
+        suspect = Suspect(member.node_id, member.incarnation, reporter)
+        name = ("suspect", member.node_id, reporter)
+        self._disseminator.put(NODES, priority, name, suspect, now=now)
 
     def _died(self, node_id: str, now: float) -> None:
         member = self._core.members.get(node_id)
         if member is None or not member.is_live:
             return
         self._core.counters.deaths += 1
-        self._core.members.set_state(member, State.DEAD, now=now, by=self._core.node_id)
+        self._core.members.set_state(member, MemberState.DEAD, now=now, by=self._core.node_id)
         self._changed(member)
         member.retry_at = now + self._core.config.probe_interval_s
-        self.handshakes.greet_soon(now=member.retry_at)
+        self.handshakes.schedule_hellos(now=member.retry_at)
 
     def _forget(self, member: Member) -> None:
         self.suspicions.clear(member.node_id)
         self.reachability.forget(member.node_id)
-        if member.state is not State.UNSEEN:
+        if member.state is not MemberState.UNSEEN:
             self._changed(member)
 
     def _changed(self, member: Member) -> None:
         is_listed = self._core.members.get(member.node_id) is not None
         self._scopes.member_changed(member.node_id)
-        state = member.state if is_listed else State.LEFT
+        state = member.state if is_listed else MemberState.LEFT
         self._core.events.append(MemberChanged(member.node_id, state))

@@ -20,18 +20,18 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from gossip.core import Core, GossipConfig
-from gossip.keys import Envelope
+from gossip.keys import PacketHeader
 from gossip.members import Member
-from gossip.messages import Ack, Address, Message, Nack, Ping, PingRequest, State
+from gossip.messages import Ack, Address, MemberState, Message, Nack, Ping, PingRequest
 from gossip.outbox import Outbox
 from gossip.swim.probe_schedule import ProbeSchedule
 from gossip.swim.suspicion import Suspicions
 
-_ASKED_MAX = 1024
+_PENDING_MAX = 1024
 """Pings whose answers are waited for; the oldest is given up first."""
 _RELAYS_MAX = 256
 _RELAYS_EACH_MAX = 64
-_PASSED_ON_MAX = 8
+_FORWARDED_MAX = 8
 """Packets between two nodes, both ways, that one request makes a helper pass on."""
 
 
@@ -42,7 +42,7 @@ class _Probe:
     """Of the direct ping."""
     sent_at: float
     timer: int = 0
-    helpers: set[str] = field(default_factory=set[str])
+    relay_nodes: set[str] = field(default_factory=set[str])
     nacks: set[str] = field(default_factory=set[str])
     is_answered: bool = False
     is_direct: bool = False
@@ -56,7 +56,7 @@ class _Relay:
     sequence: int
     """The requester's."""
     is_answered: bool = False
-    left: int = _PASSED_ON_MAX
+    left: int = _FORWARDED_MAX
     """Packets that may still be passed on."""
 
 
@@ -88,13 +88,13 @@ class Prober:
         self._probe: _Probe | None = None
         self._checked: set[str] = set()
         """Suspects that are probed each interval."""
-        self._asked: OrderedDict[int, _Probe] = OrderedDict()
+        self._pending: OrderedDict[int, _Probe] = OrderedDict()
         """By the numbers that answers hold."""
         self._schedule = ProbeSchedule(core)
         self._repeated = ""
         self._relays: dict[frozenset[bytes], _Relay] = {}
         """By the tags of both ends."""
-        self._helped: list[Member] = []
+        self._requesters: list[Member] = []
         """Who has asked for each packet that is being passed on."""
 
     def start(self, *, now: float) -> None:
@@ -114,7 +114,7 @@ class Prober:
             self._checked.add(node_id)
             self._check(node_id, None, now)
 
-    def answer(self, ping: Ping, member: Member, source: Address, *, now: float) -> None:
+    def handle_ping(self, ping: Ping, member: Member, source: Address, *, now: float) -> None:
         """Answer a ping; whoever is suspected may be slow itself, and probes more slowly."""
         if self.is_silent:
             return
@@ -123,12 +123,12 @@ class Prober:
             self._worsened_at = now
             self._worsen()
 
-    def take_ack(self, ack: Ack, member: Member, *, now: float) -> None:
+    def handle_ack(self, ack: Ack, member: Member, *, now: float) -> None:
         """Take a member's answer, whoever brought it."""
-        probe = self._asked.get(ack.sequence)
+        probe = self._pending.get(ack.sequence)
         if probe is None or probe.target != member.node_id:
             return
-        del self._asked[ack.sequence]
+        del self._pending[ack.sequence]
         if ack.sequence == probe.sequence:
             probe.is_direct = True
             self._reachability.measured(probe.target, now - probe.sent_at)
@@ -140,56 +140,58 @@ class Prober:
         probe.is_answered = True
         self._on_answer(probe.target, now)
 
-    def take_nack(self, nack: Nack, member: Member) -> None:
+    def handle_nack(self, nack: Nack, member: Member) -> None:
         """Take a helper's word that it works but the target did not answer it."""
         probe = self._probe
         if probe is not None and probe.sequence == nack.sequence:
             probe.nacks.add(member.node_id)
 
-    def take_request(self, request: PingRequest, requester: Member, *, now: float) -> None:
+    def handle_ping_request(self, request: PingRequest, requester: Member, *, now: float) -> None:
         """Pass a packet on for another."""
         target = self._core.members.get(request.target)
-        same = self._helped.count(requester)
-        if target is None or len(self._helped) >= _RELAYS_MAX or same >= _RELAYS_EACH_MAX:
+        same = self._requesters.count(requester)
+        if target is None or len(self._requesters) >= _RELAYS_MAX or same >= _RELAYS_EACH_MAX:
             return
-        self._helped.append(requester)
+        self._requesters.append(requester)
         ends = frozenset((target.tag, requester.tag))
         relay = self._relays[ends] = _Relay(requester, target, request.sequence)
-        self._outbox.passed_on.append((request.packet, target.reached_at))
+        self._outbox.forwarded.append((request.packet, target.reached_at))
         config, timers = self._core.config, self._core.timers
         timers.at(now + config.probe_timeout_s * config.nack_share, partial(self._nack, relay))
-        patience_s = config.probe_timeout_s * (config.health_max + 1)
-        timers.at(now + patience_s, partial(self._give_up, ends, relay))
+        timeout_s = config.probe_timeout_s * (config.health_max + 1)
+        timers.at(now + timeout_s, partial(self._give_up, ends, relay))
 
-    def pass_on(self, packet: bytes, envelope: Envelope) -> bool:
+    def forward(self, packet: bytes, header: PacketHeader) -> bool:
         """Pass a packet on between two nodes, if one of them asked for it; tell whether it did."""
-        relay = self._relays.get(frozenset((envelope.sender, envelope.receiver)))
+        relay = self._relays.get(frozenset((header.sender, header.receiver)))
         if relay is None or not relay.left:
             return False
         relay.left -= 1
-        is_answer = envelope.sender == relay.target.tag
+        is_answer = header.sender == relay.target.tag
         relay.is_answered = relay.is_answered or is_answer
         end = relay.requester if is_answer else relay.target
-        self._outbox.passed_on.append((packet, end.reached_at))
+        self._outbox.forwarded.append((packet, end.reached_at))
         return True
 
-    def ask_helpers(self, target: Member, sequence: int, messages: Iterable[Message]) -> list[str]:
+    def send_via_relays(
+        self, target: Member, sequence: int, messages: Iterable[Message]
+    ) -> list[str]:
         """Let members pass something on to another, one message each; return who they are."""
         others = [node_id for node_id in self._core.members.live() if node_id != target.node_id]
         count = min(self._core.config.indirect_probes, len(others))
-        helpers = self._core.rng.sample(others, count)
-        for node_id, message in zip(helpers, messages, strict=False):
-            packet = self._outbox.sealed(target, message)
+        relay_nodes = self._core.rng.sample(others, count)
+        for node_id, message in zip(relay_nodes, messages, strict=False):
+            packet = self._outbox.encrypt_for_relay(target, message)
             request = PingRequest(sequence, target.node_id, packet)
             self._outbox.send(self._core.members.known(node_id), request)
-        return helpers
+        return relay_nodes
 
     def _nack(self, relay: _Relay, _now: float) -> None:
         if not relay.is_answered:
             self._outbox.send(relay.requester, Nack(relay.sequence))
 
     def _give_up(self, ends: frozenset[bytes], relay: _Relay, _now: float) -> None:
-        self._helped.remove(relay.requester)
+        self._requesters.remove(relay.requester)
         if self._relays.get(ends) is relay:
             del self._relays[ends]
 
@@ -200,23 +202,21 @@ class Prober:
         return self._core.config.probe_interval_s * (self.health + 1)
 
     def _next_probe(self, now: float) -> None:
-        self._judge(now)
+        self._finish_probe(now)
         self._core.timers.at(self._schedule.next_start(self.health + 1, now=now), self._next_probe)
         target = self._next_target(now)
         if target is None:
             return
         probe = self._probe = self._begin(target, now=now)
         wait_s = self._reachability.timeout_s(target.node_id) * (self.health + 1)
-        probe.timer = self._core.timers.at(
-            now + wait_s, partial(self._probe_through_helpers, probe)
-        )
+        probe.timer = self._core.timers.at(now + wait_s, partial(self._probe_indirectly, probe))
         self._core.counters.probes += 1
         if not self._reachability.was_relayed(target.node_id):
             self.on_probe(target.node_id, now)
 
     def _begin(self, target: Member, *, now: float) -> _Probe:
         probe = _Probe(target.node_id, self._number(), now)
-        self._ask(probe, probe.sequence)
+        self._request(probe, probe.sequence)
         self._outbox.send(target, Ping(probe.sequence, target.node_id in self._suspicions))
         return probe
 
@@ -224,12 +224,12 @@ class Prober:
         """Return a number that cannot be guessed: it would keep the dead up."""
         return self._core.rng.getrandbits(64)
 
-    def _ask(self, probe: _Probe, number: int) -> None:
-        self._asked[number] = probe
-        if len(self._asked) > _ASKED_MAX:
-            self._asked.popitem(last=False)
+    def _request(self, probe: _Probe, number: int) -> None:
+        self._pending[number] = probe
+        if len(self._pending) > _PENDING_MAX:
+            self._pending.popitem(last=False)
 
-    def _judge(self, now: float) -> None:
+    def _finish_probe(self, now: float) -> None:
         probe, self._probe = self._probe, None
         if probe is None:
             return
@@ -239,10 +239,10 @@ class Prober:
                 self._repeated = probe.target  # once more: was it only a lost packet?
             return
         member = self._core.members.get(probe.target)
-        if member is None or (member.state is State.ALIVE and member.since > probe.sent_at):
+        if member is None or (member.state is MemberState.ALIVE and member.since > probe.sent_at):
             return  # it has restarted since: that ping went to a process that had ended
         self._core.counters.probes_failed += 1
-        if not probe.helpers or not probe.nacks.issuperset(probe.helpers):
+        if not probe.relay_nodes or not probe.nacks.issuperset(probe.relay_nodes):
             self._worsen()
         self._on_failure(probe.target, now)
 
@@ -254,16 +254,18 @@ class Prober:
         node_id = self._schedule.target(now=now, skips_intervals=self.health > 0)
         return None if node_id is None else self._core.members.known(node_id)
 
-    def _probe_through_helpers(self, probe: _Probe, _now: float) -> None:
+    def _probe_indirectly(self, probe: _Probe, _now: float) -> None:
         target = self._core.members.get(probe.target)
         if target is not None and not probe.is_answered:
-            probe.helpers.update(self.ask_helpers(target, probe.sequence, self._pings(probe)))
+            probe.relay_nodes.update(
+                self.send_via_relays(target, probe.sequence, self._pings(probe))
+            )
 
     def _pings(self, probe: _Probe) -> Iterable[Ping]:
         """Yield pings with numbers of their own: an answer tells which way it came."""
         while True:
             number = self._number()
-            self._ask(probe, number)
+            self._request(probe, number)
             yield Ping(number)
 
     def _check(self, node_id: str, last: _Probe | None, now: float) -> None:
@@ -276,16 +278,16 @@ class Prober:
             self._on_failure(node_id, now)
         probe = self._begin(member, now=now)
         wait_s = self._reachability.timeout_s(node_id)
-        self._core.timers.at(now + wait_s, partial(self._probe_through_helpers, probe))
-        patience_s = self._core.config.unresponsive_after_s * (self.health + 1)
-        self._core.timers.at(now + patience_s, partial(self._note_overdue, probe))
+        self._core.timers.at(now + wait_s, partial(self._probe_indirectly, probe))
+        timeout_s = self._core.config.unresponsive_after_s * (self.health + 1)
+        self._core.timers.at(now + timeout_s, partial(self._note_overdue, probe))
         scale = max(1.0, math.log10(len(self._core.members.live()) + 1))
         pause_s = self._core.config.probe_interval_s * scale
         self._core.timers.at(now + pause_s / 2, partial(self._ping_again, node_id))
         self._core.timers.at(now + pause_s, partial(self._check, node_id, probe))
 
     def _note_overdue(self, probe: _Probe, _now: float) -> None:
-        self._suspicions.note_overdue(probe.target, asked_at=probe.sent_at)
+        self._suspicions.note_overdue(probe.target, sent_at=probe.sent_at)
 
     def _ping_again(self, node_id: str, now: float) -> None:
         """Ask a suspect directly once more: packets may be lost."""

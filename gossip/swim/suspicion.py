@@ -24,53 +24,53 @@ from gossip.views import ResponsivenessChanged
 class Isolation:
     """How long one node has heard nobody: each silence counts from `isolated_after_s` on."""
 
-    __slots__ = ("_after_s", "_heard_at", "_lost_s")
+    __slots__ = ("_after_s", "_isolated_s", "_last_packet_at")
 
     def __init__(self, after_s: float) -> None:
         self._after_s = after_s
-        self._heard_at: float | None = None
-        self._lost_s = 0.0
+        self._last_packet_at: float | None = None
+        self._isolated_s = 0.0
 
-    def heard(self, now: float) -> None:
+    def note_packet(self, now: float) -> None:
         """Take note that a member spoke."""
-        self._lost_s += self._silent_s(now)
-        self._heard_at = now
+        self._isolated_s += self._silent_s(now)
+        self._last_packet_at = now
 
-    def slept(self, lag_s: float) -> None:
+    def note_stall(self, lag_s: float) -> None:
         """Take note that this node did not run for so long: that was no silence."""
-        if self._heard_at is not None:
-            self._heard_at += lag_s
+        if self._last_packet_at is not None:
+            self._last_packet_at += lag_s
 
-    def lost_s(self, now: float) -> float:
+    def isolated_s(self, now: float) -> float:
         """Return how long this node has been isolated until now, all silences together."""
-        return self._lost_s + self._silent_s(now)
+        return self._isolated_s + self._silent_s(now)
 
     def _silent_s(self, now: float) -> float:
-        if self._heard_at is None:
+        if self._last_packet_at is None:
             return 0.0
-        return max(0.0, now - self._heard_at - self._after_s)
+        return max(0.0, now - self._last_packet_at - self._after_s)
 
 
 @dataclass(slots=True)
 class _Suspicion:
-    accusers: set[str]
+    reporters: set[str]
     started_at: float
     timer: int
     ends_at: float
     """When the timer is due."""
-    confirmations_wanted: int
+    expected_confirmations: int
     shortest_s: float
     longest_s: float
-    lost_s: float
+    isolated_s: float
     """How long this node had been isolated when it began."""
     is_unresponsive: bool = False
 
-    def lasts_s(self) -> float:
+    def duration_s(self) -> float:
         """Return how long a node that is not isolated waits, by what has been said until now."""
-        wanted, found = self.confirmations_wanted, len(self.accusers) - 1
-        if wanted < 1:
+        expected, found = self.expected_confirmations, len(self.reporters) - 1
+        if expected < 1:
             return self.shortest_s
-        share = math.log(found + 1) / math.log(wanted + 1)
+        share = math.log(found + 1) / math.log(expected + 1)
         shrunk = self.longest_s - (self.longest_s - self.shortest_s) * share
         return max(self.shortest_s, shrunk)
 
@@ -86,15 +86,15 @@ class Suspicions:
     def __contains__(self, node_id: str) -> bool:
         return node_id in self._held
 
-    def add(self, node_id: str, accuser: str, *, now: float) -> bool:
+    def add(self, node_id: str, reporter: str, *, now: float) -> bool:
         """Start or confirm a suspicion; tell whether the accuser adds anything that matters."""
         held = self._held.get(node_id)
         if held is None:
-            self._start(node_id, accuser, now=now)
+            self._start(node_id, reporter, now=now)
             return True
-        if accuser in held.accusers or len(held.accusers) > held.confirmations_wanted:
+        if reporter in held.reporters or len(held.reporters) > held.expected_confirmations:
             return False
-        held.accusers.add(accuser)
+        held.reporters.add(reporter)
         self._arm(node_id, held, now=now)
         return True
 
@@ -106,11 +106,11 @@ class Suspicions:
             if held.is_unresponsive:
                 self._core.events.append(ResponsivenessChanged(node_id, is_unresponsive=False))
 
-    def note_overdue(self, node_id: str, *, asked_at: float) -> None:
-        """Mark a suspect as unresponsive, unless it has answered since a probe at `asked_at`."""
+    def note_overdue(self, node_id: str, *, sent_at: float) -> None:
+        """Mark a suspect as unresponsive, unless it has answered since a probe at `sent_at`."""
         held = self._held.get(node_id)
         # Any answer ends a suspicion, so a later start means that it was accused again.
-        if held is not None and held.started_at <= asked_at and not held.is_unresponsive:
+        if held is not None and held.started_at <= sent_at and not held.is_unresponsive:
             held.is_unresponsive = True
             self._core.events.append(ResponsivenessChanged(node_id, is_unresponsive=True))
 
@@ -125,20 +125,20 @@ class Suspicions:
 
     def postpone(self, lag_s: float, *, now: float) -> None:
         """Give every suspect so much more time: this node slept."""
-        self.isolation.slept(lag_s)
+        self.isolation.note_stall(lag_s)
         for node_id, held in self._held.items():
             held.started_at += lag_s
             self._arm(node_id, held, now=now)
 
-    def _start(self, node_id: str, accuser: str, *, now: float) -> None:
+    def _start(self, node_id: str, reporter: str, *, now: float) -> None:
         config = self._core.config
         nodes = len(self._core.members.live()) + 1  # dead members confirm nothing
         scale = max(1.0, math.log10(nodes)) * config.probe_interval_s
         shortest = max(config.suspicion_floor_s, config.suspicion_multiplier * scale)
         longest = shortest * config.suspicion_max_multiplier
-        wanted = max(0, min(config.suspicion_multiplier - 2, nodes - 2))
-        lost_s = self.isolation.lost_s(now)
-        held = _Suspicion({accuser}, now, 0, now, wanted, shortest, longest, lost_s)
+        expected = max(0, min(config.suspicion_multiplier - 2, nodes - 2))
+        isolated_s = self.isolation.isolated_s(now)
+        held = _Suspicion({reporter}, now, 0, now, expected, shortest, longest, isolated_s)
         self._held[node_id] = held
         self._core.counters.suspicions += 1
         self._arm(node_id, held, now=now)
@@ -150,10 +150,10 @@ class Suspicions:
         suspicion.timer = self._core.timers.at(suspicion.ends_at, expire)
 
     def _ends_at(self, suspicion: _Suspicion, *, now: float) -> float:
-        ends_at = suspicion.started_at + suspicion.lasts_s()
-        lost_s = self.isolation.lost_s(now) - suspicion.lost_s
-        if lost_s > 0 and any(other not in self._held for other in self._core.members.live()):
-            return ends_at + min(lost_s, suspicion.longest_s)
+        ends_at = suspicion.started_at + suspicion.duration_s()
+        isolated_s = self.isolation.isolated_s(now) - suspicion.isolated_s
+        if isolated_s > 0 and any(other not in self._held for other in self._core.members.live()):
+            return ends_at + min(isolated_s, suspicion.longest_s)
         return ends_at  # also when nobody is left who could be heard
 
     def _expire(self, node_id: str, now: float) -> None:

@@ -83,7 +83,7 @@ async def lie(data_root: Path, network: str) -> None:
 
 def speak(peer: Peer, info: ClusterInfo, assignment: Assignment, network: str) -> None:
     phases = dict.fromkeys(assignment.allocations, Phase.SERVING)
-    peer.set_list(gossip_keys.member_entries(info))
+    peer.set_members(gossip_keys.member_entries(info))
     for scope in (INGRESS_SCOPE, network):
         peer.attach(scope)
     for place, value in endpoint_values(assignment, phases).items():

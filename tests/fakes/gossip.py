@@ -5,23 +5,23 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from cluster.api.backend.local_node import LocalGossip
-from gossip.peer import LogView, MemberView, State, StoredView
+from gossip.peer import LogView, MemberState, MemberView, StoredView
 
 CLOCK_TO_UNIX_S = 1_700_000_000.0
 WRITTEN = CLOCK_TO_UNIX_S + 5
 
 MEMBERS = (
-    MemberView("a", State.ALIVE, "10.9.0.1", 7946, "10.9.0.1", 7, 100.0),
-    MemberView("b", State.ALIVE, "10.9.0.2", 7946, "10.9.1.2", 8, 100.5, round_trip_s=0.00123),
+    MemberView("a", MemberState.ALIVE, "10.9.0.1", 7946, "10.9.0.1", 7, 100.0),
+    MemberView("b", MemberState.ALIVE, "10.9.0.2", 7946, "10.9.1.2", 8, 100.5, round_trip_s=0.00123),
     MemberView(
-        "c", State.SUSPECT, "10.9.0.3", 7946, "10.9.0.3", 9, 200.0,
-        accuser="b", suspicion_ends_at=203.25,
+        "c", MemberState.SUSPECT, "10.9.0.3", 7946, "10.9.0.3", 9, 200.0,
+        reporter="b", suspicion_ends_at=203.25,
     ),
     MemberView(
-        "d", State.ALIVE, "10.9.0.4", 7946, "10.9.0.4", 4, 90.0,
+        "d", MemberState.ALIVE, "10.9.0.4", 7946, "10.9.0.4", 4, 90.0,
         round_trip_s=0.0004, is_relay_only=True,
     ),
-    MemberView("e", State.LEFT, "10.9.0.5", 7946, "10.9.0.5", 3, 95.0, accuser="e"),
+    MemberView("e", MemberState.LEFT, "10.9.0.5", 7946, "10.9.0.5", 3, 95.0, reporter="e"),
 )  # fmt: skip
 LOGS = (
     LogView("_nodes", "a", 7, 0, 1, 0, 1, 0, 28, True, WRITTEN),

@@ -61,12 +61,13 @@ from dataplane.plan import Protocol
 from dataplane.wireguard.macs import CookieGenerator
 from gossip import packets as gossip
 from gossip.core import GossipConfig
-from gossip.keys import SEAL_OVERHEAD_BYTES, read_envelope_untrusted
+from gossip.keys import ENCRYPTION_OVERHEAD_BYTES, parse_header_untrusted
 from gossip.messages import (
     Ack,
     Delta,
     Digest,
     DigestEntry,
+    DigestStage,
     Head,
     Hello,
     MalformedPacketError,
@@ -75,7 +76,6 @@ from gossip.messages import (
     Ping,
     PingRequest,
     Record,
-    Stage,
     Stamp,
     Suspect,
     Update,
@@ -89,7 +89,7 @@ from tests.unit.dataplane.wireguard.link import Link, inner
 from tests.unit.dataplane.wireguard.link import packet as ip_packet
 from tests.unit.dispatch.test_messages import FROM_MANAGER, FROM_NODE
 from tests.unit.gossip.insider import Insider
-from tests.unit.gossip.pair import address, make_machine, meet, run
+from tests.unit.gossip.pair import address, make_protocol, meet, run
 from tests.unit.gossip.pair import records as seen
 
 FOUND = Path(__file__).parent / "found"
@@ -177,14 +177,14 @@ _KINDS = 16
 
 def _gossip_packet(data: bytes) -> None:
     with contextlib.suppress(MalformedPacketError):
-        envelope = read_envelope_untrusted(data)
-        assert len(data) >= SEAL_OVERHEAD_BYTES
+        envelope = parse_header_untrusted(data)
+        assert len(data) >= ENCRYPTION_OVERHEAD_BYTES
         assert data[2:26] == envelope.sender + envelope.receiver + envelope.salt
 
 
 def _gossip_machine(data: bytes) -> None:
     """Let a member say anything: others' rows stay, packets stay short, nobody is silenced."""
-    one, two, insider = make_machine("a"), make_machine("b"), Insider("c")
+    one, two, insider = make_protocol("a"), make_protocol("b"), Insider("c")
     meet(one, two, also="c")
     for name, machine in (("a", one), ("b", two)):
         machine.attach("net", now=0.1)
@@ -203,7 +203,7 @@ def _gossip_machine(data: bytes) -> None:
             two.receive_frame(body, peer="c", now=now)
         else:
             source = address("a" if number % 3 else "c")
-            two.receive_datagram(insider.seal_body("b", body), source, now=now)
+            two.receive_datagram(insider.encrypt_body("b", body), source, now=now)
         two.handle_timer(now=now)
         two.events()
         assert all(
@@ -424,8 +424,8 @@ _SAID: tuple[Message, ...] = (
     Nack(8),
     Suspect("b", 9, "a"),
     Update("net", "a", Stamp(8, 1), Record("k", 3, 5, b"v", b"s" * 64)),
-    Digest("net", Stage.COMPARE, 0, b"h" * 8),
-    Digest("net", Stage.PULL, 0, b"", (DigestEntry("a", Stamp(8, 1), 3, 0),)),
+    Digest("net", DigestStage.COMPARE, 0, b"h" * 8),
+    Digest("net", DigestStage.PULL, 0, b"", (DigestEntry("a", Stamp(8, 1), 3, 0),)),
     Delta(
         "net", "a", Stamp(8, 1), 0, 3, 0, (Record("k", 3, 5, None),), Head(3, 0, 1, b"r" * 32, 5)
     ),
@@ -449,7 +449,7 @@ TARGETS: Mapping[str, Target] = MappingProxyType(
         ),
         "gossip_fields": Target(_gossip_fields, (bytes(range(96)),)),
         "gossip_machine": Target(_gossip_machine, (bytes(range(256)),)),
-        "gossip_packet": Target(_gossip_packet, (Insider().seal("b", Ping(7)),)),
+        "gossip_packet": Target(_gossip_packet, (Insider().encrypt("b", Ping(7)),)),
         "agent_record": Target(
             _agent_record,
             (

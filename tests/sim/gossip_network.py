@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 from random import Random
 
-from gossip.keys import PacketCipher, node_tag, read_envelope_untrusted
+from gossip.keys import PacketCipher, node_tag, parse_header_untrusted
 from gossip.messages import Message
 from gossip.packets import unpack_untrusted
 from gossip.simulation.hosts import MemoryKeys, Node
 from gossip.simulation.network import SimNetwork
 
-__all__ = ["SEEDS", "Node", "SimNetwork", "opened", "size"]
+__all__ = ["SEEDS", "Node", "SimNetwork", "decrypt_packet", "size"]
 
 SEEDS = range(int(os.environ.get("HIVEWIRE_SEEDS", "5")))
 """Seeds each scenario runs with."""
@@ -25,11 +25,11 @@ def size(seed: int, full: int, *, small: tuple[int, int], full_every: int = 10) 
     return full if seed % full_every == 0 else Random(seed).randint(*small)
 
 
-def opened(net: SimNetwork, packet: bytes) -> tuple[str, str, list[Message]]:
+def decrypt_packet(net: SimNetwork, packet: bytes) -> tuple[str, str, list[Message]]:
     """Return who sealed a packet, for whom, and what it says: the simulator has all keys."""
     names = {node_tag(name): name for name in net.nodes}
-    envelope = read_envelope_untrusted(packet)
-    sender, receiver = names[envelope.sender], names[envelope.receiver]
+    header = parse_header_untrusted(packet)
+    sender, receiver = names[header.sender], names[header.receiver]
     cipher = MemoryKeys(receiver).pair(MemoryKeys(sender).public)
-    body = PacketCipher(receiver, "cluster", b"").open_untrusted(packet, cipher)
+    body = PacketCipher(receiver, "cluster", b"").decrypt_untrusted(packet, cipher)
     return sender, receiver, unpack_untrusted(body)

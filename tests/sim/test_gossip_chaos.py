@@ -7,9 +7,9 @@ from random import Random
 import pytest
 
 from gossip.core import GossipConfig
-from gossip.messages import NODES, DigestEntry, State
+from gossip.messages import NODES, DigestEntry, MemberState
 from gossip.protocol import GossipProtocol
-from gossip.views import Event, SecretShared
+from gossip.views import Event, IdentityConflict
 from tests.sim.gossip_network import SEEDS, Node, SimNetwork
 
 _FAULTS_S = 50.0
@@ -25,7 +25,7 @@ class _World:
         config = self.rng.choice([GossipConfig.lan(), GossipConfig.local()])
         self.net = SimNetwork(self.rng.randint(3, 8), seed=seed, config=config, duplicates=0.02)
         self.truth: dict[str, dict[str, bytes]] = {}
-        self.said: set[tuple[str, str, bytes]] = set()
+        self.published: set[tuple[str, str, bytes]] = set()
         self.positions: dict[tuple[GossipProtocol, str, str, int], tuple[int, ...]] = {}
         self.steps = 0
         self.unhealed_at = 0.0
@@ -74,7 +74,7 @@ class _World:
             self.net.withdraw(name, "net", key)
         else:
             self.truth[name][key] = value
-            self.said.add((name, key, value))
+            self.published.add((name, key, value))
             self.net.publish(name, "net", key, value)
 
     def check(self, node: Node) -> None:
@@ -82,13 +82,13 @@ class _World:
         if self.rng.random() < 0.9:
             return  # a sample is enough, and ten times as fast
         states = self.net.states(node.name)
-        for view in node.machine.records("net"):
-            assert states[view.owner] in {State.ALIVE, State.SUSPECT}
-            assert (view.owner, view.key, view.value) in self.said
+        for view in node.protocol.records("net"):
+            assert states[view.owner] in {MemberState.ALIVE, MemberState.SUSPECT}
+            assert (view.owner, view.key, view.value) in self.published
         for scope in (NODES, "net"):
-            for entry in node.machine.positions(scope):
+            for entry in node.protocol.positions(scope):
                 # An id may be used again.
-                held = (node.machine, scope, entry.owner, entry.stamp.life)
+                held = (node.protocol, scope, entry.owner, entry.stamp.incarnation)
                 position = _position(entry)
                 if scope == NODES or position[1:] != (0, 0):  # a hollow log shows none
                     assert self.positions.get(held, ()) <= position
@@ -96,7 +96,7 @@ class _World:
 
     def note(self, _node: Node, event: Event) -> None:
         """Check that restarts, partitions and loss look like no copied disk."""
-        assert not isinstance(event, SecretShared)
+        assert not isinstance(event, IdentityConflict)
 
     def stays_healed(self) -> bool:
         """Tell whether all has been well for a while.

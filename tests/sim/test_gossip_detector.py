@@ -39,8 +39,8 @@ def test_one_way_links_make_no_storm(seed: int) -> None:
     net.sent.clear()
     net.run(seconds)
 
-    told = [(n, e) for n, e in _changes(happened) if n != "n3"]
-    assert len(told) <= 20 * seconds / 120, told
+    received = [(n, e) for n, e in _changes(happened) if n != "n3"]
+    assert len(received) <= 20 * seconds / 120, received
     assert max(net.sent.values()) / seconds <= 8
     net.heal()
     assert net.run(60, net.all_alive, every_s=0.1)
@@ -54,7 +54,7 @@ def test_whoever_hears_nobody_for_45_seconds_buries_nobody(seed: int) -> None:
     net.cut = {(name, "n3") for name in net.nodes if name != "n3"}
     net.run(45)
 
-    assert net.machine("n3").counters.deaths == 0
+    assert net.protocol("n3").counters.deaths == 0
     net.heal()
     assert net.run(60, net.all_alive, every_s=0.1)
 
@@ -66,10 +66,10 @@ def test_member_behind_a_broken_way_is_flagged_by_those_who_cannot_reach_it(seed
     net.cut |= {("n1", "n2"), ("n2", "n1")}
     happened = _listen(net)
     net.run(60)
-    flagged = {n.name: [v.node_id for v in n.machine.members() if v.is_relay_only] for n in net.up}
+    flagged = {n.name: [v.node_id for v in n.protocol.members() if v.is_relay_only] for n in net.up}
     assert flagged == {"n0": [], "n1": ["n2"], "n2": ["n1"], "n3": [], "n4": [], "n5": []}
     assert sorted(_paths(happened)) == [("n1", "n2", True), ("n2", "n1", True)]
-    assert net.machine("n1").stats().relay_only == 1
+    assert net.protocol("n1").stats().relay_only == 1
     assert net.all_alive()
     net.heal()
     net.run(30)

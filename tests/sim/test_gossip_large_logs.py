@@ -87,7 +87,7 @@ def test_whoever_was_away_learns_a_log_that_is_written_all_the_time(seed: int) -
     writer.write_for(seconds)
     assert net.seen("n3", _SCOPE) == {}
     net.heal()
-    before = net.machine("n3").counters.bytes_in
+    before = net.protocol("n3").counters.bytes_in
     healed = net.now
     while not net.all_alive():
         assert net.now < healed + 65
@@ -96,7 +96,7 @@ def test_whoever_was_away_learns_a_log_that_is_written_all_the_time(seed: int) -
 
     # One log from each, at most, and what it hears anyway.
     bytes_max = min(1_200_000, 800 * count + 100_000)
-    assert net.machine("n3").counters.bytes_in - before < bytes_max
+    assert net.protocol("n3").counters.bytes_in - before < bytes_max
     assert writer.is_seen_by("n3")
 
 
@@ -109,14 +109,14 @@ def test_a_newcomer_learns_a_log_that_is_written_all_the_time(seed: int) -> None
     writer.write_for(seconds)
     net.add("late")
     net.attach("late", _SCOPE)
-    checked = net.machine("late").counters.checked
+    checked = net.protocol("late").counters.checked
     writer.write_for(10)
 
     assert writer.is_seen_by("late")
     # What is written meanwhile is checked one by one, and a few datagrams of whoever is asked first
     # and has not heard of the newcomer: it gets no stream.
     one_by_one = min(500, len(writer.truth))
-    assert net.machine("late").counters.checked - checked < one_by_one
+    assert net.protocol("late").counters.checked - checked < one_by_one
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -127,7 +127,7 @@ def test_ten_thousand_records_reach_a_newcomer_through_loss_and_a_partition(seed
     assert net.run(
         60, lambda: all(w.is_seen_by(n.name) for w in writers for n in net.up), every_s=1.0
     )
-    assert net.run(300, lambda: all(n.machine.is_idle for n in net.up), every_s=1.0)
+    assert net.run(300, lambda: all(n.protocol.is_idle for n in net.up), every_s=1.0)
     net.add("late")
     net.attach("late", _SCOPE)
     net.sent.clear()
@@ -138,5 +138,5 @@ def test_ten_thousand_records_reach_a_newcomer_through_loss_and_a_partition(seed
 
     assert net.run(40, lambda: all(w.is_seen_by("late") for w in writers), every_s=0.5)
     # 10,000 once are 1.7 MB; each of the first rounds may bring a few anew.
-    assert net.machine("late").counters.bytes_in < 2400 * count + 50_000
+    assert net.protocol("late").counters.bytes_in < 2400 * count + 50_000
     assert sum(net.sent.values()) < 2000

@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 
-from gossip.messages import NODES, State, Suspect
+from gossip.messages import NODES, MemberState, Suspect
 from gossip.views import Event, MemberChanged
-from tests.sim.gossip_liar import NAME, SCOPE, Liar, LiarNetwork
+from tests.sim.gossip_attacker import NAME, SCOPE, Attacker, AttackerNetwork
 from tests.sim.gossip_network import SEEDS, Node, size
 
 _ATTACKS = 60
@@ -20,7 +20,7 @@ class World:
 
     def __init__(self, seed: int, *, size: int | None = None) -> None:
         rng = Random(seed)
-        self.net = net = LiarNetwork(size or rng.randint(3, 6), seed=seed)
+        self.net = net = AttackerNetwork(size or rng.randint(3, 6), seed=seed)
         net.add(NAME)
         self.truth: dict[tuple[str, str], bytes] = {}
         self.alarms: Counter[str] = Counter()
@@ -33,8 +33,8 @@ class World:
         net.attach("n1", "elsewhere")
         assert net.run(10, lambda: net.all_alive() and self.agrees())
         net.run(2)
-        self.homes = {n.name: (n.machine.introduction[1], *n.address) for n in self.honest}
-        self.liar = Liar(net, rng)
+        self.homes = {n.name: (n.protocol.identity[1], *n.address) for n in self.honest}
+        self.attacker = Attacker(net, rng)
         net.on_event = self._note
 
     @property
@@ -50,11 +50,11 @@ class World:
         assert self.agrees()
         for node in self.honest:
             assert self.net.seen(node.name, "elsewhere") == {}
-            views = {view.node_id: view for view in node.machine.members()}
+            views = {view.node_id: view for view in node.protocol.members()}
             for name, home in self.homes.items():
                 view = views[name]
-                assert view.state in {State.ALIVE, State.SUSPECT}
-                assert (view.life, view.address, view.port) == home
+                assert view.state in {MemberState.ALIVE, MemberState.SUSPECT}
+                assert (view.incarnation, view.address, view.port) == home
 
     def _seen(self, node: Node) -> dict[tuple[str, str], bytes]:
         seen = self.net.seen(node.name, SCOPE)
@@ -70,9 +70,9 @@ def test_a_liar_changes_nothing_but_its_own_rows(seed: int) -> None:
     world = World(seed)
     net, rng = world.net, Random(seed)
     for count in range(10 * _ATTACKS):  # with some seeds the first ones forge nothing that matters
-        if count >= _ATTACKS and any(n.machine.counters.refused_forged for n in world.honest):
+        if count >= _ATTACKS and any(n.protocol.counters.refused_forged for n in world.honest):
             break
-        world.liar.attack()
+        world.attacker.attack()
         net.run(rng.expovariate(10))
         world.check()
     assert not world.alarms  # nobody is suspected even for a moment
@@ -81,7 +81,7 @@ def test_a_liar_changes_nothing_but_its_own_rows(seed: int) -> None:
         net.publish(node.name, SCOPE, "key", value)
 
     assert net.run(20, world.agrees, every_s=0.1)
-    assert sum(node.machine.counters.refused_forged for node in world.honest) > 0
+    assert sum(node.protocol.counters.refused_forged for node in world.honest) > 0
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -89,24 +89,24 @@ def test_a_helper_that_lies_keeps_nobody_alive(seed: int) -> None:
     """It is always asked: there are two helpers only."""
     world = World(seed, size=3)
     net = world.net
-    world.liar.is_false_helper = True
+    world.attacker.forges_acks = True
     net.kill("n1")
     for _ in range(150):
-        for data in list(world.liar.heard)[-20:]:
-            world.liar.inject(world.honest[0], data, net.nodes["n1"].address)
+        for data in list(world.attacker.captured)[-20:]:
+            world.attacker.inject(world.honest[0], data, net.nodes["n1"].address)
         net.run(0.2)
 
     for node in world.honest:
-        assert net.states(node.name)["n1"] is State.DEAD
-        assert net.states(node.name)[NAME] is State.ALIVE
+        assert net.states(node.name)["n1"] is MemberState.DEAD
+        assert net.states(node.name)[NAME] is MemberState.ALIVE
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_recordings_raise_nobody(seed: int) -> None:
     """Nor is one that has just joined told that the dead are there."""
     world = World(seed)
-    net, liar = world.net, world.liar
-    logs = [delta for scope in (NODES, SCOPE) for delta in net.machine("n1").own_deltas(scope)]
+    net, attacker = world.net, world.attacker
+    logs = [delta for scope in (NODES, SCOPE) for delta in net.protocol("n1").own_deltas(scope)]
     net.kill("n1")
     net.run(60)
     net.add("late")
@@ -114,12 +114,12 @@ def test_recordings_raise_nobody(seed: int) -> None:
     net.run(5)
     for _ in range(20):
         for node in world.honest:
-            liar.say(node.name, *logs)
-            for data in net.rng.sample(list(liar.heard), 20):
-                liar.inject(node, data, net.nodes["n1"].address)
+            attacker.send(node.name, *logs)
+            for data in net.rng.sample(list(attacker.captured), 20):
+                attacker.inject(node, data, net.nodes["n1"].address)
         net.run(0.3)
         for node in world.honest:
-            assert net.states(node.name).get("n1", State.DEAD) is State.DEAD
+            assert net.states(node.name).get("n1", MemberState.DEAD) is MemberState.DEAD
             assert ("n1", "key") not in net.seen(node.name, SCOPE)
     net.restart("n1")
 
@@ -130,13 +130,13 @@ def test_recordings_raise_nobody(seed: int) -> None:
 def test_one_accuser_is_not_enough_however_often_it_speaks(seed: int) -> None:
     world = World(seed)
     victim, *others = world.honest
-    accusation = Suspect(victim.name, victim.machine.introduction[1], NAME)
+    suspect = Suspect(victim.name, victim.protocol.identity[1], NAME)
     for _ in range(size(seed, 300, small=(5, 15), full_every=50)):
         for node in others:
-            world.liar.say(node.name, accusation)
+            world.attacker.send(node.name, suspect)
         world.net.run(0.1)
         world.check()
-        assert victim.machine.stats().health <= 2
+        assert victim.protocol.stats().health <= 2
     assert not world.alarms
 
 
@@ -146,13 +146,13 @@ def test_one_that_contradicts_itself_makes_no_traffic_afterwards(seed: int) -> N
     world = World(seed)
     net, rng = world.net, Random(seed)
     for _ in range(6):
-        world.liar.contradict_itself(rng.choice(world.honest).name)
+        world.attacker.contradict_itself(rng.choice(world.honest).name)
         net.run(rng.expovariate(2))
     net.run(45)
-    told = sum(node.machine.counters.deltas_in for node in world.honest)
+    received = sum(node.protocol.counters.deltas_in for node in world.honest)
     net.run(10)
 
-    assert sum(node.machine.counters.deltas_in for node in world.honest) == told
+    assert sum(node.protocol.counters.deltas_in for node in world.honest) == received
     seen = [net.seen(node.name, SCOPE) for node in world.honest]
     assert all(each == seen[0] for each in seen)
     world.check()

@@ -7,22 +7,22 @@ import statistics
 import pytest
 
 from gossip.core import GossipConfig
-from gossip.messages import State
+from gossip.messages import MemberState
 from gossip.simulation.scenarios import cluster
-from gossip.views import Event, MemberChanged, SecretShared
+from gossip.views import Event, IdentityConflict, MemberChanged
 from tests.sim.gossip_network import SEEDS, Node, SimNetwork, size
 
 LOCAL = GossipConfig.local()
 
 
-def _everyone_says(net: SimNetwork, name: str, state: State) -> bool:
+def _all_report(net: SimNetwork, name: str, state: MemberState) -> bool:
     return all(net.states(node.name).get(name) is state for node in net.up if node.name != name)
 
 
 def _detection_s(net: SimNetwork, name: str) -> float:
     started = net.now
     net.kill(name)
-    assert net.run(60, lambda: _everyone_says(net, name, State.DEAD), every_s=0.02)
+    assert net.run(60, lambda: _all_report(net, name, MemberState.DEAD), every_s=0.02)
     return net.now - started
 
 
@@ -110,7 +110,7 @@ def test_nobody_is_declared_dead_for_lost_packets(seed: int) -> None:
     net = SimNetwork(8, seed=seed, loss=0.2)
     net.run(30)
 
-    assert sum(node.machine.counters.deaths for node in net.up) == 0
+    assert sum(node.protocol.counters.deaths for node in net.up) == 0
     net.faults.loss = 0.0
     assert net.run(10, net.all_alive)
 
@@ -122,16 +122,16 @@ def test_two_halves_find_each_other_soon_after_a_partition(seed: int) -> None:
     net = SimNetwork(size, seed=seed)
     net.run(5)
     net.split([f"n{number}" for number in range(size // 2)])
-    assert net.run(60, lambda: _everyone_says_of_the_other_side(net), every_s=0.1)
+    assert net.run(60, lambda: _all_report_other_side_dead(net), every_s=0.1)
     net.run(300 * net.rng.random())
     net.heal()
 
     assert net.run(9, net.all_alive, every_s=0.1)
 
 
-def _everyone_says_of_the_other_side(net: SimNetwork) -> bool:
+def _all_report_other_side_dead(net: SimNetwork) -> bool:
     return all(
-        net.states(node.name)[other.name] is State.DEAD
+        net.states(node.name)[other.name] is MemberState.DEAD
         for node in net.up
         for other in net.up
         if node.side != other.side
@@ -145,8 +145,8 @@ def test_one_way_link_harms_nobody(seed: int) -> None:
     net.cut.add(("n1", "n2"))
     net.run(30)
 
-    assert sum(node.machine.counters.deaths for node in net.up) == 0
-    assert net.machine("n1").counters.probes_relayed > 0
+    assert sum(node.protocol.counters.deaths for node in net.up) == 0
+    assert net.protocol("n1").counters.probes_relayed > 0
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -165,13 +165,13 @@ def test_paused_node_comes_back_and_accuses_nobody(seed: int) -> None:
     net.run(5)
     net.pause("n2")
     net.run(30)
-    assert _everyone_says(net, "n2", State.DEAD)
+    assert _all_report(net, "n2", MemberState.DEAD)
     net.resume("n2")
 
     assert net.run(20, net.all_alive)
     net.run(20)
     assert net.all_alive()
-    assert net.machine("n2").counters.deaths == 0
+    assert net.protocol("n2").counters.deaths == 0
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -224,10 +224,10 @@ def test_leaver_is_known_to_have_left_and_may_return(seed: int) -> None:
     net = SimNetwork(5, seed=seed)
     net.run(5)
     net.do("n2", lambda m: m.leave(now=net.now))
-    assert net.run(1, lambda: _everyone_says(net, "n2", State.LEFT))
+    assert net.run(1, lambda: _all_report(net, "n2", MemberState.LEFT))
     net.kill("n2")
     net.run(20)
-    assert _everyone_says(net, "n2", State.LEFT)
+    assert _all_report(net, "n2", MemberState.LEFT)
     net.restart("n2")
 
     assert net.run(5, net.all_alive)
@@ -268,7 +268,7 @@ def test_node_that_was_dead_and_has_a_wrong_clock_is_alive_again(seed: int) -> N
     net.run(5)
     net.kill("n2")
     net.run(30)
-    assert _everyone_says(net, "n2", State.DEAD)
+    assert _all_report(net, "n2", MemberState.DEAD)
     net.restart("n2", clock_s=-3600.0)
 
     assert net.run(10, net.all_alive)
@@ -283,7 +283,7 @@ def test_copied_disk_is_noticed_and_disturbs_nobody_else(seed: int) -> None:
     changes: set[str] = set()
 
     def note(node: Node, event: Event) -> None:
-        if isinstance(event, SecretShared):
+        if isinstance(event, IdentityConflict):
             assert event.node_id == "n2"
             alarms.append(node.name)
         if isinstance(event, MemberChanged) and node.name in bystanders:
@@ -293,8 +293,8 @@ def test_copied_disk_is_noticed_and_disturbs_nobody_else(seed: int) -> None:
     net.on_event = note
     copy = net.add("copy")
     net.remove("copy")  # the managers list one n2
-    copy.begin(net.make_machine("n2"))
-    copy.machine.set_list(net.nodes["n2"].listed, now=net.now)
+    copy.begin(net.make_protocol("n2"))
+    copy.protocol.set_members(net.nodes["n2"].listed, now=net.now)
     net.do("copy", lambda m: m.start(copy.address, "10.1.0.1", now=net.now))
     net.sent.clear()
     net.run(120)

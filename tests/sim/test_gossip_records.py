@@ -11,11 +11,11 @@ from random import Random
 import pytest
 
 from gossip.core import GossipConfig
-from gossip.messages import NODES, Digest, DigestEntry, Stage, State
+from gossip.messages import NODES, Digest, DigestEntry, DigestStage, MemberState
 from gossip.queues import QUEUE_MAX
 from gossip.simulation.scenarios import cluster
 from gossip.views import Event, RecordsChanged, RecordView
-from tests.sim.gossip_network import SEEDS, Node, SimNetwork, opened, size
+from tests.sim.gossip_network import SEEDS, Node, SimNetwork, decrypt_packet, size
 
 Truth = dict[tuple[str, str], bytes]
 
@@ -81,11 +81,11 @@ def test_comparison_that_is_not_answered_is_made_with_another_member_soon(seed: 
     """When the member that does not answer had asked by itself, and so said what it knows."""
 
     def look(node: Node, data: bytes) -> None:
-        digests = [m for m in opened(net, data)[2] if isinstance(m, Digest)]
-        is_asked = any(d.scope == "net" and d.stage is Stage.COMPARE for d in digests)
-        if (node.heard_from, node.name) == ("n1", "n0") and is_asked:
+        digests = [m for m in decrypt_packet(net, data)[2] if isinstance(m, Digest)]
+        is_requested = any(d.scope == "net" and d.stage is DigestStage.COMPARE for d in digests)
+        if (node.last_sender, node.name) == ("n1", "n0") and is_requested:
             crossed.append(net.now)
-        if node.heard_from == "n0" and is_asked:
+        if node.last_sender == "n0" and is_requested:
             asked.append((net.now, node.name))
             if node.name == "n1":
                 net.cut.add(("n1", "n0"))
@@ -111,8 +111,8 @@ def test_comparison_is_repeated_ever_later_and_thrice_at_most(seed: int) -> None
     asked: list[float] = []
 
     def look(node: Node, data: bytes) -> None:
-        digests = [m for m in opened(net, data)[2] if isinstance(m, Digest)]
-        if node.heard_from == "n0" and any(d.scope == "net" for d in digests):
+        digests = [m for m in decrypt_packet(net, data)[2] if isinstance(m, Digest)]
+        if node.last_sender == "n0" and any(d.scope == "net" for d in digests):
             asked.append(net.now)
 
     net.cut |= {(name, "n0") for name in net.nodes}
@@ -132,10 +132,10 @@ def test_repetitions_of_all_networks_have_one_budget(seed: int) -> None:
             net.attach(name, f"s{number}")
     net.run(30)
     net.cut |= {(name, "n0") for name in net.nodes}
-    before = net.machine("n0").counters.syncs_repeated
+    before = net.protocol("n0").counters.syncs_repeated
     net.run(20)
 
-    assert net.machine("n0").counters.syncs_repeated - before <= 20 + 10 * 20
+    assert net.protocol("n0").counters.syncs_repeated - before <= 20 + 10 * 20
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -150,27 +150,27 @@ def test_comparison_with_a_member_that_knows_less_is_not_repeated(seed: int) -> 
         net.publish("n0", "net", "key", b"%d" % number)
         net.run(1)
 
-    assert sum(node.machine.counters.deltas_in for node in net.up) > 0
-    assert sum(node.machine.counters.syncs_repeated for node in net.up) == 0
+    assert sum(node.protocol.counters.deltas_in for node in net.up) > 0
+    assert sum(node.protocol.counters.syncs_repeated for node in net.up) == 0
 
 
 @pytest.mark.parametrize("loss", [0.0, 0.2])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_life_converges_and_shows_only_what_is_current(seed: int, loss: float) -> None:
-    life = _Life(seed, loss=loss)
-    net = life.net
+    workload = _Workload(seed, loss=loss)
+    net = workload.net
     for step in range(80):
-        life.go_on(step)
+        workload.step(step)
     net.faults.loss = 0.0
 
     # A nap may last so long that the others rightly take the sleeper for dead.
     assert net.run(60, lambda: not any(node.is_paused for node in net.up), every_s=0.1)
-    assert net.run(120, life.is_right, every_s=0.1)
+    assert net.run(120, workload.is_right, every_s=0.1)
     net.run(10)
-    assert life.is_right()
+    assert workload.is_right()
 
 
-class _Life:
+class _Workload:
     """Nodes that join, leave and sleep, and attach to networks, and write; and what they wrote."""
 
     def __init__(self, seed: int, *, loss: float) -> None:
@@ -186,7 +186,7 @@ class _Life:
         self.net.on_step = self._check
         self.net.run(2)
 
-    def go_on(self, step: int) -> None:
+    def step(self, step: int) -> None:
         """Do something at random."""
         net, rng = self.net, self.rng
         here = [name for name in net.nodes if name not in self.gone]
@@ -234,21 +234,21 @@ class _Life:
         self.gone.add(name)
         for scope in self.scopes:
             self.truth.pop((name, scope), None)
-        self.net.do(name, lambda machine: machine.leave(now=self.net.now))
+        self.net.do(name, lambda protocol: protocol.leave(now=self.net.now))
         self.net.at(1.0, lambda: self.net.kill(name))
 
     def _check(self, node: Node) -> None:
         """Check what must hold after every step of every node."""
         for scope in node.scopes:  # whoever looked whenever told to knows what there is to see
-            assert self.watched.get((node.name, scope), ()) == node.machine.records(scope)
+            assert self.watched.get((node.name, scope), ()) == node.protocol.records(scope)
         if self.net.delivered % 5 == 0:  # a sample is enough, and far faster
             self._check_monotone(node)
 
     def _fold(self, node: Node, event: Event) -> None:
         """Do what a watcher does: look again when told to."""
         if isinstance(event, RecordsChanged):
-            records = node.machine.records(event.scope)
-            peers = {node.name, *node.machine.peers(event.scope)}
+            records = node.protocol.records(event.scope)
+            peers = {node.name, *node.protocol.peers(event.scope)}
             assert all(record.owner in peers for record in records)
             self.watched[node.name, event.scope] = records
 
@@ -256,9 +256,9 @@ class _Life:
         """Check that stored attachments and (maximum, gc) of one life never decrease."""
         before = self.positions.get(node.name, {})
         after = self.positions[node.name] = {
-            (scope, entry.owner, entry.stamp.life): _position(entry)
+            (scope, entry.owner, entry.stamp.incarnation): _position(entry)
             for scope in (NODES, *sorted(node.scopes))
-            for entry in node.machine.positions(scope)
+            for entry in node.protocol.positions(scope)
         }
         assert all(position <= after.get(held, position) for held, position in before.items())
 
@@ -284,7 +284,7 @@ def test_records_are_back_at_once_after_a_cable_pull(seed: int) -> None:
     healed = net.now
 
     def is_alive() -> bool:
-        return all(net.states(node.name)["n4"] is State.ALIVE for node in net.up)
+        return all(net.states(node.name)["n4"] is MemberState.ALIVE for node in net.up)
 
     assert net.run(65, is_alive, every_s=0.02)
     assert net.run(1, lambda: _all_see(net, "net", truth)), net.now - healed
@@ -391,7 +391,7 @@ def test_leaving_and_joining_a_hundred_times_leaves_nothing_behind(seed: int) ->
         net.run(0.01)
 
     assert net.run(10, lambda: _all_see(net, "net", {("n2", "k99"): b"x"}))
-    assert len(net.machine("n0").members()) == 5
+    assert len(net.protocol("n0").members()) == 5
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -426,7 +426,7 @@ def test_who_is_not_attached_holds_nothing(seed: int) -> None:
     net.run(5)
 
     assert net.seen("outside", "net") == {}
-    assert not net.machine("outside").positions("net")
+    assert not net.protocol("outside").positions("net")
 
 
 @pytest.mark.parametrize("seed", sorted({*SEEDS, 29}))
@@ -451,7 +451,7 @@ def test_join_with_many_records_makes_no_storm(seed: int) -> None:
     assert net.run(30, lambda: len(net.seen("late", "net")) == 2 * count, every_s=0.1)
     net.run(2)
     assert sum(net.sent.values()) < 600  # a storm: thousands
-    assert net.machine("late").counters.updates_new == 0
+    assert net.protocol("late").counters.updates_new == 0
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -468,7 +468,7 @@ def test_every_packet_is_within_the_budget_when_all_queues_are_full(seed: int) -
     net.run(5)
 
     assert net.largest <= net.config.packet_bytes_max
-    assert net.machine("n1").stats().queued <= QUEUE_MAX
+    assert net.protocol("n1").stats().queued <= QUEUE_MAX
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from gossip.messages import NODES, State
+from gossip.messages import NODES, MemberState
 from gossip.simulation.scenarios import cluster
 from tests.sim.gossip_network import SEEDS, Node
 
@@ -44,17 +44,19 @@ class World:
         names = {node.name for node in others}
         states = [self.net.states(node.name) for node in others]
         return all(
-            GONE not in said and said == dict.fromkeys(names, State.ALIVE) and not self._holds(node)
-            for node, said in zip(others, states, strict=True)
+            GONE not in view
+            and view == dict.fromkeys(names, MemberState.ALIVE)
+            and not self._holds(node)
+            for node, view in zip(others, states, strict=True)
         )
 
     def _holds(self, node: Node) -> bool:
-        return node.machine.holds(SCOPE, GONE, "key")
+        return node.protocol.holds(SCOPE, GONE, "key")
 
     def _look(self, node: Node) -> None:
-        is_told = all(one.node_id != GONE for one in node.listed)
-        is_there = GONE in node.machine.peers(NODES) or self._holds(node)
-        if is_told and is_there and not node.is_list_due:
+        is_notified = all(one.node_id != GONE for one in node.listed)
+        is_there = GONE in node.protocol.peers(NODES) or self._holds(node)
+        if is_notified and is_there and not node.is_list_due:
             self.seen.append(node.name)
 
 
@@ -84,14 +86,14 @@ def test_a_side_without_managers_learns_of_it_by_its_sessions(seed: int) -> None
     world = World(seed)
     net = world.net
     net.split(["n3", "n4", GONE])
-    net.untold |= {"n3", "n4"}
+    net.disconnected |= {"n3", "n4"}
     net.run(world.rng.uniform(0.0, 20.0))
     net.remove(GONE)
     world.restart("n3")
     world.restart(GONE)
     net.run(world.rng.uniform(5.0, 20.0))
-    assert net.states("n4")[GONE] is State.ALIVE  # nobody has told it
+    assert net.states("n4")[GONE] is MemberState.ALIVE  # nobody has told it
     net.heal()
-    net.untold.clear()
-    net.tell()
+    net.disconnected.clear()
+    net.distribute_members()
     world.check_gone(60)

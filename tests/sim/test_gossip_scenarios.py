@@ -18,7 +18,7 @@ def test_delete_that_overtakes_its_create_is_final(seed: int) -> None:
     back: set[str] = set()
 
     def check(node: Node) -> None:
-        if node.name in gone and node.machine.holds("net", "n1", "key"):
+        if node.name in gone and node.protocol.holds("net", "n1", "key"):
             back.add(node.name)
 
     net.publish("n1", "net", "key", b"v")
@@ -29,7 +29,7 @@ def test_delete_that_overtakes_its_create_is_final(seed: int) -> None:
     net.on_step = check
     net.run(4)
 
-    assert not any(net.machine(name).holds("net", "n1", "key") for name in net.nodes)
+    assert not any(net.protocol(name).holds("net", "n1", "key") for name in net.nodes)
     assert not back
 
 
@@ -39,7 +39,7 @@ def test_slow_node_is_not_declared_dead(seed: int) -> None:
     net.nodes["n3"].service_s = 0.05
     net.run(60)
 
-    assert sum(node.machine.counters.deaths for node in net.up) == 0
+    assert sum(node.protocol.counters.deaths for node in net.up) == 0
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -52,7 +52,7 @@ def test_node_that_blocks_in_turn_declares_nobody_dead(seed: int) -> None:
         net.run(net.rng.uniform(0.1, 1))
     net.run(10)
 
-    assert net.machine("n3").counters.deaths == 0
+    assert net.protocol("n3").counters.deaths == 0
     assert net.run(30, net.all_alive, every_s=0.1)
 
 
@@ -72,7 +72,7 @@ def test_clock_that_jumps_and_is_corrected_harms_nobody(seed: int) -> None:
     truth["n2", "after"] = b"4"
 
     assert net.run(10, lambda: all(net.seen(name, "net") == truth for name in net.nodes))
-    assert sum(node.machine.counters.deaths for node in net.up) == 0
+    assert sum(node.protocol.counters.deaths for node in net.up) == 0
     assert net.all_alive()
 
 
@@ -87,7 +87,7 @@ def test_join_of_a_network_with_ten_thousand_records_makes_no_storm(seed: int) -
             net.publish(name, "net", f"k{number}", b"v" * 20)
 
     def holds_all(name: str) -> bool:
-        return all(net.machine(name).holds("net", owner, f"k{count - 1}") for owner in owners)
+        return all(net.protocol(name).holds("net", owner, f"k{count - 1}") for owner in owners)
 
     assert net.run(60, lambda: all(map(holds_all, owners)), every_s=0.2)
     net.run(20)
@@ -96,5 +96,5 @@ def test_join_of_a_network_with_ten_thousand_records_makes_no_storm(seed: int) -
 
     assert net.run(30, lambda: holds_all("n5"), every_s=0.1)
     net.run(5)
-    assert len(net.machine("n5").records("net")) == count * len(owners)
+    assert len(net.protocol("n5").records("net")) == count * len(owners)
     assert sum(net.sent.values()) < 400  # a storm: thousands

@@ -10,12 +10,12 @@ from gossip.core import GossipConfig
 from gossip.messages import Suspect
 from gossip.simulation.network import SimNetwork
 from gossip.simulation.scenarios import cluster
-from tests.sim.gossip_liar import NAME
+from tests.sim.gossip_attacker import NAME
 from tests.sim.test_gossip_malicious import World
 
 
 def unresponsive(net: SimNetwork, observer: str) -> set[str]:
-    return {it.node_id for it in net.machine(observer).members() if it.is_unresponsive}
+    return {it.node_id for it in net.protocol(observer).members() if it.is_unresponsive}
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -41,9 +41,9 @@ def test_false_accusations_make_no_member_unresponsive(seed: int) -> None:
     world = World(seed)
     for _ in range(40):
         for victim in world.honest:
-            accusation = Suspect(victim.name, victim.machine.introduction[1], NAME)
+            suspect = Suspect(victim.name, victim.protocol.identity[1], NAME)
             for node in world.honest:
-                world.liar.say(node.name, accusation)
+                world.attacker.send(node.name, suspect)
         world.net.run(0.1)
         assert all(unresponsive(world.net, node.name) <= {NAME} for node in world.honest)
 

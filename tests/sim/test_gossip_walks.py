@@ -29,7 +29,7 @@ from gossip.simulation.hosts import Node
 from gossip.simulation.network import SimNetwork
 from gossip.views import Event, MemberChanged, RecordsChanged
 from tests.datadriven import run_file
-from tests.sim.gossip_network import opened
+from tests.sim.gossip_network import decrypt_packet
 
 _FILES = sorted((Path(__file__).parent / "testdata").glob("*.txt"))
 _LATENCY_S = 0.001
@@ -54,7 +54,9 @@ class _Recorded(SimNetwork):
         self._numbers: defaultdict[int, int] = defaultdict(count(1).__next__)
         """Short names of random numbers."""
         latency_s, list_delay_s = (_LATENCY_S, _LATENCY_S), (_LIST_S, _LIST_S)
-        super().__init__(size, seed=1, latency_s=latency_s, list_delay_s=list_delay_s, is_met=True)
+        super().__init__(
+            size, seed=1, latency_s=latency_s, list_delay_s=list_delay_s, skip_handshakes=True
+        )
         for name in self.nodes:
             self.attach(name, scope)
         self.run(10)
@@ -74,27 +76,27 @@ class _Recorded(SimNetwork):
             self._seen[node.name] = records
 
     def _send(self, node: Node, data: bytes, address: Address) -> None:
-        sender, receiver, messages = opened(self, data)
+        sender, receiver, messages = decrypt_packet(self, data)
         other = self._by_address[address]
-        told = "; ".join(self._text(m) for m in messages if type(m).__name__ in self.kinds)
-        if told:
-            passed_on = f" (from {sender})" if sender != node.name else ""
-            passed_on += f" (for {receiver})" if receiver != other.name else ""
+        received = "; ".join(self._text(m) for m in messages if type(m).__name__ in self.kinds)
+        if received:
+            forwarded = f" (from {sender})" if sender != node.name else ""
+            forwarded += f" (for {receiver})" if receiver != other.name else ""
             lost = "" if self._passes(node, other) else "  (lost)"
-            self.write(f"{node.name} -> {other.name}{passed_on}  {told}{lost}")
+            self.write(f"{node.name} -> {other.name}{forwarded}  {received}{lost}")
         super()._send(node, data, address)
 
     def _text(self, message: Message) -> str:
         match message:
-            case Hello(question=question, answer=answer):
-                said = {"question": question, "answer": answer}
-                text = ", ".join(f"{k} {self._numbers[n]}" for k, n in said.items() if n)
+            case Hello(challenge=challenge, response=response):
+                batch = {"question": challenge, "answer": response}
+                text = ", ".join(f"{k} {self._numbers[n]}" for k, n in batch.items() if n)
             case Ping(sequence) | Ack(sequence) | Nack(sequence):
                 text = str(self._numbers[sequence])
             case PingRequest(packet=packet, target=target):
-                text = f"to {target}: {self._text(opened(self, packet)[2][0])}"
-            case Suspect(subject=subject, accuser=accuser):
-                text = f"of {subject} by {accuser}"
+                text = f"to {target}: {self._text(decrypt_packet(self, packet)[2][0])}"
+            case Suspect(subject=subject, reporter=reporter):
+                text = f"of {subject} by {reporter}"
             case Update(scope=scope, owner=owner, record=record):
                 text = f"{scope}: {owner} {record.key}={(record.value or b'').decode()}"
             case Digest(scope=scope, stage=stage, entries=entries):

@@ -74,7 +74,7 @@ class GossipRoutes:
 
 
 def _member(view: MemberView, local: LocalGossip) -> Json:
-    ends_at, source = view.suspicion_ends_at, view.accuser or view.node_id
+    ends_at, source = view.suspicion_ends_at, view.reporter or view.node_id
     return {
         "ID": view.node_id,
         "Name": local.names.get(view.node_id, ""),
@@ -86,7 +86,7 @@ def _member(view: MemberView, local: LocalGossip) -> Json:
         "SuspicionEnds": None if ends_at is None else timestamp(local.peer.unix_s(ends_at)),
         "Address": f"{view.address}:{view.port}",
         "DataAddress": view.data_address,
-        "Life": f"{view.life:016x}",
+        "Life": f"{view.incarnation:016x}",
         "RoundTripSeconds": view.round_trip_s,
         "RelayOnly": view.is_relay_only,
     }
@@ -98,7 +98,7 @@ def _log(view: LogView, local: LocalGossip) -> Json:
         "ScopeName": local.names.get(view.scope, view.scope),
         "Owner": view.owner,
         "OwnerName": local.names.get(view.owner, ""),
-        "Life": f"{view.life:016x}",
+        "Life": f"{view.incarnation:016x}",
         "Attachment": view.attachment,
         "Version": view.version,
         "CollectedVersion": view.gc,

@@ -20,7 +20,7 @@ from cluster.model.logs import LogOptions, LogStream
 from cluster.model.node import NodeState, node_name
 from cluster.model.task import Task, TaskState
 from cluster.runtime.base import LogLine
-from gossip.messages import State
+from gossip.messages import MemberState
 
 WATCH_PERIOD_S = 1.0
 """Maximum time until a follower detects that this node has left the cluster."""
@@ -35,7 +35,7 @@ def unavailable_nodes(backend: StoreLocalAndRemote) -> dict[NodeId, str]:
     """Return the nodes whose logs cannot be fetched, each with a reason such as `w1 is down`."""
     gossip = backend.gossip()
     members = () if gossip is None else gossip.peer.members()
-    dead = {member.node_id for member in members if member.state is State.DEAD}
+    dead = {member.node_id for member in members if member.state is MemberState.DEAD}
     found: dict[NodeId, str] = {}
     for node in backend.snapshot().nodes.values():
         if node.state in (NodeState.DOWN, NodeState.DISCONNECTED):

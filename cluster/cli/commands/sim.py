@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from cluster.client.errors import EXIT_ERROR
-from gossip.simulation.scenarios import SCENARIOS, play
+from gossip.simulation.scenarios import SCENARIOS, run_scenario
 
 _NODES_MAX = 2000
 
@@ -42,9 +42,9 @@ def sim(scenario: str | None, *, is_list: bool, seed: int, nodes: int | None) ->
             click.echo(f"{name:10} {entry.nodes:3} nodes  {entry.summary}")
         return
     click.echo(f"{scenario}: {SCENARIOS[scenario].summary}")
-    outcome = play(scenario, seed=seed, nodes=nodes)
-    for fact, figure in outcome.facts:
-        click.echo(f"  {fact}: {figure}")
+    outcome = run_scenario(scenario, seed=seed, nodes=nodes)
+    for label, value in outcome.measurements:
+        click.echo(f"  {label}: {value}")
     click.echo(f"  seed {seed}, {outcome.nodes} nodes, trace {outcome.trace}")
-    if outcome.is_late:
+    if outcome.is_timed_out:
         raise SystemExit(EXIT_ERROR)

@@ -140,7 +140,7 @@ class SessionServer:
         self._liveness = LivenessTable()
         self._reporter = LivenessReporter(self._liveness, forward, self._wake_all)
         self._statuses = StatusBatcher(propose)
-        self._descriptions = TokenBuckets(rate=DESCRIPTIONS_PER_S, most=DESCRIPTIONS_BURST)
+        self._descriptions = TokenBuckets(rate=DESCRIPTIONS_PER_S, burst=DESCRIPTIONS_BURST)
         self._begun = self._malformed = self._silent = self._sent = 0
 
     async def run(self) -> None:

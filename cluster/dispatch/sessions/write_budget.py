@@ -20,7 +20,7 @@ class WriteBudget:
     """One token bucket per node. Writes are delayed, never dropped."""
 
     def __init__(self) -> None:
-        self._buckets = TokenBuckets(rate=BYTES_PER_S, most=BURST_BYTES)
+        self._buckets = TokenBuckets(rate=BYTES_PER_S, burst=BURST_BYTES)
         self._locks = WeakValueDictionary[NodeId, asyncio.Lock]()
 
     def lock(self, node: NodeId) -> asyncio.Lock:

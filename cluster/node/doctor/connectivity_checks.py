@@ -27,7 +27,7 @@ from cluster.node.member.cluster_member import ClusterMember
 from dataplane.driver import PathMtus
 from dataplane.kernel import tailscale
 from dataplane.kernel.netns import run_in_namespace
-from gossip.peer import MemberView, State
+from gossip.peer import MemberState, MemberView
 
 CheckResult = tuple[str, Severity, str]
 """The check name, severity and text of a `Finding`."""
@@ -77,7 +77,7 @@ async def check_cluster(
         found.append(Finding(hostname, "managers", Severity.ERROR, text))
     others = [node for node in agent.info.nodes if node.id != member.record.node]
     views = {} if agent.peer is None else {view.node_id: view for view in agent.peer.members()}
-    alive = {n.id: n for n in others if n.id in views and views[n.id].state is State.ALIVE}
+    alive = {n.id: n for n in others if n.id in views and views[n.id].state is MemberState.ALIVE}
     pool = IPv4Network(agent.info.gateway_pool)
     blocked = await asyncio.to_thread(
         run_in_namespace, namespace, lambda: tailscale.find_conflicts(pool)
@@ -135,13 +135,13 @@ def diagnose_clock(ahead_s: float) -> CheckResult:
 def diagnose_member(node: NodeInfo, view: MemberView | None) -> CheckResult:
     """Return the check result for a node's gossip state; `view` is None if it was never seen."""
     hint = _firewall_hint("udp", node.gossip_port)
-    if view is None or view.state in (State.DEAD, State.LEFT):
+    if view is None or view.state in (MemberState.DEAD, MemberState.LEFT):
         text = (
             "does not respond to gossip. Start that host or its daemon (`hivewire daemon`), and "
             f"{hint}"
         )
         return "gossip", Severity.ERROR, text
-    if view.state is State.SUSPECT:
+    if view.state is MemberState.SUSPECT:
         return "gossip", Severity.WARNING, "has not responded to gossip for several seconds"
     if view.is_relay_only:
         text = f"responds to other nodes, but not directly to this one. On both hosts, {hint}"

@@ -54,7 +54,7 @@ from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.names import RESOLVER_LISTENER
 from dataplane.kernel.uplink import own_addresses
 from dataplane.plan import NodePlan
-from gossip.peer import Peer, PeerStats, State
+from gossip.peer import MemberState, Peer, PeerStats
 
 logger = logging.getLogger(__name__)
 
@@ -254,7 +254,7 @@ class Agent:
         """Return the nodes that gossip has declared dead."""
         if self.peer is None:
             return frozenset()
-        gone = (State.DEAD, State.LEFT)
+        gone = (MemberState.DEAD, MemberState.LEFT)
         return frozenset(NodeId(m.node_id) for m in self.peer.members() if m.state in gone)
 
     def unseen_nodes(self) -> frozenset[NodeId]:
@@ -426,7 +426,7 @@ class Agent:
         """Pass the cluster information to gossip and the worker."""
         if self.peer is None or self.worker is None:
             return
-        self.peer.set_list(gossip_keys.member_entries(info))
+        self.peer.set_members(gossip_keys.member_entries(info))
         self.info = info
         self.worker.set_cluster_info(info)
 

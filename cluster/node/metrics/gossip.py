@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from cluster.api.backend.exposition import Histogram, Metric, MetricKind
 from gossip.peer import PeerStats
-from gossip.views import LAG_BOUNDS_S, Counters, Lags
+from gossip.views import LAG_BOUNDS_S, Counters, LagHistogram
 
 
 def _counters(stats: PeerStats) -> Counters:
-    return stats.machine.counters
+    return stats.protocol.counters
 
 
-def _histogram(lags: Lags) -> Histogram:
+def _histogram(lags: LagHistogram) -> Histogram:
     return Histogram(LAG_BOUNDS_S, tuple(lags.counts), lags.total_s)
 
 
@@ -20,7 +20,7 @@ def _bad_packets(stats: PeerStats) -> dict[str, float]:
     return {
         "malformed": c.malformed,
         "unauthentic": c.unauthentic,
-        "stranger": c.strangers,
+        "stranger": c.unknown_senders,
         "replayed": c.replayed,
     }
 
@@ -39,10 +39,10 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
         "hivewire_gossip_members",
         "Gossip members by state, including this node.",
         lambda s: {
-            "alive": s.machine.alive,
-            "suspect": s.machine.suspect,
-            "dead": s.machine.dead,
-            "left": s.machine.left,
+            "alive": s.protocol.alive,
+            "suspect": s.protocol.suspect,
+            "dead": s.protocol.dead,
+            "left": s.protocol.left,
         },
         ("state",),
     ),
@@ -51,14 +51,14 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
         "hivewire_gossip_members_relay_only",
         "Members that respond only to indirect probes, which indicates a wrong address or a "
         "blocked network path.",
-        lambda s: s.machine.relay_only,
+        lambda s: s.protocol.relay_only,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_gossip_health_score",
         "Local health score of this node (Lifeguard), from 0 (healthy) to 7 (overloaded or "
         "isolated).",
-        lambda s: s.machine.health,
+        lambda s: s.protocol.health,
     ),
     Metric(
         MetricKind.COUNTER,
@@ -146,7 +146,7 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
         lambda s: {
             "made": _counters(s).signed,
             "checked": _counters(s).checked,
-            "put_off": _counters(s).checks_put_off,
+            "put_off": _counters(s).checks_deferred,
         },
         ("operation",),
     ),
@@ -155,7 +155,7 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
         "hivewire_gossip_responses_deferred_total",
         "Gossip responses withheld because a member or host exceeded its rate limit. Anti-entropy "
         "sends the data later.",
-        lambda s: _counters(s).answers_put_off,
+        lambda s: _counters(s).responses_deferred,
     ),
     Metric(
         MetricKind.COUNTER,
@@ -176,20 +176,20 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
         MetricKind.COUNTER,
         "hivewire_gossip_socket_errors_total",
         "Send and receive errors on the gossip UDP socket.",
-        lambda s: {"send": s.shell.send_errors, "receive": s.shell.receive_errors},
+        lambda s: {"send": s.transport.send_errors, "receive": s.transport.receive_errors},
         ("direction",),
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_gossip_queue_length",
         "Gossip updates waiting to be broadcast.",
-        lambda s: s.machine.queued,
+        lambda s: s.protocol.queued,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_queue_dropped_total",
         "Gossip updates dropped because the queue was full. Anti-entropy delivers them later.",
-        lambda s: s.machine.queue_dropped,
+        lambda s: s.protocol.queue_dropped,
     ),
     Metric(
         MetricKind.COUNTER,
@@ -201,13 +201,13 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
         MetricKind.GAUGE,
         "hivewire_gossip_scopes",
         "Gossip scopes (one per network) that this node has joined.",
-        lambda s: s.machine.scopes,
+        lambda s: s.protocol.scopes,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_gossip_records",
         "Gossip records stored on this node, including deleted and hidden ones.",
-        lambda s: s.machine.records,
+        lambda s: s.protocol.records,
     ),
     Metric(
         MetricKind.COUNTER,
@@ -280,7 +280,7 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
         MetricKind.COUNTER,
         "hivewire_gossip_streams_total",
         "Gossip TLS streams that this node opened (`out`) or accepted (`in`).",
-        lambda s: {"out": _counters(s).streams_out, "in": s.shell.streams_in},
+        lambda s: {"out": _counters(s).streams_out, "in": s.transport.streams_in},
         ("direction",),
     ),
     Metric(
@@ -291,10 +291,10 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
         "handshake failure on an inbound stream), `astray` (a different node answered).",
         lambda s: {
             "failed": _counters(s).streams_failed,
-            "refused": s.shell.streams_refused,
-            "shed": s.shell.streams_shed,
-            "broken": s.shell.streams_broken,
-            "astray": s.shell.streams_astray,
+            "refused": s.transport.streams_refused,
+            "shed": s.transport.streams_shed,
+            "broken": s.transport.streams_broken,
+            "astray": s.transport.streams_wrong_peer,
         },
         ("reason",),
     ),

@@ -34,7 +34,7 @@ class RateLimitedLog(logging.Filter):
     def __init__(self, clock: Callable[[], float]) -> None:
         super().__init__()
         self._clock = clock
-        self._budget = TokenBucket(rate=LINES_PER_S, most=LINES)
+        self._budget = TokenBucket(rate=LINES_PER_S, burst=LINES)
         self._suppressed = 0
 
     def filter(self, record: logging.LogRecord) -> bool:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from cluster.agent.publisher import Gossip
 from cluster.model.ids import NodeId
-from gossip.messages import InvalidError, State
+from gossip.messages import InvalidError, MemberState
 from gossip.views import LogView, MemberView, RecordView
 
 
@@ -16,7 +16,7 @@ class Ether:
     """What everybody said."""
 
     def __init__(self, *nodes: NodeId) -> None:
-        self.states = dict.fromkeys(nodes, State.ALIVE)
+        self.states = dict.fromkeys(nodes, MemberState.ALIVE)
         self.records: dict[tuple[str, NodeId], dict[str, bytes]] = {}
         """(scope, owner) -> key -> value."""
         self.partial: set[tuple[str, NodeId]] = set()
@@ -33,7 +33,7 @@ class Ether:
             said[key] = value
         self.wake()
 
-    def set_state(self, node: NodeId, state: State | None) -> None:
+    def set_state(self, node: NodeId, state: MemberState | None) -> None:
         """Let everyone believe this of `node`; None: nobody knows it."""
         self.states.pop(node, None)
         if state is not None:
@@ -86,7 +86,8 @@ class EtherPeer:
         return [
             RecordView(owner, key, 0, value)
             for (where, owner), said in sorted(self._ether.records.items())
-            if where == scope and self._ether.states.get(owner, State.DEAD) <= State.SUSPECT
+            if where == scope
+            and self._ether.states.get(owner, MemberState.DEAD) <= MemberState.SUSPECT
             for key, value in sorted(said.items())
         ]
 
@@ -95,7 +96,7 @@ class EtherPeer:
             LogView(
                 scope,
                 owner,
-                life=1,
+                incarnation=1,
                 attachment=1,
                 version=-1 if (scope, owner) in self._ether.partial else 0,
                 gc=0,

@@ -20,7 +20,7 @@ from cluster.model.node import NodeState
 from cluster.model.service import EndpointMode
 from cluster.model.task import Task, TaskState, is_ended
 from dataplane.plan import Protocol
-from gossip.messages import State
+from gossip.messages import MemberState
 from tests.unit.agent.bench import Bench, wait_until
 from tests.unit.agent.ether import Ether
 from tests.unit.agent.objects import (
@@ -121,10 +121,10 @@ async def test_partition_hides_and_healing_restores(tmp_path: Path) -> None:
         await wait_until(lambda: len(backends(nodes[A])) == 2)
         before = nodes[A].driver.plan
         for _ in range(3):
-            nodes[A].ether.set_state(B, State.DEAD)
+            nodes[A].ether.set_state(B, MemberState.DEAD)
             await wait_until(lambda: backends(nodes[A]) == {"10.0.1.11"})
             await asyncio.sleep(30)
-            nodes[A].ether.set_state(B, State.ALIVE)
+            nodes[A].ether.set_state(B, MemberState.ALIVE)
             await wait_until(lambda: nodes[A].driver.plan == before)
 
 
@@ -173,7 +173,9 @@ def _disturb(
             chosen = [t.slot for t in wanted.tasks.values() if rng.random() < 0.3]
             wanted = desire(wanted, S.SHUTDOWN, *chosen)
         case _:
-            bench.ether.set_state(B, rng.choice([State.ALIVE, State.SUSPECT, State.DEAD]))
+            bench.ether.set_state(
+                B, rng.choice([MemberState.ALIVE, MemberState.SUSPECT, MemberState.DEAD])
+            )
     worker.set_assignment(wanted)
     return wanted
 
@@ -232,7 +234,7 @@ async def test_restarting_peer_loses_traffic_after_two_minutes_without_managers(
             replace(it, state=NodeState.DISCONNECTED) if it.id == B else it for it in info().nodes
         )
         first.set_cluster_info(replace(info(), nodes=tuple(peers)))
-        nodes[A].ether.set_state(B, State.DEAD)
+        nodes[A].ether.set_state(B, MemberState.DEAD)
         await asyncio.sleep(119)
         assert len(backends(nodes[A])) == 2
         await asyncio.sleep(2)
@@ -268,10 +270,10 @@ async def test_routes_stay_while_a_returning_daemons_records_are_in_transit(tmp_
     ether = nodes[A].ether
     async with AsyncExitStack() as stack:
         await serve_on_both(nodes, stack)
-        ether.set_state(B, State.DEAD)
+        ether.set_state(B, MemberState.DEAD)
         await asyncio.sleep(20)
         ether.records = {key: it for key, it in ether.records.items() if B not in key}
-        ether.set_state(B, State.ALIVE)
+        ether.set_state(B, MemberState.ALIVE)
         await asyncio.sleep(1)
         assert reaches(nodes[A], 1)
         await wait_until(partial(reaches, nodes[A], 0))
@@ -286,7 +288,7 @@ async def test_overlapping_planned_restarts_keep_traffic(tmp_path: Path) -> None
             replace(it, state=NodeState.DISCONNECTED) if it.id == B else it for it in info().nodes
         )
         worker.set_cluster_info(replace(info(), nodes=tuple(listed)))
-        nodes[A].ether.set_state(B, State.DEAD)
+        nodes[A].ether.set_state(B, MemberState.DEAD)
         await asyncio.sleep(20)
     nodes[A].ether.set_state(B, None)
     async with nodes[A].worker():

@@ -28,7 +28,7 @@ from cluster.model.task import TaskState, TaskStatus
 from cluster.runtime.base import RunSpec, ignore
 from dataplane.addressing import Address
 from dataplane.plan import NodePlan, Protocol
-from gossip.messages import State
+from gossip.messages import MemberState
 from tests.fakes.runtime import MemoryRuntime
 from tests.unit.agent.bench import Bench, wait_until
 from tests.unit.agent.objects import (
@@ -244,14 +244,16 @@ async def test_drain_does_not_wait_for_the_dead(tmp_path: Path) -> None:
         await wait_until(lambda: phase_of(bench) is Phase.SERVING)
         worker.set_assignment(desire(tasks, S.SHUTDOWN, 1))
         await asyncio.sleep(0.3)
-        bench.ether.set_state(B, State.DEAD)
+        bench.ether.set_state(B, MemberState.DEAD)
         took_s = await wait_until(lambda: S.SHUTDOWN in bench.states(ONE.id))
         assert took_s < 0.2
 
 
 @virtual
-@pytest.mark.parametrize("fate", [State.DEAD, State.ALIVE])
-async def test_drain_waits_until_a_suspect_is_dead_or_back(tmp_path: Path, fate: State) -> None:
+@pytest.mark.parametrize("fate", [MemberState.DEAD, MemberState.ALIVE])
+async def test_drain_waits_until_a_suspect_is_dead_or_back(
+    tmp_path: Path, fate: MemberState
+) -> None:
     """Its daemon may be on its way back, and its kernel forwards meanwhile as it was told last."""
     bench = Bench(tmp_path, B)
     bench.ether.say(B, NET, APPLIED_KEY, encode_applied([]))
@@ -262,12 +264,12 @@ async def test_drain_waits_until_a_suspect_is_dead_or_back(tmp_path: Path, fate:
         await wait_until(lambda: phase_of(bench) is Phase.SERVING)
         worker.set_assignment(desire(tasks, S.SHUTDOWN, 1))
         await asyncio.sleep(0.3)
-        bench.ether.set_state(B, State.SUSPECT)
+        bench.ether.set_state(B, MemberState.SUSPECT)
         await asyncio.sleep(3.0)
         assert phase_of(bench) is Phase.DRAINING
         assert S.SHUTDOWN not in bench.states(ONE.id)
         bench.ether.set_state(B, fate)
-        if fate is State.ALIVE:
+        if fate is MemberState.ALIVE:
             bench.ether.say(B, NET, APPLIED_KEY, None)  # its new daemon has yet to be heard
             await asyncio.sleep(0.5)
             assert S.SHUTDOWN not in bench.states(ONE.id)
@@ -281,7 +283,7 @@ async def test_drain_waits_until_a_suspect_is_dead_or_back(tmp_path: Path, fate:
 async def test_drain_does_not_wait_for_ever_for_a_suspect(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B)
     bench.ether.say(B, NET, APPLIED_KEY, encode_applied([]))
-    bench.ether.set_state(B, State.SUSPECT)
+    bench.ether.set_state(B, MemberState.SUSPECT)
     tasks = assignment(ONE)
     async with bench.worker() as worker:
         worker.set_cluster_info(info())
@@ -457,7 +459,7 @@ async def test_running_tasks_survive_the_daemon(tmp_path: Path) -> None:
         assert worker.stats().adopted == 1
         await asyncio.sleep(20)
         assert {p.networks for p in bench.driver.plans} == {plan.networks}
-        bench.ether.set_state(B, State.ALIVE)
+        bench.ether.set_state(B, MemberState.ALIVE)
         await asyncio.sleep(20)
         assert {p.networks for p in bench.driver.plans} == {plan.networks}
         bench.runtime.finish(ONE.id, 0)
@@ -487,7 +489,7 @@ async def test_first_plan_is_no_older_than_what_the_kernel_has(tmp_path: Path) -
         assert bench.driver.plans == []
         assert bench.named[0].networks[0].names, "names are answered meanwhile, as remembered"
         bench.ether.partial.add((NET, B))  # the newest of its records come first
-        bench.ether.set_state(B, State.ALIVE)
+        bench.ether.set_state(B, MemberState.ALIVE)
         await asyncio.sleep(0.5)
         assert bench.driver.plans == []
         bench.ether.partial.clear()
@@ -663,12 +665,12 @@ async def test_nodes_that_die_and_return(tmp_path: Path) -> None:
         await wait_until(lambda: bench.driver.plan.networks and bench.driver.plan.peers)
         before = bench.driver.plan.networks[0].remotes
         assert before
-        bench.ether.set_state(B, State.DEAD)
+        bench.ether.set_state(B, MemberState.DEAD)
         await wait_until(lambda: not bench.driver.plan.networks[0].remotes)
         assert bench.driver.plan.peers == ()
-        bench.ether.set_state(B, State.ALIVE)
+        bench.ether.set_state(B, MemberState.ALIVE)
         await wait_until(lambda: bench.driver.plan.networks[0].remotes == before)
-        bench.ether.set_state(B, State.SUSPECT)
+        bench.ether.set_state(B, MemberState.SUSPECT)
         await asyncio.sleep(1)
         assert bench.driver.plan.networks[0].remotes == before
 
@@ -685,7 +687,7 @@ async def test_the_way_to_a_dead_daemons_node_stays_open_while_its_host_lives(
         worker.set_cluster_info(info())
         worker.set_assignment(assignment(ONE))
         await wait_until(lambda: len(backends(bench)) == 2)
-        bench.ether.set_state(B, State.DEAD)
+        bench.ether.set_state(B, MemberState.DEAD)
         await wait_until(lambda: len(backends(bench)) == 1)
         await asyncio.sleep(60)
         assert [r.address for r in bench.driver.plan.networks[0].remotes] == [two.address]
@@ -694,12 +696,12 @@ async def test_the_way_to_a_dead_daemons_node_stays_open_while_its_host_lives(
         took_s = await wait_until(lambda: not bench.driver.plan.peers)
         assert took_s < 6.0
         assert bench.driver.plan.networks[0].remotes == ()
-        bench.ether.set_state(B, State.ALIVE)
+        bench.ether.set_state(B, MemberState.ALIVE)
         await wait_until(lambda: len(backends(bench)) == 2)
         bench.hosts_answer = True
-        bench.ether.set_state(B, State.DEAD)
+        bench.ether.set_state(B, MemberState.DEAD)
         await asyncio.sleep(1)
-        bench.ether.set_state(B, State.LEFT)
+        bench.ether.set_state(B, MemberState.LEFT)
         took_s = await wait_until(lambda: not bench.driver.plan.peers)
         assert took_s < 0.1
 
@@ -719,14 +721,14 @@ async def test_a_node_that_loses_everybody_keeps_the_last_backends(tmp_path: Pat
         worker.set_cluster_info(info())
         worker.set_assignment(assignment())
         await wait_until(lambda: nodes() == [2, 3])
-        bench.ether.set_state(B, State.DEAD)
+        bench.ether.set_state(B, MemberState.DEAD)
         await wait_until(lambda: nodes() == [3] and len(bench.driver.plan.peers) == 1)
-        bench.ether.set_state(C, State.DEAD)
+        bench.ether.set_state(C, MemberState.DEAD)
         await wait_until(lambda: nodes() == [2, 3])
         await asyncio.sleep(60)
         assert nodes() == [2, 3]
         assert len(bench.driver.plan.peers) == 2
-        bench.ether.set_state(C, State.ALIVE)
+        bench.ether.set_state(C, MemberState.ALIVE)
         await wait_until(lambda: nodes() == [3])
 
 

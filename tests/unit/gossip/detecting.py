@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from gossip.core import Core, GossipConfig
-from gossip.keys import PacketCipher, read_envelope_untrusted
-from gossip.messages import Ack, Address, Message, Ping, PingRequest, State
+from gossip.keys import PacketCipher, parse_header_untrusted
+from gossip.messages import Ack, Address, MemberState, Message, Ping, PingRequest
 from gossip.outbox import Outbox
 from gossip.packets import unpack_untrusted
 from gossip.queues import Queues
@@ -26,14 +26,14 @@ def make_core(names: str, config: GossipConfig = CONFIG) -> Core:
     """Return what the parts of node `me` share; it has met the members `names`."""
     core = Core(
         node_id="me",
-        life=1,
+        incarnation=1,
         config=config,
         keys=MemoryKeys("me"),
         rng=Random(10),
         clock=HybridClock(0.0),
     )
-    core.members.set_list(listed(names), now=0.0)
-    core.members.meet(core.members.all())
+    core.members.set_members(listed(names), now=0.0)
+    core.members.mark_alive(core.members.all())
     return core
 
 
@@ -49,8 +49,8 @@ class Bench:
         core = self.core = make_core(names, config)
         self.timers = core.timers
         scopes = Scopes(core, lambda update: update, lambda _: None)
-        self._sealer = PacketCipher("me", "c", b"s" * 8)
-        self.outbox = Outbox(core, self._sealer, scopes, Queues())
+        self._packet_cipher = PacketCipher("me", "c", b"s" * 8)
+        self.outbox = Outbox(core, self._packet_cipher, scopes, Queues())
         self.suspicions = Suspicions(core, lambda name, now: self.deaths.append((name, now)))
         self.reachability = Reachability(
             config=config, on_change=lambda name, is_bad: self.paths.append((name, is_bad))
@@ -68,17 +68,17 @@ class Bench:
         self.failures.append(name)
         self.suspicions.add(name, "me", now=now)
 
-    def suspect(self, name: str, accuser: str = "me", *, now: float = 0.0) -> bool:
+    def suspect(self, name: str, reporter: str = "me", *, now: float = 0.0) -> bool:
         """Accuse a member."""
-        return self.suspicions.add(name, accuser, now=now)
+        return self.suspicions.add(name, reporter, now=now)
 
     def sent(self) -> list[tuple[Message, Address]]:
         """Return what was said since the last call."""
         found: list[tuple[Message, Address]] = []
         for data, to in self.outbox.drain():
-            member = self.core.members.by_tag(read_envelope_untrusted(data).receiver)
+            member = self.core.members.by_tag(parse_header_untrusted(data).receiver)
             assert member is not None
-            body = self._sealer.open_untrusted(data, self.core.cipher(member))
+            body = self._packet_cipher.decrypt_untrusted(data, self.core.cipher(member))
             found.extend((message, to) for message in unpack_untrusted(body))
         return found
 
@@ -103,12 +103,12 @@ class Bench:
 
     def ack(self, number: int, name: str, *, after_s: float = 0.01) -> None:
         """Let a member say that it heard a ping."""
-        self.prober.take_ack(Ack(number), self.core.members.known(name), now=self.now + after_s)
+        self.prober.handle_ack(Ack(number), self.core.members.known(name), now=self.now + after_s)
 
     def ack_through(self, request: PingRequest) -> None:
         """Let the target answer the ping that a helper has passed on."""
         target = self.core.members.known(request.target)
-        body = self._sealer.open_untrusted(request.packet, self.core.cipher(target))
+        body = self._packet_cipher.decrypt_untrusted(request.packet, self.core.cipher(target))
         (ping,) = unpack_untrusted(body)
         assert isinstance(ping, Ping)
         self.ack(ping.sequence, request.target, after_s=0.6)
@@ -123,6 +123,6 @@ class Bench:
         assert [dead for dead, _ in self.deaths] == [name]
         assert self.deaths[0][1] == pytest.approx(at)
 
-    def bury(self, name: str) -> None:
+    def mark_dead(self, name: str) -> None:
         """Let a member be dead."""
-        self.core.members.set_state(self.core.members.known(name), State.DEAD, now=0.0)
+        self.core.members.set_state(self.core.members.known(name), MemberState.DEAD, now=0.0)

@@ -23,7 +23,7 @@ def listed(names: Iterable[str]) -> list[MemberEntry]:
     return [MemberEntry(n, *address(n), "10.0.0.1", MemoryKeys(n).public) for n in names]
 
 
-def make_machine(
+def make_protocol(
     name: str,
     others: str = "",
     *,
@@ -33,7 +33,7 @@ def make_machine(
     unix_s: float = 0.0,
 ) -> GossipProtocol:
     """Return a machine that has started at time 0; `others`: who is listed with it."""
-    machine = GossipProtocol(
+    protocol = GossipProtocol(
         node_id=name,
         cluster_id=cluster_id,
         config=config or GossipConfig.lan(),
@@ -41,61 +41,61 @@ def make_machine(
         rng=Random(f"{name} {run}"),
         wall_offset_s=unix_s,
     )
-    machine.set_list(listed(others), now=0.0)
-    machine.start(address(name), "10.0.0.1", now=0.0)
-    return machine
+    protocol.set_members(listed(others), now=0.0)
+    protocol.start(address(name), "10.0.0.1", now=0.0)
+    return protocol
 
 
-def exchange(*machines: GossipProtocol, now: float = 0.0) -> int:
+def exchange(*protocols: GossipProtocol, now: float = 0.0) -> int:
     """Hand over packets until nobody has any; return how many there were."""
     count = 0
-    by_address = {address(name_of(machine)): machine for machine in machines}
+    by_address = {address(name_of(protocol)): protocol for protocol in protocols}
     for _ in range(20):
-        sent = [(m, d, a) for m in machines for d, a in m.datagrams_to_send()]
+        sent = [(m, d, a) for m in protocols for d, a in m.datagrams_to_send()]
         if not sent:
             break
-        for machine, data, destination in sent:
+        for protocol, data, destination in sent:
             if destination in by_address:
                 count += 1
-                source = address(name_of(machine))
+                source = address(name_of(protocol))
                 by_address[destination].receive_datagram(data, source, now=now)
     return count
 
 
-def meet(*machines: GossipProtocol, also: str = "", now: float = 0.0) -> None:
+def meet(*protocols: GossipProtocol, also: str = "", now: float = 0.0) -> None:
     """Let all machines know each other; `also`: who else is listed."""
-    names = [*map(name_of, machines), *also]
-    for machine in machines:
-        machine.set_list(listed(names), now=now)
+    names = [*map(name_of, protocols), *also]
+    for protocol in protocols:
+        protocol.set_members(listed(names), now=now)
     for _ in range(2):
-        for machine in machines:
-            machine.handle_timer(now=now)
-        exchange(*machines, now=now)
+        for protocol in protocols:
+            protocol.handle_timer(now=now)
+        exchange(*protocols, now=now)
 
 
-def run(*machines: GossipProtocol, start: float, end: float, is_lost: bool = False) -> None:
+def run(*protocols: GossipProtocol, start: float, end: float, is_lost: bool = False) -> None:
     """Let time pass, in steps of 10 ms; `is_lost`: nothing arrives."""
     for step in range(round((end - start) * 100)):
         now = start + step / 100
-        for machine in machines:
-            if machine.next_timer() <= now:
-                machine.handle_timer(now=now)
+        for protocol in protocols:
+            if protocol.next_timer() <= now:
+                protocol.handle_timer(now=now)
             if is_lost:
-                machine.datagrams_to_send()
-        exchange(*machines, now=now)
+                protocol.datagrams_to_send()
+        exchange(*protocols, now=now)
 
 
-def name_of(machine: GossipProtocol) -> str:
+def name_of(protocol: GossipProtocol) -> str:
     """Return a machine's node id."""
-    return machine.introduction[0]
+    return protocol.identity[0]
 
 
-def member(machine: GossipProtocol, name: str) -> MemberView | None:
+def member(protocol: GossipProtocol, name: str) -> MemberView | None:
     """Return what a machine believes of a member; None if they have not met."""
-    return next((view for view in machine.members() if view.node_id == name), None)
+    return next((view for view in protocol.members() if view.node_id == name), None)
 
 
-def records(machine: GossipProtocol, scope: str) -> dict[tuple[str, str], bytes]:
+def records(protocol: GossipProtocol, scope: str) -> dict[tuple[str, str], bytes]:
     """Return the records a machine sees."""
-    found: list[RecordView] = list(machine.records(scope))
+    found: list[RecordView] = list(protocol.records(scope))
     return {(view.owner, view.key): view.value for view in found}

@@ -18,7 +18,7 @@ from cluster.ca.files import CertificateDirectory, Credentials
 from cluster.ca.tls import TlsContexts, tls_contexts
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import Role
-from gossip.peer import Address, GossipConfig, MemberEntry, Peer, SecretKeys, State
+from gossip.peer import Address, GossipConfig, MemberEntry, MemberState, Peer, SecretKeys
 
 A, B, C, Z = (name * 25 for name in "abcz")
 CLUSTER = "c"
@@ -92,7 +92,7 @@ async def running(
             await peer.ready.wait()
         everybody = [*(listed(peer.node_id, address_of(peer)) for peer in peers), *also]
         for peer in peers:
-            peer.set_list(everybody)
+            peer.set_members(everybody)
         yield everybody
         for task in tasks:
             task.cancel()
@@ -126,7 +126,7 @@ async def wait_until_met(*peers: Peer) -> None:
     await wait_until(peers, lambda: all(len(states_of(peer)) == len(peers) for peer in peers))
 
 
-def states_of(peer: Peer) -> dict[str, State]:
+def states_of(peer: Peer) -> dict[str, MemberState]:
     """Return what a peer believes of others and itself."""
     return {view.node_id: view.state for view in peer.members()}
 

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from gossip.core import GossipConfig
-from gossip.keys import SecretKeys, node_tag, read_envelope_untrusted
+from gossip.keys import SecretKeys, node_tag, parse_header_untrusted
 from gossip.members import MemberEntry
 from gossip.protocol import GossipProtocol
 from tests.unit.gossip.pair import address, exchange, member, name_of, records, run
@@ -25,22 +25,22 @@ LOW_ORDER = [
 
 
 def start(name: str, *extra: MemberEntry, boot: int = 1) -> GossipProtocol:
-    machine = GossipProtocol(
+    protocol = GossipProtocol(
         node_id=name,
         cluster_id="c",
         config=GossipConfig.lan(),
         keys=KEYS[name],
         rng=Random(f"{name} {boot}"),
     )
-    machine.set_list([NODES["a"], NODES["b"], *extra], now=0.0)
-    machine.start(address(name), "10.0.0.1", now=0.0)
-    machine.attach("net", now=0.0)
-    return machine
+    protocol.set_members([NODES["a"], NODES["b"], *extra], now=0.0)
+    protocol.start(address(name), "10.0.0.1", now=0.0)
+    protocol.attach("net", now=0.0)
+    return protocol
 
 
-def sent(machine: GossipProtocol, now: float) -> list[bytes]:
-    machine.handle_timer(now=now)
-    return [packet for packet, _ in machine.datagrams_to_send()]
+def sent(protocol: GossipProtocol, now: float) -> list[bytes]:
+    protocol.handle_timer(now=now)
+    return [packet for packet, _ in protocol.datagrams_to_send()]
 
 
 def deliver(sender: GossipProtocol, receiver: GossipProtocol, now: float) -> list[bytes]:
@@ -73,18 +73,18 @@ def test_restarted_node_rejoins_while_its_old_hello_is_replayed() -> None:
         b.handle_timer(now=now)
         exchange(a, b, now=now)
     assert records(a, "net") == {("b", "key"): b"new"}
-    assert a.counters.answers_put_off == 0
+    assert a.counters.responses_deferred == 0
 
 
 def test_recorded_packets_are_answered_at_most_once() -> None:
     packets = record(start("a"), start("b"))
     a = start("a", boot=2)
-    answers: list[int] = []
+    responses: list[int] = []
     for now in (1.0, 2.0):
         for packet in packets:
             a.receive_datagram(packet, ATTACKER, now=now)
-        answers.append(len(a.datagrams_to_send()))
-    assert answers[1] == 0
+        responses.append(len(a.datagrams_to_send()))
+    assert responses[1] == 0
 
 
 def test_replayed_handshake_does_not_redirect_traffic_to_another_port() -> None:
@@ -100,7 +100,7 @@ def test_withheld_answer_expires_although_the_challenge_is_repeated() -> None:
     deliver(a, b, 0.0)
     withheld = sent(b, 0.0)
     for now in range(1, 60):  # each change of the address makes `a` greet again
-        a.set_list([replace(NODES["b"], port=now)], now=now)
+        a.set_members([replace(NODES["b"], port=now)], now=now)
         assert sent(a, now)
     for packet in withheld:
         a.receive_datagram(packet, address("b"), now=60.0)
@@ -113,7 +113,7 @@ def test_reflected_packets_are_rejected() -> None:
     swapped = hello[:2] + node_tag("b") + node_tag("a") + hello[18:]
     for packet in (hello, swapped):
         a.receive_datagram(packet, address("b"), now=0.0)
-    assert (a.counters.strangers, a.counters.unauthentic) == (1, 1)
+    assert (a.counters.unknown_senders, a.counters.unauthentic) == (1, 1)
     assert not a.datagrams_to_send()
 
 
@@ -131,14 +131,14 @@ def test_copied_or_low_order_key_gains_nothing(public: bytes) -> None:
     assert member(a, "z") is None
     assert member(a, "b") is not None
     # A copied key gives two peers one cipher, so nonces must be unique across peers.
-    envelopes = [read_envelope_untrusted(packet) for packet in packets]
-    assert len({(it.salt, it.counter) for it in envelopes}) == len(packets)
+    headers = [parse_header_untrusted(packet) for packet in packets]
+    assert len({(it.salt, it.counter) for it in headers}) == len(packets)
 
 
 def test_removed_node_gets_no_answer() -> None:
     a, b = start("a"), start("b")
     record(a, b)
-    a.set_list([], now=3.0)
+    a.set_members([], now=3.0)
     a.datagrams_to_send()
     assert deliver(b, a, 4.0) + deliver(start("b", boot=2), a, 4.0)
     assert not sent(a, 5.0)

@@ -15,12 +15,12 @@ async def test_a_connection_that_is_served_is_not_closed_with_the_queue(*, has_b
     listener = socket.socket()
     listener.bind(("127.0.0.1", 0))
     listener.setblocking(False)
-    queue = AcceptQueue(listener, waiting_max=8, silent_s=1.0)
+    queue = AcceptQueue(listener, waiting_max=8, defer_accept_s=1.0)
     with socket.create_connection(listener.getsockname()) as client:
         client.send(b"hello")
         accepted, _ = await queue.accept()
         if has_begun:
-            queue.begin(accepted)
+            queue.claim(accepted)
         queue.close()
         assert (accepted.fileno() >= 0) == has_begun
         accepted.close()

@@ -11,21 +11,21 @@ from gossip.messages import (
     SCOPES_PER_OWNER_MAX,
     Delta,
     Digest,
+    DigestStage,
     Ping,
     PingRequest,
     Record,
-    Stage,
     Stamp,
     Update,
 )
 from gossip.protocol import GossipProtocol
 from gossip.queues import QUEUE_MAX
-from gossip.record_log import Log
+from gossip.record_log import RecordLog
 from gossip.signatures import head_of
 from tests.unit.gossip.insider import Insider
-from tests.unit.gossip.pair import exchange, listed, make_machine, meet, run
+from tests.unit.gossip.pair import exchange, listed, make_protocol, meet, run
 
-_ALL = Digest("net", Stage.COMPARE, 2**64 - 1)
+_ALL = Digest("net", DigestStage.COMPARE, 2**64 - 1)
 """Asks for everything there is."""
 _STAMP = Stamp(50, 0)
 
@@ -33,12 +33,12 @@ _STAMP = Stamp(50, 0)
 @pytest.fixture
 def a() -> GossipProtocol:
     """Return a node with much to tell."""
-    machine = make_machine("a", "z")
-    machine.attach("net", now=0.0)
+    protocol = make_protocol("a", "z")
+    protocol.attach("net", now=0.0)
     for number in range(1000):
-        machine.publish("net", f"k{number}", b"v" * 200, now=0.0)
-    machine.handle_timer(now=1.0)
-    return machine
+        protocol.publish("net", f"k{number}", b"v" * 200, now=0.0)
+    protocol.handle_timer(now=1.0)
+    return protocol
 
 
 @pytest.fixture
@@ -48,27 +48,27 @@ def z(a: GossipProtocol) -> Insider:
     return insider
 
 
-def _bytes_out(machine: GossipProtocol) -> int:
-    return sum(len(data) for data, _ in machine.datagrams_to_send())
+def _bytes_out(protocol: GossipProtocol) -> int:
+    return sum(len(data) for data, _ in protocol.datagrams_to_send())
 
 
 def test_many_questions_in_one_packet_are_not_all_answered(a: GossipProtocol, z: Insider) -> None:
     for _ in range(12):
-        z.tell(a, *[_ALL] * 100)
+        z.send(a, *[_ALL] * 100)
 
     assert _bytes_out(a) < 3_000_000
-    assert a.counters.answers_put_off > 500
+    assert a.counters.responses_deferred > 500
 
 
 def test_a_flood_of_questions_leaves_answers_for_others(a: GossipProtocol, z: Insider) -> None:
-    b = make_machine("b")
+    b = make_protocol("b")
     b.attach("net", now=0.0)
     meet(a, b, also="z", now=1.0)
     for _ in range(12):
-        z.tell(a, *[_ALL] * 100)
+        z.send(a, *[_ALL] * 100)
     a.datagrams_to_send()
     a.streams_to_send()
-    assert a.counters.answers_put_off > 500
+    assert a.counters.responses_deferred > 500
     run(a, b, start=1.0, end=4.0)
 
     assert "b" in [push.node_id for push in a.streams_to_send()]
@@ -77,7 +77,7 @@ def test_a_flood_of_questions_leaves_answers_for_others(a: GossipProtocol, z: In
 def test_whoever_asks_for_streams_gets_few(a: GossipProtocol, z: Insider) -> None:
     pushed = 0
     for _ in range(100):
-        z.tell(a, _ALL)
+        z.send(a, _ALL)
         for push in a.streams_to_send():
             a.stream_done(push.node_id, is_sent=True, now=1.0)
             pushed += 1
@@ -87,7 +87,7 @@ def test_whoever_asks_for_streams_gets_few(a: GossipProtocol, z: Insider) -> Non
 
 def test_hellos_are_not_all_answered(a: GossipProtocol, z: Insider) -> None:
     for _ in range(3000):
-        z.tell(a, z.hello(question=1))
+        z.send(a, z.hello(challenge=1))
         a.datagrams_to_send()
 
     assert 900 < a.counters.datagrams_out < 1100
@@ -95,7 +95,7 @@ def test_hellos_are_not_all_answered(a: GossipProtocol, z: Insider) -> None:
 
 def test_streams_carry_nothing_that_asks(a: GossipProtocol, z: Insider) -> None:
     a.datagrams_to_send()
-    assert z.tell_frame(a, *[_ALL] * 1000, Ping(1))
+    assert z.send_frame(a, *[_ALL] * 1000, Ping(1))
 
     assert a.datagrams_to_send() == []
 
@@ -105,7 +105,7 @@ def test_a_frame_of_one_delta_again_and_again_is_refused_before_it_is_looked_at(
 ) -> None:
     delta = Delta(NODES, "z", _STAMP, 0, 9, 0, (Record("s", 5, 0, b"", b"x" * 64),))
 
-    assert not z.tell_frame(a, *[delta] * 32_000)
+    assert not z.send_frame(a, *[delta] * 32_000)
     assert a.counters.malformed == 1
     assert a.counters.deltas_in == 0
 
@@ -118,13 +118,13 @@ def _forged(number: int) -> Delta:
 def test_one_frame_has_only_so_many_signatures_checked(a: GossipProtocol, z: Insider) -> None:
     before = a.counters.checked
 
-    assert z.tell_frame(a, *map(_forged, range(1, 2001)))
+    assert z.send_frame(a, *map(_forged, range(1, 2001)))
     assert a.counters.checked - before == 1000
-    assert a.counters.checks_put_off == 1000
-    assert z.tell_frame(a, _forged(1))
+    assert a.counters.checks_deferred == 1000
+    assert z.send_frame(a, _forged(1))
     assert a.counters.checked - before == 1001  # the next frame has its own
     for _ in range(10):
-        z.tell_frame(a, *map(_forged, range(1, 1001)))
+        z.send_frame(a, *map(_forged, range(1, 1001)))
     assert a.counters.checked - before == 8000 - 1000 - 1 + 1001  # but no more than this a second
 
 
@@ -134,37 +134,37 @@ def test_heads_cost_what_it_takes_to_look_at_the_log_that_is_held(
     """Each says that a log of thousands of records is another, of one."""
     records = [Record(f"s{n}", n, 0, None) for n in range(1, 4097)]
     head = z.signatures.sign_head(NODES, _STAMP, head_of(records, maximum=4096, gc=0, hlc=1))
-    assert z.tell_frame(a, Delta(NODES, "z", _STAMP, 0, 4096, 0, tuple(records), head))
+    assert z.send_frame(a, Delta(NODES, "z", _STAMP, 0, 4096, 0, tuple(records), head))
     assert [e.maximum for e in a.positions(NODES) if e.owner == "z"] == [4096]
-    said: list[Delta] = []
+    batch: list[Delta] = []
     for version in range(5000, 6000):
         other = head_of(records[:1], maximum=version, gc=0, hlc=2)
         other = z.signatures.sign_head(NODES, _STAMP, other)
-        said.append(Delta(NODES, "z", _STAMP, version, version, 0, (), other))
+        batch.append(Delta(NODES, "z", _STAMP, version, version, 0, (), other))
     before = a.counters.checked
 
-    assert z.tell_frame(a, *said)
+    assert z.send_frame(a, *batch)
     assert 0 < a.counters.checked - before < 150
 
 
 def test_hashes_that_differ_everywhere_cost_what_comparing_everybody_takes() -> None:
     names = [chr(number) for number in range(1000, 1500)]
-    a, z = make_machine("a"), Insider()
-    a.set_list([*listed(names), *listed("z")], now=0.0)
+    a, z = make_protocol("a"), Insider()
+    a.set_members([*listed(names), *listed("z")], now=0.0)
     z.meet(a)
     for _ in range(100):
-        z.tell(a, *[Digest(NODES, Stage.COMPARE, 0, b"x" * 512)] * 10)
+        z.send(a, *[Digest(NODES, DigestStage.COMPARE, 0, b"x" * 512)] * 10)
 
-    assert a.counters.answers_put_off > 500
+    assert a.counters.responses_deferred > 500
 
 
 def test_what_one_member_writes_is_bounded(a: GossipProtocol, z: Insider) -> None:
     """Its records, their bytes, the scopes it is attached to, and what is queued of it."""
     z.attach(a)
     for number in range(2, SCOPES_PER_OWNER_MAX + 100):
-        z.tell(a, z.write(f"s{number}", number, b"", scope=NODES), now=1.0 + number)
+        z.send(a, z.write(f"s{number}", number, b"", scope=NODES), now=1.0 + number)
     for number in range(1, 3000):
-        z.tell(a, z.write(f"k{number}", number, b"v" * 1024), now=500.0 + number)
+        z.send(a, z.write(f"k{number}", number, b"v" * 1024), now=500.0 + number)
     held = {log.scope: log for log in a.logs() if log.owner == "z"}
 
     assert held[NODES].records == SCOPES_PER_OWNER_MAX
@@ -175,7 +175,7 @@ def test_what_one_member_writes_is_bounded(a: GossipProtocol, z: Insider) -> Non
 
 
 def test_what_is_remembered_of_a_log_that_changes_all_the_time_is_bounded() -> None:
-    log = Log(_STAMP)
+    log = RecordLog(_STAMP)
     for version in range(1, 5000):
         log.set(Record("k", version, 0, b""))
         log.note(2 * version)
@@ -185,7 +185,7 @@ def test_what_is_remembered_of_a_log_that_changes_all_the_time_is_bounded() -> N
 
 
 def test_relayed_records_push_out_no_own_ones(a: GossipProtocol, z: Insider) -> None:
-    b = make_machine("b")
+    b = make_protocol("b")
     meet(a, b, also="z", now=1.0)
     z.attach(a)
     b.attach("net", now=1.0)
@@ -193,7 +193,7 @@ def test_relayed_records_push_out_no_own_ones(a: GossipProtocol, z: Insider) -> 
     a.publish("net", "own", b"1", now=5.0)
     for number in range(1, 5000):
         update: Update = z.write(f"k{number % 4000}", number, b"%d" % number)
-        z.tell(a, update, now=5.0 + number / 1e6)
+        z.send(a, update, now=5.0 + number / 1e6)
     for step in range(4):
         a.handle_timer(now=5.02 + step / 100)
         exchange(a, b, now=5.02 + step / 100)
@@ -203,9 +203,9 @@ def test_relayed_records_push_out_no_own_ones(a: GossipProtocol, z: Insider) -> 
 
 
 def test_help_for_one_member_is_bounded(a: GossipProtocol, z: Insider) -> None:
-    meet(a, make_machine("b"), also="z", now=1.0)
+    meet(a, make_protocol("b"), also="z", now=1.0)
     a.datagrams_to_send()
     for number in range(100):
-        z.tell(a, *[PingRequest(number, "b", b"junk")] * 20)
+        z.send(a, *[PingRequest(number, "b", b"junk")] * 20)
 
     assert sum(data == b"junk" for data, _ in a.datagrams_to_send()) == 64

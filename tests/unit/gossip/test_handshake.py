@@ -6,13 +6,13 @@ from itertools import pairwise
 
 import pytest
 
-from gossip.messages import Ack, Digest, Hello, Ping, PingRequest, Stage, State
+from gossip.messages import Ack, Digest, DigestStage, Hello, MemberState, Ping, PingRequest
 from gossip.protocol import GossipProtocol
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import (
     address,
     exchange,
-    make_machine,
+    make_protocol,
     meet,
     member,
     name_of,
@@ -23,8 +23,8 @@ from tests.unit.gossip.pair import (
 ELSEWHERE = ("10.9.9.9", 7946)
 
 
-def _state(machine: GossipProtocol, name: str) -> State | None:
-    view = member(machine, name)
+def _state(protocol: GossipProtocol, name: str) -> MemberState | None:
+    view = member(protocol, name)
     return None if view is None else view.state
 
 
@@ -38,41 +38,41 @@ def _deliver(sender: GossipProtocol, receiver: GossipProtocol, *, now: float) ->
 
 
 def test_two_meet_with_three_packets() -> None:
-    a, b = make_machine("a", "b"), make_machine("b", "a")
+    a, b = make_protocol("a", "b"), make_protocol("b", "a")
     b.datagrams_to_send()
     a.handle_timer(now=0.0)
 
     assert len(_deliver(a, b, now=0.01)) == 1
     assert len(_deliver(b, a, now=0.02)) == 1
-    assert (_state(a, "b"), _state(b, "a")) == (State.ALIVE, None)
+    assert (_state(a, "b"), _state(b, "a")) == (MemberState.ALIVE, None)
     assert len(_deliver(a, b, now=0.03)) == 1
-    assert _state(b, "a") is State.ALIVE
+    assert _state(b, "a") is MemberState.ALIVE
 
 
 def test_two_that_greet_each_other_at_once_meet_with_four() -> None:
-    a, b = make_machine("a", "b"), make_machine("b", "a")
-    for machine in (a, b):
-        machine.handle_timer(now=0.0)
+    a, b = make_protocol("a", "b"), make_protocol("b", "a")
+    for protocol in (a, b):
+        protocol.handle_timer(now=0.0)
 
     assert exchange(a, b, now=0.001) == 4
-    assert (_state(a, "b"), _state(b, "a")) == (State.ALIVE, State.ALIVE)
+    assert (_state(a, "b"), _state(b, "a")) == (MemberState.ALIVE, MemberState.ALIVE)
 
 
 def test_a_restarted_node_is_met_again_without_disk_or_clock() -> None:
-    a, b = make_machine("a"), make_machine("b")
-    for machine in (a, b):
-        machine.attach("net", now=0.0)
+    a, b = make_protocol("a"), make_protocol("b")
+    for protocol in (a, b):
+        protocol.attach("net", now=0.0)
     b.publish("net", "k", b"old", now=0.0)
     meet(a, b)
     run(a, b, start=0.0, end=2.0)
     assert records(a, "net") == {("b", "k"): b"old"}
 
-    again = make_machine("b", "a", run=2, unix_s=-1000.0)
+    again = make_protocol("b", "a", run=2, unix_s=-1000.0)
     again.attach("net", now=0.0)
     again.publish("net", "k", b"new", now=0.0)
     run(a, again, start=2.0, end=3.0)
 
-    assert (_state(a, "b"), _state(again, "a")) == (State.ALIVE, State.ALIVE)
+    assert (_state(a, "b"), _state(again, "a")) == (MemberState.ALIVE, MemberState.ALIVE)
     assert records(a, "net") == {("b", "k"): b"new"}
     assert a.counters.replayed == 0
 
@@ -80,13 +80,13 @@ def test_a_restarted_node_is_met_again_without_disk_or_clock() -> None:
 def _recorded(a: GossipProtocol, b: GossipProtocol) -> list[bytes]:
     """Return all that `b` has told `a` in a life with a handshake, pings and updates."""
     found: list[bytes] = []
-    for machine in (a, b):
-        machine.attach("net", now=0.0)
+    for protocol in (a, b):
+        protocol.attach("net", now=0.0)
     for step in range(300):
         now = step / 100
-        for machine in (a, b):
-            if machine.next_timer() <= now:
-                machine.handle_timer(now=now)
+        for protocol in (a, b):
+            if protocol.next_timer() <= now:
+                protocol.handle_timer(now=now)
         if step == 200:
             b.publish("net", "k", b"old", now=now)
         for _ in range(5):
@@ -98,16 +98,16 @@ def _recorded(a: GossipProtocol, b: GossipProtocol) -> list[bytes]:
 @pytest.mark.parametrize("restarted", ["a", "both"])
 def test_recorded_packets_raise_nobody_and_change_nothing(restarted: str) -> None:
     """Neither at a node that has restarted since, nor in the name of one that has."""
-    a, b = make_machine("a", "b"), make_machine("b", "a")
+    a, b = make_protocol("a", "b"), make_protocol("b", "a")
     packets = _recorded(a, b)
     assert len(packets) > 5
     assert records(a, "net") == {("b", "k"): b"old"}
-    a = make_machine("a", "b", run=2)
+    a = make_protocol("a", "b", run=2)
     a.attach("net", now=0.0)
     if restarted == "both":
-        b = make_machine("b", "a", run=2)
-        for machine in (a, b):
-            machine.handle_timer(now=10.0)
+        b = make_protocol("b", "a", run=2)
+        for protocol in (a, b):
+            protocol.handle_timer(now=10.0)
         exchange(a, b, now=10.0)
     before = (a.members(), a.records("net"), a.stats().records, a.stats().health)
     for packet in packets:
@@ -115,12 +115,12 @@ def test_recorded_packets_raise_nobody_and_change_nothing(restarted: str) -> Non
             a.receive_datagram(packet, source, now=10.5)
 
     assert (a.members(), a.records("net"), a.stats().records, a.stats().health) == before
-    assert _state(a, "b") is (State.ALIVE if restarted == "both" else None)
+    assert _state(a, "b") is (MemberState.ALIVE if restarted == "both" else None)
     assert len(a.datagrams_to_send()) <= 4 * len(packets)
 
 
 def test_a_packet_said_again_is_a_replay() -> None:
-    a, b = make_machine("a"), make_machine("b")
+    a, b = make_protocol("a"), make_protocol("b")
     meet(a, b)
     b.handle_timer(now=1.0)
     (packet, *_) = _deliver(b, a, now=1.0)
@@ -133,32 +133,32 @@ def test_a_packet_said_again_is_a_replay() -> None:
 
 @pytest.mark.parametrize(("change", "delay_s"), [(1, 0.0), (0, 11.0)])
 def test_a_wrong_answer_or_an_old_one_proves_nothing(change: int, delay_s: float) -> None:
-    a, z = make_machine("a", "z"), Insider()
+    a, z = make_protocol("a", "z"), Insider()
     a.handle_timer(now=0.0)
-    (hello,) = (m for m, _ in z.heard(a) if isinstance(m, Hello))
-    z.tell(a, z.hello(answer=hello.question ^ change), now=delay_s)
+    (hello,) = (m for m, _ in z.received(a) if isinstance(m, Hello))
+    z.send(a, z.hello(response=hello.challenge ^ change), now=delay_s)
 
     assert member(a, "z") is None
 
 
 def test_before_a_node_has_shown_itself_it_gets_no_more_than_an_ack() -> None:
     """All that it says may be a recording."""
-    a, z = make_machine("a", "bz"), Insider()
+    a, z = make_protocol("a", "bz"), Insider()
     a.attach("net", now=0.0)
     a.publish("net", "k", b"v", now=0.0)
     a.datagrams_to_send()
-    asks = Digest("net", Stage.COMPARE, 2**64 - 1)
-    z.tell(a, Ping(7), asks, PingRequest(7, "b", z.seal("b")), z.write("k", 1))
+    asks = Digest("net", DigestStage.COMPARE, 2**64 - 1)
+    z.send(a, Ping(7), asks, PingRequest(7, "b", z.encrypt("b")), z.write("k", 1))
 
-    assert {type(message) for message, _ in z.heard(a)} == {Ack, Hello}
+    assert {type(message) for message, _ in z.received(a)} == {Ack, Hello}
     assert a.counters.datagrams_out == 1
     assert set(records(a, "net")) == {("a", "k")}
 
 
 def test_a_recorded_introduction_leads_nobody_to_an_old_address() -> None:
-    a, z, old = make_machine("a", "z"), Insider(), Insider(life=49)
+    a, z, old = make_protocol("a", "z"), Insider(), Insider(incarnation=49)
     z.meet(a)
-    old.tell(a, old.hello(home=ELSEWHERE), now=2.0, source=ELSEWHERE)
+    old.send(a, old.hello(home=ELSEWHERE), now=2.0, source=ELSEWHERE)
 
     view = member(a, "z")
     assert view is not None
@@ -167,24 +167,24 @@ def test_a_recorded_introduction_leads_nobody_to_an_old_address() -> None:
 
 def test_nobody_aims_others_packets_at_a_third() -> None:
     """An address counts once the member speaks from there; until then it gets a greeting or two."""
-    a, z = make_machine("a", "z"), Insider()
+    a, z = make_protocol("a", "z"), Insider()
     z.meet(a)
-    z.tell(a, z.hello(home=ELSEWHERE), now=2.0)
-    to_third = [to for _, to in z.heard(a) if to == ELSEWHERE]
+    z.send(a, z.hello(home=ELSEWHERE), now=2.0)
+    to_third = [to for _, to in z.received(a) if to == ELSEWHERE]
     assert len(to_third) <= 1
     run(a, start=2.0, end=4.0, is_lost=True)
     view = member(a, "z")
     assert view is not None
     assert view.address == address("z")[0]
 
-    z.tell(a, z.hello(home=ELSEWHERE), now=5.0, source=ELSEWHERE)
+    z.send(a, z.hello(home=ELSEWHERE), now=5.0, source=ELSEWHERE)
     view = member(a, "z")
     assert view is not None
     assert view.address == ELSEWHERE[0]
 
 
 def test_a_member_whose_port_is_translated_is_answered_where_it_is_heard_from() -> None:
-    a, b = make_machine("a"), make_machine("b")
+    a, b = make_protocol("a"), make_protocol("b")
     meet(a, b)
     host, port = address("b")
 
@@ -203,14 +203,14 @@ def test_a_member_whose_port_is_translated_is_answered_where_it_is_heard_from() 
 @pytest.mark.parametrize(("missing", "pause_s"), [("b", 5.0), ("bcdefghijklmnopq", 60.0)])
 def test_who_does_not_answer_is_greeted_ever_less_often(missing: str, pause_s: float) -> None:
     """But one of all the missing every five seconds or so."""
-    a = make_machine("a", missing)
-    greeted: list[float] = []
+    a = make_protocol("a", missing)
+    hello_times: list[float] = []
     for step in range(30_000):
         now = step / 100
         if a.next_timer() <= now:
             a.handle_timer(now=now)
-        greeted += [now for _, to in a.datagrams_to_send() if to == address("b")]
+        hello_times += [now for _, to in a.datagrams_to_send() if to == address("b")]
 
-    assert greeted[3] < 2.0
-    pauses = [later - earlier for earlier, later in pairwise(greeted)]
+    assert hello_times[3] < 2.0
+    pauses = [later - earlier for earlier, later in pairwise(hello_times)]
     assert all(0.4 * pause_s < pause < 1.6 * pause_s for pause in pauses[-3:])

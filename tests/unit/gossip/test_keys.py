@@ -9,12 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip.keys import (
-    SEAL_OVERHEAD_BYTES,
+    ENCRYPTION_OVERHEAD_BYTES,
     InvalidTag,
     PacketCipher,
     SecretKeys,
     node_tag,
-    read_envelope_untrusted,
+    parse_header_untrusted,
 )
 from gossip.messages import MalformedPacketError
 
@@ -22,24 +22,24 @@ A, B, C = (SecretKeys(name * 32) for name in (b"a", b"b", b"c"))
 SALT = b"saltsalt"
 
 
-def _seal(body: bytes = b"body", *, cluster: str = "c", receiver: str = "b") -> bytes:
-    return PacketCipher("a", cluster, SALT).seal(body, A.pair(B.public), node_tag(receiver))
+def _encrypt(body: bytes = b"body", *, cluster: str = "c", receiver: str = "b") -> bytes:
+    return PacketCipher("a", cluster, SALT).encrypt(body, A.pair(B.public), node_tag(receiver))
 
 
 def _open(packet: bytes, *, keys: SecretKeys = B, cluster: str = "c") -> bytes:
-    return PacketCipher("b", cluster, b"").open_untrusted(packet, keys.pair(A.public))
+    return PacketCipher("b", cluster, b"").decrypt_untrusted(packet, keys.pair(A.public))
 
 
 @given(st.binary(max_size=1400))
 def test_the_other_node_opens_what_one_has_sealed(body: bytes) -> None:
-    packet = _seal(body)
+    packet = _encrypt(body)
 
     assert _open(packet) == body
-    assert len(packet) == len(body) + SEAL_OVERHEAD_BYTES
+    assert len(packet) == len(body) + ENCRYPTION_OVERHEAD_BYTES
 
 
 def test_packet_on_the_wire_does_not_change_unnoticed() -> None:
-    assert _seal().hex() == (
+    assert _encrypt().hex() == (
         "685740f89e395b66422f8472c2e34d854f7573616c7473616c7400000001"
         "7a616e78d116835a4f49605999ee8b12a8a13542"
     )
@@ -47,38 +47,40 @@ def test_packet_on_the_wire_does_not_change_unnoticed() -> None:
 
 def test_nobody_else_opens_it() -> None:
     with pytest.raises(InvalidTag):
-        _open(_seal(), keys=C)
+        _open(_encrypt(), keys=C)
     with pytest.raises(InvalidTag):
-        _open(_seal(), cluster="other")
+        _open(_encrypt(), cluster="other")
 
 
-@given(st.integers(0, SEAL_OVERHEAD_BYTES + 3), st.integers(1, 255))
+@given(st.integers(0, ENCRYPTION_OVERHEAD_BYTES + 3), st.integers(1, 255))
 def test_no_byte_can_be_changed(at: int, change: int) -> None:
     """Neither of the body nor of the header: who sent it, to whom, and its number."""
-    packet = bytearray(_seal())
+    packet = bytearray(_encrypt())
     packet[at] ^= change
     with pytest.raises(InvalidTag):
         _open(bytes(packet))
 
 
 def test_no_nonce_comes_twice() -> None:
-    sealer = PacketCipher("a", "c", SALT)
-    sealer._counter = 2**32 - 3  # pyright: ignore[reportPrivateUsage]  # after 100 years
+    packet_cipher = PacketCipher("a", "c", SALT)
+    packet_cipher._counter = 2**32 - 3  # pyright: ignore[reportPrivateUsage]  # after 100 years
     cipher = A.pair(B.public)
-    envelopes = [read_envelope_untrusted(sealer.seal(b"", cipher, b"b" * 8)) for _ in range(5)]
+    headers = [
+        parse_header_untrusted(packet_cipher.encrypt(b"", cipher, b"b" * 8)) for _ in range(5)
+    ]
 
-    assert [e.counter for e in envelopes] == [2**32 - 2, 2**32 - 1, 1, 2, 3]
-    assert [e.salt == SALT for e in envelopes] == [True, True, False, False, False]
-    assert sealer.salt == envelopes[-1].salt
+    assert [e.counter for e in headers] == [2**32 - 2, 2**32 - 1, 1, 2, 3]
+    assert [e.salt == SALT for e in headers] == [True, True, False, False, False]
+    assert packet_cipher.salt == headers[-1].salt
 
 
 @given(st.binary(max_size=100))
 def test_junk_has_no_envelope(data: bytes) -> None:
     for packet in (data, b"hW" + data):
         with contextlib.suppress(MalformedPacketError):
-            envelope = read_envelope_untrusted(packet)
-            assert len(packet) >= SEAL_OVERHEAD_BYTES
-            assert packet[2:10] == envelope.sender
+            header = parse_header_untrusted(packet)
+            assert len(packet) >= ENCRYPTION_OVERHEAD_BYTES
+            assert packet[2:10] == header.sender
 
 
 def test_keys_come_from_the_secret_alone() -> None:

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip.members import WINDOWS_MAX, Member, Members
-from gossip.messages import State
+from gossip.messages import MemberState
 from tests.unit.gossip.pair import address, listed
 
 HOME = address("b")
@@ -17,7 +17,7 @@ ELSEWHERE = (HOME[0], 20440)
 
 def _members(names: str = "bc") -> Members:
     members = Members()
-    members.set_list(listed(names), now=0.0)
+    members.set_members(listed(names), now=0.0)
     return members
 
 
@@ -31,32 +31,32 @@ def test_a_packet_counts_once_and_not_when_it_is_long_overdue(counters: list[int
     taken = {0}
     for counter in counters:
         is_new = counter not in taken and counter > max(taken) - 128
-        assert member.take_counter(b"salt", counter) is is_new
+        assert member.accept_counter(b"salt", counter) is is_new
         if is_new:
             taken.add(counter)
 
 
 def test_only_who_is_listed_is_known() -> None:
     members = _members("bcd")
-    members.meet(members.all())
+    members.mark_alive(members.all())
     tag = _b(members).tag
-    removed = members.set_list(listed("cde"), now=1.0)
+    removed = members.set_members(listed("cde"), now=1.0)
 
     assert [member.node_id for member in removed] == ["b"]
     assert members.get("b") is None
     assert members.by_tag(tag) is None
     assert members.live() == ["c", "d"]
-    assert [member.node_id for member in members.gone()] == ["e"]
-    assert members.set_list(listed("cde"), now=2.0) == []
+    assert [member.node_id for member in members.not_live()] == ["e"]
+    assert members.set_members(listed("cde"), now=2.0) == []
 
 
 def test_states_decide_who_is_live() -> None:
     members = _members()
-    for state in State:
+    for state in MemberState:
         members.set_state(_b(members), state, now=1.0, by="c")
-        is_live = state in {State.ALIVE, State.SUSPECT}
+        is_live = state in {MemberState.ALIVE, MemberState.SUSPECT}
         assert members.live() == ["b"] * is_live
-        assert (_b(members) in members.gone()) is not is_live
+        assert (_b(members) in members.not_live()) is not is_live
 
 
 def test_new_keys_or_another_address_in_the_list_take_effect() -> None:
@@ -64,10 +64,10 @@ def test_new_keys_or_another_address_in_the_list_take_effect() -> None:
     old = _b(members)
     old.cipher, old.translated = object(), ELSEWHERE  # type: ignore[assignment]  # any will do
     (b, c) = listed("bc")
-    members.set_list([replace(b, host="10.0.0.9"), c], now=1.0)
+    members.set_members([replace(b, host="10.0.0.9"), c], now=1.0)
     assert old.reached_at == ("10.0.0.9", 7946)
     assert old.cipher is not None
-    members.set_list([replace(b, public=b"new"), c], now=2.0)
+    members.set_members([replace(b, public=b"new"), c], now=2.0)
 
     assert _b(members) is old
     assert old.cipher is None
@@ -87,7 +87,7 @@ def test_a_member_whose_port_is_translated_is_reached_where_it_is_heard_from() -
 def test_a_helper_at_the_same_host_is_not_taken_for_the_member() -> None:
     members = Members()
     b, c = listed("bc")
-    members.set_list([b, replace(c, host=HOME[0], port=7950)], now=0.0)
+    members.set_members([b, replace(c, host=HOME[0], port=7950)], now=0.0)
     members.note_source(_b(members), (HOME[0], 7950))
 
     assert _b(members).reached_at == HOME
@@ -97,6 +97,6 @@ def test_replay_windows_are_bounded_and_keep_the_current_salt() -> None:
     member = _b(_members())
     member.salt = b"current"
     for salt in (member.salt, *(bytes([n]) for n in range(2 * WINDOWS_MAX))):
-        assert member.take_counter(salt, 1)
+        assert member.accept_counter(salt, 1)
     assert len(member.windows) == WINDOWS_MAX
-    assert not member.take_counter(member.salt, 1)
+    assert not member.accept_counter(member.salt, 1)

@@ -14,6 +14,7 @@ from gossip.messages import (
     Delta,
     Digest,
     DigestEntry,
+    DigestStage,
     Hello,
     MalformedPacketError,
     Message,
@@ -21,7 +22,6 @@ from gossip.messages import (
     Ping,
     PingRequest,
     Record,
-    Stage,
     Stamp,
     Suspect,
     Update,
@@ -31,12 +31,12 @@ from tests.unit.gossip.strategies import messages
 
 
 @given(st.lists(messages, max_size=20))
-def test_round_trip(said: list[Message]) -> None:
-    assert unpack_untrusted(pack([encode(message) for message in said])) == said
+def test_round_trip(batch: list[Message]) -> None:
+    assert unpack_untrusted(pack([encode(message) for message in batch])) == batch
 
 
 def test_bytes_on_the_wire_do_not_change_unnoticed() -> None:
-    said: list[Message] = [
+    batch: list[Message] = [
         Ping(7),
         Ack(7),
         Hello(8, "10.0.0.1", 7946, "::1", 2**64 - 1, 0),
@@ -44,11 +44,11 @@ def test_bytes_on_the_wire_do_not_change_unnoticed() -> None:
         Nack(7),
         Suspect("b", 9, "a"),
         Update("net", "a", Stamp(8, 1), Record("k", 3, 5, b"v")),
-        Digest("net", Stage.PULL, 0, b"h", (DigestEntry("a", Stamp(8, 1), 3, 2, 1),)),
+        Digest("net", DigestStage.PULL, 0, b"h", (DigestEntry("a", Stamp(8, 1), 3, 2, 1),)),
         Delta("net", "a", Stamp(8, 1), 0, 3, 0, (Record("k", 3, 5, None),)),
     ]
 
-    assert pack([encode(message) for message in said]).hex() == (
+    assert pack([encode(message) for message in batch]).hex() == (
         "99930007c2920107970208a831302e302e302e31cd1f0aa33a3a31cfffffffffffffffff00940307a162c401"
         "709204079405a16209a1619a06a36e6574a1610801a16b0305c40176c4009607a36e65740100c401689196a1"
         "6108010302019a08a36e6574a16108010003009195a16b0305c0c400c0"
@@ -116,7 +116,7 @@ def test_record_outside_its_delta_is_malformed() -> None:
     [
         Ack(1),
         Delta("s", "z", Stamp(1, 1), 0, 9, 0, (Record("k", 1, 0, None),) * 4096),
-        Digest("s", Stage.PULL, entries=(DigestEntry("z", Stamp(0, 0), 0, 0),) * 4096),
+        Digest("s", DigestStage.PULL, entries=(DigestEntry("z", Stamp(0, 0), 0, 0),) * 4096),
     ],
 )
 def test_a_frame_of_very_many_small_parts_is_malformed(part: Message) -> None:
@@ -131,6 +131,6 @@ def test_a_frame_of_as_much_as_honest_nodes_say_is_taken() -> None:
     small = Delta("s", "z", Stamp(1, 1), 0, 9, 0, (Record("k", 1, 0, b"", b"s" * 64),))
     large = Delta("s", "z", Stamp(1, 1), 0, 9, 0, (Record("k", 1, 0, b"", b"s" * 64),) * 4096)
     data = encode(small)
-    said = [data] * ((64 << 10) // len(data))
+    batch = [data] * ((64 << 10) // len(data))
 
-    assert len(unpack_untrusted(pack([*said, encode(large)]))) == len(said) + 1
+    assert len(unpack_untrusted(pack([*batch, encode(large)]))) == len(batch) + 1

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from gossip.peer import InvalidError, State
+from gossip.peer import InvalidError, MemberState
 from tests.unit.gossip.peers import (
     FAST,
     LOOPBACK,
@@ -47,7 +47,7 @@ async def test_peers_meet_share_records_and_notice_a_death(tmp_path: Path) -> No
         await wait_until(peers, lambda: all(records_of(peer) == truth for peer in peers))
         stop(B)
         rest = [peers[0], peers[2]]
-        await wait_until(rest, lambda: all(states_of(p)[B] is State.DEAD for p in rest))
+        await wait_until(rest, lambda: all(states_of(p)[B] is MemberState.DEAD for p in rest))
         assert all(records_of(peer) == {} for peer in rest)
 
 
@@ -56,7 +56,7 @@ async def test_leaver_is_known_to_have_left(tmp_path: Path) -> None:
     async with running(a, b):
         await wait_until_met(a, b)
         await b.leave()
-        await wait_until([a], lambda: states_of(a)[B] is State.LEFT)
+        await wait_until([a], lambda: states_of(a)[B] is MemberState.LEFT)
 
 
 async def test_much_goes_over_a_stream(tmp_path: Path) -> None:
@@ -64,9 +64,9 @@ async def test_much_goes_over_a_stream(tmp_path: Path) -> None:
     fill(a, b)
     async with running(a, b):
         await wait_until([b], lambda: len(records_of(b)) == MANY)
-        assert a.stats().machine.counters.streams_out >= 1
-        assert b.stats().shell.streams_in >= 1
-        assert b.stats().shell.streams_broken == 0
+        assert a.stats().protocol.counters.streams_out >= 1
+        assert b.stats().transport.streams_in >= 1
+        assert b.stats().transport.streams_broken == 0
 
 
 async def test_junk_in_and_outside_tls_is_counted_and_harms_nobody(
@@ -81,9 +81,9 @@ async def test_junk_in_and_outside_tls_is_counted_and_harms_nobody(
         b.publish("net", "key", b"1")
         a.attach("net")
         await wait_until([a], lambda: records_of(a) == {(B, "key"): b"1"})
-        counters = a.stats().machine.counters
-        assert counters.malformed + counters.strangers >= 200
-        while a.stats().shell.streams_broken < 7:
+        counters = a.stats().protocol.counters
+        assert counters.malformed + counters.unknown_senders >= 200
+        while a.stats().transport.streams_broken < 7:
             await asyncio.sleep(0.01)
     assert [r for r in caplog.records if r.levelno >= logging.WARNING] == []
 
@@ -92,7 +92,7 @@ async def test_addresses_that_cannot_be_reached_harm_nobody(tmp_path: Path) -> N
     a, b = make_peer(tmp_path, A), make_peer(tmp_path, B)
     async with running(a, b, also=[listed(C, ("::1", 9)), listed(Z, ("255.255.255.255", 9))]):
         await wait_until_met(a, b)
-        assert b.stats().shell.send_errors >= 1
+        assert b.stats().transport.send_errors >= 1
 
 
 async def test_port_that_is_taken_is_an_error(tmp_path: Path) -> None:
@@ -112,7 +112,7 @@ async def test_watch_is_silent_when_nothing_changes(tmp_path: Path) -> None:
             changed.clear()
             a.publish("net", "key", b"1")
             a.attach("net")
-            a.set_list(everybody)
+            a.set_members(everybody)
             assert not changed.is_set()
 
 

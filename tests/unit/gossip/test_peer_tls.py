@@ -37,15 +37,15 @@ async def test_frames_are_taken_from_listed_nodes_only(tmp_path: Path) -> None:
     context = contexts_of(tmp_path, Z).gossip_client
     async with running(a) as everybody:
         await send_stream(address_of(a), FRAME, context=context)
-        while not a.stats().shell.streams_broken:
+        while not a.stats().transport.streams_broken:
             await asyncio.sleep(0.01)
-        counters = a.stats().machine.counters
-        assert (counters.strangers, counters.deltas_in) == (1, 0)
-        a.set_list([*everybody, listed(Z, ("127.0.0.1", 9))])
+        counters = a.stats().protocol.counters
+        assert (counters.unknown_senders, counters.deltas_in) == (1, 0)
+        a.set_members([*everybody, listed(Z, ("127.0.0.1", 9))])
         await send_stream(address_of(a), FRAME, context=context)
-        while not a.stats().machine.counters.deltas_in:
+        while not a.stats().protocol.counters.deltas_in:
             await asyncio.sleep(0.01)
-        assert a.stats().shell.streams_broken == 1
+        assert a.stats().transport.streams_broken == 1
 
 
 async def test_a_certificate_of_another_cluster_opens_nothing(tmp_path: Path) -> None:
@@ -54,9 +54,9 @@ async def test_a_certificate_of_another_cluster_opens_nothing(tmp_path: Path) ->
     context = contexts_of(tmp_path, Z, cluster="other").gossip_client
     async with running(a, also=[listed(Z, ("127.0.0.1", 9))]):
         await send_stream(address_of(a), FRAME, context=context)
-        while not a.stats().shell.streams_broken:
+        while not a.stats().transport.streams_broken:
             await asyncio.sleep(0.01)
-        assert a.stats().machine.counters.deltas_in == 0
+        assert a.stats().protocol.counters.deltas_in == 0
 
 
 async def test_a_stream_goes_only_to_the_node_that_it_is_for(tmp_path: Path) -> None:
@@ -65,17 +65,17 @@ async def test_a_stream_goes_only_to_the_node_that_it_is_for(tmp_path: Path) -> 
     fill(a, b, z)
     async with running(a, b) as everybody, asyncio.TaskGroup() as group:
         await wait_until([b], lambda: len(records_of(b)) == MANY)
-        before = b.stats().machine.counters.bytes_in
-        lying = group.create_task(z.run(LOOPBACK, address_of(b)))
+        before = b.stats().protocol.counters.bytes_in
+        impostor = group.create_task(z.run(LOOPBACK, address_of(b)))
         await z.ready.wait()
         for peer in (a, z):
-            peer.set_list([*everybody, listed(Z, address_of(b))])
-        while not a.stats().shell.streams_astray:
+            peer.set_members([*everybody, listed(Z, address_of(b))])
+        while not a.stats().transport.streams_wrong_peer:
             await asyncio.sleep(0.01)
-        while not a.stats().machine.counters.streams_failed:
+        while not a.stats().protocol.counters.streams_failed:
             await asyncio.sleep(0.01)
-        assert b.stats().machine.counters.bytes_in < before + 100_000
-        lying.cancel()
+        assert b.stats().protocol.counters.bytes_in < before + 100_000
+        impostor.cancel()
 
 
 @pytest.mark.parametrize("hosts", [FIVE_HOSTS[:1], FIVE_HOSTS])
@@ -86,9 +86,9 @@ async def test_half_open_connections_shut_out_nobody(tmp_path: Path, hosts: Sequ
         running(a, also=[listed(Z, ("127.0.0.9", 9))]),
         half_open_connections(address_of(a), hosts, per_host=160 // len(hosts)),
     ):
-        while not a.stats().shell.streams_refused:
+        while not a.stats().transport.streams_refused:
             await asyncio.sleep(0.01)
         for number in range(1, 11):
             await send_stream(address_of(a), FRAME, context=context)
-            while a.stats().machine.counters.deltas_in < number:
+            while a.stats().protocol.counters.deltas_in < number:
                 await asyncio.sleep(0.01)

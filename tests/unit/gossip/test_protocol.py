@@ -7,70 +7,70 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossip.keys import node_tag
-from gossip.messages import NODES, InvalidError, Message, Record, Stamp, State, Update
+from gossip.messages import NODES, InvalidError, MemberState, Message, Record, Stamp, Update
 from gossip.protocol import GossipProtocol
-from gossip.views import LAG_BOUNDS_S, Lags
+from gossip.views import LAG_BOUNDS_S, LagHistogram
 from tests.unit.gossip.insider import Insider
-from tests.unit.gossip.pair import address, exchange, make_machine, meet, records, run
+from tests.unit.gossip.pair import address, exchange, make_protocol, meet, records, run
 from tests.unit.gossip.strategies import messages
 
 
-def _picture(machine: GossipProtocol) -> object:
-    return (machine.members(), machine.records("net"), machine.next_timer())
+def _snapshot(protocol: GossipProtocol) -> object:
+    return (protocol.members(), protocol.records("net"), protocol.next_timer())
 
 
 @given(st.binary(max_size=300))
 def test_junk_changes_no_state_and_is_not_answered(data: bytes) -> None:
-    machine = make_machine("a", "z")
-    machine.datagrams_to_send()
-    before = _picture(machine)
+    protocol = make_protocol("a", "z")
+    protocol.datagrams_to_send()
+    before = _snapshot(protocol)
     for packet in (data, b"hW" + data, b"hW" + node_tag("z") + node_tag("a") + data):
-        machine.receive_datagram(packet, address("z"), now=0.0)
+        protocol.receive_datagram(packet, address("z"), now=0.0)
 
-    assert _picture(machine) == before
-    assert machine.datagrams_to_send() == []
-    counters = machine.counters
-    assert counters.malformed + counters.unauthentic + counters.strangers == 3
+    assert _snapshot(protocol) == before
+    assert protocol.datagrams_to_send() == []
+    counters = protocol.counters
+    assert counters.malformed + counters.unauthentic + counters.unknown_senders == 3
 
 
 @given(st.binary(max_size=300))
 def test_junk_in_a_stream_of_a_member_changes_no_state(data: bytes) -> None:
-    machine = make_machine("a", "z")
-    machine.datagrams_to_send()
-    before = _picture(machine)
+    protocol = make_protocol("a", "z")
+    protocol.datagrams_to_send()
+    before = _snapshot(protocol)
 
-    assert machine.receive_frame(data, peer="z", now=0.0) is (machine.counters.malformed == 0)
-    assert _picture(machine) == before
+    assert protocol.receive_frame(data, peer="z", now=0.0) is (protocol.counters.malformed == 0)
+    assert _snapshot(protocol) == before
 
 
 @settings(max_examples=60)
 @given(st.lists(messages, max_size=12))
-def test_whatever_a_member_says_the_machine_goes_on(said: list[Message]) -> None:
-    machine, insider = make_machine("a", "z"), Insider()
-    machine.attach("net", now=0.0)
-    machine.publish("net", "mine", b"1", now=0.0)
-    insider.join(machine)
-    for message in said:
-        insider.tell(machine, message)
-        insider.tell_frame(machine, message)
-    machine.handle_timer(now=30.0)
-    machine.datagrams_to_send()
-    machine.events()
+def test_whatever_a_member_says_the_machine_goes_on(batch: list[Message]) -> None:
+    protocol, insider = make_protocol("a", "z"), Insider()
+    protocol.attach("net", now=0.0)
+    protocol.publish("net", "mine", b"1", now=0.0)
+    insider.join(protocol)
+    for message in batch:
+        insider.send(protocol, message)
+        insider.send_frame(protocol, message)
+    protocol.handle_timer(now=30.0)
+    protocol.datagrams_to_send()
+    protocol.events()
 
-    assert records(machine, "net") == {("a", "mine"): b"1"}
-    assert machine.members()[0].state is State.ALIVE
+    assert records(protocol, "net") == {("a", "mine"): b"1"}
+    assert protocol.members()[0].state is MemberState.ALIVE
 
 
 def test_records_of_strangers_of_other_scopes_and_of_this_node_are_refused() -> None:
-    a, z = make_machine("a", "z"), Insider()
+    a, z = make_protocol("a", "z"), Insider()
     z.join(a)
     a.publish("net", "key", b"1", now=0.0)
     record = Record("k", 1, 0, b"v")
     held = a.stats().records
     for number in range(500):
-        z.tell(a, Update("net", f"stranger{number}", Stamp(1, 1), record))
-        z.tell(a, z.write("k", 1, scope=f"scope{number}"))
-    z.tell(a, Update("net", "a", Stamp(2**63, 1), Record("key", 9, 0, b"forged")))
+        z.send(a, Update("net", f"stranger{number}", Stamp(1, 1), record))
+        z.send(a, z.write("k", 1, scope=f"scope{number}"))
+    z.send(a, Update("net", "a", Stamp(2**63, 1), Record("key", 9, 0, b"forged")))
 
     assert a.stats().records == held
     assert a.counters.updates_refused == 1001
@@ -78,10 +78,10 @@ def test_records_of_strangers_of_other_scopes_and_of_this_node_are_refused() -> 
 
 
 def test_lag_of_a_record_is_counted_by_how_it_came() -> None:
-    a, b = make_machine("a"), make_machine("b")
-    for machine in (a, b):
-        machine.attach("net", now=0.0)
-        machine.publish("net", "first", b"", now=0.0)
+    a, b = make_protocol("a"), make_protocol("b")
+    for protocol in (a, b):
+        protocol.attach("net", now=0.0)
+        protocol.publish("net", "first", b"", now=0.0)
     meet(a, b)
     run(a, b, start=0.0, end=5.0)
 
@@ -98,7 +98,7 @@ def test_lag_of_a_record_is_counted_by_how_it_came() -> None:
     assert sum(counted.lag_repaired.counts) == 1
     assert 0.7 < counted.lag_repaired.total_s < 10
     assert counted.repairs >= 1
-    b.counters.lag_eager.note(0.0)
+    b.counters.lag_eager.observe(0.0)
     assert sum(counted.lag_eager.counts) == before + 1, "stats are a picture"
 
 
@@ -106,14 +106,14 @@ def test_lag_of_a_record_is_counted_by_how_it_came() -> None:
     ("lag_s", "bucket"), [(-1.0, 0), (0.01, 0), (0.011, 1), (30.0, len(LAG_BOUNDS_S) - 1), (31, -1)]
 )
 def test_lags_fall_in_buckets(lag_s: float, bucket: int) -> None:
-    lags = Lags()
-    lags.note(lag_s)
+    lags = LagHistogram()
+    lags.observe(lag_s)
     assert lags.counts[bucket] == 1
     assert lags.total_s == max(0.0, lag_s)
 
 
 def test_publishing_the_same_again_says_nothing() -> None:
-    a = make_machine("a")
+    a = make_protocol("a")
     a.attach("net", now=0.0)
     a.publish("net", "key", b"1", now=0.0)
     before = a.positions("net")
@@ -131,7 +131,7 @@ def test_publishing_the_same_again_says_nothing() -> None:
     [("other", "k", b""), ("net", "", b""), ("net", "k" * 129, b""), ("net", "k", b"v" * 1025)],
 )
 def test_unusable_record_is_refused(scope: str, key: str, value: bytes) -> None:
-    a = make_machine("a")
+    a = make_protocol("a")
     a.attach("net", now=0.0)
 
     with pytest.raises(InvalidError):
@@ -141,11 +141,11 @@ def test_unusable_record_is_refused(scope: str, key: str, value: bytes) -> None:
 @pytest.mark.parametrize("scope", ["", NODES, "s" * 65])
 def test_unusable_scope_is_refused(scope: str) -> None:
     with pytest.raises(InvalidError):
-        make_machine("a").attach(scope, now=0.0)
+        make_protocol("a").attach(scope, now=0.0)
 
 
 def test_number_of_scopes_is_limited() -> None:
-    a = make_machine("a")
+    a = make_protocol("a")
     for number in range(256):
         a.attach(f"s{number}", now=0.0)
 
@@ -154,10 +154,10 @@ def test_number_of_scopes_is_limited() -> None:
 
 
 def test_largest_record_fits_one_datagram() -> None:
-    a, b = make_machine("a"), make_machine("b")
+    a, b = make_protocol("a"), make_protocol("b")
     scope = "s" * 25
-    for machine in (a, b):
-        machine.attach(scope, now=0.0)
+    for protocol in (a, b):
+        protocol.attach(scope, now=0.0)
     meet(a, b)
     a.publish(scope, "k" * 64, b"v" * 1024, now=0.5)
     a.handle_timer(now=0.6)
@@ -169,4 +169,4 @@ def test_largest_record_fits_one_datagram() -> None:
 
 def test_running_twice_is_refused() -> None:
     with pytest.raises(InvalidError):
-        make_machine("a").start(address("a"), "10.0.0.1", now=0.0)
+        make_protocol("a").start(address("a"), "10.0.0.1", now=0.0)

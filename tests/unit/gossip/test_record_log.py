@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossip.messages import RECORDS_PER_LOG_MAX, Delta, InvalidError, Record, Stamp, Update
-from gossip.record_log import Table, Verdict
+from gossip.record_log import LogTable, MergeResult
 from gossip.signatures import head_of, is_proven
 
 STAMP = Stamp(5, 1)
@@ -19,30 +19,30 @@ writes = st.lists(
 )
 
 
-def _owner(steps: list[tuple[str, bytes | None]]) -> tuple[Table, list[Update]]:
-    table, updates = Table(), list[Update]()
+def _owner(steps: list[tuple[str, bytes | None]]) -> tuple[LogTable, list[Update]]:
+    table, updates = LogTable(), list[Update]()
     for key, value in steps:
         record = table.append("net", "o", STAMP, key, value, hlc=0)
         updates.append(Update("net", "o", STAMP, record))
     return table, updates
 
 
-def _delta(table: Table, start: int) -> Delta:
+def _delta(table: LogTable, start: int) -> Delta:
     log = table.logs("net")["o"]
     head = head_of(log.records.values(), maximum=log.maximum, gc=log.gc, hlc=1)
     return Delta("net", "o", log.stamp, start, log.maximum, log.gc, tuple(log.after(start)), head)
 
 
-def _take(table: Table, delta: Delta) -> Verdict:
+def _merge(table: LogTable, delta: Delta) -> MergeResult:
     """Merge what the head proves, as `Validator` does."""
-    records = table.outcome(delta)
+    records = table.records_after(delta)
     assert delta.head is not None
     if records is None or not is_proven(records, delta.head):
-        return Verdict.AHEAD
+        return MergeResult.REJECTED
     return table.put_proven(delta, records)
 
 
-def _live(table: Table) -> dict[str, bytes]:
+def _live(table: LogTable) -> dict[str, bytes]:
     log = table.get("net", "o")
     records = {} if log is None else log.records
     return {r.key: r.value for r in records.values() if r.value is not None}
@@ -53,10 +53,10 @@ def test_updates_merge_to_the_same_in_any_order(
     steps: list[tuple[str, bytes | None]], rng: Random
 ) -> None:
     owner, updates = _owner(steps)
-    told = [*updates, *rng.sample(updates, len(updates) // 2)]
-    rng.shuffle(told)
-    table = Table()
-    for update in told:
+    received = [*updates, *rng.sample(updates, len(updates) // 2)]
+    rng.shuffle(received)
+    table = LogTable()
+    for update in received:
         table.put(update)
 
     assert _live(table) == _live(owner)
@@ -70,7 +70,7 @@ def test_updates_and_deltas_merge_to_what_the_owner_wrote(
     steps: list[tuple[str, bytes | None]], data: st.DataObject
 ) -> None:
     """The owner forgets tombstones meanwhile, and parts get lost; positions never decrease."""
-    owner, table = Table(), Table()
+    owner, table = LogTable(), LogTable()
     last = (0, 0)
     for key, value in steps:
         record = owner.append("net", "o", STAMP, key, value, hlc=0)
@@ -82,7 +82,7 @@ def test_updates_and_deltas_merge_to_what_the_owner_wrote(
         if data.draw(st.booleans()):
             held = table.get("net", "o")
             known = 0 if held is None else held.maximum
-            _take(table, _delta(owner, known if known >= log.gc else 0))
+            _merge(table, _delta(owner, known if known >= log.gc else 0))
         held = table.get("net", "o")
         if held is not None:
             assert held.position >= last
@@ -90,8 +90,8 @@ def test_updates_and_deltas_merge_to_what_the_owner_wrote(
     log, held = owner.logs("net")["o"], table.get("net", "o")
     known = 0 if held is None else held.maximum
     final = _delta(owner, known if known >= log.gc else 0)
-    _take(table, final)
-    _take(table, final)
+    _merge(table, final)
+    _merge(table, final)
 
     assert _live(table) == _live(owner)
     assert table.logs("net")["o"].position == log.position
@@ -103,7 +103,7 @@ def test_a_head_proves_what_it_speaks_of_though_newer_records_are_here(
     steps: list[tuple[str, bytes | None]], data: st.DataObject
 ) -> None:
     """Heads come late or never; what they speak of can be told again, by the owner and others."""
-    owner, table = Table(), Table()
+    owner, table = LogTable(), LogTable()
     heads: list[tuple[Delta, set[Record]]] = []
     updates: list[Update] = []
     for key, value in steps:
@@ -122,22 +122,22 @@ def test_a_head_proves_what_it_speaks_of_though_newer_records_are_here(
             heads.append((Delta("net", "o", STAMP, end, end, log.gc, (), head), set(found)))
         if heads:
             assert set(log.at_head() or []) == heads[-1][1]
-            _take_a_head(table, *data.draw(st.sampled_from(heads)))
+            _merge_head(table, *data.draw(st.sampled_from(heads)))
     for update in data.draw(st.permutations(updates)):
         table.put(update)
     final = _delta(owner, owner.logs("net")["o"].maximum)
-    _take(table, final)
+    _merge(table, final)
 
     assert _live(table) == _live(owner)
 
 
-def _take_a_head(table: Table, delta: Delta, snapshot: set[Record]) -> None:
+def _merge_head(table: LogTable, delta: Delta, snapshot: set[Record]) -> None:
     log = table.get("net", "o")
     assert delta.head is not None
     if log is None or (log.head is not None and log.head.hlc >= delta.head.hlc):
         return
     position, live = log.position, _live(table)
-    if _take(table, delta) in {Verdict.NEW, Verdict.KNOWN}:
+    if _merge(table, delta) in {MergeResult.NEW, MergeResult.KNOWN}:
         assert set(log.at_head() or []) == snapshot
         assert log.head == delta.head
         assert log.position >= position
@@ -146,83 +146,83 @@ def _take_a_head(table: Table, delta: Delta, snapshot: set[Record]) -> None:
 
 def test_deleted_record_does_not_come_back_after_its_tombstone_is_gone() -> None:
     owner, (create, _) = _owner([("a", b"1"), ("a", None)])
-    table = Table()
-    _take(table, _delta(owner, 0))
+    table = LogTable()
+    _merge(table, _delta(owner, 0))
     owner.logs("net")["o"].collect(2)
-    _take(table, _delta(owner, 2))
+    _merge(table, _delta(owner, 2))
 
     assert table.logs("net")["o"].records == {}
-    assert table.put(create) is Verdict.STALE
+    assert table.put(create) is MergeResult.STALE
 
 
 def test_delta_that_does_not_join_on_is_refused() -> None:
     owner, updates = _owner([("a", b"1"), ("b", b"2"), ("c", b"3")])
-    table = Table()
+    table = LogTable()
     table.put(updates[0])
 
-    assert _take(table, _delta(owner, 2)) is Verdict.AHEAD
+    assert _merge(table, _delta(owner, 2)) is MergeResult.REJECTED
     assert table.logs("net")["o"].maximum == 1
 
 
 def test_delta_of_an_owner_that_forgot_more_than_is_known_is_refused() -> None:
     owner, updates = _owner([("a", b"1"), ("a", None), ("b", b"2")])
-    table = Table()
+    table = LogTable()
     table.put(updates[0])
     owner.logs("net")["o"].collect(2)
 
-    assert _take(table, _delta(owner, 1)) is Verdict.AHEAD
-    assert _take(table, _delta(owner, 0)) is Verdict.NEW
+    assert _merge(table, _delta(owner, 1)) is MergeResult.REJECTED
+    assert _merge(table, _delta(owner, 0)) is MergeResult.NEW
     assert _live(table) == {"b": b"2"}
 
 
 def test_newer_stamp_replaces_the_log_and_an_older_one_is_ignored() -> None:
     _, updates = _owner([("a", b"1")])
     newer = Update("net", "o", Stamp(5, 2), Record("b", 1, 0, b"2"))
-    table = Table()
+    table = LogTable()
     table.put(updates[0])
     table.put(newer)
 
-    assert table.put(updates[0]) is Verdict.STALE
+    assert table.put(updates[0]) is MergeResult.STALE
     assert _live(table) == {"b": b"2"}
 
 
 def test_hollow_log_is_filled_only_by_what_reaches_as_far() -> None:
     owner, updates = _owner([("a", b"1"), ("b", b"2"), ("a", None)])
     early, _ = _owner([("a", b"1")])
-    table = Table()
-    _take(table, _delta(owner, 0))
-    table.hollow("net", "o")
+    table = LogTable()
+    _merge(table, _delta(owner, 0))
+    table.evict("net", "o")
 
     assert table.logs("net")["o"].position == (0, 0)
-    assert table.put(updates[0]) is Verdict.AHEAD
-    assert _take(table, _delta(early, 0)) is Verdict.STALE
-    assert _take(table, _delta(owner, 0)) is Verdict.NEW
+    assert table.put(updates[0]) is MergeResult.REJECTED
+    assert _merge(table, _delta(early, 0)) is MergeResult.STALE
+    assert _merge(table, _delta(owner, 0)) is MergeResult.NEW
     assert _live(table) == {"b": b"2"}
 
 
 def test_log_is_limited_for_owner_and_receiver() -> None:
-    owner = Table()
+    owner = LogTable()
     for number in range(RECORDS_PER_LOG_MAX):
         owner.append("net", "o", STAMP, f"k{number}", b"", hlc=0)
     with pytest.raises(InvalidError):
         owner.append("net", "o", STAMP, "more", b"", hlc=0)
     owner.append("net", "o", STAMP, "k0", None, hlc=0)
-    table = Table()
-    _take(table, _delta(owner, 0))
+    table = LogTable()
+    _merge(table, _delta(owner, 0))
     extra = Update("net", "o", STAMP, Record("more", RECORDS_PER_LOG_MAX + 2, 0, b""))
 
-    assert table.put(extra) is Verdict.AHEAD
+    assert table.put(extra) is MergeResult.REJECTED
     assert len(table.logs("net")["o"].records) == RECORDS_PER_LOG_MAX
 
 
 def test_a_judged_record_is_news_until_it_is_known_that_it_was_written() -> None:
     _, (first, second) = _owner([("a", b"1"), ("a", b"2")])
-    table = Table()
-    assert table.judge(second) is Verdict.NEW
+    table = LogTable()
+    assert table.classify(second) is MergeResult.NEW
     table.put(second)
 
-    assert table.judge(second) is Verdict.KNOWN
-    assert table.judge(first) is Verdict.NEW  # so whoever says it must have signed it
+    assert table.classify(second) is MergeResult.KNOWN
+    assert table.classify(first) is MergeResult.NEW  # so whoever says it must have signed it
     table.put(first)
-    assert table.judge(first) is Verdict.KNOWN
+    assert table.classify(first) is MergeResult.KNOWN
     assert _live(table) == {"a": b"2"}

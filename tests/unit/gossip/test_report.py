@@ -5,13 +5,13 @@ from __future__ import annotations
 from gossip.messages import NODES
 from gossip.protocol import GossipProtocol
 from gossip.views import LogView, StoredView
-from tests.unit.gossip.pair import make_machine, meet, run
+from tests.unit.gossip.pair import make_protocol, meet, run
 
 
 def test_logs_and_records_as_they_are_held() -> None:
-    a, b = make_machine("a"), make_machine("b")
-    for machine in (a, b):
-        machine.attach("net", now=0.0)
+    a, b = make_protocol("a"), make_protocol("b")
+    for protocol in (a, b):
+        protocol.attach("net", now=0.0)
     b.publish("net", "gone", b"1", now=0.0)
     b.publish("net", "key", b"value", now=0.5)
     b.withdraw("net", "gone", now=1.0)
@@ -19,7 +19,7 @@ def test_logs_and_records_as_they_are_held() -> None:
     run(a, b, start=0.0, end=2.0)
 
     log = log_of(a, "net", "b")
-    assert (log.life, log.version, log.gc) == (b.introduction[1], 3, 0)
+    assert (log.incarnation, log.version, log.gc) == (b.identity[1], 3, 0)
     assert (log.records, log.tombstones, log.is_visible) == (1, 1, True)
     assert log.written_at == 1.0
     assert log.size_bytes > 0
@@ -34,5 +34,5 @@ def test_logs_and_records_as_they_are_held() -> None:
     assert [view.is_visible for view in a.stored("net")] == [False, False]
 
 
-def log_of(machine: GossipProtocol, scope: str, owner: str) -> LogView:
-    return next(v for v in machine.logs() if (v.scope, v.owner) == (scope, owner))
+def log_of(protocol: GossipProtocol, scope: str, owner: str) -> LogView:
+    return next(v for v in protocol.logs() if (v.scope, v.owner) == (scope, owner))

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from gossip.messages import LEFT_KEY, NODES, DigestEntry, Record, Stamp, State, Update
-from gossip.record_log import Verdict
+from gossip.messages import LEFT_KEY, NODES, DigestEntry, MemberState, Record, Stamp, Update
+from gossip.record_log import MergeResult
 from gossip.replication.digests import DigestOrder, Digests, compare
 from gossip.scopes import Scopes
 from tests.unit.gossip.detecting import CONFIG, make_core
@@ -25,21 +25,21 @@ class _View:
         self.scopes.attach("net", hlc=0)
         self.meet(10)
 
-    def meet(self, life: int, now: float = 0.0) -> None:
-        self.core.members.known("x").life = life
-        self.believe(State.ALIVE, now)
+    def meet(self, incarnation: int, now: float = 0.0) -> None:
+        self.core.members.known("x").incarnation = incarnation
+        self.set_state(MemberState.ALIVE, now)
 
-    def believe(self, state: State, now: float = 0.0) -> None:
+    def set_state(self, state: MemberState, now: float = 0.0) -> None:
         self.core.members.set_state(self.core.members.known("x"), state, now=now)
         self.scopes.member_changed("x")
 
-    def attachment(self, version: int, *, is_on: bool = True, life: int = 10) -> None:
+    def attachment(self, version: int, *, is_on: bool = True, incarnation: int = 10) -> None:
         record = Record("net", version, 0, b"" if is_on else None)
-        self.scopes.take_update(Update(NODES, "x", Stamp(life, 0), record))
+        self.scopes.merge_update(Update(NODES, "x", Stamp(incarnation, 0), record))
 
     def record(self, version: int, value: bytes | None, *, attachment: int = 1) -> None:
-        stamp = Stamp(self.core.members.known("x").life, attachment)
-        self.scopes.take_update(Update("net", "x", stamp, Record("k", version, 0, value)))
+        stamp = Stamp(self.core.members.known("x").incarnation, attachment)
+        self.scopes.merge_update(Update("net", "x", stamp, Record("k", version, 0, value)))
 
     def seen(self) -> list[bytes]:
         return [view.value for view in self.scopes.records("net") if view.owner == "x"]
@@ -64,9 +64,9 @@ def test_record_is_not_visible_before_its_owner_is_known_to_be_attached() -> Non
 
 
 def test_suspect_is_visible_and_dead_is_hidden_and_back_at_once(view: _View) -> None:
-    view.believe(State.SUSPECT)
+    view.set_state(MemberState.SUSPECT)
     assert view.seen() == [b"v"]
-    view.believe(State.DEAD)
+    view.set_state(MemberState.DEAD)
     assert view.seen() == []
     assert "net" in view.scopes.changed
     view.meet(10)
@@ -75,14 +75,14 @@ def test_suspect_is_visible_and_dead_is_hidden_and_back_at_once(view: _View) -> 
 
 
 def test_records_of_one_who_left_or_restarted_are_dropped(view: _View) -> None:
-    view.believe(State.LEFT)
+    view.set_state(MemberState.LEFT)
     assert not view.digests.entries("net")
 
     view = _View()
     view.attachment(1)
     view.record(1, b"v")
     view.meet(11)
-    view.attachment(1, life=11)
+    view.attachment(1, incarnation=11)
     assert view.seen() == []
     assert not view.digests.entries("net")
 
@@ -102,10 +102,10 @@ def test_detached_owner_is_hidden_and_starts_anew(view: _View) -> None:
 def test_dead_owners_records_are_let_go_after_a_while_but_not_how_far_they_were(
     view: _View,
 ) -> None:
-    view.believe(State.DEAD, now=0.0)
-    view.scopes.hollow_dead(now=CONFIG.tombstone_s - 1)
+    view.set_state(MemberState.DEAD, now=0.0)
+    view.scopes.evict_dead(now=CONFIG.tombstone_s - 1)
     assert view.digests.entries("net")[0].maximum == 1
-    view.scopes.hollow_dead(now=CONFIG.tombstone_s + 1)
+    view.scopes.evict_dead(now=CONFIG.tombstone_s + 1)
     assert view.digests.entries("net")[0].maximum == 0
     view.meet(10)
     view.record(1, b"v")
@@ -130,10 +130,10 @@ def test_hash_kept_up_to_date_equals_one_made_anew(view: _View) -> None:
     steps: list[Callable[[], object]] = [
         lambda: view.scopes.publish("net", "k", b"1", hlc=0),
         lambda: view.record(2, None),
-        lambda: view.believe(State.DEAD),
+        lambda: view.set_state(MemberState.DEAD),
         lambda: view.meet(10),
         lambda: view.attachment(2, is_on=False),
-        lambda: view.believe(State.LEFT),
+        lambda: view.set_state(MemberState.LEFT),
     ]
     seen: set[bytes] = set()
     for step in steps:
@@ -157,30 +157,30 @@ def test_hash_kept_up_to_date_equals_one_made_anew(view: _View) -> None:
     ],
 )
 def test_who_knows_more(
-    mine: tuple[int, int, int, int], other: tuple[int, int, int, int], lead: DigestOrder
+    mine: tuple[int, int, int, int], other: tuple[int, int, int, int], order: DigestOrder
 ) -> None:
-    def entry(life: int, attachment: int, maximum: int, gc: int) -> DigestEntry:
-        return DigestEntry("x", Stamp(life, attachment), maximum, gc)
+    def entry(incarnation: int, attachment: int, maximum: int, gc: int) -> DigestEntry:
+        return DigestEntry("x", Stamp(incarnation, attachment), maximum, gc)
 
-    assert compare(entry(*mine), entry(*other)) is lead
+    assert compare(entry(*mine), entry(*other)) is order
 
 
 def test_what_an_earlier_attachment_said_begins_no_log_again(view: _View) -> None:
-    said = Update("net", "x", Stamp(10, 1), Record("k", 1, 0, b"v"))
+    update = Update("net", "x", Stamp(10, 1), Record("k", 1, 0, b"v"))
     view.attachment(2, is_on=False)
     assert view.scopes.table.get("net", "x") is None
 
-    assert view.scopes.judge_update(said) is Verdict.AHEAD
+    assert view.scopes.classify_update(update) is MergeResult.REJECTED
     view.attachment(3)
-    assert view.scopes.judge_update(said) is Verdict.AHEAD
+    assert view.scopes.classify_update(update) is MergeResult.REJECTED
     view.meet(11)
-    assert view.scopes.judge_update(said) is Verdict.AHEAD
-    assert view.scopes.judge_update(replace(said, stamp=Stamp(11, 1))) is Verdict.NEW
+    assert view.scopes.classify_update(update) is MergeResult.REJECTED
+    assert view.scopes.classify_update(replace(update, stamp=Stamp(11, 1))) is MergeResult.NEW
 
 
 def test_whoever_says_that_it_leaves_has_left() -> None:
     view = _View()
-    view.scopes.take_update(Update(NODES, "x", Stamp(10, 0), Record(LEFT_KEY, 1, 0, b"")))
+    view.scopes.merge_update(Update(NODES, "x", Stamp(10, 0), Record(LEFT_KEY, 1, 0, b"")))
 
     assert view.left == ["x"]
 
@@ -188,6 +188,6 @@ def test_whoever_says_that_it_leaves_has_left() -> None:
 def test_records_count_only_with_the_life_that_their_owner_has_shown() -> None:
     """So a recorded log of an earlier life does not come back, nor one of a later life early."""
     view = _View()
-    for owner, life in (("x", 9), ("x", 11), ("me", 1), ("stranger", 0)):
-        update = Update("net", owner, Stamp(life, 1), Record("k", 1, 0, b"v"))
-        assert view.scopes.judge_update(update) is Verdict.AHEAD
+    for owner, incarnation in (("x", 9), ("x", 11), ("me", 1), ("stranger", 0)):
+        update = Update("net", owner, Stamp(incarnation, 1), Record("k", 1, 0, b"v"))
+        assert view.scopes.classify_update(update) is MergeResult.REJECTED

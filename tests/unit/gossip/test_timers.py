@@ -41,7 +41,7 @@ def test_cancelled_timers_take_no_memory() -> None:
 
 
 def test_each_account_has_a_bucket_of_its_own_and_most_recent_ones_are_kept() -> None:
-    buckets = TokenBuckets(rate=2.0, most=3.0)
+    buckets = TokenBuckets(rate=2.0, burst=3.0)
     assert [buckets.take("a", now=0.0) for _ in range(4)] == [True, True, True, False]
     assert buckets.take("b", now=0.0)
     assert [buckets.take("a", now=0.5) for _ in range(2)] == [True, False]

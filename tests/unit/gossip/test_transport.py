@@ -10,7 +10,7 @@ from gossip.packets import encode, pack
 from gossip.transport import Sockets, Transport
 from gossip.views import Event, RecordsChanged
 from tests.unit.gossip.insider import Insider
-from tests.unit.gossip.pair import make_machine
+from tests.unit.gossip.pair import make_protocol
 from tests.unit.gossip.peers import LOOPBACK, A, Z, contexts_of, send_stream
 
 _FRAMES = 20
@@ -25,13 +25,13 @@ async def test_others_have_their_turn_between_two_frames_of_a_stream(tmp_path: P
         if isinstance(event, RecordsChanged):
             turns.append(turn)
 
-    machine, z = make_machine("a", "z"), Insider()
-    z.join(machine)
-    machine.events()
+    protocol, z = make_protocol("a", "z"), Insider()
+    z.join(protocol)
+    protocol.events()
     sockets = Sockets(LOOPBACK)
     contexts = contexts_of(tmp_path, A)
     transport = Transport(
-        machine,
+        protocol,
         sockets,
         clock=lambda: 1.0,
         wall=lambda: 1.0,

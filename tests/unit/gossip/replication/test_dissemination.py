@@ -7,7 +7,7 @@ import itertools
 from gossip.keys import PacketCipher
 from gossip.messages import NODES, Record, Stamp, Update
 from gossip.outbox import Outbox
-from gossip.queues import Queues, Rank
+from gossip.queues import Priority, Queues
 from gossip.replication.dissemination import Disseminator
 from gossip.scopes import Scopes
 from tests.unit.gossip.detecting import CONFIG, make_core
@@ -25,7 +25,7 @@ class _Bench:
 
     def put(self, name: str, value: bytes = b"", now: float = 0.0) -> None:
         update = Update(NODES, "me", Stamp(1, 0), Record(name, 1, 0, value))
-        self.disseminator.put(NODES, Rank.OWN_RECORD, name, update, now=now)
+        self.disseminator.put(NODES, Priority.OWN_RECORD, name, update, now=now)
 
     def run(self, until: float) -> list[tuple[float, str]]:
         """Return (when, to whom) of each packet."""

@@ -9,11 +9,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip.messages import WHOLE, Delta, Digest, DigestEntry, Head, Record, Stage, Stamp, Update
+from gossip.messages import (
+    NEEDS_SNAPSHOT,
+    Delta,
+    Digest,
+    DigestEntry,
+    DigestStage,
+    Head,
+    Record,
+    Stamp,
+    Update,
+)
 from gossip.protocol import GossipProtocol
-from gossip.signatures import head_mark, head_of, rank
+from gossip.signatures import head_mark, head_of, head_order
 from tests.unit.gossip.insider import Insider
-from tests.unit.gossip.pair import make_machine, records
+from tests.unit.gossip.pair import make_protocol, records
 
 STAMP = Stamp(50, 1)
 
@@ -34,7 +44,7 @@ class _Owner(Insider):
 
 @pytest.fixture
 def a() -> GossipProtocol:
-    return make_machine("a", "yz")
+    return make_protocol("a", "yz")
 
 
 @pytest.fixture
@@ -44,12 +54,12 @@ def z(a: GossipProtocol) -> _Owner:
     return owner
 
 
-def _seen(machine: GossipProtocol) -> dict[str, bytes]:
-    return {key: value for (_, key), value in records(machine, "net").items()}
+def _seen(protocol: GossipProtocol) -> dict[str, bytes]:
+    return {key: value for (_, key), value in records(protocol, "net").items()}
 
 
-def _position(machine: GossipProtocol) -> tuple[int, int]:
-    entries = [e for e in machine.positions("net") if e.owner == "z"]
+def _position(protocol: GossipProtocol) -> tuple[int, int]:
+    entries = [e for e in protocol.positions("net") if e.owner == "z"]
     return (entries[0].maximum, entries[0].gc) if entries else (0, 0)
 
 
@@ -69,7 +79,7 @@ def test_record_that_its_owner_did_not_sign_changes_nothing(
 ) -> None:
     a.attach("net2", now=0.0)
     forged = forge(z.write("k", 1))
-    z.tell(a, forged, replace(z.delta(forged), scope=forged.scope, stamp=forged.stamp, head=None))
+    z.send(a, forged, replace(z.delta(forged), scope=forged.scope, stamp=forged.stamp, head=None))
 
     assert _seen(a) == {}
     assert _position(a) == (0, 0)
@@ -78,10 +88,10 @@ def test_record_that_its_owner_did_not_sign_changes_nothing(
 
 def test_a_known_record_costs_no_check(a: GossipProtocol, z: _Owner) -> None:
     update = z.write("k", 1)
-    z.tell(a, update)
+    z.send(a, update)
     checked = a.counters.checked
     for _ in range(10):
-        z.tell(a, update, z.write("k", 1, b"other"))
+        z.send(a, update, z.write("k", 1, b"other"))
 
     assert a.counters.checked == checked
     assert _seen(a) == {"k": b"v"}
@@ -90,29 +100,29 @@ def test_a_known_record_costs_no_check(a: GossipProtocol, z: _Owner) -> None:
 def test_a_thousand_records_cost_one_check(a: GossipProtocol, z: _Owner) -> None:
     checked = a.counters.checked
     updates = [z.write(f"k{n}", n + 1) for n in range(1000)]
-    z.tell(a, z.delta(*updates))
+    z.send(a, z.delta(*updates))
 
     assert len(_seen(a)) == 1000
     assert a.counters.checked == checked + 1
     assert _position(a) == (1000, 0)
-    z.tell(a, z.delta(*updates))
+    z.send(a, z.delta(*updates))
     assert a.counters.checked == checked + 1
 
 
 def test_what_a_head_does_not_prove_counts_record_by_record(a: GossipProtocol, z: _Owner) -> None:
     first, second, third = z.write("k", 1), z.write("l", 2), z.write("m", 3)
     whole = z.delta(first, second, third)
-    z.tell(a, replace(whole, records=(first.record, third.record)))
+    z.send(a, replace(whole, records=(first.record, third.record)))
 
     assert _seen(a) == {"k": b"v", "m": b"v"}
     assert _position(a) == (1, 0)  # the second may not pass for known
-    z.tell(a, second)
+    z.send(a, second)
     assert _position(a) == (3, 0)
 
 
 def test_records_cannot_be_left_out_of_a_snapshot(a: GossipProtocol, z: _Owner) -> None:
     first, second = z.write("k", 1), z.write("l", 2)
-    z.tell(a, z.delta(first, second))
+    z.send(a, z.delta(first, second))
     for forged in (
         Delta("net", "z", STAMP, 0, 9, 0, ()),
         replace(z.delta(first), end=9),
@@ -120,7 +130,7 @@ def test_records_cannot_be_left_out_of_a_snapshot(a: GossipProtocol, z: _Owner) 
         replace(z.delta(first, second), gc=2),
         Delta("net", "z", STAMP, 2, 9, 9, (), replace(z.head((), 9, 9), signature=b"x" * 64)),
     ):
-        z.tell(a, forged)
+        z.send(a, forged)
 
     assert _seen(a) == {"k": b"v", "l": b"v"}
     assert _position(a) == (2, 0)
@@ -135,7 +145,7 @@ def test_a_head_that_another_has_signed_is_forged(a: GossipProtocol, z: _Owner) 
     update = z.write("k", 1)
     delta = z.delta(update)
     head = y.head((update.record,), 1, 0)
-    y.tell(a, replace(delta, records=(replace(update.record, signature=b""),), head=head))
+    y.send(a, replace(delta, records=(replace(update.record, signature=b""),), head=head))
 
     assert _seen(a) == {}
     assert _position(a) == (0, 0)
@@ -144,10 +154,10 @@ def test_a_head_that_another_has_signed_is_forged(a: GossipProtocol, z: _Owner) 
 
 def test_a_head_alone_closes_gaps(a: GossipProtocol, z: _Owner) -> None:
     updates = z.write("k", 2), z.write("l", 4)  # the first and the third were replaced
-    z.tell(a, *updates)
+    z.send(a, *updates)
     assert _position(a) == (0, 0)
     head = z.head(tuple(u.record for u in updates), 4, 0)
-    z.tell(a, Delta("net", "z", STAMP, 4, 4, 0, (), head))
+    z.send(a, Delta("net", "z", STAMP, 4, 4, 0, (), head))
 
     assert _position(a) == (4, 0)
 
@@ -156,20 +166,20 @@ def test_an_old_head_takes_nothing_back(a: GossipProtocol, z: _Owner) -> None:
     first = z.write("k", 1)
     old = z.delta(first)
     gone = z.write("k", 2, None)
-    z.tell(a, first, gone)
+    z.send(a, first, gone)
     assert _seen(a) == {}
-    z.tell(a, old, replace(old, start=1, records=()))
+    z.send(a, old, replace(old, start=1, records=()))
 
     assert _seen(a) == {}
     assert _position(a) == (2, 0)
 
 
 def test_what_a_head_has_proven_no_single_record_changes(a: GossipProtocol, z: _Owner) -> None:
-    z.tell(a, z.delta(z.write("k", 2), z.write("l", 4)))
-    z.tell(a, z.write("k", 2, b"other"), z.write("k", 3, b"other"), z.write("m", 1))
+    z.send(a, z.delta(z.write("k", 2), z.write("l", 4)))
+    z.send(a, z.write("k", 2, b"other"), z.write("k", 3, b"other"), z.write("m", 1))
 
     assert _seen(a) == {"k": b"v", "l": b"v"}
-    z.tell(a, z.write("k", 5, b"new"))
+    z.send(a, z.write("k", 5, b"new"))
     assert _seen(a) == {"k": b"new", "l": b"v"}
 
 
@@ -179,27 +189,27 @@ def _two_logs(z: _Owner) -> tuple[Delta, Delta]:
     return first, replace(second, head=z.head(second.records, 1, 0, hlc=2))
 
 
-def _asked(z: _Owner, machine: GossipProtocol) -> list[Digest]:
-    said = [message for message, _ in z.heard(machine)]
-    return [m for m in said if isinstance(m, Digest) and m.stage is Stage.PULL]
+def _pull_requests(z: _Owner, protocol: GossipProtocol) -> list[Digest]:
+    batch = [message for message, _ in z.received(protocol)]
+    return [m for m in batch if isinstance(m, Digest) and m.stage is DigestStage.PULL]
 
 
 def test_of_two_logs_of_one_version_the_one_with_the_later_head_is_right(
     a: GossipProtocol, z: _Owner
 ) -> None:
     first, second = _two_logs(z)
-    z.tell(a, first)
+    z.send(a, first)
     a.datagrams_to_send()
-    z.tell(a, replace(second, start=1, records=()))
-    (asked,) = _asked(z, a)
-    assert asked.entries == (DigestEntry("z", STAMP, proved=WHOLE),)
+    z.send(a, replace(second, start=1, records=()))
+    (asked,) = _pull_requests(z, a)
+    assert asked.entries == (DigestEntry("z", STAMP, proof_mark=NEEDS_SNAPSHOT),)
     assert _seen(a) == {"k": b"1"}
-    z.tell(a, second)
+    z.send(a, second)
     assert _seen(a) == {"k": b"2"}
-    z.tell(a, first, replace(first, start=1, records=()))
+    z.send(a, first, replace(first, start=1, records=()))
 
     assert _seen(a) == {"k": b"2"}
-    assert _asked(z, a) == []
+    assert _pull_requests(z, a) == []
 
 
 _HLCS = st.integers(0, 2**64 - 1) | st.integers(2**48 - 2, 2**48 + 1)
@@ -209,7 +219,7 @@ _HEADS = st.builds(Head, st.just(1), st.just(0), st.just(1), st.binary(min_size=
 @given(_HEADS, _HEADS)
 def test_what_digests_tell_of_two_heads_agrees_with_which_is_taken(one: Head, other: Head) -> None:
     """Else one node would tell of its log for ever, and the other never take it."""
-    earlier, later = sorted((one, other), key=rank)
+    earlier, later = sorted((one, other), key=head_order)
 
     assert head_mark(earlier) <= head_mark(later)
 
@@ -218,26 +228,26 @@ def test_a_log_that_contradicts_itself_is_asked_for_now_and_then(
     a: GossipProtocol, z: _Owner
 ) -> None:
     first, second = _two_logs(z)
-    z.tell(a, first)
+    z.send(a, first)
     for _ in range(20):
-        z.tell(a, replace(second, start=1, records=()))
+        z.send(a, replace(second, start=1, records=()))
 
-    assert len(_asked(z, a)) == 3
+    assert len(_pull_requests(z, a)) == 3
 
 
 def test_a_head_that_comes_before_its_records_asks_for_nothing(
     a: GossipProtocol, z: _Owner
 ) -> None:
-    z.tell(a, z.delta(z.write("k", 1)))
+    z.send(a, z.delta(z.write("k", 1)))
     whole = z.delta(z.write("k", 1), z.write("l", 2), z.write("m", 3))
-    z.tell(a, replace(whole, start=3, records=()))
-    z.tell(a, z.write("o", 4), replace(whole, start=1, records=whole.records[1:]))
+    z.send(a, replace(whole, start=3, records=()))
+    z.send(a, z.write("o", 4), replace(whole, start=1, records=whole.records[1:]))
 
-    assert _asked(z, a) == []
+    assert _pull_requests(z, a) == []
 
 
 def test_heads_are_signed_at_most_once_a_second_and_never_at_rest() -> None:
-    a = make_machine("a")
+    a = make_protocol("a")
     a.attach("net", now=0.0)
     for tick in range(100):
         a.publish("net", "k", b"%d" % tick, now=tick / 50)

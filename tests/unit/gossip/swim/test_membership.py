@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from gossip.messages import LEFT_KEY, NODES, Ping, Stamp, State, Suspect
+from gossip.messages import LEFT_KEY, NODES, MemberState, Ping, Stamp, Suspect
 from gossip.protocol import GossipProtocol
-from gossip.views import MemberChanged, SecretShared
+from gossip.views import IdentityConflict, MemberChanged
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import (
     address,
     exchange,
     listed,
-    make_machine,
+    make_protocol,
     meet,
     member,
     records,
@@ -21,10 +21,10 @@ from tests.unit.gossip.pair import (
 
 
 def _three() -> tuple[GossipProtocol, GossipProtocol, GossipProtocol]:
-    a, b, c = (make_machine(name) for name in "abc")
-    for machine in (a, b, c):
-        machine.attach("net", now=0.0)
-        machine.publish("net", "k", b"v", now=0.0)
+    a, b, c = (make_protocol(name) for name in "abc")
+    for protocol in (a, b, c):
+        protocol.attach("net", now=0.0)
+        protocol.publish("net", "k", b"v", now=0.0)
     meet(a, b, c, also="z")
     run(a, b, c, start=0.0, end=2.0)
     assert len(records(a, "net")) == 3
@@ -32,11 +32,11 @@ def _three() -> tuple[GossipProtocol, GossipProtocol, GossipProtocol]:
     return a, b, c
 
 
-def _accuse(
-    z: Insider, machine: GossipProtocol, subject: GossipProtocol, accuser: str, now: float
+def _send_suspect(
+    z: Insider, protocol: GossipProtocol, subject: GossipProtocol, reporter: str, now: float
 ) -> None:
-    name, life, _ = subject.introduction
-    z.tell(machine, Suspect(name, life, accuser), now=now)
+    name, incarnation, _ = subject.identity
+    z.send(protocol, Suspect(name, incarnation, reporter), now=now)
 
 
 def test_accusations_kill_nobody_who_answers() -> None:
@@ -46,30 +46,30 @@ def test_accusations_kill_nobody_who_answers() -> None:
     z.meet(a, now=2.0)
     suspected = 0
     for second in range(2, 60):
-        for accuser in "zbc":
-            _accuse(z, a, b, accuser, second)
+        for reporter in "zbc":
+            _send_suspect(z, a, b, reporter, second)
         run(a, b, c, start=second, end=second + 1)
-        suspected += MemberChanged("b", State.SUSPECT) in a.events()
+        suspected += MemberChanged("b", MemberState.SUSPECT) in a.events()
     view = member(a, "b")
 
     assert view is not None
-    assert view.state is State.ALIVE
+    assert view.state is MemberState.ALIVE
     assert suspected == 0
     assert len(records(a, "net")) == 3
 
 
 def test_an_accused_that_does_not_answer_is_dead_sooner() -> None:
     found: list[float] = []
-    for is_accused in (False, True):
+    for is_reported in (False, True):
         a, b, c = _three()
         z = Insider()
         z.meet(a, now=2.0)
         for tenth in range(20, 1000):
-            if is_accused and tenth % 10 == 0:
-                _accuse(z, a, b, "c", tenth / 10)
-                _accuse(z, a, b, "z", tenth / 10)
+            if is_reported and tenth % 10 == 0:
+                _send_suspect(z, a, b, "c", tenth / 10)
+                _send_suspect(z, a, b, "z", tenth / 10)
             run(a, c, start=tenth / 10, end=tenth / 10 + 0.1)
-            if MemberChanged("b", State.DEAD) in a.events():
+            if MemberChanged("b", MemberState.DEAD) in a.events():
                 found.append(tenth / 10)
                 break
 
@@ -78,14 +78,14 @@ def test_an_accused_that_does_not_answer_is_dead_sooner() -> None:
 
 def test_a_liar_gains_fifty_probes_a_second() -> None:
     names = [chr(number) for number in range(1000, 1700)]
-    a, z = make_machine("a"), Insider()
-    a.set_list([*listed(names), *listed("z")], now=0.0)
-    a.meet([make_machine(name) for name in names])
+    a, z = make_protocol("a"), Insider()
+    a.set_members([*listed(names), *listed("z")], now=0.0)
+    a.assume_alive([make_protocol(name) for name in names])
     z.meet(a)
     a.datagrams_to_send()
-    lives = {view.node_id: view.life for view in a.members()}
+    incarnations = {view.node_id: view.incarnation for view in a.members()}
     for _ in range(3):
-        z.tell(a, *(Suspect(name, lives[name], "z") for name in names), now=1.0)
+        z.send(a, *(Suspect(name, incarnations[name], "z") for name in names), now=1.0)
 
     assert a.stats().counters.suspicions == 512
     assert len(a.datagrams_to_send()) == 512, "each is probed at once"
@@ -95,15 +95,15 @@ def test_a_liar_gains_fifty_probes_a_second() -> None:
 def test_who_is_not_listed_is_not_heard() -> None:
     a, b, c = _three()
     z = Insider()  # nobody has met it
-    a.set_list(listed("ac"), now=2.0)
-    assert a.events()[0] == MemberChanged("b", State.LEFT)
+    a.set_members(listed("ac"), now=2.0)
+    assert a.events()[0] == MemberChanged("b", MemberState.LEFT)
     assert set(records(a, "net")) == {("a", "k"), ("c", "k")}
     a.datagrams_to_send()
-    strangers = a.counters.strangers
-    for stranger in (z, Insider("b")):
-        stranger.tell(a, stranger.hello(question=1), Ping(1), now=2.0)
-        assert not stranger.tell_frame(a, now=2.0)
-    assert a.counters.strangers == strangers + 4
+    unknown_senders = a.counters.unknown_senders
+    for outsider in (z, Insider("b")):
+        outsider.send(a, outsider.hello(challenge=1), Ping(1), now=2.0)
+        assert not outsider.send_frame(a, now=2.0)
+    assert a.counters.unknown_senders == unknown_senders + 4
     assert a.datagrams_to_send() == []
     run(a, b, c, start=2.0, end=10.0)
 
@@ -115,18 +115,18 @@ def test_a_missing_member_is_greeted_at_once_when_the_managers_list_another_key(
     """Without its secret it was deaf to all greetings, and they had become rare."""
     a, _, c = _three()
     run(a, c, start=2.0, end=200.0)
-    assert MemberChanged("b", State.DEAD) in a.events()
+    assert MemberChanged("b", MemberState.DEAD) in a.events()
     new = [replace(one, public=b"new") if one.node_id == "b" else one for one in listed("abc")]
     a.datagrams_to_send()
-    for nodes, is_greeted in ((listed("abc"), False), (new, True), (new, False)):
-        a.set_list(nodes, now=200.0)
+    for nodes, expects_hello in ((listed("abc"), False), (new, True), (new, False)):
+        a.set_members(nodes, now=200.0)
         a.handle_timer(now=200.0)
 
-        assert (address("b") in [to for _, to in a.datagrams_to_send()]) is is_greeted
+        assert (address("b") in [to for _, to in a.datagrams_to_send()]) is expects_hello
 
 
 def test_another_cluster_is_not_heard() -> None:
-    a, b = make_machine("a"), make_machine("b", cluster_id="other")
+    a, b = make_protocol("a"), make_protocol("b", cluster_id="other")
     meet(a, b)
 
     assert member(a, "b") is None
@@ -138,16 +138,21 @@ def test_a_leaver_has_left_by_its_own_word_alone() -> None:
     z = Insider()
     z.join(a, now=2.0)
     forged = z.write(LEFT_KEY, 9, b"", scope=NODES)
-    z.tell(a, type(forged)(NODES, "c", Stamp(c.introduction[1], 0), forged.record), now=2.0)
+    z.send(a, type(forged)(NODES, "c", Stamp(c.identity[1], 0), forged.record), now=2.0)
     b.leave(now=2.0)
     run(a, b, c, start=2.0, end=2.5)
     states = {view.node_id: view.state for view in a.members()}
 
-    assert states == {"a": State.ALIVE, "b": State.LEFT, "c": State.ALIVE, "z": State.ALIVE}
-    assert b.members()[0].state is State.LEFT
+    assert states == {
+        "a": MemberState.ALIVE,
+        "b": MemberState.LEFT,
+        "c": MemberState.ALIVE,
+        "z": MemberState.ALIVE,
+    }
+    assert b.members()[0].state is MemberState.LEFT
     assert ("b", "k") not in records(a, "net")
     run(a, b, c, start=2.5, end=10.0)
-    assert member(a, "b").state is State.LEFT  # type: ignore[union-attr]  # seen above
+    assert member(a, "b").state is MemberState.LEFT  # type: ignore[union-attr]  # seen above
 
 
 def test_the_dead_are_back_at_once_with_their_records() -> None:
@@ -163,7 +168,7 @@ def test_the_dead_are_back_at_once_with_their_records() -> None:
 
 
 def test_sleeping_makes_nobody_suspect() -> None:
-    a, b = make_machine("a"), make_machine("b")
+    a, b = make_protocol("a"), make_protocol("b")
     meet(a, b)
     a.handle_timer(now=1.0)
     a.datagrams_to_send()
@@ -176,15 +181,15 @@ def test_sleeping_makes_nobody_suspect() -> None:
 
 def test_two_machines_with_one_secret_raise_an_alarm_now_and_then() -> None:
     """A life that has ended is back."""
-    a = make_machine("a", "z")
-    lives = Insider(life=50), Insider(life=60)
-    lives[0].meet(a, now=1.0)
-    lives[1].meet(a, now=20.0)
-    assert SecretShared("z") not in a.events(), "a restart is none"
+    a = make_protocol("a", "z")
+    incarnations = Insider(incarnation=50), Insider(incarnation=60)
+    incarnations[0].meet(a, now=1.0)
+    incarnations[1].meet(a, now=20.0)
+    assert IdentityConflict("z") not in a.events(), "a restart is none"
     alarms = 0
     for turn in range(20):
-        lives[turn % 2].meet(a, now=30.0 + 10 * turn)
-        alarms += a.events().count(SecretShared("z"))
+        incarnations[turn % 2].meet(a, now=30.0 + 10 * turn)
+        alarms += a.events().count(IdentityConflict("z"))
 
     assert alarms == 3
     assert a.counters.identity_conflicts == 20
@@ -197,6 +202,6 @@ def test_a_restarted_member_is_not_suspected_for_what_it_was_asked_before() -> N
         run(a, b, c, start=2.0, end=killed_at)
         run(a, c, start=killed_at, end=killed_at + 0.3)
         a.events()
-        run(a, make_machine("b", "abc", run=2), c, start=killed_at + 0.3, end=killed_at + 3.0)
+        run(a, make_protocol("b", "abc", run=2), c, start=killed_at + 0.3, end=killed_at + 3.0)
 
-        assert MemberChanged("b", State.SUSPECT) not in a.events()
+        assert MemberChanged("b", MemberState.SUSPECT) not in a.events()

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from gossip.keys import Envelope, node_tag
+from gossip.keys import PacketHeader, node_tag
 from gossip.messages import Nack, Ping, PingRequest
 from tests.unit.gossip.detecting import CONFIG, Bench
 from tests.unit.gossip.pair import address
@@ -45,8 +45,8 @@ def test_nacks_of_all_helpers_clear_this_node_of_blame(nacks: int, health: int) 
     bench = Bench("bcd")
     name, ping = bench.start_probe()
     bench.run_until(bench.now + 0.9)
-    for helper in sorted(bench.requests())[:nacks]:
-        bench.prober.take_nack(Nack(ping.sequence), bench.core.members.known(helper))
+    for relay_node in sorted(bench.requests())[:nacks]:
+        bench.prober.handle_nack(Nack(ping.sequence), bench.core.members.known(relay_node))
     bench.run_until(bench.now + 1.0)
 
     assert bench.failures == [name]
@@ -69,7 +69,7 @@ def test_suspects_are_told_so_and_whoever_is_told_slows_down_once_an_interval() 
     _, ping = bench.start_probe()
     assert ping.is_suspect
     for _ in range(5):
-        bench.prober.answer(ping, bench.core.members.known("b"), address("b"), now=5.0)
+        bench.prober.handle_ping(ping, bench.core.members.known("b"), address("b"), now=5.0)
 
     assert bench.prober.health == 1
 
@@ -161,15 +161,15 @@ def test_member_that_only_helpers_reach_is_flagged_until_it_answers_itself() -> 
 def test_a_suspect_is_asked_eight_times_before_its_time_is_up() -> None:
     """Of these four times through helpers, too."""
     bench = Bench("bcdefgh")
-    for accuser in ("me", "c", "d"):
-        bench.suspect("b", accuser)
+    for reporter in ("me", "c", "d"):
+        bench.suspect("b", reporter)
     bench.prober.check("b", now=0.0)
     bench.prober.check("b", now=0.0)
     bench.run_until(3.99)
-    said = bench.sent()
+    batch = bench.sent()
 
-    assert sum(isinstance(message, Ping) for message, _ in said) == 8
-    assert sum(isinstance(message, PingRequest) for message, _ in said) >= 4 * 3
+    assert sum(isinstance(message, Ping) for message, _ in batch) == 8
+    assert sum(isinstance(message, PingRequest) for message, _ in batch) >= 4 * 3
     bench.run_until(4.0)
     bench.assert_only_death("b", 4.0)
 
@@ -177,22 +177,22 @@ def test_a_suspect_is_asked_eight_times_before_its_time_is_up() -> None:
 def _request(bench: Bench, target: str, requester: str, now: float = 0.0) -> int:
     """Let a member ask for help; return how many packets are passed on."""
     request = PingRequest(77, target, b"sealed")
-    bench.prober.take_request(request, bench.core.members.known(requester), now=now)
-    passed_on, bench.outbox.passed_on = bench.outbox.passed_on, []
-    return len(passed_on)
+    bench.prober.handle_ping_request(request, bench.core.members.known(requester), now=now)
+    forwarded, bench.outbox.forwarded = bench.outbox.forwarded, []
+    return len(forwarded)
 
 
-def _pass_on(bench: Bench, sender: str, receiver: str) -> list[tuple[bytes, tuple[str, int]]]:
-    envelope = Envelope(node_tag(sender), node_tag(receiver), b"", 1)
-    bench.prober.pass_on(b"answer", envelope)
-    passed_on, bench.outbox.passed_on = bench.outbox.passed_on, []
-    return passed_on
+def _forward(bench: Bench, sender: str, receiver: str) -> list[tuple[bytes, tuple[str, int]]]:
+    header = PacketHeader(node_tag(sender), node_tag(receiver), b"", 1)
+    bench.prober.forward(b"answer", header)
+    forwarded, bench.outbox.forwarded = bench.outbox.forwarded, []
+    return forwarded
 
 
 def test_helper_passes_answers_back_or_says_that_there_is_none() -> None:
     bench = Bench("bcd")
     assert _request(bench, "b", "c") == 1
-    assert _pass_on(bench, "b", "c") == [(b"answer", address("c"))]
+    assert _forward(bench, "b", "c") == [(b"answer", address("c"))]
     bench.run_until(CONFIG.probe_timeout_s)
     assert bench.sent() == []
     assert _request(bench, "b", "d", now=1.0) == 1
@@ -200,9 +200,9 @@ def test_helper_passes_answers_back_or_says_that_there_is_none() -> None:
     assert bench.sent() == [(Nack(77), address("d"))]
 
     # The requester may be slow, and wait much longer than the helper's timeout.
-    assert _pass_on(bench, "b", "d") == [(b"answer", address("d"))]
+    assert _forward(bench, "b", "d") == [(b"answer", address("d"))]
     bench.run_until(10.0)
-    assert _pass_on(bench, "b", "d") == []
+    assert _forward(bench, "b", "d") == []
 
 
 def test_helper_passes_nothing_on_that_nobody_asked_for_nor_to_who_is_not_listed() -> None:
@@ -210,14 +210,14 @@ def test_helper_passes_nothing_on_that_nobody_asked_for_nor_to_who_is_not_listed
     assert _request(bench, "x", "c") == 0
     assert _request(bench, "b", "c") == 1
     for sender, receiver in ("bd", "dc", "xb", "bx", "xy"):
-        assert _pass_on(bench, sender, receiver) == []
+        assert _forward(bench, sender, receiver) == []
 
 
 def test_one_request_is_good_for_few_packets() -> None:
     bench = Bench("bc")
     _request(bench, "b", "c")
 
-    assert sum(len(_pass_on(bench, *ends)) for ends in ("bc", "cb") * 10) == 8
+    assert sum(len(_forward(bench, *ends)) for ends in ("bc", "cb") * 10) == 8
 
 
 def test_one_that_asks_for_much_help_leaves_some_to_others() -> None:

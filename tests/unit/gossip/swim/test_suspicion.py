@@ -20,9 +20,9 @@ def test_suspicion_shrinks_with_confirmations(confirmations: int) -> None:
     """Eight live nodes: shortest 4 s, longest 24 s, two confirmations wanted."""
     bench = Bench("bcdefgh")
     bench.suspect("b")
-    for accuser in "cdefgh"[:confirmations]:
-        bench.suspect("b", accuser)
-        assert not bench.suspect("b", accuser)
+    for reporter in "cdefgh"[:confirmations]:
+        bench.suspect("b", reporter)
+        assert not bench.suspect("b", reporter)
     bench.run_until(100.0)
 
     share = min(1.0, math.log(confirmations + 1) / math.log(3))
@@ -30,15 +30,15 @@ def test_suspicion_shrinks_with_confirmations(confirmations: int) -> None:
 
 
 @pytest.mark.parametrize(("others", "wanted"), [(1, 0), (2, 1), (3, 2), (7, 2)])
-def test_only_live_members_are_expected_to_confirm(others: int, wanted: int) -> None:
+def test_only_live_members_are_expected_to_confirm(others: int, expected: int) -> None:
     """K = min(alpha - 2, live others - 1): the dead, whose number is 4 here, confirm nothing."""
     bench = Bench("bcdefgh"[:others] + "wxyz")
     for name in "wxyz":
-        bench.bury(name)
+        bench.mark_dead(name)
     bench.suspect("b")
-    for accuser in "cdefgh"[:wanted]:
+    for reporter in "cdefgh"[:expected]:
         assert bench.suspicions.deadline("b") != pytest.approx(4.0)
-        bench.suspect("b", accuser)
+        bench.suspect("b", reporter)
 
     assert bench.suspicions.deadline("b") == pytest.approx(4.0)
 
@@ -67,40 +67,40 @@ def test_node_that_slept_gives_suspects_the_time_back() -> None:
 def test_only_what_is_too_long_of_each_silence_is_lost(silences: list[float], rest: float) -> None:
     isolation = Isolation(_AFTER_S)
     now = 5.0
-    assert isolation.lost_s(now) == 0, "who never heard anybody is not isolated"
-    isolation.heard(now)
+    assert isolation.isolated_s(now) == 0, "who never heard anybody is not isolated"
+    isolation.note_packet(now)
     for silence in silences:
         now += silence
-        isolation.heard(now)
+        isolation.note_packet(now)
 
     lost = [max(0.0, silence - _AFTER_S) for silence in [*silences, rest]]
-    assert isolation.lost_s(now + rest) == pytest.approx(sum(lost), abs=1e-9)
+    assert isolation.isolated_s(now + rest) == pytest.approx(sum(lost), abs=1e-9)
 
 
 def test_sleep_is_no_silence() -> None:
     isolation = Isolation(_AFTER_S)
-    isolation.heard(1.0)
-    isolation.slept(50.0)
+    isolation.note_packet(1.0)
+    isolation.note_stall(50.0)
 
-    assert isolation.lost_s(53.0) == 0
-    assert isolation.lost_s(55.0) == pytest.approx(2.0)
+    assert isolation.isolated_s(53.0) == 0
+    assert isolation.isolated_s(55.0) == pytest.approx(2.0)
 
 
 def test_suspects_get_the_time_that_a_node_was_isolated() -> None:
     bench = Bench("bcdefgh")
-    bench.suspicions.isolation.heard(0.0)
+    bench.suspicions.isolation.note_packet(0.0)
     bench.suspect("b")
     bench.run_until(12.0)
     for now in range(12, 60):
         bench.run_until(now)
-        bench.suspicions.isolation.heard(now)
+        bench.suspicions.isolation.note_packet(now)
 
     bench.assert_only_death("b", 24.0 + 10.0)
 
 
 def test_whoever_stays_isolated_is_cut_off_and_waits_for_twice_the_longest_suspicion() -> None:
     bench = Bench("bcdefgh")
-    bench.suspicions.isolation.heard(0.0)
+    bench.suspicions.isolation.note_packet(0.0)
     bench.suspect("b")
     bench.run_until(47.9)
     assert not bench.deaths
@@ -111,7 +111,7 @@ def test_whoever_stays_isolated_is_cut_off_and_waits_for_twice_the_longest_suspi
 
 def test_nobody_waits_for_a_word_of_those_it_suspects() -> None:
     bench = Bench("bc")
-    bench.suspicions.isolation.heard(0.0)
+    bench.suspicions.isolation.note_packet(0.0)
     bench.suspect("b")
     bench.suspect("c", now=10.0)
     bench.run_until(100.0)
@@ -123,7 +123,7 @@ def test_nobody_waits_for_a_word_of_those_it_suspects() -> None:
 def test_end_that_recedes_wakes_the_node_once_an_interval() -> None:
     """The suspicion would end a moment after the node became isolated."""
     bench = Bench("bcdefgh", config=replace(CONFIG, isolated_after_s=24.0 - 1e-9))
-    bench.suspicions.isolation.heard(0.0)
+    bench.suspicions.isolation.note_packet(0.0)
     bench.suspect("b")
     wakes = 0
     while bench.timers.due < 40.0:

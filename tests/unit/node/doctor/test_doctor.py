@@ -22,12 +22,14 @@ from cluster.node.doctor.connectivity_checks import (
 )
 from cluster.node.doctor.host_checks import diagnose_ports
 from dataplane.driver import PathMtus, Tunnel
-from gossip.peer import MemberView, State
+from gossip.peer import MemberState, MemberView
 
 NODE = NodeInfo(
     NodeId("b"), 2, "web2", Role.WORKER, NodeState.READY, "10.0.0.2", 7946, "10.0.0.2", ""
 )
-ALIVE = MemberView("b", State.ALIVE, "10.0.0.2", 7946, "10.0.0.2", 1, 5.0, round_trip_s=0.0004)
+ALIVE = MemberView(
+    "b", MemberState.ALIVE, "10.0.0.2", 7946, "10.0.0.2", 1, 5.0, round_trip_s=0.0004
+)
 
 
 def test_port_conflict_names_program_and_remedy() -> None:
@@ -48,8 +50,8 @@ def test_port_conflict_names_program_and_remedy() -> None:
         (ALIVE, Severity.OK, "responds in 0.4 ms"),
         (replace(ALIVE, round_trip_s=None), Severity.OK, "alive"),
         (replace(ALIVE, is_relay_only=True), Severity.ERROR, "ufw allow 7946/udp"),
-        (replace(ALIVE, state=State.SUSPECT), Severity.WARNING, "for several seconds"),
-        (replace(ALIVE, state=State.DEAD), Severity.ERROR, "hivewire daemon"),
+        (replace(ALIVE, state=MemberState.SUSPECT), Severity.WARNING, "for several seconds"),
+        (replace(ALIVE, state=MemberState.DEAD), Severity.ERROR, "hivewire daemon"),
         (None, Severity.ERROR, "does not respond"),
     ],
 )

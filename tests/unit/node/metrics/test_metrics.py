@@ -40,7 +40,7 @@ from dataplane.dns.server import DnsStats
 from dataplane.driver import DriverStats, Tunnel
 from dataplane.ingress.messages import RouteStats
 from gossip.peer import PeerStats
-from gossip.views import Counters, GossipStats, ShellCounters
+from gossip.views import Counters, GossipStats, TransportCounters
 
 DOCUMENT = Path(__file__).parents[4] / "docs" / "metrics.md"
 SUBJECTS = (*CATALOG, ("API", API))
@@ -87,7 +87,7 @@ def everything(fill: Filler) -> list[MetricFamily]:
         ),
         gossip=PeerStats(
             fill.fill(GossipStats, counters=fill.fill(Counters)),
-            fill.fill(ShellCounters),
+            fill.fill(TransportCounters),
         ),
         worker=fill.fill(WorkerStats, tasks={TaskState.RUNNING: 5}, plan=fill.fill(PlanStats)),
     )

@@ -17,13 +17,13 @@ from gossip.messages import (
     Delta,
     Digest,
     DigestEntry,
+    DigestStage,
     Hello,
     Message,
     Nack,
     Ping,
     PingRequest,
     Record,
-    Stage,
     Stamp,
     Suspect,
     Update,
@@ -32,34 +32,34 @@ from gossip.protocol import GossipProtocol
 from gossip.signatures import head_of
 from gossip.simulation.hosts import MemoryKeys
 from gossip.simulation.network import UNIX_S
-from tests.sim.gossip_network import Node, SimNetwork, opened
+from tests.sim.gossip_network import Node, SimNetwork, decrypt_packet
 
 NAME, SCOPE = "liar", "net"
 _ALL_BUCKETS = 2**64 - 1
 
 
-class _Mouth(GossipProtocol):
+class _ScriptedProtocol(GossipProtocol):
     """A machine that says what it is told to, beside what it says by itself."""
 
-    def say(self, to: str, messages: tuple[Message, ...]) -> None:
+    def send(self, to: str, messages: tuple[Message, ...]) -> None:
         self._outbox.send(self._core.members.known(to), *messages)
 
     def signed(self, update: Update) -> Update:
         return self._signatures.sign_update(update)
 
-    def proved(self, delta: Delta, *, hlc: int) -> Delta:
+    def with_head(self, delta: Delta, *, hlc: int) -> Delta:
         head = head_of(delta.records, maximum=delta.end, gc=delta.gc, hlc=hlc)
         return replace(delta, head=self._signatures.sign_head(delta.scope, delta.stamp, head))
 
 
-class LiarNetwork(SimNetwork):
+class AttackerNetwork(SimNetwork):
     """Honest nodes, and one that is not."""
 
-    def make_machine(self, name: str, *, clock_s: float = 0.0) -> GossipProtocol:
+    def make_protocol(self, name: str, *, clock_s: float = 0.0) -> GossipProtocol:
         """See `SimNetwork`."""
         if name != NAME:
-            return super().make_machine(name, clock_s=clock_s)
-        self.mouth = _Mouth(
+            return super().make_protocol(name, clock_s=clock_s)
+        self.scripted = _ScriptedProtocol(
             node_id=name,
             cluster_id="cluster",
             config=self.config,
@@ -67,25 +67,25 @@ class LiarNetwork(SimNetwork):
             rng=Random(self.rng.getrandbits(64)),
             wall_offset_s=UNIX_S + clock_s,
         )
-        return self.mouth
+        return self.scripted
 
 
-class Liar:
+class Attacker:
     """What the liar does."""
 
-    def __init__(self, net: LiarNetwork, rng: Random) -> None:
-        self.heard: deque[bytes] = deque(maxlen=500)
+    def __init__(self, net: AttackerNetwork, rng: Random) -> None:
+        self.captured: deque[bytes] = deque(maxlen=500)
         """What all nodes were told lately, sealed."""
-        self.is_false_helper = False
+        self.forges_acks = False
         """Whether it answers itself when it is asked to pass a ping on."""
         self._net = net
         self._rng = rng
-        self._logs = {n.name: n.machine.own_deltas(s) for n in net.up for s in (NODES, SCOPE)}
-        net.on_packet = self._hear
+        self._logs = {n.name: n.protocol.own_deltas(s) for n in net.up for s in (NODES, SCOPE)}
+        net.on_packet = self._capture
 
-    def say(self, to: str, *messages: Message) -> None:
+    def send(self, to: str, *messages: Message) -> None:
         """Seal something for a node, truly as itself."""
-        self._net.do(NAME, lambda _: self._net.mouth.say(to, messages))
+        self._net.do(NAME, lambda _: self._net.scripted.send(to, messages))
 
     def inject(self, node: Node, data: bytes, source: Address) -> None:
         """Let bytes arrive from wherever it likes."""
@@ -99,38 +99,40 @@ class Liar:
         node, victim = rng.choice(honest), rng.choice(honest)
         if rng.random() < 0.5:
             self._replay(node, victim)
-        self.say(node.name, *rng.choice((self._false_logs, self._false_words))(victim))
+        self.send(node.name, *rng.choice((self._false_logs, self._false_membership))(victim))
 
     def contradict_itself(self, to: str) -> None:
         """Tell a node one of the logs that it could have written, and others that it has."""
-        rng, mouth = self._rng, self._net.mouth
-        (stamp,) = [entry.stamp for entry in mouth.positions(SCOPE) if entry.owner == NAME]
+        rng, scripted = self._rng, self._net.scripted
+        (stamp,) = [entry.stamp for entry in scripted.positions(SCOPE) if entry.owner == NAME]
         versions = rng.sample(range(100, 106), rng.randint(1, 3))
         records = [
             Record(key, n, 0, rng.randbytes(1)) for key, n in zip("abc", versions, strict=False)
         ]
-        signed = tuple(mouth.signed(Update(SCOPE, NAME, stamp, r)).record for r in records)
+        signed = tuple(scripted.signed(Update(SCOPE, NAME, stamp, r)).record for r in records)
         end = rng.choice((max(versions), 106))
         whole = Delta(SCOPE, NAME, stamp, 0, end, rng.choice((0, 99, end)), signed)
-        whole = mouth.proved(whole, hlc=rng.choice((1, 2, 1 << 60)))
-        self.say(to, whole)
+        whole = scripted.with_head(whole, hlc=rng.choice((1, 2, 1 << 60)))
+        self.send(to, whole)
         for other in self._net.up:
             if other.name != NAME and rng.random() < 0.3:
-                self.say(other.name, replace(whole, start=end, records=()))
+                self.send(other.name, replace(whole, start=end, records=()))
 
-    def _hear(self, node: Node, data: bytes) -> None:
-        self.heard.append(data)
-        if node.name != NAME or not self.is_false_helper:
+    def _capture(self, node: Node, data: bytes) -> None:
+        self.captured.append(data)
+        if node.name != NAME or not self.forges_acks:
             return
-        asker, _, messages = opened(self._net, data)
+        requester, _, messages = decrypt_packet(self._net, data)
         for request in messages:
             if isinstance(request, PingRequest):
-                pings = opened(self._net, request.packet)[2]
-                self.say(asker, *(Ack(ping.sequence) for ping in pings if isinstance(ping, Ping)))
+                pings = decrypt_packet(self._net, request.packet)[2]
+                self.send(
+                    requester, *(Ack(ping.sequence) for ping in pings if isinstance(ping, Ping))
+                )
 
     def _replay(self, node: Node, victim: Node) -> None:
         """Send a recording, perhaps bent, from its own address or another's."""
-        data = bytearray(self._rng.choice(self.heard or [b"nothing"]))
+        data = bytearray(self._rng.choice(self.captured or [b"nothing"]))
         if self._rng.random() < 0.5:
             data[self._rng.randrange(len(data))] ^= 1 << self._rng.randrange(8)
         source = self._rng.choice([victim.address, self._net.nodes[NAME].address])
@@ -138,39 +140,47 @@ class Liar:
 
     def _false_logs(self, victim: Node) -> list[Message]:
         """Return a lie about what a node, or the liar itself, has written."""
-        rng, life = self._rng, victim.machine.introduction[1]
+        rng, incarnation = self._rng, victim.protocol.identity[1]
         scope = rng.choice([SCOPE, NODES, "elsewhere"])
-        stamp = Stamp(rng.choice([life, life + 1, 2**63]), rng.choice([0, 1, 2, 7]))
+        stamp = Stamp(rng.choice([incarnation, incarnation + 1, 2**63]), rng.choice([0, 1, 2, 7]))
         record = Record(rng.choice(["key", "x"]), rng.choice([1, 2, 9, 2**40]), 2**62, b"lie")
-        record = self._net.mouth.signed(Update(scope, victim.name, stamp, record)).record
-        gone = self._net.mouth.signed(
-            Update(NODES, victim.name, Stamp(life, 0), Record(LEFT_KEY, 9, 5, b""))
+        record = self._net.scripted.signed(Update(scope, victim.name, stamp, record)).record
+        gone = self._net.scripted.signed(
+            Update(NODES, victim.name, Stamp(incarnation, 0), Record(LEFT_KEY, 9, 5, b""))
         )
         log = Delta(scope, victim.name, stamp, 0, record.version, 0, (record,))
         true = rng.choice(self._logs[victim.name])
         entry = DigestEntry(victim.name, stamp, 99, 9, 9)
-        mine = Stamp(self._net.mouth.introduction[1], 1)
+        mine = Stamp(self._net.scripted.identity[1], 1)
         lies: list[list[Message]] = [
             [Update(scope, victim.name, stamp, record)],
             [Update(SCOPE, NAME, mine, record)],
             [gone],
-            [self._net.mouth.proved(log, hlc=2**62)],
-            [Delta(scope, victim.name, Stamp(life, 1), 0, 2**40, 2**40, ())],
+            [self._net.scripted.with_head(log, hlc=2**62)],
+            [Delta(scope, victim.name, Stamp(incarnation, 1), 0, 2**40, 2**40, ())],
             [replace(true, records=true.records[1:]), replace(true, end=true.end + 5, records=())],
-            [self._net.mouth.proved(replace(true, gc=1), hlc=2**62)],
-            [Digest(scope, Stage.COMPARE, _ALL_BUCKETS, b"", (entry,))],
-            [Digest(scope, Stage.COMPARE, _ALL_BUCKETS, b"", ())] * 20,
+            [self._net.scripted.with_head(replace(true, gc=1), hlc=2**62)],
+            [Digest(scope, DigestStage.COMPARE, _ALL_BUCKETS, b"", (entry,))],
+            [Digest(scope, DigestStage.COMPARE, _ALL_BUCKETS, b"", ())] * 20,
         ]
         return rng.choice(lies)
 
-    def _false_words(self, victim: Node) -> list[Message]:
+    def _false_membership(self, victim: Node) -> list[Message]:
         """Return a lie about who is up, and where."""
-        rng, net, life = self._rng, self._net, victim.machine.introduction[1]
+        rng, net, incarnation = self._rng, self._net, victim.protocol.identity[1]
         lies: list[list[Message]] = [
-            [Suspect(victim.name, life, name) for name in (NAME, *net.nodes, "nobody")],
-            [Suspect(node.name, node.machine.introduction[1], NAME) for node in net.up],
+            [Suspect(victim.name, incarnation, name) for name in (NAME, *net.nodes, "nobody")],
+            [Suspect(node.name, node.protocol.identity[1], NAME) for node in net.up],
             [Ack(rng.getrandbits(64)), Nack(rng.getrandbits(64)), Ping(1, is_suspect=True)],
             [PingRequest(1, victim.name, rng.randbytes(60))] * 20,
-            [Hello(life, *victim.address, "10.66.6.6", rng.getrandbits(64), rng.getrandbits(64))],
+            [
+                Hello(
+                    incarnation,
+                    *victim.address,
+                    "10.66.6.6",
+                    rng.getrandbits(64),
+                    rng.getrandbits(64),
+                )
+            ],
         ]
         return rng.choice(lies)
