@@ -45,8 +45,9 @@ IDs, join tokens, certificates, VNIs, virtual IPs and task addresses will change
 |---|---|---|---|
 {nodes}
 
-With the package, set these options in `/etc/hivewire/config.toml` (keys are the flag names),
-and run `systemctl restart hivewire`. Unset DOCKER_HOST if it names the Swarm.
+In a packaged installation, set these options in `/etc/hivewire/config.toml` (the keys are the
+flag names), and run `systemctl restart hivewire`. Unset DOCKER_HOST if it points to the Swarm.
+
 On the first manager:
 
     hivewire swarm init {init}

@@ -60,7 +60,7 @@ def test_all_nodes_get_certificates_of_the_new_root(tmp_path: Path) -> None:
             send_request(layout.control_socket, ControlRequest(do="kill", node="w1"))
             docker("swarm", "ca", "--rotate", "--detach", *own)
             text = docker("swarm", "ca", "--rotate", "--detach", code=1)
-            assert "a node that is down holds it up" in text
+            assert "a node that is down is blocking it" in text
             for name in ("m2", "m3"):  # whoever leads goes on with it
                 send_request(layout.control_socket, ControlRequest(do="kill", node=name))
                 send_request(layout.control_socket, ControlRequest(do="start", node=name))

@@ -77,7 +77,7 @@ def test_an_image_from_pull_to_remove(docker: Docker) -> None:
     assert "Untagged: shop/cache:1" in docker("rmi", "redis:7", "shop/cache:1")
     assert "No such image: redis:7" in docker("rmi", "redis:7", code=1)
     assert "manifest unknown" in docker("pull", "missing/x", code=1)
-    assert "not offered" in docker("search", "redis", code=1)
+    assert "not supported" in docker("search", "redis", code=1)
 
 
 def test_dockers_sdk_reads_images(layout: Layout) -> None:

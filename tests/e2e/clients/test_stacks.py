@@ -155,7 +155,7 @@ def test_an_imported_stack_serves(docker: Docker, layout: Layout, tmp_path: Path
 
     with docker_api(answers) as swarm:
         test_command.run(swarm, moved, "--port-offset", "100")
-        assert "needs a manager of hivewire" in apply(swarm)[1]
+        assert "requires a hivewire manager" in apply(swarm)[1]
     assert "secrets/st_se" in apply(docker.environment["DOCKER_HOST"])[1]
     (moved / "secrets/st_se").write_text("password")
     code, text = apply(docker.environment["DOCKER_HOST"])

@@ -125,8 +125,8 @@ def test_mounts_round_trip_through_json() -> None:
 @pytest.mark.parametrize(
     ("mount", "message"),
     [
-        ({"Type": "npipe"}, '"npipe" are not offered'),
-        ({"Type": "cluster"}, '"cluster" are not offered'),
+        ({"Type": "npipe"}, '"npipe" are not supported'),
+        ({"Type": "cluster"}, '"cluster" are not supported'),
         ({"Type": "x"}, 'mount type unknown: "x"'),
         ({"Target": "x"}, "invalid mount target, must be an absolute path: x"),
         ({"Target": ""}, "field Target must not be empty"),
@@ -134,7 +134,7 @@ def test_mounts_round_trip_through_json() -> None:
         ({"Target": "/taken/"}, "duplicate mount point: /taken/"),
         ({"Source": "x"}, "invalid bind mount source, must be an absolute path: x"),
         ({"VolumeOptions": {"NoCopy": True}}, "field VolumeOptions must not be specified"),
-        ({"BindOptions": {"Propagation": "rshared"}}, '"rshared" is not offered'),
+        ({"BindOptions": {"Propagation": "rshared"}}, '"rshared" is not supported'),
         ({"Type": "volume"}, "invalid volume mount source, must not be an absolute path: /srv"),
         ({"Type": "volume", "Source": "a/b"}, "includes invalid characters"),
         ({"Type": "tmpfs"}, "invalid tmpfs source, source must be empty"),
