@@ -349,8 +349,7 @@ def _check_links(daemon: Client, remote: RemoteShell) -> list[JsonObject]:
 
 def has_path_mtu(findings: Sequence[JsonObject]) -> bool:
     """Return whether the findings of `hivewire doctor` include a path MTU measurement."""
-    phrases = ("path MTU", "bytes pass")  # the second is the wording of release 0.2.0
-    return any(phrase in finding.text("Text") for finding in findings for phrase in phrases)
+    return any("bytes pass" in finding.text("Text") for finding in findings)
 
 
 def _has_failed_check(findings: Sequence[JsonObject]) -> bool:

@@ -25,7 +25,7 @@ from cluster.model.text import printable
 _COLUMN_GAP = 3
 _WRAPPED_FIELDS = ("Error", "Ports", "Text")
 """Fields with free text, which may wrap. Other columns are never wrapped or truncated."""
-_WRAPPED_WIDTH_MIN = 30
+_WRAPPED_WIDTH_MIN = 20
 _BAR_WIDTH_MAX = 30
 _STATE_FIELDS = ("Availability", "CurrentState", "ManagerStatus", "State", "Status", "Verdict")
 _STATE_STYLES = {
