@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import importlib
 from collections.abc import Mapping
 
@@ -128,6 +130,7 @@ class _Commands(click.Group):
 def main(host: str, context: str) -> None:
     """Run services and overlay networks like Docker Swarm, without the Docker Engine."""
     del host, context  # `options.client` reads them when a command runs
+    atexit.register(gc.freeze)  # skips the final garbage collection, which only delays the exit
 
 
 if __name__ == "__main__":

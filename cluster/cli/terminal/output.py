@@ -22,7 +22,7 @@ from cluster.model.text import printable
 from cluster.model.units import human_duration
 
 ID_LENGTH_SHORT = 12
-STYLED_ROWS_MAX = 100
+STYLED_ROWS_MAX = 60
 """Longer tables are printed as plain text, because rich would delay them noticeably."""
 _GAP = 3
 _LINE_CONTENT = re.compile(r"[^\n\t]+")
