@@ -128,8 +128,8 @@ class Deployment:
             self._planned.add(name)  # its services are checked without it
             example = f"hivewire {kind} create {name}" + ("" if kind == "network" else " FILE")
             self._problems.append(
-                f"{relative_location(external.reference.location)}: external {kind} {name} does not "
-                f"exist: create it first (`{example}`), or remove `external`"
+                f"{relative_location(external.reference.location)}: external {kind} {name} "
+                f"does not exist: create it first (`{example}`), or remove `external`"
             )
         elif kind in _FILE_KINDS:
             self._ids[kind, name] = found.text("ID")
