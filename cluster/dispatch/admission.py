@@ -1,8 +1,8 @@
-"""Lets nodes join, renews their certificates, and stores what they register.
+"""Admits joining nodes, renews their certificates, and checks their membership.
 
-A manager proposes the node object before it hands out the certificate, so a certificate is never
-without a node. Whoever has a node's certificate is that node while its object exists; deleting the
-object shuts it out.
+A manager commits the node object before it issues the certificate, so every certificate has a node.
+The holder of a certificate is accepted as that node for as long as the node object exists. Deleting
+the object revokes access.
 """
 
 from __future__ import annotations
@@ -39,13 +39,14 @@ logger = logging.getLogger(__name__)
 INDEX_MAX = 4094
 """Largest node index (see `dataplane.addressing`)."""
 ATTEMPTS_MAX = 10
-"""Other managers may take the same index at the same time."""
+"""Maximum attempts to commit a new node. Another manager may allocate the same index concurrently.
+"""
 INDEX_SPREAD = 32
-"""From how many free indexes the second and later attempts choose."""
+"""Number of free node indexes from which a retry picks one at random."""
 JOINS_PER_ADDRESS, JOINS_PER_ADDRESS_S = 64, 0.2
-"""New nodes that may join from one address at once, and for each second that passes."""
+"""Rate limit for joins from one IP address: the burst size, and the refill rate per second."""
 JOIN_VISIBLE_TIMEOUT_S = 2.0
-"""How long a manager waits to see a node that another has just let in."""
+"""Maximum wait for a newly committed node to appear in this manager's copy of the state."""
 
 
 def new_node(
@@ -58,12 +59,19 @@ def new_node(
     now: float,
     choose: Callable[[Sequence[int]], int],
 ) -> Node:
-    """Return the node object of a node that may join (pure).
+    """Build the node object for an accepted join request. This function is pure.
 
-    choose: picks one of some free indexes (never empty, ascending).
+    Args:
+        snapshot: The current cluster state.
+        request: The validated join request.
+        node: The new node's ID.
+        role: The role that the join token grants.
+        seen_address: The request's source IP address, used if the node advertises none.
+        now: Unix time in seconds.
+        choose: Picks one index from a non-empty, ascending list of free node indexes.
 
     Raises:
-        FailedPrecondition: the cluster is full.
+        FailedPreconditionError: If the cluster has the maximum number of nodes.
     """
     taken = {n.index for n in snapshot.nodes.values()}
     free = [i for i in range(1, INDEX_MAX + 1) if i not in taken][:INDEX_SPREAD]
@@ -85,41 +93,50 @@ def new_node(
 
 
 def check_networks(pool: str, in_use: Iterable[str]) -> None:
-    """Find out whether a machine that uses these networks (CIDRs) can be in the cluster.
+    """Check that a host's own networks do not overlap the cluster's gateway address pool.
 
-    pool: the cluster's gateway pool.
+    Args:
+        pool: The gateway address pool, in CIDR notation.
+        in_use: The host's networks, in CIDR notation.
 
     Raises:
-        FailedPrecondition: it uses a part of the pool itself.
+        FailedPreconditionError: If a network overlaps the pool.
     """
     if other := conflicting_network(IPv4Network(pool), map(IPv4Network, in_use)):
         raise FailedPreconditionError(
-            f"this machine uses {other} itself, a part of the cluster's gateway pool {pool}: "
-            "make the cluster with a range that none of its machines uses, by `hivewire swarm init "
-            f"--gateway-addr-pool`, a /{GATEWAY_POOL_PREFIX_LENGTH}"
+            f"host network {other} overlaps the cluster's gateway address pool {pool}: create "
+            "the cluster with `hivewire swarm init --gateway-addr-pool` and a "
+            f"/{GATEWAY_POOL_PREFIX_LENGTH} range that no host uses"
         )
 
 
 def check_ingress(snapshot: Snapshot, features: Collection[Feature]) -> None:
-    """Find out whether a machine can be in the cluster's ingress network, as every node is.
+    """Check that a node with the given features can attach to the ingress network.
 
     Raises:
-        FailedPrecondition: it can be in encrypted networks only, and that is not one.
+        FailedPreconditionError: If the node supports only encrypted networks, and the ingress
+            network is not encrypted.
     """
     networks = (network.spec for network in snapshot.networks.values())
     if Feature.CLEAR_NETWORKS not in features and any(
         spec.ingress and not spec.is_encrypted for spec in networks
     ):
         raise FailedPreconditionError(
-            "this node runs without root, or behind address translation, and so can be in "
-            "encrypted networks only: make the cluster with `hivewire swarm init --encrypt`"
+            "this node is rootless or behind NAT, so it supports only encrypted networks: "
+            "create the cluster with `hivewire swarm init --encrypt`"
         )
 
 
 def describe_change(
     node: Node, registration: Registration, seen_address: str
 ) -> DescribeNode | None:
-    """Return the change that makes `node` what it says of itself; None: it is that (pure)."""
+    """Return the change that stores a node's registration, or None if it is already stored.
+
+    Args:
+        node: The stored node object.
+        registration: The description and addresses that the node reports.
+        seen_address: The session's source IP address, used if the node advertises none.
+    """
     address = registration.address or seen_address
     change = DescribeNode(
         id=node.id,
@@ -140,7 +157,7 @@ def describe_change(
 
 
 class Admission:
-    """Lets nodes in, on any manager."""
+    """Handles join and certificate renewal requests. Runs on every manager, not only the leader."""
 
     def __init__(
         self,
@@ -151,7 +168,15 @@ class Admission:
         clock: Callable[[], float],
         rng: Random,
     ) -> None:
-        """has_vote: whether a node is a member of Raft. clock: unix time, seconds."""
+        """Create the handler.
+
+        Args:
+            replica: The local copy of the cluster state.
+            propose: Commits changes to the cluster state.
+            has_vote: Returns whether a node is a Raft voter.
+            clock: Returns the Unix time in seconds.
+            rng: Picks a node index after a conflict.
+        """
         self._replica = replica
         self._propose = propose
         self._has_vote = has_vote
@@ -159,25 +184,31 @@ class Admission:
         self._rng = rng
         self._join_lock = asyncio.Lock()
         self._joins = TokenBuckets(rate=JOINS_PER_ADDRESS_S, burst=JOINS_PER_ADDRESS)
-        """By address."""
+        """Keyed by source IP address."""
 
     def authority(self) -> CertificateAuthority:
         """Return the cluster's certificate authority.
 
         Raises:
-            Unavailable: this manager has not yet learnt the cluster's state.
+            UnavailableError: If this manager has not loaded the cluster state yet.
         """
         return authority_of(self._cluster())
 
     async def join(self, request: JoinRequest, seen_address: str) -> JoinResponse:
-        """Let a node in that has a valid token.
+        """Add a node that presents a valid join token to the cluster, and issue its certificate.
 
-        Joining again with the same key leads to the same node, until that is removed.
+        Repeating a join with the same key returns the same node, unless that node was removed.
+
+        Args:
+            request: The validated join request.
+            seen_address: The request's source IP address.
 
         Raises:
-            Invalid: wrong token, or malformed request.
-            Forbidden: the node was removed.
-            Conflict, FailedPrecondition, Unavailable: not now, or not like this.
+            InvalidArgumentError: If the token or the certificate signing request is invalid.
+            ForbiddenError: If the node was removed from the cluster.
+            ConflictError: If the node has already joined with another role.
+            FailedPreconditionError: If the cluster is full, or the node is incompatible with it.
+            UnavailableError: If the join is rate limited or cannot be committed now.
         """
         authority, cluster = self.authority(), self._cluster()
         role = authority.role_of_token_untrusted(request.token)
@@ -190,7 +221,7 @@ class Admission:
         certificate = authority.issue_untrusted(
             request.csr, node=node_id, role=role, now=self._clock()
         )
-        logger.info("node let in: node=%s role=%s address=%s", node_id, role, node.address)
+        logger.info("node joined: node=%s role=%s address=%s", node_id, role, node.address)
         info = cluster_info(self._replica.snapshot())
         return JoinResponse(
             node=node_id,
@@ -206,36 +237,43 @@ class Admission:
         )
 
     async def renew(self, identity: PeerIdentity, csr: bytes) -> bytes:
-        """Return a certificate (PEM) for a node's new key, with the role that it is to have.
+        """Issue a PEM certificate for a node's new key, with the role in the node's current spec.
 
         Raises:
-            Forbidden: the node is not a member (any more).
-            Invalid: malformed request.
-            Unavailable: it is no manager any more, but has its vote yet.
+            ForbiddenError: If the node is not a cluster member.
+            InvalidArgumentError: If the certificate signing request is invalid.
+            UnavailableError: If the node was demoted but is still a Raft voter.
         """
         node = self.member(identity)
         if node.spec.role is Role.WORKER and self._has_vote(node.id):
-            raise UnavailableError(f"the vote of node {node.id} is being taken back, try again")
+            raise UnavailableError(
+                f"demoted node {node.id} is still being removed from the Raft group, try again"
+            )
         return self.authority().issue_untrusted(
             csr, node=node.id, role=node.spec.role, now=self._clock()
         )
 
     def check_grace(self, identity: PeerIdentity) -> None:
-        """Raise Forbidden if a certificate expired too long ago to be renewed."""
+        """Check that a certificate is valid, or expired within the renewal grace period.
+
+        Raises:
+            ForbiddenError: If the certificate expired too long ago to be renewed.
+        """
         expired_s = self._clock() - identity.not_after
         if expired_s > self._cluster().spec.renewal_grace_s:
             raise ForbiddenError(
-                f"the certificate of node {identity.node} expired {expired_s / 3600:.1f} hours "
-                "ago: allow that by `hivewire swarm update --cert-renewal-grace`, or let the node "
-                "`hivewire swarm leave --force` and join again"
+                f"the certificate of node {identity.node} expired {expired_s / 3600:.1f} "
+                "hours ago: extend the grace period with `hivewire swarm update "
+                "--cert-renewal-grace`, or run `hivewire swarm leave --force` on the node "
+                "and join again"
             )
 
     def member(self, identity: PeerIdentity) -> Node:
-        """Return the node object of whoever has this certificate.
+        """Return the node object that belongs to an authenticated peer.
 
         Raises:
-            Forbidden: there is none.
-            Unavailable: this manager has not yet learnt the cluster's state.
+            ForbiddenError: If the peer is not a cluster member.
+            UnavailableError: If this manager has not loaded the cluster state yet.
         """
         self.authority()
         snapshot = self._replica.snapshot()
@@ -244,15 +282,15 @@ class Admission:
             removed = snapshot.removed.get(identity.node)
             if removed is not None:
                 raise ForbiddenError(removed.error_message)
-            raise ForbiddenError(f"node {identity.node} is not a member of this cluster (any more)")
+            raise ForbiddenError(f"node {identity.node} is not a member of this cluster")
         return node
 
     def manager(self, identity: PeerIdentity) -> Node:
-        """Return the node object of a manager.
+        """Return the node object of an authenticated peer that must be a manager.
 
         Raises:
-            Forbidden: it is none, by its certificate or by the cluster's wish.
-            Unavailable: this manager has not yet learnt the cluster's state.
+            ForbiddenError: If the peer's certificate or its node spec lacks the manager role.
+            UnavailableError: If this manager has not loaded the cluster state yet.
         """
         node = self.member(identity)
         if identity.role is not Role.MANAGER or node.spec.role is not Role.MANAGER:
@@ -262,7 +300,9 @@ class Admission:
     def _cluster(self) -> Cluster:
         cluster = self._replica.snapshot().cluster
         if cluster is None:
-            raise UnavailableError("this manager has not caught up with the others yet, try again")
+            raise UnavailableError(
+                "this manager has not caught up with the cluster state yet, try again"
+            )
         return cluster
 
     async def _put(
@@ -273,7 +313,7 @@ class Admission:
             known = snapshot.nodes.get(node_id)
             if known is not None:
                 if known.spec.role is not role:
-                    raise ConflictError(f"node {node_id} has joined already, as {known.spec.role}")
+                    raise ConflictError(f"node {node_id} has already joined as a {known.spec.role}")
                 return known
             if not attempt and not self._joins.take(seen_address, now=self._clock()):
                 raise UnavailableError(
@@ -291,14 +331,16 @@ class Admission:
             try:
                 await self._propose([PutNode(node, expect=ABSENT)])
             except ConflictError as error:
-                logger.debug("join conflicts: attempt=%d error=%s", attempt, error)
+                logger.debug(
+                    "join conflicts with a concurrent change: attempt=%d error=%s", attempt, error
+                )
                 continue
             await self._until_seen(node_id)
             return node
-        raise UnavailableError("many nodes are joining at this moment, try again")
+        raise UnavailableError("too many nodes are joining concurrently, try again")
 
     async def _until_seen(self, node_id: NodeId) -> None:
-        """Wait until this manager knows the node: it will come here first with its certificate."""
+        """Wait until the local state has the node, which connects to this manager first."""
         with self._replica.watch() as changed:
             try:
                 async with asyncio.timeout(JOIN_VISIBLE_TIMEOUT_S):
@@ -306,11 +348,11 @@ class Admission:
                         changed.clear()
                         await changed.wait()
             except TimeoutError:
-                logger.debug("joined node not seen yet: node=%s", node_id)
+                logger.debug("joined node is not in the local state yet: node=%s", node_id)
 
 
 def host_port(host: str, port: int) -> str:
-    """Return `host:port`, an IPv6 address in brackets."""
+    """Return `host:port`, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 

@@ -1,15 +1,16 @@
 """Computes each node's assignment, and the differences that a session sends (pure).
 
-A `SnapshotView` is one snapshot prepared for many sessions, with the cluster's facts. Objects that have not
-changed are the very same ones as in the snapshot before, so a session sees by identity that it has
-nothing to do (`sources_of`).
+A `SnapshotView` holds the data that all sessions derive from one snapshot. Unchanged objects are
+shared between snapshots, so a session detects by identity that it has nothing to send
+(`sources_of`).
 
-A task's own status is no difference: the node itself reports it. It travels with the task whenever
-something else has changed, and with the whole assignment. Nor is it one that a task is no longer
-among the allocations: it has ended, or its service is gone, and the node drains it with those it
-has. A task that goes on and has nothing left to publish is among them, with none.
+Two changes do not count as differences. One is a task's status, because the node itself reports it;
+it is sent only along with another change to the task, or in a full assignment. The other is the
+removal of a task's allocations, which happens when the task exits or its service is deleted: the
+node drains the task with the allocations that it has. A running task with nothing to publish has an
+empty entry instead.
 
-Invariant: `patch(old, difference(old, new))` is `new`, but for statuses and such allocations.
+Invariant: `patch(old, difference(old, new))` equals `new`, apart from those two cases.
 """
 
 from __future__ import annotations
@@ -53,10 +54,13 @@ from cluster.state.snapshot import Snapshot, differing
 from cluster.state.tasks import NO_TASKS, Group
 
 PAGE_OBJECTS = 100
-"""Most objects in one message (swarmkit manager/dispatcher, modificationBatchLimit); a secret or
-config, which may be large, has one of its own. As many directory entries may accompany them."""
+"""Maximum objects per message, as in SwarmKit's dispatcher (`modificationBatchLimit`).
+
+Each secret or config has a message of its own, because it may be large. A message can also carry
+this many directory entries.
+"""
 HEARTBEATS_MISSED_MAX = 3
-"""Heartbeat periods without a word after which a session is over (swarmkit's grace)."""
+"""Heartbeat periods without a message after which a session is closed, as in SwarmKit."""
 _NO_STATUS = TaskStatus()
 _NO_META = Meta()
 _TABLES = tuple(table.name for table in fields(Assignment) if table.name != "directory")
@@ -65,12 +69,12 @@ _V = TypeVar("_V")
 
 
 Sources = tuple[object, ...]
-"""Objects that something follows from."""
+"""The objects from which a value is computed, for comparison by identity."""
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotView:
-    """A snapshot, prepared for sessions."""
+    """A cluster snapshot, with the derived data that all node sessions share."""
 
     snapshot: Snapshot
     info: ClusterInfo
@@ -80,7 +84,7 @@ class SnapshotView:
 
 
 def view_of(snapshot: Snapshot, before: SnapshotView | None = None) -> SnapshotView:
-    """Return the view of `snapshot`, with all that it can share with `before`."""
+    """Build the view of `snapshot`, reusing the unchanged objects of the previous view `before`."""
     if before is None:
         entries = directory.updated({}, {}, snapshot.services, snapshot.services)
         infos = _service_infos({}, snapshot, snapshot.services)
@@ -120,7 +124,7 @@ def _service_infos(
 
 
 def affected_nodes(view: SnapshotView, before: SnapshotView) -> Iterable[NodeId]:
-    """Return the nodes that may have to be told something else than `before`."""
+    """Return the nodes whose assignment or cluster info may differ between two views."""
     old, new = before.snapshot, view.snapshot
     if view.info is not before.info or not is_same(_shared(new), _shared(old)):
         return new.nodes.keys() | old.nodes.keys()
@@ -134,14 +138,14 @@ def affected_nodes(view: SnapshotView, before: SnapshotView) -> Iterable[NodeId]
 
 
 def _shared(snapshot: Snapshot) -> Sources:
-    """Return the objects that concern all nodes, besides the list of them."""
+    """Return the objects, other than the node table, that affect every node."""
     return snapshot.cluster, snapshot.networks, snapshot.files, snapshot.certificates
 
 
 def sources_of(view: SnapshotView, node: NodeId) -> Sources:
-    """Return the objects that the assignment of `node` follows from.
+    """Return the objects from which the assignment of `node` is computed.
 
-    While they are the very same ones, so is the assignment.
+    The assignment is unchanged for as long as these objects are identical (see `is_same`).
     """
     snapshot = view.snapshot
     tasks = snapshot.tasks.by_node.get(node, NO_TASKS)
@@ -160,7 +164,7 @@ def sources_of(view: SnapshotView, node: NodeId) -> Sources:
 
 
 def is_same(sources: Sources, others: Sources) -> bool:
-    """Return whether all are the very same objects."""
+    """Return whether two tuples hold identical objects, compared with `is`."""
     return len(sources) == len(others) and all(map(is_, sources, others))
 
 
@@ -175,7 +179,14 @@ def _needs(tasks: Group) -> tuple[Sequence[ServiceId], Sequence[NetworkId]]:
 def assignment_of(
     view: SnapshotView, node: NodeId, issuer: Issuer, barrier: Barrier = no_barrier
 ) -> Assignment:
-    """Return everything that the node is to run, with its networks and services."""
+    """Return the tasks of a node, with the networks, services, secrets and configs they need.
+
+    Args:
+        view: The cluster state.
+        node: The node that receives the assignment.
+        issuer: Signs the allocations that let the node publish its tasks' endpoints.
+        barrier: Confines an unexpected error to the task that caused it.
+    """
     group = view.snapshot.tasks.by_node.get(node, NO_TASKS)
     tasks = dict(group)
     service_ids, network_ids = group.derive(_needs)
@@ -196,15 +207,15 @@ def assignment_of(
 
 @dataclass(frozen=True, slots=True)
 class AssignmentChanges:
-    """What makes one assignment of another."""
+    """The difference between two assignments."""
 
     changed: Assignment
-    """New or different."""
+    """The objects that were added or modified."""
     removed: Removed
 
 
 def difference(old: Assignment, new: Assignment) -> AssignmentChanges | None:
-    """Return what makes `new` of `old`; None: nothing does."""
+    """Return the changes that turn `old` into `new`, or None if there are none."""
     entries, removed_entries = directory.difference(old.directory, new.directory)
     changed = Assignment(
         directory=entries, **{t: _changed(getattr(old, t), getattr(new, t)) for t in _TABLES}
@@ -225,9 +236,9 @@ def difference(old: Assignment, new: Assignment) -> AssignmentChanges | None:
 
 
 def patch(old: Assignment, difference: AssignmentChanges) -> Assignment:
-    """Return `old` with what has changed."""
+    """Return the assignment that results from applying `difference` to `old`."""
     changed, removed = difference.changed, difference.removed
-    # Allocations go with their tasks.
+    # A task's allocations are removed together with the task.
     gone = {table: getattr(removed, table, removed.tasks) for table in _TABLES}
     return Assignment(
         directory=directory.patch(old.directory, changed.directory, removed.directory),
@@ -236,14 +247,20 @@ def patch(old: Assignment, difference: AssignmentChanges) -> Assignment:
 
 
 def full_pages(sequence: int, assignment: Assignment) -> Iterator[FullAssignment]:
-    """Yield the messages that carry the whole assignment; at least one."""
+    """Yield the messages, at least one, that carry a full assignment at Raft index `sequence`."""
     pages = list(_pages(assignment)) or [Assignment()]
     for number, page in enumerate(pages, 1):
         yield FullAssignment(sequence, page, is_last=number == len(pages))
 
 
 def diff_pages(base: int, sequence: int, difference: AssignmentChanges) -> Iterator[AssignmentDiff]:
-    """Yield the messages that carry a difference; at least one."""
+    """Yield the messages, at least one, that carry an assignment update.
+
+    Args:
+        base: Raft index of the assignment that the update applies to.
+        sequence: Raft index of the resulting assignment.
+        difference: The changes to send.
+    """
     pages = list(_pages(difference.changed)) or [Assignment()]
     for number, page in enumerate(pages, 1):
         is_last = number == len(pages)
@@ -252,12 +269,12 @@ def diff_pages(base: int, sequence: int, difference: AssignmentChanges) -> Itera
 
 
 def join_pages(left: Assignment, right: Assignment) -> Assignment:
-    """Return both pages as one."""
+    """Merge two pages of an assignment."""
     return patch(left, AssignmentChanges(right, Removed()))
 
 
 def managers_in(info: ClusterInfo) -> tuple[ManagerAddress, ...]:
-    """Return the managers that a node may have its session with."""
+    """Return the addresses of the managers with which a node can open a session."""
     return tuple(
         ManagerAddress(n.id, n.manager_address)
         for n in info.nodes
@@ -266,7 +283,7 @@ def managers_in(info: ClusterInfo) -> tuple[ManagerAddress, ...]:
 
 
 def cluster_info(snapshot: Snapshot) -> ClusterInfo:
-    """Return what every node is told of the cluster."""
+    """Return the cluster-wide information that every node receives: nodes, keys and ports."""
     nodes = tuple(_node_info(snapshot.nodes[i], snapshot) for i in sorted(snapshot.nodes))
     cluster = snapshot.cluster
     if cluster is None:
@@ -298,10 +315,10 @@ def _node_addresses(snapshot: Snapshot) -> tuple[str, ...]:
 
 
 def _https(snapshot: Snapshot) -> tuple[HttpsInfo, ...]:
-    """Return the services with names on the web, the oldest first; then the challenges for names.
+    """Return the services with HTTPS hostnames, oldest first, followed by the ACME challenges.
 
-    A service whose certificate is not there yet is not served: a self-signed one would teach people
-    to click warnings away. Nor is a service whose client CA is missing, which would admit everyone.
+    A service without a certificate is omitted, because a self-signed one would train users to
+    ignore warnings. So is a service whose client CA is missing, which would admit every client.
     """
     found = [
         (service.meta.created_at, service.id, https)
@@ -338,7 +355,7 @@ def _blocked(sites: Iterable[Https], served: Iterable[HttpsInfo]) -> Iterator[Ht
 
 
 def _proofs(snapshot: Snapshot) -> tuple[str, ...]:
-    """Return what answers challenges by HTTP, as long as a service has a name on the web."""
+    """Return the HTTP-01 key authorizations, provided that any service has an HTTPS hostname."""
     if all(service.spec.https is None for service in snapshot.services.values()):
         return ()
     by_http = (it for it in _challenges(snapshot) if it.type is ChallengeType.HTTP)
@@ -346,9 +363,9 @@ def _proofs(snapshot: Snapshot) -> tuple[str, ...]:
 
 
 def _with_certificates(https: HttpsInfo, snapshot: Snapshot) -> Iterator[HttpsInfo]:
-    """Yield the names of a service with the certificates that the cluster has ordered for them.
+    """Yield a service's hostnames, grouped by the ACME certificate that covers them.
 
-    Where the names have changed, older certificates serve until the one for all of them is there.
+    After a change of hostnames, older certificates are used until the new one is issued.
     """
     own = snapshot.certificates.get(certificate_key(https.names))
     if own is not None and own.credential:
@@ -366,7 +383,7 @@ def _with_certificates(https: HttpsInfo, snapshot: Snapshot) -> Iterator[HttpsIn
 
 
 def _challenge(challenge: Challenge) -> HttpsInfo:
-    """Return what lets every node answer an authority: a name of its own, without tasks."""
+    """Return a route without tasks that lets every node respond to a TLS-ALPN-01 challenge."""
     name = f"{ACME_PROTOCOL} {challenge.name}"
     return HttpsInfo(ServiceId(""), (name,), ACME_PROTOCOL, challenge.file)
 
@@ -395,7 +412,7 @@ def _allocations(
 
 
 def _files(tasks: Iterable[Task], view: SnapshotView, node: NodeId) -> dict[FileId, FileContent]:
-    """Return the secrets and configs of the tasks that run, or are to, and of names on the web."""
+    """Return the secrets and configs for the node's active tasks and for its HTTPS hostnames."""
     files = view.snapshot.files
     served = view.info.https_served_by(node)
     web = {file for https in served for file in (https.secret, https.client_ca) if file}
@@ -413,14 +430,14 @@ def _files(tasks: Iterable[Task], view: SnapshotView, node: NodeId) -> dict[File
 
 
 def _ordered(snapshot: Snapshot) -> dict[FileId, FileContent]:
-    """Return the credentials that the cluster has ordered, and those that answer challenges."""
+    """Return the keys and certificates issued through ACME, and those of pending challenges."""
     found = {it.file: it.credential for it in snapshot.certificates.values() if it.credential}
     found |= {it.file: it.credential for it in _challenges(snapshot)}
     return {file: FileContent(credential) for file, credential in found.items()}
 
 
 def _own_service(task: Task) -> ServiceInfo:
-    """Return what stands for the service of a task that has none: its name leads to it alone."""
+    """Return a placeholder service for a standalone container, whose name resolves only to it."""
     return ServiceInfo(task.service, task.service_name, EndpointMode.DNSRR, Endpoint())
 
 
@@ -483,7 +500,7 @@ def _patched(
 
 
 def _pages(assignment: Assignment) -> Iterator[Assignment]:
-    """Yield the assignment in pieces of `PAGE_OBJECTS`, in the order of its tables."""
+    """Split an assignment into pages of at most `PAGE_OBJECTS` objects, in table order."""
     small = (table for table in _TABLES if table != "files")
     objects = ((t, i, value) for t in small for i, value in getattr(assignment, t).items())
     entries = directory.pages(assignment.directory, PAGE_OBJECTS)

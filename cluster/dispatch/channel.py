@@ -1,6 +1,6 @@
-"""A two-way stream of messages, and WebSockets as one.
+"""A bidirectional message stream, and its WebSocket implementation.
 
-Sessions see only `Channel`; so they are tested without sockets, and aiohttp stays here.
+Sessions depend only on `Channel`, so they do not import aiohttp and can be tested without sockets.
 """
 
 from __future__ import annotations
@@ -15,38 +15,40 @@ import aiohttp
 from aiohttp import web
 
 CLOSE_S = 1.0
-"""How long the peer may take to agree to a close."""
+"""Timeout for the peer's response to a WebSocket close frame."""
 _REASON_BYTES_MAX = 120
-"""A close frame has room for 123 (RFC 6455, section 5.5)."""
+"""The reason in a close frame is limited to 123 bytes (RFC 6455, section 5.5)."""
 
 
 USER_TIMEOUT_MS = 10_000
-"""A connection whose peer has not acknowledged data for so long is over (TCP_USER_TIMEOUT), and
-with keep-alive probes an idle one too. Well above what a retransmission takes, because sessions
-have heartbeats of their own; this is for all that has none."""
+"""Time after which the kernel closes a connection with unacknowledged data (TCP_USER_TIMEOUT).
+
+With keepalive probes, this also covers idle connections. It is meant for connections without
+heartbeats of their own, and is well above a retransmission timeout.
+"""
 KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_COUNT = 5, 2, 3
 
 
 class CloseCode(IntEnum):
-    """Why a channel was closed (RFC 6455, section 7.4.2: 4000.. are ours)."""
+    """WebSocket close codes. Those from 4000 are application-defined (RFC 6455, section 7.4.2)."""
 
     NORMAL = 1000
     GOING_AWAY = 1001
     MALFORMED = 1002
     SUPERSEDED = 4001
-    """The node has begun another session."""
+    """The node has opened a newer session."""
     REFUSED = 4003
-    """The node's certificate is over."""
+    """The node's certificate has expired, its release is unsupported, or its ticket is invalid."""
     REMOVED = 4004
-    """The node was a member, and the managers have removed it."""
+    """The node was removed from the cluster."""
     SILENT = 4008
-    """Too many heartbeats are missing."""
+    """The node missed too many heartbeats."""
     BEHIND = 4009
-    """This manager's state is older than what the node has."""
+    """This manager's state is older than the node's current assignment."""
 
 
 class ChannelClosedError(Exception):
-    """The peer, or the network, has ended the stream."""
+    """The channel was closed by the peer or by a network failure."""
 
     def __init__(self, code: int | None, reason: str) -> None:
         super().__init__(reason or f"closed with code {code}")
@@ -54,56 +56,64 @@ class ChannelClosedError(Exception):
 
 
 class Channel(Protocol):
-    """A stream of messages that ends at most once."""
+    """A bidirectional stream of binary messages that cannot be reopened once closed."""
 
     async def send(self, data: bytes) -> None:
-        """Send a message; waits while the peer is slow.
+        """Send a message, waiting if the peer reads slowly.
 
         Raises:
-            ChannelClosed: it has ended.
+            ChannelClosedError: If the channel is closed.
         """
         ...
 
     async def receive(self) -> bytes:
-        """Return the next message.
+        """Wait for the next message and return it.
 
         Raises:
-            ChannelClosed: there is none.
+            ChannelClosedError: If the channel is closed.
         """
         ...
 
     async def close(self, code: CloseCode, reason: str) -> None:
-        """End the stream."""
+        """Close the channel, and send the code and reason to the peer."""
         ...
 
 
 class WebSocketChannel:
-    """A WebSocket, of either end."""
+    """A `Channel` over the client or server side of an aiohttp WebSocket."""
 
     def __init__(self, websocket: web.WebSocketResponse | aiohttp.ClientWebSocketResponse) -> None:
         self._websocket = websocket
 
     async def send(self, data: bytes) -> None:
-        """See `Channel`."""
+        """Send a binary WebSocket message.
+
+        Raises:
+            ChannelClosedError: If the WebSocket is closed.
+        """
         try:
             await self._websocket.send_bytes(data)
         except (OSError, aiohttp.ClientError, RuntimeError) as error:
             raise ChannelClosedError(self._websocket.close_code, str(error)) from error
 
     async def receive(self) -> bytes:
-        """See `Channel`."""
+        """Wait for the next binary WebSocket message and return it.
+
+        Raises:
+            ChannelClosedError: If the WebSocket is closed, or the peer sends a text message.
+        """
         message = await self._websocket.receive()
         if message.type is aiohttp.WSMsgType.BINARY and isinstance(message.data, bytes):
             return message.data
         reason = message.extra if isinstance(message.extra, str) else ""
         if message.type is aiohttp.WSMsgType.TEXT:
-            reason = "a text message"
+            reason = "unexpected WebSocket text message"
         elif message.type is aiohttp.WSMsgType.ERROR:
             reason = str(self._websocket.exception())
         raise ChannelClosedError(self._websocket.close_code, reason)
 
     async def close(self, code: CloseCode, reason: str) -> None:
-        """See `Channel`."""
+        """Close the WebSocket, truncating the reason to fit and ignoring network errors."""
         try:
             async with asyncio.timeout(2 * CLOSE_S):
                 cut = reason.encode()[:_REASON_BYTES_MAX].decode(errors="ignore").encode()
@@ -113,9 +123,10 @@ class WebSocketChannel:
 
 
 def notice_dead_peer(tcp: object) -> None:
-    """Let the kernel end a connection whose other machine is gone.
+    """Enable TCP keepalive and a user timeout, so that the kernel detects an unreachable peer.
 
-    tcp: what a transport calls its `socket`; None or another family: nothing is done.
+    Args:
+        tcp: The `socket` extra info of an asyncio transport. Anything but an IP socket is ignored.
     """
     if not isinstance(tcp, trsock.TransportSocket):
         return
@@ -129,7 +140,7 @@ def notice_dead_peer(tcp: object) -> None:
 
 
 def first_of(errors: BaseExceptionGroup[BaseException]) -> BaseException:
-    """Return the first error of a group that is no group: why a session's tasks have ended."""
+    """Return the first leaf exception of a possibly nested exception group."""
     leaves: list[BaseException] = []
     _collect(errors, leaves)
     return leaves[0]

@@ -1,12 +1,12 @@
-"""The node's side of a session: keeps one with any manager, whatever happens to managers.
+"""Keeps a node connected to a manager, and fails over to another when the session is lost.
 
-It picks a manager at random and stays with it. When the session ends, or the manager does not
-answer a heartbeat, it goes to another one at once; only when all have failed it waits, 0.1 to 8 s
-(swarmkit agent). It outlives every failure: while there is no manager, the node goes on with what
-it has. Statuses are sent until a manager has committed them, in whichever session.
+The client picks a manager at random and stays with it. If the session closes or a heartbeat times
+out, it tries another one immediately. Only after all have failed does it back off, for 0.1 to 8
+seconds, as SwarmKit's agent does. Without a manager, the node keeps running its last assignment.
+Task statuses are resent, across sessions, until a manager has committed them.
 
-Driven by `run`. What comes is given to an `SessionAgent`, always the latest whole: the agent may be slow
-without harm to the session.
+The `SessionAgent` always receives the latest complete state from a separate asyncio task, so a slow
+agent does not affect the session.
 """
 
 from __future__ import annotations
@@ -43,42 +43,41 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class ClientTiming:
-    """How patient the client is."""
+    """Timeouts and reconnection backoff of the session client."""
 
     session: SessionTiming = SessionTiming()
     backoff_s_min: float = 0.1
     backoff_s_max: float = 8.0
     settled_s: float = 2.0
-    """A session that lasted so long after its first assignment was a good one: another may follow
-    at once."""
+    """A session that lasts this long after its first assignment resets the backoff."""
 
 
 class SessionAgent(Protocol):
-    """The node that the session is for."""
+    """The node-side consumer of the data that arrives in a session."""
 
     async def informed(self, info: ClusterInfo) -> None:
-        """Take the cluster's facts (and persist its managers)."""
+        """Apply new cluster info, and persist its list of managers."""
         ...
 
     async def assigned(self, assignment: Assignment) -> None:
-        """Take everything that the node is to run; `informed` came before."""
+        """Apply the node's complete assignment. `informed` is always called first."""
         ...
 
     async def dial_back(self, ticket: str) -> None:
-        """Connect the session's manager to this node's API, until it hangs up; raises nothing."""
+        """Serve a reverse tunnel to this node's API until it closes. Never raises."""
         ...
 
 
 Connect = Callable[[ManagerAddress], Awaitable[Channel]]
-"""Opens a session's channel (see `peers.Peers.open_session`); raises ClusterError."""
+"""Opens a session channel (see `ManagerClient.open_session`), or raises ClusterError."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClientStats:
-    """Counters since start, and the session now."""
+    """The current state of a node's session, and counters since the daemon started."""
 
     manager: NodeId | None
-    """Whom the session is with; None: nobody."""
+    """The manager of the current session, or None if the node is disconnected."""
     sessions: int
     failures: int
     last_error: str
@@ -87,16 +86,18 @@ class ClientStats:
 
 @dataclass(slots=True)
 class _Round:
-    """The managers that were tried since the last good session, or the last pause."""
+    """The managers tried since the last stable session or the last backoff."""
 
     tried: set[NodeId] = field(default_factory=set[NodeId])
     behind: int = 0
-    """How many of them have sent the node away because it knows more than they."""
+    """Number of those managers that closed the session because their state is older than the
+    node's.
+    """
     number: int = 0
 
 
 class SessionClient:
-    """Keeps the node's session."""
+    """Maintains this node's session with a manager, reconnecting as necessary."""
 
     def __init__(
         self,
@@ -108,9 +109,15 @@ class SessionClient:
         rng: Random,
         timing: ClientTiming | None = None,
     ) -> None:
-        """Begin with `managers`; later ClusterInfo says who there is.
+        """Create the client. It connects when `run` is called.
 
-        registration: what the node says of itself, as of now.
+        Args:
+            agent: Receives the cluster info and assignments.
+            connect: Opens a channel to a manager.
+            registration: Returns the node's current description and addresses.
+            managers: The initial managers. Each cluster info update replaces this list.
+            rng: Picks managers and adds jitter.
+            timing: Overrides the default timeouts.
         """
         self._agent = agent
         self._connect = connect
@@ -127,28 +134,31 @@ class SessionClient:
         self._info_changed = asyncio.Event()
         self._restarting = asyncio.Event()
         self._assigned_at: float | None = None
-        """When the session brought its first assignment; None: it has not."""
+        """Monotonic time of the session's first assignment, or None if none has arrived."""
         self.removed = asyncio.Event()
-        """Set when a manager says, over an established session, that this node was removed."""
+        """Set when a manager closes the session because this node was removed."""
         self._manager: NodeId | None = None
         self._channel: Channel | None = None
         self._current: ClientSession | None = None
         self._is_disconnecting = False
-        """The end of the session is this node's wish, not a failure."""
+        """Whether this node is closing the session on purpose, which is not a failure."""
         self._sessions = self._failures = 0
         self._last_error = ""
 
     @property
     def managers(self) -> tuple[ManagerAddress, ...]:
-        """Return the managers last heard of."""
+        """The most recently received list of manager addresses."""
         return self._managers
 
     def report(self, statuses: Mapping[TaskId, TaskStatus]) -> None:
-        """Tell the managers the latest statuses of some tasks, as soon as there is a manager."""
+        """Queue task statuses, to be sent as soon as a manager is connected."""
         self._outbox.put(statuses)
 
     def report_conditions(self, conditions: frozenset[Condition]) -> None:
-        """Send the node's conditions in the current session. The next takes the registration's."""
+        """Send the node's conditions in the current session, if there is one.
+
+        A new session takes its conditions from the registration instead.
+        """
         if self._current is not None:
             self._current.report_conditions(conditions)
 
@@ -164,13 +174,13 @@ class SessionClient:
         await self._outbox.wait_until_committed(task)
 
     async def hang_up(self) -> None:
-        """End the session, if there is one; `connect` decides when there is another."""
+        """Close the current session, if any. The client then reconnects through `connect`."""
         if self._channel is not None:
             self._is_disconnecting = True
             await self._channel.close(CloseCode.NORMAL, "")
 
     def stats(self) -> ClientStats:
-        """Return counters."""
+        """Return the session's current state and counters."""
         return ClientStats(
             manager=self._manager,
             sessions=self._sessions,
@@ -180,15 +190,15 @@ class SessionClient:
         )
 
     async def run(self) -> None:
-        """Keep a session until cancelled."""
+        """Keep a session open, and serve reverse tunnel requests, until canceled."""
         async with TaskGroup() as group:
             group.create_task(self._deliver())
             group.create_task(self._keep_session())
-            while True:  # these connections outlive the session that asked for them
+            while True:  # a tunnel outlives the session that requested it
                 group.create_task(self._agent.dial_back(await self._tickets.get()))
 
     async def _deliver(self) -> None:
-        """Give the agent the latest of what came."""
+        """Pass the latest cluster info and assignment to the agent whenever they change."""
         informed: ClusterInfo | None = None
         assigned: Assignment | None = None
         while True:
@@ -220,16 +230,18 @@ class SessionClient:
                 self.removed.set()
 
     def _was_stable(self) -> bool:
-        """Return whether the session that has just ended was a good one."""
+        """Return whether the last session lasted long enough to reset the backoff."""
         if self._assigned_at is None:
             return False
         return self._loop.time() - self._assigned_at >= self._timing.settled_s
 
     async def _pause(self, last: _Round) -> _Round:
-        """Wait, and return the next round, in which every manager may be tried again."""
+        """Back off, and return a new round in which every manager can be tried again."""
         if last.behind and last.behind == len(last.tried):
-            # A restored cluster counts from an earlier index: then no manager will ever catch up.
-            logger.warning("all managers are behind this node: taking what they have")
+            # A restored cluster restarts at an earlier Raft index, so no manager would catch up.
+            logger.warning(
+                "all managers have older state than this node, accepting their assignment"
+            )
             self._inbox.forget_sequence()
         timing = self._timing
         longest = min(timing.backoff_s_max, timing.backoff_s_min * 2.0 ** min(last.number, 30))
@@ -257,8 +269,10 @@ class SessionClient:
             self._is_disconnecting = False
             return lost
         self._failures += 1
-        if str(lost) != self._last_error:  # the same trouble again and again is said once
-            logger.warning("no session: manager=%s reason=%s", manager.node, lost)
+        if str(lost) != self._last_error:  # log a repeated error only once
+            logger.warning(
+                "manager session failed, retrying: manager=%s reason=%s", manager.node, lost
+            )
         self._last_error = str(lost)
         return lost
 

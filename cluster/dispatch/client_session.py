@@ -1,7 +1,7 @@
-"""One session, from the node's side: registers, then exchanges messages until it ends.
+"""The node's side of one session: the handshake, heartbeats, statuses and assignments.
 
-Invariant: a manager that does not answer a heartbeat in time is given up, even if the connection
-looks alive: its machine may be gone.
+The session is closed if the manager does not respond to a heartbeat in time, even if the TCP
+connection appears open, because the manager's host may be down.
 """
 
 from __future__ import annotations
@@ -47,20 +47,20 @@ from cluster.model.conditions import Condition
 logger = logging.getLogger(__name__)
 
 HEARTBEAT_JITTER = 0.1
-"""Part of the period by which heartbeats come earlier or later (swarmkit's 5 s +- 0.5 s)."""
+"""Random variation of the heartbeat period, as a fraction. SwarmKit uses 5 s +- 0.5 s."""
 
 
 @dataclass(frozen=True, slots=True)
 class SessionTiming:
-    """How patient a node is with a manager."""
+    """Timeouts for a manager's responses within a session."""
 
     welcome_s: float = 2.0
     ack_s: float = 2.0
-    """From a heartbeat to its answer, or to anything else from the manager."""
+    """Maximum time from sending a heartbeat to receiving any message from the manager."""
 
 
 class SessionLostError(Exception):
-    """The session is over."""
+    """The reason that a session closed, with the WebSocket close code if there was one."""
 
     def __init__(self, reason: str, code: int | None = None) -> None:
         super().__init__(reason)
@@ -69,21 +69,21 @@ class SessionLostError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class SessionContext:
-    """Whom a conversation serves; all callbacks return at once."""
+    """The node state and callbacks that a session uses. The callbacks must not block."""
 
     inbox: AssignmentInbox
     outbox: StatusOutbox
     registration: Registration
     informed: Callable[[ClusterInfo], None]
     assigned: Callable[[], None]
-    """`inbox` has a new assignment."""
+    """Called when `inbox` has a new assignment."""
     dial_back: Callable[[DialBack], None]
     restarting: asyncio.Event
     """Set when the daemon is about to stop."""
 
 
 class ClientSession:
-    """One session over an open channel."""
+    """One session with a manager, over an already open channel."""
 
     def __init__(
         self, channel: Channel, context: SessionContext, timing: SessionTiming, rng: Random
@@ -95,14 +95,14 @@ class ClientSession:
         self._loop = asyncio.get_running_loop()
         self._received_at = self._loop.time()
         self._info: ClusterInfo | None = None
-        """As this session has told it."""
+        """The cluster info received in this session, to which differences apply."""
         self._period_s = 5.0
         self._beat_now = asyncio.Event()
         self._conditions = context.registration.description.conditions
         self._acks: asyncio.Queue[int] = asyncio.Queue()
 
     async def run(self) -> SessionLostError:
-        """Speak until the session ends, close the channel, and return why."""
+        """Exchange messages until the session is lost, and return the reason."""
         lost = SessionLostError("ended")
         try:
             await self._handshake()
@@ -133,7 +133,7 @@ class ClientSession:
         async with asyncio.timeout(self._timing.welcome_s):
             welcome = decode_from_manager_untrusted(await self._channel.receive())
         if not isinstance(welcome, Welcome):
-            raise MalformedMessageError("the first message is no welcome")
+            raise MalformedMessageError("invalid first message: expected Welcome")
         self._period_s = welcome.heartbeat_period_s
 
     async def _listen(self) -> None:
@@ -160,13 +160,15 @@ class ClientSession:
             case HeartbeatAck() | LogCredit() | LogStop():
                 pass
             case Welcome():
-                raise MalformedMessageError("a second welcome")
+                raise MalformedMessageError("unexpected second Welcome message")
             case _:
                 assert_never(message)
 
     def _patched(self, difference: ClusterInfoDiff) -> ClusterInfo:
         if self._info is None:
-            raise MalformedMessageError("a difference before the cluster's facts")
+            raise MalformedMessageError(
+                "received a cluster info update before the full cluster info"
+            )
         return patch(self._info, difference)
 
     def _inform(self, info: ClusterInfo) -> None:
@@ -178,15 +180,13 @@ class ClientSession:
     async def _send_heartbeats(self) -> None:
         number = 0
         next_beat_at = self._loop.time()
-        sent_at: float | None = None  # of the oldest heartbeat without an answer
+        sent_at: float | None = None  # of the oldest unacknowledged heartbeat
         while True:
             now = self._loop.time()
             if sent_at is not None and self._received_at >= sent_at:
                 sent_at = None
             if sent_at is not None and now >= sent_at + self._timing.ack_s:
-                raise SessionLostError(
-                    f"no answer to a heartbeat in {self._timing.ack_s:g} seconds"
-                )
+                raise SessionLostError(f"heartbeat timed out after {self._timing.ack_s:g} seconds")
             if now >= next_beat_at or self._beat_now.is_set():
                 self._beat_now.clear()
                 number += 1
@@ -228,6 +228,6 @@ def _lost(errors: BaseExceptionGroup[BaseException]) -> SessionLostError:
         case ChannelClosedError() as closed:
             return SessionLostError(str(closed), closed.code)
         case TimeoutError():
-            return SessionLostError("the manager did not answer in time")
+            return SessionLostError("timed out waiting for the manager")
         case error:
             return SessionLostError(str(error))

@@ -1,8 +1,8 @@
-"""Differences of the cluster's facts: a session tells what changed, not the list of nodes (pure).
+"""Computes and applies differences between two versions of the cluster info (pure).
 
-The list has 220 bytes for each node, and every node is told each change of it.
+Every node receives every change, so sessions send only the changed entries of the node list.
 
-Invariant: `patch(old, difference(old, new))` is `new`.
+Invariant: `patch(old, difference(old, new))` equals `new`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from cluster.model.assignment import ClusterInfo
 
 
 def difference(old: ClusterInfo, new: ClusterInfo) -> ClusterInfoDiff:
-    """Return what makes `new` of `old`."""
+    """Return the changes that turn the cluster info `old` into `new`."""
     before, after = ({node.id: node for node in info.nodes} for info in (old, new))
     rest = replace(new, nodes=())
     return ClusterInfoDiff(
@@ -25,6 +25,6 @@ def difference(old: ClusterInfo, new: ClusterInfo) -> ClusterInfoDiff:
 
 
 def patch(old: ClusterInfo, change: ClusterInfoDiff) -> ClusterInfo:
-    """Return `old` with what has changed."""
+    """Return the cluster info that results from applying `change` to `old`."""
     nodes = {node.id: node for node in (*old.nodes, *change.nodes) if node.id not in change.removed}
     return replace(change.rest or old, nodes=tuple(nodes[node] for node in sorted(nodes)))

@@ -1,17 +1,17 @@
-"""Counts the connections to port 2377 for each peer: nobody can use up the others' places.
+"""Limits connections to the control port per peer, so that no peer can lock out the others.
 
-| whose | counted by | how many one may have |
+| pool | counted by | limit per peer |
 |---|---|---|
-| handshakes under way, from members' addresses | address | all places |
-| handshakes under way, from other addresses | address | all places |
-| strangers: without the certificate of a current member | address | all places |
+| TLS handshakes from members' addresses | address | the whole pool |
+| TLS handshakes from other addresses | address | the whole pool |
+| peers without a current member's certificate | address | the whole pool |
 | workers | node | `WORKER_CONNECTIONS_MAX` |
-| managers: sessions, reports, logs | node | `MANAGER_CONNECTIONS_MAX` |
-| managers' Raft | node | `RAFT_CONNECTIONS_MAX` |
+| managers: sessions, reports, tunnels | node | `MANAGER_CONNECTIONS_MAX` |
+| managers: Raft | node | `RAFT_CONNECTIONS_MAX` |
 
-Each row has places of its own; where they are all taken, the oldest connection of whoever holds
-most gives way (`gossip.connection_limit`). A stranger has `UNAUTHENTICATED_TIMEOUT_S` to join, to renew an old
-certificate, or to hear that it was removed.
+When a pool is full, the oldest connection of the peer with the most connections is closed
+(`gossip.connections`). An unauthenticated peer has `UNAUTHENTICATED_TIMEOUT_S` to join, to renew an
+expired certificate, or to learn that it was removed.
 """
 
 from __future__ import annotations
@@ -28,27 +28,28 @@ from cluster.store.replica import Replica
 from gossip.connections import ConnectionLimit
 
 API_CONNECTIONS_MAX = 10
-"""What one worker asks of the Engine API at a time, for its tasks; event streams included."""
+"""Maximum concurrent Engine API requests, including event streams, from a worker to a manager."""
 NODE_DIAL_BACKS_MAX = 32
-"""Connections of one manager to the API of one node (`dial_back`)."""
+"""Maximum reverse tunnels from one manager to one node."""
 DIAL_BACKS_MAX = 256
-"""Likewise to all nodes; and as many through other managers."""
+"""Maximum reverse tunnels from one manager to all nodes. As many may go through other managers."""
 WORKER_CONNECTIONS_MAX = 4 + API_CONNECTIONS_MAX + NODE_DIAL_BACKS_MAX
-"""Besides: a session, the one before it that has not ended yet, and a renewal."""
+"""The constant covers the session, a previous session that is closing, and a certificate renewal.
+"""
 MANAGER_CONNECTIONS_MAX = 160 + NODE_DIAL_BACKS_MAX + DIAL_BACKS_MAX
-"""And reports, and one for each log that is read through it (see `api.server.CONNECTIONS_MAX`)."""
+"""The constant covers the session, liveness reports, and log queries from managers of 0.2.0."""
 RAFT_CONNECTIONS_MAX = 4
-"""Each manager dials each other once, and again when it takes that connection for lost."""
+"""A manager opens one connection to each peer, and another when it considers the first lost."""
 UNAUTHENTICATED_TIMEOUT_S = 30.0
-"""Also how long a member may take to ask for something."""
+"""Maximum lifetime of an unauthenticated connection, and of a member's that sends no request."""
 
 
 @dataclass(frozen=True, slots=True)
 class PortLimits:
-    """How many places there are at port 2377 (see the module)."""
+    """Sizes of the control port's connection pools."""
 
     handshakes: int = 128
-    """For members' addresses, and as many for all others: each holds some 200 KB."""
+    """Size of each of the two handshake pools. A handshake holds about 200 KB of memory."""
     strangers: int = 128
     workers: int = 8192
     managers: int = 512
@@ -56,17 +57,24 @@ class PortLimits:
 
     @property
     def total(self) -> int:
-        """Return how many descriptors all of it takes; as many may wait for their handshake."""
+        """The number of file descriptors needed for all pools and for the accept queue."""
         return 3 * self.handshakes + self.strangers + self.workers + self.managers + self.raft
 
 
 class ConnectionSlots:
-    """All places at the port."""
+    """Assigns the control port's connections to pools, and enforces the pools' limits."""
 
     def __init__(
         self, limits: PortLimits, replica: Replica, cluster: ClusterId, clock: Callable[[], float]
     ) -> None:
-        """clock: unix time, seconds."""
+        """Create empty pools.
+
+        Args:
+            limits: The pool sizes.
+            replica: The cluster state, which determines membership and roles.
+            cluster: The ID that members' certificates must carry.
+            clock: Returns the Unix time in seconds.
+        """
         self._replica = replica
         self._cluster = cluster
         self._clock = clock
@@ -80,36 +88,36 @@ class ConnectionSlots:
         self._established = (self._unauthenticated, self._workers, self._managers, self._raft)
         self._nodes: dict[NodeId, Node] = {}
         self._hosts: frozenset[str] = frozenset()
-        """Of `_nodes`."""
+        """The IP addresses of `_nodes`."""
 
     @property
     def handshakes(self) -> int:
-        """Handshakes under way."""
+        """The number of TLS handshakes in progress."""
         return sum(map(len, self._handshakes))
 
     @property
     def handshakes_ended(self) -> int:
-        """Handshakes that gave way since the start."""
+        """The total number of TLS handshakes aborted because their pool was full."""
         return sum(limit.evictions for limit in self._handshakes)
 
     @property
     def connections(self) -> int:
-        """Connections after their handshake."""
+        """The number of open connections that have completed the TLS handshake."""
         return sum(map(len, self._established))
 
     @property
     def connections_ended(self) -> int:
-        """Connections that gave way after their handshake, since the start."""
+        """The total number of established connections closed because of a connection limit."""
         return sum(limit.evictions for limit in self._established)
 
     def close(self) -> None:
-        """End all connections."""
+        """Close all connections."""
         for limit in (*self._handshakes, *self._established):
             while limit:
                 limit.take()[1].end()
 
     def begin(self, connection: Connection, host: str) -> None:
-        """Count a handshake that begins, with a peer at the address `host`."""
+        """Add a new connection from IP address `host` to a handshake pool."""
         nodes = self._replica.snapshot().nodes
         if nodes is not self._nodes:
             self._nodes, self._hosts = nodes, frozenset(n.address for n in nodes.values())
@@ -118,11 +126,11 @@ class ConnectionSlots:
         connection.acquire_slot(limit, host)
 
     def assign_raft(self, connection: Connection, manager: NodeId) -> None:
-        """Count a connection that speaks Raft."""
+        """Move a connection from the given manager to the Raft pool."""
         connection.acquire_slot(self._raft, manager)
 
     def assign(self, connection: Connection, host: str) -> None:
-        """Count a connection that speaks HTTP."""
+        """Move an HTTP connection from IP address `host` to the pool for its peer's role."""
         node = self.member(connection)
         if node is None:
             connection.acquire_slot(self._unauthenticated, host)
@@ -132,7 +140,7 @@ class ConnectionSlots:
             connection.acquire_slot(self._workers, node.id)
 
     def member(self, connection: Connection) -> Node | None:
-        """Return the current member whose valid certificate the peer has shown, if it has."""
+        """Return the cluster member that the peer's certificate identifies, or None."""
         try:
             identity = identity_of(connection.transport, cluster=self._cluster, now=self._clock())
         except CertificateError:

@@ -45,7 +45,7 @@ def updated(
 
 
 def difference(old: Directory, new: Directory) -> tuple[Directory, tuple[EntryKey, ...]]:
-    """Return the entries that were added or changed, and the keys of the removed ones."""
+    """Return the directory entries that were added or changed, and the keys of the removed ones."""
     changed: Directory = {}
     removed: list[EntryKey] = []
     if old == new:
@@ -60,7 +60,13 @@ def difference(old: Directory, new: Directory) -> tuple[Directory, tuple[EntryKe
 
 
 def patch(old: Directory, changed: Directory, removed: tuple[EntryKey, ...]) -> Directory:
-    """Apply a difference. Unchanged tables are shared with `old`, and empty ones are dropped."""
+    """Return a directory with a difference applied. Unchanged tables are shared with `old`.
+
+    Args:
+        old: The directory to update.
+        changed: The entries to add or replace.
+        removed: The keys of the entries to delete. Tables that become empty are dropped.
+    """
     touched = {*changed, *(network for network, _ in removed)}
     if not touched:
         return old

@@ -1,11 +1,15 @@
-"""The HTTP endpoints of port 2377: a table of who may call what.
+"""The HTTP endpoints of the control port, and their access rules.
 
-Anyone: the CA certificate, and joining (by token). Nodes of this cluster: renewal, sessions, and
-dialling back. Nodes whose tasks have the engine's socket: parts of the Engine API, with its own
-JSON. Managers: Raft membership, sightings, logs, the APIs of nodes.
+| caller | endpoints |
+|---|---|
+| any client | CA certificate; join, with a token |
+| cluster members | certificate renewal, session, reverse tunnel, containers, volume removal |
+| nodes with a task that mounts the Engine API socket | read-only parts of the Engine API |
+| managers | Raft membership, liveness reports, the APIs of other nodes |
 
-Other bodies are msgpack, of bounded size; an error is an ErrorBody, and its text is also in the
-header ERROR_HEADER, where a refused WebSocket can say why.
+Apart from the Engine API's JSON, bodies are msgpack of bounded size. An error is an `ErrorBody`. It
+is repeated in `ERROR_HEADER`, because a client cannot read the body of a rejected WebSocket
+upgrade.
 """
 
 from __future__ import annotations
@@ -80,7 +84,7 @@ from cluster.store.replica import Replica
 logger = logging.getLogger(__name__)
 
 BODY_S = 10.0
-"""How long a request's body may take."""
+"""Timeout for reading a request body."""
 _STATUS = {
     "Invalid": HTTPStatus.BAD_REQUEST,
     "NotFound": HTTPStatus.NOT_FOUND,
@@ -96,15 +100,15 @@ _B = TypeVar("_B", bound=Body)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 RaftJoin = Callable[[PeerIdentity, str], Awaitable[tuple[ManagerAddress, ...]]]
-"""(who, `host:port`) -> the members; on a follower it asks the leader."""
+"""Adds a manager at `host:port` to the Raft group through the leader, and returns the members."""
 
 ReadBarrier = Callable[[], Awaitable[object]]
-"""Returns once this manager knows all that was committed before the call; raises Unavailable."""
+"""Waits until this manager has applied all committed changes, or raises UnavailableError."""
 
 
 @dataclass(frozen=True, slots=True)
 class Handlers:
-    """The handlers, and what they need."""
+    """The HTTP handlers of the control port, with their dependencies."""
 
     cluster: ClusterId
     replica: Replica
@@ -114,8 +118,10 @@ class Handlers:
     raft_join: RaftJoin
     read_barrier: ReadBarrier
     has_caught_up: Callable[[], bool]
-    """Whether this manager, since it was started, has known all that was committed: before that it
-    may have been removed itself, and would tell nodes what was true long ago."""
+    """Returns whether this manager has caught up with the Raft log since it started.
+
+    Until then, it may have been removed itself, and would send outdated state to nodes.
+    """
     clock: Callable[[], float]
     propose: Callable[[Sequence[Change]], Awaitable[int]]
     """Commits changes, or raises a ClusterError."""
@@ -125,7 +131,7 @@ class Handlers:
     """The parts of the Engine API that workers may read."""
 
     def application(self) -> web.Application:
-        """Return the web application of port 2377."""
+        """Return the aiohttp application that serves the control port."""
         application = web.Application(
             middlewares=[_errors_as_bodies, self._protect_api], client_max_size=REPORT_BYTES_MAX
         )
@@ -147,7 +153,7 @@ class Handlers:
         application.add_subapp(API_PATH, self.api)
         return application
 
-    # Anyone.
+    # Endpoints for any client.
 
     async def _ca(self, _: web.Request) -> web.Response:
         return web.Response(
@@ -159,24 +165,24 @@ class Handlers:
         body = await _body(request, JoinRequest, REQUEST_BYTES_MAX)
         return _response(await self.admission.join(body, remote_address(request)))
 
-    # Nodes of this cluster.
+    # Endpoints for cluster members.
 
     async def _renew(self, request: web.Request) -> web.Response:
         identity = self._identity(request, max_expired_s=math.inf)
         body = await _body(request, RenewRequest, REQUEST_BYTES_MAX)
-        # A manager that is cut off may not know that the node was removed, and a certificate from
-        # it would outlive what the others remember of the node.
+        # A partitioned manager may have missed the node's removal, and a certificate that it issued
+        # would outlive the cluster's record of that removal.
         await self.read_barrier()
         self.admission.check_grace(identity)
         return _response(RenewResponse(await self.admission.renew(identity, body.csr)))
 
     async def _containers(self, request: web.Request) -> web.Response:
-        """Make, start or remove a task of the node that asks."""
+        """Create, start or remove a standalone container on the calling node."""
         identity = self._identity(request)
         body = await _body(request, ContainerCall, REQUEST_BYTES_MAX)
         operation = body.make or body.start or body.remove
         if operation is None:
-            raise MalformedMessageError("a call about no container")
+            raise MalformedMessageError("invalid container request: no operation is set")
         budget = self.sessions.write_budget
         await budget.spend(identity.node, len(encode_body(body)))
         # Concurrent creations would all pass the checks of the container limit and of names.
@@ -191,7 +197,7 @@ class Handlers:
         return web.Response(status=HTTPStatus.NO_CONTENT)
 
     async def _volume_removal(self, request: web.Request) -> web.Response:
-        """Decide on the removal of a volume of the node that asks."""
+        """Decide whether the calling node may delete one of its volumes."""
         identity = self._identity(request)
         body = await _body(request, VolumeRemoval, REQUEST_BYTES_MAX)
         await self.sessions.write_budget.spend(identity.node, len(encode_body(body)))
@@ -220,15 +226,17 @@ class Handlers:
         return socket
 
     async def _is_removed(self, identity: PeerIdentity) -> bool:
-        """Return whether the cluster has removed the node, perhaps while it was off.
+        """Return whether the node was removed from the cluster, possibly while it was offline.
 
-        It stops all its tasks on that word, so a manager that is behind does not give it.
+        A removed node stops all its tasks, so the result is confirmed with a read barrier.
 
         Raises:
-            Unavailable: that cannot be known now.
+            UnavailableError: If this manager cannot confirm that its state is current.
         """
         if not self.has_caught_up():
-            raise UnavailableError("this manager has not caught up with the others yet, try again")
+            raise UnavailableError(
+                "this manager has not caught up with the cluster state yet, try again"
+            )
         if identity.node in self.replica.snapshot().nodes:
             return False
         await self.read_barrier()
@@ -236,9 +244,10 @@ class Handlers:
 
     @web.middleware
     async def _protect_api(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Let only those read the API who have been given that by the cluster's managers.
+        """Restrict the Engine API to nodes that run a service task with the API socket mounted.
 
-        A worker's certificate is not enough: whoever breaks into a worker would read everything.
+        A worker's certificate is not enough, or any compromised worker could read the cluster
+        state.
         """
         if request.path.startswith(f"{API_PATH}/"):
             node = self._identity(request).node
@@ -249,14 +258,14 @@ class Handlers:
     def _has_engine_socket(self, node: NodeId) -> bool:
         return any(
             task.node == node
-            and not is_standalone(task)  # the node made those itself
+            and not is_standalone(task)  # a node can create these on its own
             and task.desired_state <= TaskState.RUNNING
             and not is_ended(task.status.state)
             and any(map(is_engine_socket, task.spec.mounts))
             for task in self.replica.snapshot().tasks.values()
         )
 
-    # Managers.
+    # Endpoints for managers.
 
     async def _raft_join(self, request: web.Request) -> web.Response:
         identity = self._identity(request)
@@ -274,7 +283,7 @@ class Handlers:
     async def _node_api(self, request: web.Request) -> web.StreamResponse:
         self.admission.manager(self._identity(request))
         node = NodeId(request.query.get("node", ""))
-        if not self.sessions.has_session(node):  # as is usual: not worth a line in the log
+        if not self.sessions.has_session(node):  # a normal case, so it is not logged
             return _error(HTTPStatus.NOT_FOUND, "NotFound", f"no session with node {node}")
         with await self.tunnel_broker.connect(node) as connection:
             socket = await _upgrade(request, MESSAGE_BYTES_MAX)
@@ -304,12 +313,14 @@ class Handlers:
         except CertificateError as error:
             raise ForbiddenError(str(error)) from error
         if identity is None:
-            raise ForbiddenError("a certificate of this cluster is needed: join it first")
+            raise ForbiddenError(
+                "a client certificate of this cluster is required: join the cluster first"
+            )
         return identity
 
 
 def remote_address(request: web.Request) -> str:
-    """Return the IP address that a request came from; an IPv4 one as such."""
+    """Return a request's source IP address, converting an IPv4-mapped address to IPv4."""
     peer = None if request.transport is None else request.transport.get_extra_info("peername")
     if not peer:
         return ""
@@ -326,7 +337,9 @@ async def _upgrade(request: web.Request, message_bytes_max: int) -> web.WebSocke
 
 async def _body(request: web.Request, kind: type[_B], bytes_max: int) -> _B:
     if request.content_length is None or request.content_length > bytes_max:
-        raise MalformedMessageError(f"a request's body may have at most {bytes_max} bytes")
+        raise MalformedMessageError(
+            f"invalid request body: expected a Content-Length of at most {bytes_max} bytes"
+        )
     async with asyncio.timeout(BODY_S):
         return decode_untrusted(await request.read(), kind)
 
@@ -346,7 +359,7 @@ def _error(status: HTTPStatus, kind: str, message: str) -> web.Response:
 
 @web.middleware
 async def _errors_as_bodies(request: web.Request, handler: Handler) -> web.StreamResponse:
-    refuse = partial(logger.info, "request refused: path=%s address=%s reason=%s")
+    refuse = partial(logger.info, "request rejected: path=%s address=%s reason=%s")
     try:
         return await handler(request)
     except ClusterError as error:
@@ -354,10 +367,10 @@ async def _errors_as_bodies(request: web.Request, handler: Handler) -> web.Strea
         kind = error_code(error)
         response = _error(_STATUS.get(kind, HTTPStatus.INTERNAL_SERVER_ERROR), kind, str(error))
         if isinstance(error, ForbiddenError):
-            response.force_close()  # only a new connection shows a renewed certificate
+            response.force_close()  # a renewed certificate needs a new connection
         return response
     except MalformedMessageError as error:
         refuse(loggable(request.path), remote_address(request), loggable(error))
         return _error(HTTPStatus.BAD_REQUEST, "Invalid", f"malformed request: {error}")
     except TimeoutError:
-        return _error(HTTPStatus.REQUEST_TIMEOUT, "Invalid", "the request took too long")
+        return _error(HTTPStatus.REQUEST_TIMEOUT, "Invalid", "the request timed out")

@@ -1,7 +1,7 @@
-"""Sends one HTTP request, or opens a WebSocket, to a manager, and sorts its errors.
+"""Sends HTTP requests and opens WebSockets to a manager's control port.
 
-Every failure becomes one of `cluster.model.errors` with a sentence that names the manager: what the
-manager answered with, or Unavailable when there was no answer, or from somebody else.
+Every failure is raised as a `ClusterError`: either the error that the manager returned, or an
+`UnavailableError` that names the manager if it did not respond or failed authentication.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ from cluster.dispatch.requests import (
 from cluster.model.errors import ERRORS, InvalidArgumentError, UnavailableError
 
 HttpSession = aiohttp.ClientSession
-"""A client of managers, from `http_session`; only this module knows what it is."""
+"""The client session that `http_session` yields. Other modules treat it as opaque."""
 KEEPALIVE_S = 5.0
-"""How long a connection that is kept waits for the next request."""
+"""Idle time after which the client closes a persistent connection."""
 CONNECT_TIMEOUT_S = 2.0
-"""TCP and TLS together. Short, because there are other managers to ask."""
+"""Timeout for the TCP and TLS handshakes together. It is short so that failover is fast."""
 REQUEST_TIMEOUT_S = 10.0
 _ERROR_STATUS = 400
 _VALIDITY_ERROR_CODES = (9, 10)
@@ -48,12 +48,12 @@ _T = TypeVar("_T")
 
 
 class PeerIdentityError(UnavailableError):
-    """Someone else answered than the manager that was called."""
+    """The server's certificate does not belong to the expected manager."""
 
 
 @asynccontextmanager
 async def http_session() -> AsyncGenerator[HttpSession]:
-    """Lend a client."""
+    """Open an HTTP client session for requests to managers, and close it on exit."""
     connector = aiohttp.TCPConnector(keepalive_timeout=KEEPALIVE_S, limit=0)
     async with aiohttp.ClientSession(connector=connector) as session:
         yield session
@@ -70,14 +70,21 @@ async def call(
     timeout_s: float = REQUEST_TIMEOUT_S,
     keep: bool = False,
 ) -> bytes:
-    """Return the body of the answer: of a POST with `body`, without it of a GET.
+    """Send one request to a manager, and return the response body.
 
-    node: id of the manager that must answer; empty: whoever `context` takes.
-    keep: leave the connection open for the next request. It goes on with the certificate that it
-    began with: whoever keeps it must let it go now and then.
+    Args:
+        session: The session from `http_session`.
+        address: The manager's `host:port`.
+        path: The request path.
+        context: The TLS client context.
+        node: The node ID that the server must prove. If empty, `context` alone decides.
+        body: The body of a POST request, or None to send a GET request.
+        timeout_s: Timeout for the whole request.
+        keep: Whether to keep the connection open. It retains its original client certificate, so
+            the caller must let it close periodically.
 
     Raises:
-        ClusterError: see the module.
+        ClusterError: If the manager is unreachable or returns an error.
     """
 
     async def exchange() -> bytes:
@@ -102,10 +109,16 @@ async def call(
 async def ask_time(
     session: HttpSession, address: str, *, context: ssl.SSLContext, node: str
 ) -> float:
-    """Return the Unix time by the clock of the manager `node`, in whole seconds.
+    """Return a manager's Unix time in whole seconds, read from the HTTP Date header.
+
+    Args:
+        session: The session from `http_session`.
+        address: The manager's `host:port`.
+        context: The TLS client context.
+        node: The node ID that the server must prove.
 
     Raises:
-        ClusterError: see the module.
+        UnavailableError: If the manager is unreachable or sends no valid Date header.
     """
 
     async def exchange() -> float:
@@ -117,32 +130,41 @@ async def ask_time(
             allow_redirects=False,
             timeout=aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_S, sock_connect=CONNECT_TIMEOUT_S),
         ) as response:
-            try:  # every answer has it, also that there is no such page
+            try:  # even a 404 response has this header
                 return parsedate_to_datetime(response.headers["Date"]).timestamp()
             except (LookupError, ValueError) as error:
-                raise UnavailableError(f"{address} does not tell its time") from error
+                raise UnavailableError(
+                    f"the response from {address} has no valid Date header"
+                ) from error
 
     return await _with_translated_errors(exchange(), address, node)
 
 
 @dataclass(frozen=True, slots=True)
 class StreamedResponse:
-    """An answer that may go on for long."""
+    """A manager's HTTP response whose body is read incrementally."""
 
     status: int
     content_type: str
     pieces: AsyncIterator[bytes]
-    """Raises Unavailable when the manager goes away."""
+    """The body's chunks. Iteration raises UnavailableError if the connection is lost."""
 
 
 @asynccontextmanager
 async def reading(
     session: HttpSession, address: str, path: str, *, context: ssl.SSLContext, node: str
 ) -> AsyncGenerator[StreamedResponse]:
-    """Lend what the manager `node` answers to a GET; path: with its query, as it came.
+    """Send a GET request to a manager, and yield the response without buffering its body.
+
+    Args:
+        session: The session from `http_session`.
+        address: The manager's `host:port`.
+        path: The request path and query, already percent-encoded.
+        context: The TLS client context.
+        node: The node ID that the server must prove.
 
     Raises:
-        ClusterError: see the module.
+        ClusterError: If the manager is unreachable or denies access.
     """
 
     async def begin() -> aiohttp.ClientResponse:
@@ -181,10 +203,18 @@ async def connect(
     node: str,
     message_bytes_max: int,
 ) -> WebSocketChannel:
-    """Return a WebSocket to the manager `node`; its user closes it.
+    """Open a WebSocket to a manager. The caller must close it.
+
+    Args:
+        session: The session from `http_session`.
+        address: The manager's `host:port`.
+        path: The request path and query.
+        context: The TLS client context.
+        node: The node ID that the server must prove.
+        message_bytes_max: Maximum size of a received message.
 
     Raises:
-        ClusterError: see the module.
+        ClusterError: If the manager is unreachable or rejects the upgrade.
     """
 
     async def upgrade() -> WebSocketChannel:
@@ -204,7 +234,9 @@ async def connect(
         header = "" if error.headers is None else error.headers.get(ERROR_HEADER, "")
         kind, _, message = header.partition(" ")
         if kind not in ERRORS:
-            raise UnavailableError(f"{address} answered with status {error.status}") from error
+            raise UnavailableError(
+                f"{address} responded with HTTP status {error.status}"
+            ) from error
         raise ERRORS[kind](unquote(message)) from error
 
 
@@ -212,7 +244,7 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
     body = await read_limited(response, RESPONSE_BYTES_MAX)
     if body is None:
         raise InvalidArgumentError(
-            f"{response.url.host} answered with more than {RESPONSE_BYTES_MAX} bytes"
+            f"the response from {response.url.host} exceeds {RESPONSE_BYTES_MAX} bytes"
         )
     return body
 
@@ -221,7 +253,7 @@ def _error_untrusted(answer: bytes, status: int, address: str) -> Exception:
     try:
         body = decode_untrusted(answer, ErrorBody)
     except MalformedMessageError:
-        return UnavailableError(f"{address} answered with status {status}")
+        return UnavailableError(f"{address} responded with HTTP status {status}")
     return ERRORS.get(body.kind, UnavailableError)(body.message)
 
 
@@ -236,36 +268,35 @@ async def _with_translated_errors(work: Awaitable[_T], address: str, node: str) 
 
 
 def _translate_error(error: BaseException, target: str) -> UnavailableError:
-    """Return what to tell of a failure below HTTP."""
+    """Return a user-facing error for a TCP or TLS failure."""
     cause = _tls_error(error)
     if isinstance(cause, PeerRejectedError):
-        return PeerIdentityError(f"{target} is not who was called: {cause.args[0]}")
+        return PeerIdentityError(f"failed to authenticate {target}: {cause.args[0]}")
     if isinstance(cause, ssl.SSLCertVerificationError):
         reason = cause.verify_message or cause.reason
         if cause.verify_code in _VALIDITY_ERROR_CODES:
-            reason += "; is a clock wrong, there or here?"
-        return PeerIdentityError(
-            f"{target} is not who was called: its certificate is wrong ({reason})"
-        )
+            reason += "; check the clocks of both hosts"
+        return PeerIdentityError(f"failed to authenticate {target}: invalid certificate ({reason})")
     if isinstance(error, TimeoutError):
-        return UnavailableError(f"{target} did not answer in time")
+        return UnavailableError(f"timed out waiting for {target}")
     if not isinstance(error, aiohttp.ClientConnectorError):
-        # A manager that does not take a certificate can only hang up: in TLS 1.3 its check comes
-        # when our handshake is done, and asyncio sends no alert.
+        # A manager that rejects our certificate can only close the connection: in TLS 1.3, it
+        # checks the certificate after our handshake has completed, and asyncio sends no alert.
         return UnavailableError(
             f"{target} closed the connection: it is stopping, or does not accept this node's "
             f"certificate ({error})"
         )
     below = error.os_error
-    # Of a failed connect asyncio has words of its own; getaddrinfo's numbers are below 0.
+    # asyncio replaces the message of a failed connect. getaddrinfo's error numbers are negative.
     reason = os.strerror(below.errno) if below.errno and below.errno > 0 else str(below)
     return UnavailableError(f"{target} cannot be reached: {reason}")
 
 
 def _tls_error(error: BaseException) -> ssl.SSLError | None:
-    """Return the TLS error that is behind an error, if there is one.
+    """Return the TLS error in the cause chain of `error`, or None.
 
-    Some of aiohttp's own errors are TLS errors too, by inheritance: it is the cause that says more.
+    Some aiohttp errors inherit from SSLError. They are skipped, because their cause has the
+    details.
     """
     behind: BaseException | None = error
     while behind is not None:

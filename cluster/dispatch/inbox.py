@@ -1,7 +1,8 @@
-"""Assembles the pages of an assignment on the node (pure).
+"""Reassembles a node's assignment from the pages that a manager sends (pure).
 
-Invariants: a half-received assignment is never seen; a difference counts only on top of exactly the
-assignment it was made for; the sequence never goes back unless `forget_sequence` was called.
+Invariants: a partly received assignment is never visible. A difference applies only to the exact
+assignment that it was computed from. The sequence number never decreases, except through
+`forget_sequence`.
 """
 
 from __future__ import annotations
@@ -12,34 +13,34 @@ from cluster.model.assignment import Assignment
 
 
 class SequenceError(Exception):
-    """The manager has sent what does not fit what it sent before: begin a new session."""
+    """An assignment message is out of sequence, so the node must open a new session."""
 
 
 class AssignmentInbox:
-    """The latest whole assignment."""
+    """Holds the latest complete assignment, and the pages of the next one."""
 
     def __init__(self) -> None:
         self.sequence = 0
-        """Raft index that `assignment` was taken at; 0: there is none."""
+        """Raft index of `assignment`, or 0 if there is none."""
         self.assignment: Assignment | None = None
         self._pages = Assignment()
         self._base: int | None = None
-        """What the manager's next difference is on top of; None: a whole one must come first."""
+        """The required base of the next difference, or None until a full assignment arrives."""
 
     def begin_session(self) -> None:
-        """Expect a whole assignment; half-received ones are dropped."""
+        """Discard partly received pages, and require a full assignment next."""
         self._pages = Assignment()
         self._base = None
 
     def forget_sequence(self) -> None:
-        """Take an older assignment too: the cluster has lost what it once told us."""
+        """Allow the next assignment to be older, as after the cluster is restored from a backup."""
         self.sequence = 0
 
     def receive(self, page: FullAssignment | AssignmentDiff) -> Assignment | None:
-        """Return the assignment once its last page is there; None before that.
+        """Add a page, and return the new assignment if it was the last page, or else None.
 
         Raises:
-            OutOfStep: the page does not fit.
+            SequenceError: If the page is outdated or is based on another assignment.
         """
         match page:
             case FullAssignment():
@@ -49,13 +50,17 @@ class AssignmentInbox:
 
     def _receive_full(self, page: FullAssignment) -> Assignment | None:
         if page.sequence < self.sequence:
-            raise SequenceError(f"assignment {page.sequence} came after {self.sequence}")
+            raise SequenceError(
+                f"assignment {page.sequence} is older than the current one, {self.sequence}"
+            )
         self._pages = join_pages(self._pages, page.page)
         return self._finish(self._pages, page.sequence) if page.is_last else None
 
     def _receive_diff(self, page: AssignmentDiff) -> Assignment | None:
         if self.assignment is None or self._base != page.base:
-            raise SequenceError(f"a difference to {page.base} came, this is {self._base}")
+            raise SequenceError(
+                f"assignment update is based on sequence {page.base}, expected {self._base}"
+            )
         self._pages = join_pages(self._pages, page.changed)
         if not page.is_last:
             return None

@@ -1,9 +1,9 @@
-"""The joining node's side of a join.
+"""The joining node's side of the join protocol.
 
-First it fetches the CA certificate, from whoever answers, and compares its digest with the one in
-the token. Then it connects again and goes on only if a manager answers whose certificate that CA
-has signed; only now does it show the token. So neither another cluster nor someone in between
-learns the token or can pose as the cluster.
+The node first fetches the CA certificate without authenticating the server, and compares its digest
+with the one in the join token. It then reconnects, and sends the token only to a manager whose
+certificate is signed by that CA. Neither another cluster nor an on-path attacker can therefore
+obtain the token or impersonate the cluster.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ PORT_MAX = 65_535
 
 @dataclass(frozen=True, slots=True)
 class JoinResult:
-    """A join that went well."""
+    """The verified credentials and the manager's response after a successful join."""
 
     credentials: Credentials
     identity: PeerIdentity
@@ -57,15 +57,20 @@ async def join(
     availability: Availability = Availability.ACTIVE,
     clock: Callable[[], float],
 ) -> JoinResult:
-    """Join the cluster of one of the managers at `addresses` (`host[:port]`), tried in turn.
+    """Join a cluster through the first manager that responds.
 
-    request: keep it and try with it again if no answer came: it leads to the same node.
-    clock: unix time, seconds.
+    Args:
+        addresses: The managers to try in order, each as `host[:port]`.
+        token: The join token.
+        request: The node's key and CSR. Reuse it for retries, so that they yield the same node ID.
+        registration: The node's description and addresses.
+        availability: The node's initial availability.
+        clock: Returns the Unix time in seconds.
 
     Raises:
-        Invalid: the token, or the address, is wrong; another attempt will not do better.
-        Unavailable: no manager answered, or none could decide.
-        ClusterError: refused.
+        InvalidArgumentError: If the token or an address is invalid. A retry will not help.
+        UnavailableError: If no manager responded or could commit the join.
+        ClusterError: If a manager rejected the node for another reason.
     """
     parsed = parse_token_untrusted(token)
     body = JoinRequest(token.strip(), request.csr, registration, availability)
@@ -78,14 +83,14 @@ async def join(
                 errors.append(str(error))
                 continue
             return _checked(address, response, request, parsed, clock())
-    raise UnavailableError("; ".join(errors) or "no manager's address was given")
+    raise UnavailableError("; ".join(errors) or "no manager address was given")
 
 
 def with_port(address: str) -> str:
-    """Return `host:port` of an address that may lack the port, or the brackets of IPv6.
+    """Normalize an address to `host:port`, adding the default port and IPv6 brackets if needed.
 
     Raises:
-        Invalid: it has no host, or an impossible port.
+        InvalidArgumentError: If the host is missing or the port is invalid.
     """
     text = address.strip()
     if text.count(":") > 1 and not text.startswith("["):
@@ -93,7 +98,9 @@ def with_port(address: str) -> str:
     has_port = text.rpartition("]")[2].startswith(":") if "]" in text else ":" in text
     host, _, port = (text if has_port else f"{text}:{DEFAULT_PORT}").rpartition(":")
     if not host or not port.isascii() or not port.isdecimal() or not 0 < int(port) <= PORT_MAX:
-        raise InvalidArgumentError(f"invalid manager address {address!r}: give HOST or HOST:PORT")
+        raise InvalidArgumentError(
+            f"invalid manager address {address!r}: expected HOST or HOST:PORT"
+        )
     return f"{host}:{port}"
 
 
@@ -105,25 +112,29 @@ async def _join_at(
     try:
         response = await call(session, address, JOIN_PATH, context=joining_context(ca), body=body)
     except PeerIdentityError as error:
-        raise InvalidArgumentError(f"invalid join: {error}") from error
+        raise InvalidArgumentError(f"failed to join: {error}") from error
     try:
         return decode_untrusted(response, JoinResponse)
     except MalformedMessageError as error:
-        raise UnavailableError(f"{address} did not answer as a manager: {error}") from error
+        raise UnavailableError(
+            f"invalid response from {address}, which may not be a manager: {error}"
+        ) from error
 
 
 def _pinned(address: str, fetched: bytes, token: JoinToken) -> bytes:
-    """Return the CA certificate that the token is for."""
+    """Return the fetched CA certificate as PEM, after checking it against the token's digest."""
     try:
         digest = certificate_digest_untrusted(fetched)
         ca = canonical_pem_untrusted(fetched)
     except CertificateError as error:
-        raise UnavailableError(f"{address} did not answer as a manager: {error}") from error
+        raise UnavailableError(
+            f"invalid response from {address}, which may not be a manager: {error}"
+        ) from error
     if digest != token.ca_digest:
         raise InvalidArgumentError(
-            "remote CA does not match fingerprint. "
-            f"Expected: {token.ca_digest.hex()}, got: {digest.hex()} from {address}. "
-            "The token is of another cluster, or someone else answers at that address"
+            f"remote CA does not match fingerprint. Expected: {token.ca_digest.hex()}, got: "
+            f"{digest.hex()} from {address}. The token belongs to another cluster, or a "
+            "different server is at that address"
         )
     return ca
 
@@ -135,7 +146,7 @@ def _checked(
     token: JoinToken,
     now: float,
 ) -> JoinResult:
-    """Return the join once the certificate is known to be what was asked for."""
+    """Return the join result, after verifying that the certificate matches the request."""
     try:
         identity = verify_untrusted(response.certificate, response.ca, now)
         is_ours = (
@@ -147,11 +158,9 @@ def _checked(
         )
     except CertificateError as error:
         raise InvalidArgumentError(
-            f"the certificate that {address} has issued is wrong: {error}"
+            f"the certificate issued by {address} is invalid: {error}"
         ) from error
     if not is_ours:
-        raise InvalidArgumentError(
-            f"the certificate that {address} has issued is not for this node"
-        )
+        raise InvalidArgumentError(f"the certificate issued by {address} is not for this node")
     ca = canonical_pem_untrusted(response.ca)
     return JoinResult(Credentials(ca, response.certificate, request.key), identity, response)

@@ -1,13 +1,12 @@
-"""The TLS server of port 2377, shared by HTTP and Raft: the peer says which by ALPN.
+"""The TLS server of the control port, which selects HTTP or Raft by ALPN.
 
-Driven by `open`, `run` and `close`. Connections are accepted by turns of their addresses, shake
-hands within a deadline, and are then handed to one of two protocol factories. How many there may be
-of whom is said in `connections`: whoever opens them by the thousand costs a bounded amount of
-memory and of descriptors, and shuts out nobody.
+Connections are accepted round-robin by source address, must complete the TLS handshake within a
+timeout, and are then passed to the selected protocol. The limits in `connections` bound the memory
+and file descriptors that a connection flood can use, and keep it from locking out other peers.
 
-Invariant: Raft sees only connections whose certificate is a manager's, of this cluster, and valid
-now (the TLS context leaves time to us, see `cluster.ca.tls`); whether it is a current member is for
-consensus to say.
+Invariant: Raft receives only connections with a currently valid manager certificate of this
+cluster. The validity period is checked here, not by the TLS context (see `cluster.ca.tls`). The
+consensus layer checks Raft membership.
 """
 
 from __future__ import annotations
@@ -37,11 +36,12 @@ logger = logging.getLogger(__name__)
 
 HANDSHAKE_S = 5.0
 ACCEPT_PAUSE_S = 0.1
-"""After the machine had no descriptor left for a connection."""
+"""Delay after a failed accept, for example when file descriptors are exhausted."""
 KEEPALIVE_S = 15.0
-"""How long a connection may wait for its next request: well above `calls.KEPT_S`."""
+"""Idle timeout of an HTTP connection. Must be well above `http_client.KEEPALIVE_S`."""
 SHUTDOWN_S = 0.1
-"""How long requests under way may take when the port closes; dial-backs never end by themselves."""
+"""Time that requests in flight get when the port closes. Reverse tunnels never finish on their own.
+"""
 TLS_SHUTDOWN_S = 1.0
 
 ProtocolFactory = Callable[[], asyncio.Protocol]
@@ -49,22 +49,22 @@ ProtocolFactory = Callable[[], asyncio.Protocol]
 
 @dataclass(frozen=True, slots=True)
 class PortStats:
-    """Counters since start, and the connections now."""
+    """Current connection counts of the control port, and counters since the daemon started."""
 
     connections: int
     accepted: int
     handshakes: int
-    """Under way now."""
+    """TLS handshakes in progress."""
     handshakes_failed: int
-    """Garbage, foreign certificates, or no handshake in time."""
+    """TLS handshakes that failed because of invalid data, an untrusted certificate or a timeout."""
     shed: int
-    """Closed before their handshake was done: its address had most of too many."""
+    """Connections closed by a connection limit before they completed the TLS handshake."""
     refused: int
-    """Closed after the handshake: likewise, or not allowed to speak Raft."""
+    """Connections closed after the handshake, by a limit or because the peer may not use Raft."""
 
 
 class ControlPort:
-    """The server. `open`, then `run`, then `close`."""
+    """The TLS server of the control port. Call `open`, then `run`, and finally `close`."""
 
     def __init__(
         self,
@@ -79,7 +79,20 @@ class ControlPort:
         handshake_s: float = HANDSHAKE_S,
         unauthenticated_timeout_s: float = UNAUTHENTICATED_TIMEOUT_S,
     ) -> None:
-        """raft: makes the protocol of a connection that asks for Raft. clock: unix time."""
+        """Create the server without opening a socket.
+
+        Args:
+            context: The TLS server context.
+            application: Serves HTTP connections.
+            raft: Creates the protocol for a Raft connection.
+            replica: The cluster state, which determines membership and roles.
+            cluster: The ID that members' certificates must carry.
+            clock: Returns the Unix time in seconds.
+            limits: Overrides the default connection limits.
+            handshake_s: Timeout for the TLS handshake.
+            unauthenticated_timeout_s: Time after which an unauthenticated or unused connection is
+                closed.
+        """
         self._context = context
         self._runner = web.AppRunner(
             application,
@@ -100,10 +113,10 @@ class ControlPort:
         self._accepted = self._failed = self._refused = 0
 
     async def open(self, host: str, port: int) -> tuple[str, int]:
-        """Listen, and return the address that was bound.
+        """Start listening, and return the bound host and port.
 
         Raises:
-            OSError: the address is taken, or not ours.
+            OSError: If the address is in use or is not a local address.
         """
         listener = socket.create_server(
             (host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -118,29 +131,33 @@ class ControlPort:
         return str(bound[0]), int(bound[1])
 
     async def run(self) -> None:
-        """Take connections until cancelled; those that were taken go on until `close`."""
+        """Accept connections until canceled. Accepted connections stay open until `close`.
+
+        Raises:
+            RuntimeError: If `open` was not called.
+        """
         if self._queue is None:
             raise RuntimeError("the port is not open")
         async with TaskGroup() as group:
             while True:
                 try:
                     accepted, address = await self._queue.accept()
-                except OSError as error:  # out of descriptors, or the peer has gone already
-                    logger.warning("connection not accepted: error=%s", error)
+                except OSError as error:  # out of file descriptors, or the peer disconnected
+                    logger.warning("failed to accept control port connection: error=%s", error)
                     await asyncio.sleep(ACCEPT_PAUSE_S)
                 else:
                     self._accepted += 1
                     group.create_task(self._handshake(self._queue, accepted, address[0]))
 
     async def close(self) -> None:
-        """Stop listening and end all connections."""
+        """Stop listening and close all connections."""
         if self._queue is not None:
             self._queue.close()
         await self._runner.cleanup()
         self._slots.close()
 
     def stats(self) -> PortStats:
-        """Return counters."""
+        """Return the current connection counts and counters."""
         return PortStats(
             connections=self._slots.connections,
             accepted=self._accepted,
@@ -164,9 +181,9 @@ class ControlPort:
             )
         except OSError as error:
             self._failed += 1
-            logger.debug("no handshake: address=%s error=%r", host, error)
-            # Its frames and it hold each other, and the buffers of TLS: some 60 KB until cycles are
-            # looked for, which is seldom (see `node.process.memory_tuning`).
+            logger.debug("TLS handshake failed: address=%s error=%r", host, error)
+            # The traceback forms a reference cycle that holds about 60 KB of TLS buffers until the
+            # next garbage collection, which is infrequent.
             error.__traceback__ = None
         finally:
             if connection.transport is None:
@@ -175,12 +192,12 @@ class ControlPort:
     def _choose(
         self, host: str, connection: Connection, transport: asyncio.Transport
     ) -> asyncio.Protocol | None:
-        """Return the protocol of a connection whose handshake is done; None: it is refused."""
+        """Return the protocol for a connection after its handshake, or None to reject it."""
         try:
             if selected_protocol(transport) == ALPN_RAFT:
                 return self._choose_raft(connection, transport)
         except CertificateError as error:
-            logger.info("connection refused: address=%s reason=%s", host, error)
+            logger.info("Raft connection rejected: address=%s reason=%s", host, error)
             self._refused += 1
             return None
         notice_dead_peer(transport.get_extra_info("socket"))
@@ -189,20 +206,20 @@ class ControlPort:
             self._unauthenticated_timeout_s, self._review, connection, host
         )
         server = self._runner.server
-        return None if server is None else server()  # none: the port is closing
+        return None if server is None else server()  # None while the port is closing
 
     def _choose_raft(
         self, connection: Connection, transport: asyncio.Transport
     ) -> asyncio.Protocol:
         identity = identity_of(transport, cluster=self._cluster, now=self._clock())
         if identity is None or identity.role is not Role.MANAGER:
-            raise CertificateError("only managers speak Raft")
+            raise CertificateError("Raft connections require a manager certificate")
         self._slots.assign_raft(connection, identity.node)
         return self._raft()
 
     def _review(self, connection: Connection, host: str) -> None:
-        """End a connection that is nobody's who belongs here, or that has asked for nothing."""
+        """Close a connection unless it belongs to a cluster member and has sent a request."""
         if connection.has_received_data and self._slots.member(connection) is not None:
-            self._slots.assign(connection, host)  # it may have been a stranger's until now
+            self._slots.assign(connection, host)  # the peer may have become a member since
         else:
             connection.end()

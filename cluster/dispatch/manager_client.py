@@ -1,7 +1,4 @@
-"""A node's requests to managers outside its session: certificates, Raft membership, logs.
-
-And what a manager tells the leader: which nodes it sees.
-"""
+"""The client for a manager's control port: sessions, tunnels, renewals and other requests."""
 
 from __future__ import annotations
 
@@ -60,26 +57,27 @@ from cluster.model.ids import NodeId
 _Response = TypeVar("_Response", bound=Body)
 LIVENESS_TIMEOUT_S = 2.0
 REPORTS_PER_CONNECTION = 100
-"""Every second one: a handshake for each would be most of what an idle manager does."""
+"""Liveness reports that share a connection. A TLS handshake for each would dominate idle CPU use.
+"""
 RAFT_JOIN_S = 30.0
-"""A new manager is told the log before it is a member."""
+"""Timeout for joining the Raft group, which includes replicating the log to the new manager."""
 
 
 class ManagerClient:
-    """Asks managers over mutual TLS."""
+    """Sends requests to managers over mutual TLS."""
 
     def __init__(self, session: HttpSession, contexts: TlsContexts) -> None:
-        """session: from `calls.http_session`."""
+        """Create a client that uses a session from `http_client.http_session`."""
         self._session = session
         self._contexts = contexts
         self._reports = 0
 
     async def renew(self, managers: Sequence[ManagerAddress], csr: bytes) -> bytes:
-        """Return a certificate (PEM) for the request, from the first manager that answers.
+        """Send a CSR to the first manager that responds, and return the new PEM certificate.
 
         Raises:
-            Forbidden: this node is not a member any more.
-            ClusterError: none answered, or refused.
+            ForbiddenError: If this node is no longer a cluster member.
+            ClusterError: If no manager responds, or the request is rejected.
         """
         manager, answer = await self._call_any(managers, RENEW_PATH, RenewRequest(csr))
         return _decoded(manager, answer, RenewResponse).certificate
@@ -87,10 +85,10 @@ class ManagerClient:
     async def raft_join(
         self, manager: ManagerAddress, own_address: str
     ) -> tuple[ManagerAddress, ...]:
-        """Ask to be added to Raft at `own_address` (`host:port`), and return all members.
+        """Add this node to the Raft group at `own_address` (`host:port`), and return all members.
 
         Raises:
-            ClusterError: not answered, or refused.
+            ClusterError: If the manager is unreachable or rejects the request.
         """
         answer = await call(
             self._session,
@@ -104,28 +102,34 @@ class ManagerClient:
         return _decoded(manager, answer, RaftJoinResponse).members
 
     async def ask_time(self, manager: ManagerAddress) -> float:
-        """Return the Unix time by a manager's clock, in whole seconds.
+        """Return a manager's Unix time, in whole seconds.
 
         Raises:
-            ClusterError: not answered, or refused.
+            ClusterError: If the manager is unreachable.
         """
         return await ask_time(
             self._session, manager.address, context=self._contexts.http, node=manager.node
         )
 
     async def open_session(self, manager: ManagerAddress) -> Channel:
-        """Return the channel of a new session with the manager (see `client.Connect`).
+        """Open the WebSocket for a new session with a manager.
 
         Raises:
-            ClusterError: not answered, or refused.
+            ClusterError: If the manager is unreachable or rejects the request.
         """
         return await self._connect(manager, SESSION_PATH, MANAGER_MESSAGE_BYTES_MAX)
 
     async def dial_back(self, manager: ManagerAddress, ticket: str, api_socket: Path) -> None:
-        """Connect the manager that sent the ticket to this node's API, until it hangs up.
+        """Open a reverse tunnel from a manager to this node's API, and serve it until it closes.
+
+        Args:
+            manager: The manager that requested the tunnel.
+            ticket: The single-use ticket from its request.
+            api_socket: The path of this node's Engine API socket.
 
         Raises:
-            ClusterError, OSError: the manager, or the API, did not answer.
+            ClusterError: If the manager is unreachable.
+            OSError: If connecting to the API socket fails.
         """
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as api:
             await asyncio.get_running_loop().sock_connect(api, str(api_socket))
@@ -135,10 +139,10 @@ class ManagerClient:
             )
 
     async def connect_through(self, manager: ManagerAddress, node: NodeId) -> Channel:
-        """Return a channel to the API of a node that has its session with that manager.
+        """Open a channel to a node's API through the manager that holds the node's session.
 
         Raises:
-            ClusterError: not answered; or see `DialBacks.connect`.
+            ClusterError: If the manager is unreachable, or `TunnelBroker.connect` fails there.
         """
         return await self._connect(manager, f"{NODE_API_PATH}?node={node}", MESSAGE_BYTES_MAX)
 
@@ -153,10 +157,10 @@ class ManagerClient:
         )
 
     async def report_liveness(self, leader: ManagerAddress, report: LivenessReport) -> None:
-        """Tell the leader which nodes were seen.
+        """Send this manager's node liveness report to the leader.
 
         Raises:
-            ClusterError: not answered, or refused.
+            ClusterError: If the leader is unreachable or rejects the report.
         """
         self._reports += 1
         await call(
@@ -173,10 +177,10 @@ class ManagerClient:
     async def change_container(
         self, managers: Sequence[ManagerAddress], request: ContainerRequest
     ) -> None:
-        """Have the first manager that can be reached make, start or remove a task of this node.
+        """Create, start or remove a standalone container of this node, through any manager.
 
         Raises:
-            ClusterError: none can be reached, or it refuses.
+            ClusterError: If no manager responds, or the request is rejected.
         """
         match request:
             case CreateContainer():
@@ -192,10 +196,10 @@ class ManagerClient:
     async def request_removal(
         self, managers: Sequence[ManagerAddress], removal: VolumeRemoval
     ) -> RemovalPermit:
-        """Ask whether this node may delete a volume.
+        """Request permission from any manager to delete a volume on this node.
 
         Raises:
-            ClusterError: If no manager can be reached, or it refuses.
+            ClusterError: If no manager responds, or the request is rejected.
         """
         manager, answer = await self._call_any(managers, VOLUME_REMOVAL_PATH, removal)
         return _decoded(manager, answer, RemovalPermit)
@@ -217,17 +221,17 @@ class ManagerClient:
                 )
             except UnavailableError as error:
                 errors.append(str(error))
-        raise UnavailableError("; ".join(errors) or "no manager is known")
+        raise UnavailableError("; ".join(errors) or "no manager address is known")
 
     @asynccontextmanager
     async def reading(
         self, managers: Sequence[ManagerAddress], path: str
     ) -> AsyncGenerator[StreamedResponse]:
-        """Lend what the first manager that can be reached answers to a GET of the Engine API.
+        """Send an Engine API GET request to the first reachable manager, and yield its response.
 
         Raises:
-            Forbidden: no task of this node has the engine's socket.
-            Unavailable: none can be reached.
+            ForbiddenError: If no task on this node mounts the Engine API socket.
+            UnavailableError: If no manager responds.
         """
         async with AsyncExitStack() as stack:
             yield await self._first_reply(managers, path, stack)
@@ -248,11 +252,11 @@ class ManagerClient:
                 return await stack.enter_async_context(request)
             except UnavailableError as error:
                 errors.append(str(error))
-        raise UnavailableError("; ".join(errors) or "no manager is known")
+        raise UnavailableError("; ".join(errors) or "no manager address is known")
 
 
 def _decoded(manager: ManagerAddress, answer: bytes, kind: type[_Response]) -> _Response:
     try:
         return decode_untrusted(answer, kind)
     except MalformedMessageError as error:
-        raise UnavailableError(f"manager {manager.node} answered with something else") from error
+        raise UnavailableError(f"invalid response from manager {manager.node}") from error

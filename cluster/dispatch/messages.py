@@ -1,10 +1,10 @@
-"""Messages of a session, and their wire form: msgpack arrays of [tag, message] (pure).
+"""The messages of a node session, encoded as msgpack arrays of [tag, message] (pure).
 
-The tag is the position in NODE_MESSAGES or MANAGER_MESSAGES: each direction has its own, so that a
-node cannot speak as a manager.
+The tag is the message's position in `NODE_MESSAGES` or `MANAGER_MESSAGES`. Each direction has its
+own tags, so a node cannot send a manager's message.
 
-Functions ending in `_untrusted` take bytes from the network. Whatever they are given, they return a
-value or raise MalformedMessage, never anything else.
+Functions that end in `_untrusted` accept any bytes from the network. They either return a value or
+raise `MalformedMessageError`.
 """
 
 from __future__ import annotations
@@ -23,29 +23,29 @@ from cluster.model.task import STATUS_TEXT_LENGTH_MAX, TaskState, TaskStatus, sa
 from gossip.messages import PUBLIC_KEY_BYTES
 
 NODE_MESSAGE_BYTES_MAX = 1024 * 1024
-"""Largest message that a manager takes from a node."""
+"""Maximum size of a message from a node."""
 MANAGER_MESSAGE_BYTES_MAX = 64 * 1024 * 1024
-"""Largest message that a node takes from a manager: PAGE_OBJECTS objects of the largest size."""
+"""Maximum size of a message from a manager. It fits `PAGE_OBJECTS` objects of the largest size."""
 STATUSES_MAX = 100
-"""Most statuses in one batch (swarmkit manager/dispatcher, maxBatchItems)."""
+"""Maximum task statuses per batch, as in SwarmKit's dispatcher (`maxBatchItems`)."""
 NAME_LENGTH_MAX = 253
 LABELS_MAX = 100
 MACHINE_FACTS_MAX = 64
-"""Networks, and listening ports, that a node can name."""
+"""Maximum number of networks, of addresses and of listening ports in a node's description."""
 PORT_MAX = 65535
 TUNNEL_KEY_BYTES = 32
 DIGEST_BYTES = 32
 LOG_RECORDS_MAX = 64
-"""Most lines in one LogData message."""
+"""Maximum log lines per `LogData` message."""
 
 
 class MalformedMessageError(Exception):
-    """Bytes that no peer of ours can have sent: its session or request ends."""
+    """A peer sent data that violates the protocol. Its session or request is terminated."""
 
 
 @dataclass(frozen=True, slots=True)
 class ManagerAddress:
-    """Where a manager's port 2377 is."""
+    """A manager's node ID and the address of its control port."""
 
     node: NodeId
     address: str
@@ -54,26 +54,26 @@ class ManagerAddress:
 
 @dataclass(frozen=True, slots=True)
 class Registration:
-    """What a node says of itself when it joins and with each session."""
+    """The description and addresses that a node sends when it joins and when it opens a session."""
 
     description: NodeDescription
     address: str = ""
-    """Advertised IP address; empty: as the manager sees it."""
+    """The advertised IP address. If empty, the manager uses the connection's source address."""
     gossip_port: int = 7946
     data_address: str = ""
-    """Data-path IP address; empty: the advertised one."""
+    """The data path IP address. If empty, the advertised address is used."""
     control_port: int = 2377
-    """Port of its control port; matters for managers."""
+    """The node's control port number, which is used only if it is a manager."""
 
 
 @dataclass(frozen=True, slots=True)
 class LogRecord:
-    """One line that a task wrote."""
+    """One log line of a task, in the log protocol of 0.2.0 (see `legacy_logs`)."""
 
     task: TaskId
     stream: LogStream
     written_at_ns: int
-    """Unix time, nanoseconds."""
+    """Unix time in nanoseconds."""
     data: bytes
 
 
@@ -82,28 +82,30 @@ class LogRecord:
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """First message of a session."""
+    """The first message that a node sends in a session."""
 
     registration: Registration
     sequence: int = 0
-    """Of the last assignment it has; a manager that is behind that must not tell an older one."""
+    """Raft index of the node's current assignment. The manager must not send an older one."""
     can_dial_back: bool = False
-    """Whether it knows `DialBack`; a node of release 0.1 would end its session over that."""
+    """Always sent as true. Managers of 0.2.0 open no reverse tunnel to the node otherwise."""
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """The node lives."""
+    """A node's periodic liveness message, with its current conditions."""
 
     number: int
     is_restarting: bool = False
-    """The daemon is about to stop, and leaves its tasks running. Holds for the whole session."""
+    """Whether the daemon is about to stop and leave its tasks running. Applies to the whole
+    session.
+    """
     conditions: frozenset[Condition] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
 class StatusReport:
-    """What the node saw of one of its tasks."""
+    """The status of one task, as observed by its node."""
 
     task: TaskId
     status: TaskStatus
@@ -111,7 +113,7 @@ class StatusReport:
 
 @dataclass(frozen=True, slots=True)
 class StatusBatch:
-    """The latest statuses of tasks; the next batch waits for this one's StatusAck."""
+    """The latest statuses of some tasks. The node sends the next batch only after a `StatusAck`."""
 
     number: int
     statuses: tuple[StatusReport, ...]
@@ -119,7 +121,7 @@ class StatusBatch:
 
 @dataclass(frozen=True, slots=True)
 class LogData:
-    """Lines for the LogRequest `request`; costs one credit."""
+    """Log lines in response to a `LogRequest` from a manager of 0.2.0."""
 
     request: int
     records: tuple[LogRecord, ...]
@@ -127,7 +129,7 @@ class LogData:
 
 @dataclass(frozen=True, slots=True)
 class LogEnd:
-    """There are no more lines for the LogRequest `request`."""
+    """The end of the response to a `LogRequest` from a manager of 0.2.0."""
 
     request: int
     error: str = ""
@@ -138,7 +140,7 @@ class LogEnd:
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """Answers Hello."""
+    """The manager's response to `Hello`, with the session ID and heartbeat period."""
 
     session: str
     heartbeat_period_s: float
@@ -146,35 +148,35 @@ class Welcome:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatAck:
-    """Answers Heartbeat."""
+    """The manager's acknowledgment of the heartbeat with the same number."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterInfoDiff:
-    """What differs from the facts that this session told last; the first are told whole."""
+    """The changes to the cluster info since the previous update in this session."""
 
     nodes: tuple[NodeInfo, ...]
-    """New or different."""
+    """The nodes that were added or modified."""
     removed: tuple[NodeId, ...]
     rest: ClusterInfo | None
-    """All facts but the nodes; None: they are the same."""
+    """All fields other than the node list, or None if they are unchanged."""
 
 
 @dataclass(frozen=True, slots=True)
 class FullAssignment:
-    """A page of the whole assignment; it counts when the last page is there."""
+    """One page of a complete assignment, which takes effect when its last page arrives."""
 
     sequence: int
-    """Raft index of the state it was taken from."""
+    """Raft index of the state from which the assignment was computed."""
     page: Assignment
     is_last: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Removed:
-    """What is no longer assigned."""
+    """The IDs of the objects that an update removes from a node's assignment."""
 
     tasks: tuple[TaskId, ...] = ()
     networks: tuple[NetworkId, ...] = ()
@@ -185,7 +187,7 @@ class Removed:
 
 @dataclass(frozen=True, slots=True)
 class AssignmentDiff:
-    """A page of what differs from the assignment with sequence `base`."""
+    """One page of an update to the assignment whose sequence number is `base`."""
 
     base: int
     sequence: int
@@ -196,14 +198,14 @@ class AssignmentDiff:
 
 @dataclass(frozen=True, slots=True)
 class StatusAck:
-    """The statuses of batch `number` are part of the replicated state."""
+    """Confirms that the status batch with the same number is committed to the cluster state."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class LogRequest:
-    """Send the output of `task`; LOG_CREDIT messages may come before the next LogCredit."""
+    """A request for a task's log. Only managers of 0.2.0 send it (see `legacy_logs`)."""
 
     request: int
     task: TaskId
@@ -212,7 +214,7 @@ class LogRequest:
 
 @dataclass(frozen=True, slots=True)
 class LogCredit:
-    """So many more LogData messages may come."""
+    """A log flow control message from a manager of 0.2.0, which is ignored."""
 
     request: int
     messages: int
@@ -220,14 +222,14 @@ class LogCredit:
 
 @dataclass(frozen=True, slots=True)
 class LogStop:
-    """Nobody reads the answer to `request` any more."""
+    """The cancellation of a `LogRequest` by a manager of 0.2.0, which is ignored."""
 
     request: int
 
 
 @dataclass(frozen=True, slots=True)
 class DialBack:
-    """Open another connection to this manager, and lead it to your API (see `dial_back`)."""
+    """A manager's request that the node open a reverse tunnel to its API (see `reverse_tunnel`)."""
 
     ticket: str = field(repr=False)
 
@@ -238,12 +240,12 @@ ManagerMessage = (
     | LogRequest | LogCredit | LogStop | ClusterInfoDiff | DialBack
 )  # fmt: skip
 NODE_MESSAGES: tuple[type[NodeMessage], ...] = (Hello, Heartbeat, StatusBatch, LogData, LogEnd)
-"""In the order of their tags: append only."""
+"""The position of each type is its wire tag, so new types must be appended."""
 MANAGER_MESSAGES: tuple[type[ManagerMessage], ...] = (
     Welcome, HeartbeatAck, ClusterInfo, FullAssignment, AssignmentDiff, StatusAck,
     LogRequest, LogCredit, LogStop, ClusterInfoDiff, DialBack,
 )  # fmt: skip
-"""In the order of their tags: append only."""
+"""The position of each type is its wire tag, so new types must be appended."""
 
 _TAGS: dict[type, int] = {
     kind: tag for kinds in (NODE_MESSAGES, MANAGER_MESSAGES) for tag, kind in enumerate(kinds)
@@ -253,16 +255,20 @@ _envelope = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw])
 _node_decoders = [msgspec.msgpack.Decoder(kind) for kind in NODE_MESSAGES]
 _manager_decoders = [msgspec.msgpack.Decoder(kind) for kind in MANAGER_MESSAGES]
 DECODE_ERRORS = (msgspec.MsgspecError, ValueError, RecursionError, OverflowError)
-"""All that msgspec raises for bytes that are not what was asked for."""
+"""The exceptions that msgspec can raise for invalid input."""
 
 
 def encode(message: NodeMessage | ManagerMessage) -> bytes:
-    """Return the wire form of `message`."""
+    """Serialize a session message, with its type tag, to msgpack."""
     return _encode((_TAGS[type(message)], message))
 
 
 def decode_from_node_untrusted(data: bytes) -> NodeMessage:
-    """Return the message that a node sent."""
+    """Decode and validate a session message from a node.
+
+    Raises:
+        MalformedMessageError: If the message is invalid or exceeds a limit.
+    """
     tag, body = _open(data, NODE_MESSAGE_BYTES_MAX, len(NODE_MESSAGES))
     try:
         message = _node_decoders[tag].decode(body)
@@ -273,16 +279,25 @@ def decode_from_node_untrusted(data: bytes) -> NodeMessage:
             return replace(message, registration=validated_registration(message.registration))
         case StatusBatch():
             if not 1 <= len(message.statuses) <= STATUSES_MAX:
-                raise MalformedMessageError(f"{len(message.statuses)} statuses in one batch")
+                raise MalformedMessageError(
+                    f"invalid status batch size {len(message.statuses)}: expected 1 to "
+                    f"{STATUSES_MAX}"
+                )
             return replace(message, statuses=tuple(map(_validated_report, message.statuses)))
         case LogData() if len(message.records) > LOG_RECORDS_MAX:
-            raise MalformedMessageError(f"{len(message.records)} log lines in one message")
+            raise MalformedMessageError(
+                f"too many log lines in one message: {len(message.records)}"
+            )
         case _:
             return message
 
 
 def decode_from_manager_untrusted(data: bytes) -> ManagerMessage:
-    """Return the message that a manager sent."""
+    """Decode a session message from a manager.
+
+    Raises:
+        MalformedMessageError: If the message is invalid or too large.
+    """
     tag, body = _open(data, MANAGER_MESSAGE_BYTES_MAX, len(MANAGER_MESSAGES))
     try:
         return _manager_decoders[tag].decode(body)
@@ -291,18 +306,18 @@ def decode_from_manager_untrusted(data: bytes) -> ManagerMessage:
 
 
 def validated_registration(registration: Registration) -> Registration:
-    """Return a registration that is safe to store.
+    """Validate a node's registration, and return a copy that is safe to store.
 
-    Control characters are replaced instead of rejected: any process on an honest node can put them
-    into its own name.
+    Control characters are replaced instead of rejected, because any process on a healthy node can
+    put them into its own name.
 
     Raises:
-        MalformedMessage: If a field is too long or out of range.
+        MalformedMessageError: If a field is too long or out of range.
     """
     _check_description(registration.description)
     for port in (registration.gossip_port, registration.control_port):
         if not 1 <= port <= PORT_MAX:
-            raise MalformedMessageError(f"{port} is not a port")
+            raise MalformedMessageError(f"invalid port {port}: expected 1 to {PORT_MAX}")
     try:
         for address in filter(None, (registration.address, registration.data_address)):
             if ip_address(address).is_multicast or "%" in address:
@@ -329,40 +344,48 @@ def _check_description(description: NodeDescription) -> None:
         *description.engine_labels.values(),
     )
     if max(map(len, texts)) > NAME_LENGTH_MAX or len(description.engine_labels) > LABELS_MAX:
-        raise MalformedMessageError("the node's description is too long")
+        raise MalformedMessageError(
+            "invalid node description: a field is too long, or there are too many labels"
+        )
     facts = (description.networks, description.addresses, description.listening)
     if max(map(len, facts)) > MACHINE_FACTS_MAX:
-        raise MalformedMessageError("the node names too many networks or ports of its machine")
+        raise MalformedMessageError(
+            "invalid node description: too many networks, addresses or listening ports"
+        )
     if any(len(listening.program) > NAME_LENGTH_MAX for listening in description.listening):
-        raise MalformedMessageError("a program's name is too long")
+        raise MalformedMessageError("invalid node description: a program name is too long")
     ports = description.listening
     if not all(p.protocol in ("tcp", "udp") and 0 <= p.port <= PORT_MAX for p in ports):
         raise MalformedMessageError("invalid listening port: expected a TCP or UDP port")
     if not 0 <= description.nano_cpus < 2**60 or not 0 <= description.memory_bytes < 2**60:
-        raise MalformedMessageError("the node's resources make no sense")
+        raise MalformedMessageError("invalid node description: CPU or memory is out of range")
     if len(description.tunnel_key) not in (0, TUNNEL_KEY_BYTES):
-        raise MalformedMessageError(f"a tunnel's key of {len(description.tunnel_key)} bytes")
+        raise MalformedMessageError(
+            f"invalid WireGuard key length: {len(description.tunnel_key)} bytes"
+        )
     for digest in (description.trusted, description.issuer):
         if len(digest) not in (0, DIGEST_BYTES):
-            raise MalformedMessageError(f"a digest of {len(digest)} bytes")
+            raise MalformedMessageError(f"invalid certificate digest length: {len(digest)} bytes")
     if len(description.gossip_key) not in (0, PUBLIC_KEY_BYTES):
-        raise MalformedMessageError(f"a gossip key of {len(description.gossip_key)} bytes")
+        raise MalformedMessageError(
+            f"invalid gossip key length: {len(description.gossip_key)} bytes"
+        )
 
 
 def _open(data: bytes, bytes_max: int, kinds: int) -> tuple[int, msgspec.Raw]:
     if len(data) > bytes_max:
-        raise MalformedMessageError(f"a message of {len(data)} bytes is too long")
+        raise MalformedMessageError(f"message is too long: {len(data)} bytes, limit {bytes_max}")
     try:
         tag, body = _envelope.decode(data)
     except DECODE_ERRORS as error:
         raise MalformedMessageError(str(error)) from error
     if not 0 <= tag < kinds:
-        raise MalformedMessageError(f"no message has tag {tag}")
+        raise MalformedMessageError(f"unknown message tag {tag}")
     return tag, body
 
 
 def is_reportable(status: TaskStatus) -> bool:
-    """Return whether a node may report this status; only managers set the others."""
+    """Return whether a node may report a task status. The other states are set only by managers."""
     return TaskState.ACCEPTED <= status.state <= TaskState.REJECTED
 
 
@@ -371,11 +394,13 @@ def _validated_report(report: StatusReport) -> StatusReport:
     if len(report.task) > ID_LENGTH or not report.task.isprintable():
         raise MalformedMessageError(f"invalid task ID: expected {ID_LENGTH} characters")
     if not is_reportable(status):
-        raise MalformedMessageError(f"a node cannot say that a task is {status.state.name}")
+        raise MalformedMessageError(
+            f"invalid task status: only managers can set state {status.state.name}"
+        )
     if max(len(status.message), len(status.error)) > STATUS_TEXT_LENGTH_MAX:
-        raise MalformedMessageError("a status says too much")
+        raise MalformedMessageError("invalid task status: the message or error is too long")
     safe = sanitized_status(status)
-    # Only the texts may differ: honest nodes of earlier releases send control characters.
+    # Only the message and error may differ: nodes of earlier releases send control characters.
     if replace(safe, message=status.message, error=status.error) != status:
         raise MalformedMessageError(
             "invalid status: timestamp, PID, restarts or exit code out of range"

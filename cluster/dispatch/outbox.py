@@ -1,7 +1,7 @@
 """Holds the latest status of each task until a manager has committed it.
 
-Nothing here is lost by a session that ends: what was sent but not acknowledged is sent again in the
-next one. Bounded by the number of tasks that the node has.
+Statuses that were sent but not acknowledged are sent again in the next session. The size is bounded
+by the number of tasks on the node.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from cluster.model.task import TaskStatus, sanitized_status
 
 
 class StatusOutbox:
-    """What is yet to be told."""
+    """The task statuses that no manager has acknowledged yet."""
 
     def __init__(self) -> None:
         self._waiting: dict[TaskId, TaskStatus] = {}
@@ -27,10 +27,10 @@ class StatusOutbox:
         return len(self._waiting)
 
     def put(self, statuses: Mapping[TaskId, TaskStatus]) -> None:
-        """Tell these, in place of earlier statuses of the same tasks.
+        """Queue statuses for sending, replacing any queued status of the same task.
 
-        A restarted agent also has statuses that it took from the managers, such as ORPHANED. They
-        are dropped: each would end this session, and every later one.
+        States that only managers can set, such as ORPHANED, are dropped. A restarted agent can hold
+        such a state, and sending it would make the manager close every session.
         """
         self._waiting |= {
             task: sanitized_status(s) for task, s in statuses.items() if is_reportable(s)
@@ -39,7 +39,7 @@ class StatusOutbox:
             self._has_some.set()
 
     async def next_batch(self) -> tuple[StatusReport, ...]:
-        """Return what to send next, once there is something."""
+        """Wait for task statuses, and return a batch. It stays queued until acknowledged."""
         await self._has_some.wait()
         return tuple(
             StatusReport(task, status)
@@ -53,7 +53,7 @@ class StatusOutbox:
             await self._acknowledged.wait()
 
     def acknowledge(self, batch: tuple[StatusReport, ...]) -> None:
-        """Forget what is committed, unless a task has a newer status by now."""
+        """Remove a committed batch from the queue, except for tasks that have a newer status."""
         for report in batch:
             if self._waiting.get(report.task) is report.status:
                 del self._waiting[report.task]

@@ -1,7 +1,4 @@
-"""Bodies of the HTTP endpoints of port 2377, and their codec: msgpack maps (pure).
-
-`decode_untrusted` raises MalformedMessage whatever it is given, and nothing else.
-"""
+"""The paths and msgpack bodies of the control port's HTTP endpoints (pure)."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ from cluster.model.node import Availability, Role
 
 CONTENT_TYPE = "application/msgpack"
 ERROR_HEADER = "Hivewire-Error"
-"""`<kind> <percent-encoded message>`: the error where a refused WebSocket can read it."""
+"""Carries `<kind> <percent-encoded message>`, so that a rejected WebSocket client can read it."""
 CA_PATH = "/v1/ca"
 JOIN_PATH = "/v1/join"
 RENEW_PATH = "/v1/renew"
@@ -38,42 +35,42 @@ LOGS_PATH = "/v1/logs"
 CONTAINERS_PATH = "/v1/containers"
 VOLUME_REMOVAL_PATH = "/v1/volume-removal"
 DIAL_BACK_PATH = "/v1/dial-back"
-"""With the query `ticket`: a node connects a manager to its API."""
+"""A node opens a reverse tunnel to its API here. Takes the query parameter `ticket`."""
 NODE_API_PATH = "/v1/node-api"
-"""With the query `node`: a manager connects another one to that node's API."""
+"""A manager reaches a node's API through another manager here. Takes the query parameter `node`."""
 API_PATH = "/v1/api"
-"""Below it are the parts of the Engine API that workers may read."""
+"""Prefix of the Engine API endpoints that workers may read."""
 REQUEST_BYTES_MAX = 64 * 1024
-"""Largest body of a request from outside or from a worker."""
+"""Maximum body size of a request from a worker or an unauthenticated client."""
 REPORT_BYTES_MAX = 1024 * 1024
-"""Largest body of a request from another manager."""
+"""Maximum body size of a request from another manager."""
 RESPONSE_BYTES_MAX = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
 class JoinRequest:
-    """Let me in."""
+    """A node's request to join the cluster, with its join token and CSR."""
 
     token: str = field(repr=False)
     csr: bytes
-    """PEM."""
+    """The certificate signing request, in PEM format."""
     registration: Registration
     availability: Availability = Availability.ACTIVE
 
 
 @dataclass(frozen=True, slots=True)
 class JoinResponse:
-    """You are in."""
+    """The identity, certificate and cluster settings that a node receives when it joins."""
 
     node: NodeId
     role: Role
     cluster: ClusterId
     certificate: bytes
-    """PEM."""
+    """The node's certificate, in PEM format."""
     ca: bytes
-    """PEM."""
+    """The root CA certificate, in PEM format."""
     address: str
-    """IP address that the cluster knows the node by: as it asked, or as it was seen."""
+    """The node's IP address in the cluster: the advertised one, or else the request's source."""
     managers: tuple[ManagerAddress, ...]
     data_path_port: int
     encrypted_path_port: int = ENCRYPTED_PATH_PORT
@@ -82,23 +79,23 @@ class JoinResponse:
 
 @dataclass(frozen=True, slots=True)
 class RenewRequest:
-    """Certify my new key."""
+    """A node's request for a certificate for its new key."""
 
     csr: bytes
-    """PEM."""
+    """The certificate signing request, in PEM format."""
 
 
 @dataclass(frozen=True, slots=True)
 class RenewResponse:
-    """The certificate, with the role that the cluster wishes the node to have."""
+    """A renewed node certificate, which carries the role in the node's current spec."""
 
     certificate: bytes
-    """PEM."""
+    """The certificate, in PEM format."""
 
 
 @dataclass(frozen=True, slots=True)
 class RaftJoinRequest:
-    """Add me to the managers that agree."""
+    """A manager's request to be added to the Raft group."""
 
     address: str
     """`host:port` of the sender's control port."""
@@ -106,32 +103,32 @@ class RaftJoinRequest:
 
 @dataclass(frozen=True, slots=True)
 class RaftJoinResponse:
-    """The managers that agree, the new one among them."""
+    """The members of the Raft group, including the manager that has just joined."""
 
     members: tuple[ManagerAddress, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class LivenessEntry:
-    """One node as another manager sees it."""
+    """The session state of one node, as observed by the reporting manager."""
 
     node: NodeId
     age_s: float
-    """Seconds since it was last seen: managers' clocks need not agree."""
+    """Time since the node's last message. An age is sent because managers' clocks may differ."""
     is_connected: bool
     is_restarting: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class LivenessReport:
-    """All nodes that the sender has, or lately had, a session with."""
+    """A manager's report to the leader on the nodes that have or recently had a session with it."""
 
     sightings: tuple[LivenessEntry, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class LogQuery:
-    """Send the output of those of these tasks whose nodes have their session with you."""
+    """A request for task logs from a manager of 0.2.0 to another manager (see `legacy_logs`)."""
 
     tasks: tuple[TaskId, ...]
     options: LogOptions
@@ -139,14 +136,14 @@ class LogQuery:
 
 @dataclass(frozen=True, slots=True)
 class LogPage:
-    """Some lines."""
+    """A batch of log lines in response to a `LogQuery`."""
 
     records: tuple[LogRecord, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class ContainerCall:
-    """Make, start or remove a container of mine; one of these is there."""
+    """A node's request to create, start or remove a standalone container. One field must be set."""
 
     make: CreateContainer | None = None
     start: StartContainer | None = None
@@ -155,10 +152,10 @@ class ContainerCall:
 
 @dataclass(frozen=True, slots=True)
 class ErrorBody:
-    """Why not."""
+    """The body of an error response from the control port."""
 
     kind: str
-    """Name of a class in `cluster.model.errors`."""
+    """The error code, a key of `cluster.model.errors.ERRORS`."""
     message: str
 
 
@@ -171,12 +168,16 @@ _B = TypeVar("_B", bound=Body)
 
 
 def encode_body(body: Body) -> bytes:
-    """Return the wire form."""
+    """Serialize a request or response body to msgpack."""
     return msgspec.msgpack.encode(body)
 
 
 def decode_untrusted(data: bytes, kind: type[_B]) -> _B:
-    """Return the body in `data`."""
+    """Decode and validate a msgpack body of type `kind`.
+
+    Raises:
+        MalformedMessageError: If the data is invalid. No input causes another exception.
+    """
     try:
         body = msgspec.msgpack.decode(data, type=kind)
     except DECODE_ERRORS as error:
@@ -186,7 +187,9 @@ def decode_untrusted(data: bytes, kind: type[_B]) -> _B:
     if isinstance(body, LivenessReport):
         for entry in body.sightings:
             if not 0.0 <= entry.age_s < float("inf"):
-                raise MalformedMessageError(f"a sighting is {entry.age_s} s old")
+                raise MalformedMessageError(
+                    f"invalid age in liveness report: {entry.age_s} seconds"
+                )
     return body
 
 

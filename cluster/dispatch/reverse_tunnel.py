@@ -1,12 +1,12 @@
-"""Connects a manager to the API of any node, although nodes open no port for that.
+"""Connects a manager to the API of any node, without requiring an open port on the node.
 
     client ─► manager A ─► manager B ── session: DialBack(ticket) ──► node
-                           manager B ◄─ new connection, with ticket ── node ─► its API's socket
+                           manager B ◄─ new connection, with ticket ── node ─► its API socket
 
-`TunnelBroker` is the part of the manager that has the node's session (B); `NodeConnector` finds that
-manager (A, which may be B itself). Bulk data never shares a connection with heartbeats.
+`TunnelBroker` runs on the manager that holds the node's session (B). `NodeConnector` finds that
+manager from A, which may be B itself. Bulk data never shares a connection with heartbeats.
 
-Invariant: a ticket is good once, and only with the certificate of the node that it was sent to.
+Invariant: a ticket is valid once, and only with the certificate of the node that it was sent to.
 """
 
 from __future__ import annotations
@@ -27,27 +27,27 @@ from cluster.model.errors import FailedPreconditionError, NotFoundError, Unavail
 from cluster.model.ids import NodeId
 
 DIAL_S = 3.0
-"""How long a node may take to dial back; below what `calls.connect` waits for a manager."""
+"""Timeout for a node to open a tunnel. Must be below the timeout of `http_client.connect`."""
 SEARCH_S, SEARCH_AGAIN_S = 3.0, 0.25
-"""How long, and how often, a node is looked for that may be between two sessions."""
+"""Timeout and retry interval for locating a node, which may be between two sessions."""
 
 
 class TunnelBroker:
-    """Connections to the nodes that have their session with this manager."""
+    """Opens reverse tunnels to the nodes that have a session with this manager."""
 
     def __init__(self, request_tunnel: Callable[[NodeId, DialBack], Awaitable[None]]) -> None:
-        """ask: see `SessionServer.request_tunnel`."""
+        """Create a broker that sends requests with `SessionServer.request_tunnel`."""
         self._request_tunnel = request_tunnel
         self._pending: dict[tuple[NodeId, str], asyncio.Future[socket.socket]] = {}
         self._open = Counter[NodeId]()
 
     async def connect(self, node: NodeId) -> socket.socket:
-        """Return a socket that leads to the node's API; the caller closes it.
+        """Return a socket connected to the node's API. The caller must close it.
 
         Raises:
-            NotFound: the node has no session here.
-            FailedPrecondition: its release is too old, or there are too many connections.
-            Unavailable: it did not dial back.
+            NotFoundError: If the node has no session with this manager.
+            FailedPreconditionError: If the tunnel limit is reached.
+            UnavailableError: If the node does not open the tunnel in time.
         """
         counts = self._open + Counter(asked for asked, _ in self._pending)
         if counts[node] >= NODE_DIAL_BACKS_MAX or counts.total() >= DIAL_BACKS_MAX:
@@ -59,15 +59,21 @@ class TunnelBroker:
                 await self._request_tunnel(node, DialBack(ticket))
                 return await pending
         except (TimeoutError, ChannelClosedError):
-            raise UnavailableError(f"node {node} did not dial back") from None
+            raise UnavailableError(f"node {node} did not open a reverse tunnel in time") from None
         finally:
             self._pending.pop((node, ticket), None)
 
     async def accept(self, node: NodeId, ticket: str, channel: Channel) -> None:
-        """Serve the connection of a node that has dialled back, until it ends."""
+        """Serve a tunnel that a node has opened, until it closes.
+
+        Args:
+            node: The authenticated node.
+            ticket: The ticket that the node presented. The channel is closed if it is invalid.
+            channel: The node's WebSocket.
+        """
         pending = self._pending.pop((node, ticket), None)
         if pending is None or pending.done():
-            await channel.close(CloseCode.REFUSED, "nobody waits for this connection")
+            await channel.close(CloseCode.REFUSED, "unknown or expired tunnel ticket")
             return
         ours, theirs = socket.socketpair()
         pending.set_result(theirs)
@@ -79,7 +85,7 @@ class TunnelBroker:
 
 
 class NodeConnector:
-    """Connections to all nodes, through whichever manager has their session. `run` it."""
+    """Connects to any node's API, through whichever manager holds the node's session."""
 
     def __init__(
         self,
@@ -87,7 +93,13 @@ class NodeConnector:
         others: Callable[[], Sequence[ManagerAddress]],
         connect_through: Callable[[ManagerAddress, NodeId], Awaitable[Channel]],
     ) -> None:
-        """others: the other managers that are reachable. connect_through: see `Peers`."""
+        """Create the connector. Connections through other managers require `run`.
+
+        Args:
+            own: This manager's broker.
+            others: Returns the other managers that are reachable.
+            connect_through: Opens a channel to a node through another manager.
+        """
         self._own = own
         self._others = others
         self._connect_through = connect_through
@@ -95,7 +107,7 @@ class NodeConnector:
         self._splices: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
-        """Own the connections through other managers, until cancelled."""
+        """Forward the data of tunnels that go through other managers, until canceled."""
         async with TaskGroup() as group:
             self._group = group
             try:
@@ -104,10 +116,11 @@ class NodeConnector:
                 self._group = None
 
     async def connect(self, node: NodeId) -> socket.socket:
-        """Return a socket that leads to the node's API; the caller closes it.
+        """Return a socket connected to the node's API. The caller must close it.
 
         Raises:
-            ClusterError: no manager reaches the node; or see `TunnelBroker.connect`.
+            FailedPreconditionError: If the tunnel limit is reached.
+            UnavailableError: If no manager can reach the node.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + SEARCH_S
@@ -119,8 +132,8 @@ class NodeConnector:
                     return await self._through(manager, node)
             await asyncio.sleep(SEARCH_AGAIN_S)
         raise UnavailableError(
-            f"no manager reaches node {node}: `hivewire node ls` shows its state, "
-            "`hivewire doctor` on that machine the reason"
+            f"no manager can reach node {node}: check its state with `hivewire node ls`, and "
+            "run `hivewire doctor` on that host"
         )
 
     async def _through(self, manager: ManagerAddress, node: NodeId) -> socket.socket:
@@ -139,6 +152,6 @@ class NodeConnector:
 
 def _too_many() -> FailedPreconditionError:
     return FailedPreconditionError(
-        f"a manager holds at most {NODE_DIAL_BACKS_MAX} connections to one node, and "
-        f"{DIAL_BACKS_MAX} to all: end some commands or forwarded connections"
+        f"too many connections to nodes: a manager allows at most {NODE_DIAL_BACKS_MAX} per "
+        f"node and {DIAL_BACKS_MAX} in total. Close some exec sessions or port forwards"
     )

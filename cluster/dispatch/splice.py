@@ -1,11 +1,12 @@
-"""Carries the bytes of a unix stream socket over a channel, in both directions.
+"""Forwards the bytes of a Unix stream socket over a channel, in both directions.
 
-A message is a type byte and its payload: DATA, END (the sender's half is shut down), or CREDIT
-(one DATA was delivered). Each side may have `WINDOW` undelivered DATA messages, as in SSH
-(RFC 4254, section 5.2). TCP's own window would not do: a side that stops reading does not notice
-that its peer has gone, and the kernel ends such connections (`channel.USER_TIMEOUT_MS`).
+A message is a type byte followed by its payload: DATA, END (the sender has shut down its
+direction), or CREDIT (one DATA message was delivered). Each side may have `WINDOW` undelivered DATA
+messages, as in SSH (RFC 4254, section 5.2). TCP flow control is not enough: a side that stops
+reading would not notice a disconnect, and the kernel closes stalled connections
+(`channel.USER_TIMEOUT_MS`).
 
-Invariant: the client's side closes the channel, so the end of an answer is never cut off.
+Invariant: the client's side closes the channel, so a response is never truncated.
 """
 
 from __future__ import annotations
@@ -29,9 +30,12 @@ WINDOW = 8
 
 
 async def splice(channel: Channel, local: socket.socket, *, is_client: bool) -> None:
-    """Copy both ways until the client hangs up or the channel breaks; then close both.
+    """Copy data both ways until the client disconnects or the channel fails, then close both.
 
-    is_client: the other end of `local` is the client; else it is the server.
+    Args:
+        channel: The channel to the remote `splice` call.
+        local: The local socket.
+        is_client: Whether the peer of `local` is the client, as opposed to the server.
     """
     local.setblocking(False)
     copier = _Copier(channel, local)
@@ -44,7 +48,7 @@ async def splice(channel: Channel, local: socket.socket, *, is_client: bool) -> 
                 for task in tasks:
                     task.cancel()
     except* (ChannelClosedError, MalformedMessageError, OSError) as errors:
-        logger.debug("spliced connection ended: reason=%s", first_of(errors))
+        logger.debug("tunnel closed: reason=%s", first_of(errors))
     finally:
         local.close()
         await channel.close(CloseCode.NORMAL, "")
@@ -57,10 +61,10 @@ class _Copier:
         self._loop = asyncio.get_running_loop()
         self._credit = asyncio.BoundedSemaphore(WINDOW)
         self._received: asyncio.Queue[bytes] = asyncio.Queue(WINDOW + 1)
-        """Empty bytes: END."""
+        """An empty item represents END."""
 
     async def send(self) -> None:
-        with suppress(ConnectionResetError):  # closed with input unread; all output came before
+        with suppress(ConnectionResetError):  # the peer left input unread; no output is lost
             while data := await self._loop.sock_recv(self._local, DATA_BYTES_MAX):
                 await self._credit.acquire()
                 await self._channel.send(DATA + data)
@@ -75,13 +79,13 @@ class _Copier:
                 elif message == END or (message.startswith(DATA) and message != DATA):
                     self._received.put_nowait(message[1:])
                 else:
-                    raise MalformedMessageError(f"no message begins with {message[:1]!r}")
+                    raise MalformedMessageError(f"invalid tunnel message of type {message[:1]!r}")
             except (ValueError, asyncio.QueueFull):
-                raise MalformedMessageError("the peer does not keep to its window") from None
+                raise MalformedMessageError("the peer exceeded the flow control window") from None
 
     async def deliver(self) -> None:
         while data := await self._received.get():
-            with suppress(ConnectionError):  # it reads no more, but its answer may be under way
+            with suppress(ConnectionError):  # the peer stopped reading, but may still respond
                 await self._loop.sock_sendall(self._local, data)
             await self._channel.send(CREDIT)
         self._local.shutdown(socket.SHUT_WR)

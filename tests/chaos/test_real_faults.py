@@ -201,7 +201,7 @@ def _trouble_told_by(world: World, manager: LocalNode) -> str:
     if leaders != 1 or any(status["Reachability"] != "reachable" for status in standing):
         return f"{manager.name} has managers {standing}"
     log = world.layout.log(manager).read_text().rpartition("control port open")[2]
-    if "out of touch with the leader, sessions end" in log.rpartition("in touch with")[2]:
+    if "lost contact with the leader" in log.rpartition("contact with the leader restored")[2]:
         return f"{manager.name} serves no nodes: the leader does not hear it"
     return ""
 

@@ -189,7 +189,7 @@ async def test_someone_in_between_is_noticed_before_the_token_is_shown(
         stolen = replace(impostor.cluster, ca_certificate=world.cluster.ca_certificate)
         await impostor.propose(PutCluster(stolen))
         with pytest.raises(
-            InvalidArgumentError, match="is not who was called: its certificate is wrong"
+            InvalidArgumentError, match="failed to authenticate: invalid certificate"
         ):
             await join_with(world, [between.address], world.cluster.join_tokens.worker)
         assert len(impostor.snapshot().nodes) == 1
@@ -202,7 +202,7 @@ async def test_a_worker_cannot_pose_as_a_manager(world: World) -> None:
     posing.contexts = posing.certified.contexts()
     async with running(posing):
         with pytest.raises(
-            InvalidArgumentError, match=r"is not who was called: node \w+ is not a manager"
+            InvalidArgumentError, match=r"failed to authenticate: node \w+ is not a manager"
         ):
             await join_with(world, [posing.address], world.cluster.join_tokens.worker)
         with pytest.raises(PeerIdentityError, match="is not a manager"):
@@ -253,10 +253,10 @@ async def test_a_member_may_have_a_session(world: World, manager: Manager) -> No
 async def test_no_certificate_no_session(manager: Manager) -> None:
     async with http_session() as session:
         for path in ("/v1/session", "/v1/logs"):
-            with pytest.raises(ForbiddenError, match="a certificate of this cluster is needed"):
+            with pytest.raises(ForbiddenError, match="a client certificate of this cluster is required"):
                 await call(session, manager.address, path, context=pinning_context())
         for path in ("/v1/renew", "/v1/raft/join", "/v1/sightings"):
-            with pytest.raises(ForbiddenError, match="a certificate of this cluster is needed"):
+            with pytest.raises(ForbiddenError, match="a client certificate of this cluster is required"):
                 await call(
                     session,
                     manager.address,
@@ -302,7 +302,7 @@ async def test_another_manager_than_the_one_called_is_not_believed(world: World)
         await world.add_node(worker, Role.WORKER)
         mixed_up = ManagerAddress(first.node, second.address)
         with pytest.raises(
-            PeerIdentityError, match=r"its certificate is wrong .*Hostname mismatch"
+            PeerIdentityError, match=r"invalid certificate .*Hostname mismatch"
         ):
             await open_session(worker, mixed_up)
 
@@ -367,7 +367,7 @@ async def test_a_manager_from_the_future_is_not_believed(world: World) -> None:
     ahead.certified = world.certify(Role.MANAGER, now=real_clock() + 10 * 86400)
     ahead.contexts = ahead.certified.contexts()
     async with running(ahead):
-        with pytest.raises(PeerIdentityError, match=r"not yet valid.*; is a clock wrong"):
+        with pytest.raises(PeerIdentityError, match=r"not yet valid.*; check the clocks"):
             await open_session(world.certify(Role.WORKER), ahead.at)
 
 
@@ -377,7 +377,7 @@ async def test_an_expired_manager_is_not_believed(world: World) -> None:
     old.contexts = old.certified.contexts()
     worker = world.certify(Role.WORKER)
     async with running(old):
-        with pytest.raises(PeerIdentityError, match="has expired; is a clock wrong"):
+        with pytest.raises(PeerIdentityError, match="has expired; check the clocks"):
             await open_session(worker, old.at)
         # It renews its own certificate, being an authority, and is believed again.
         fresh = world.certify(Role.MANAGER, node=old.node)

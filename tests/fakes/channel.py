@@ -1,4 +1,4 @@
-"""Channels without a network, whose machine can vanish."""
+"""In-memory channels that can simulate the failure of a peer's host."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from cluster.dispatch.channel import ChannelClosedError, CloseCode
 
 
 class MemoryChannel:
-    """One end of a pair."""
+    """One end of an in-memory channel."""
 
     def __init__(self) -> None:
         self.is_lost = False
-        """Whether what is sent from here vanishes, as when the other machine has no power."""
+        """Whether sent messages are dropped, as if the peer's host had lost power."""
         self.closed_with: tuple[CloseCode, str] | None = None
         self.incoming: asyncio.Queue[bytes | ChannelClosedError] = asyncio.Queue()
         self._is_closed = False

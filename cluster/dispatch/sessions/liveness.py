@@ -1,10 +1,10 @@
-"""Records when each node was last heard, and by which manager (pure).
+"""Tracks when each node last contacted a manager (pure).
 
-Every manager notes the nodes that have their session with it. It reports its whole list to the
-leader, again and again, so a lost report does no harm; the leader joins the lists. `now` is
-monotonic seconds; ages travel, because clocks differ.
+Each manager records the nodes that have a session with it, and periodically reports its whole table
+to the leader, so a lost report is harmless. The leader merges the tables. Times are monotonic
+seconds. Reports contain ages instead of times, because managers' clocks differ.
 
-Invariant: what another manager reports never makes a node look older than what was seen here.
+Invariant: another manager's report never makes a node's last contact older than the local record.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from cluster.dispatch.requests import LivenessEntry
 from cluster.model.ids import NodeId
 
 DISCONNECTED_RETENTION_S = 60.0
-"""How long a node without a session is still reported as gone."""
+"""Time after its last message for which a disconnected node stays in the reports."""
 REPORT_INTERVAL_S = 1.0
-"""Seconds between two reports to the leader when no session began or ended."""
+"""Interval between reports to the leader while no session opens or closes."""
 REPORT_RETENTION_S = 60.0
-"""How long the last report of a manager that is silent counts."""
+"""Time for which a manager's last report remains valid."""
 
 
 @dataclass(frozen=True, slots=True)
 class LastSeen:
-    """When a node was last heard of, and whether it has a session."""
+    """The monotonic time of a node's last message, and whether it has a session."""
 
     at: float
     is_connected: bool
@@ -33,25 +33,34 @@ class LastSeen:
 
 
 class LivenessTable:
-    """One manager's list, and the latest lists of the others."""
+    """The last contact with each node, from this manager's sessions and other managers' reports."""
 
     def __init__(self) -> None:
         self._own: dict[NodeId, LastSeen] = {}
         self._reports: dict[NodeId, tuple[float, dict[NodeId, LastSeen]]] = {}
 
     def record_contact(self, node: NodeId, now: float, *, is_restarting: bool = False) -> None:
-        """Note a message of the node."""
+        """Record a message from a node.
+
+        Args:
+            node: The sender.
+            now: Monotonic time in seconds.
+            is_restarting: Whether the node has announced a daemon restart.
+        """
         self._own[node] = LastSeen(now, is_connected=True, is_restarting=is_restarting)
 
     def record_disconnect(self, node: NodeId, now: float) -> None:
-        """Note that the node's session here is over; the node was last heard of before that."""
+        """Mark a node as disconnected, keeping the time of its last message.
+
+        The monotonic time `now` is used only if no message was recorded.
+        """
         seen = self._own.get(node)
         self._own[node] = (
             LastSeen(now, is_connected=False) if seen is None else replace(seen, is_connected=False)
         )
 
     def report(self, now: float) -> tuple[LivenessEntry, ...]:
-        """Return this manager's list, for the leader."""
+        """Return this manager's entries for the leader, with ages as of monotonic time `now`."""
         self._own = {
             node: seen
             for node, seen in self._own.items()
@@ -63,20 +72,26 @@ class LivenessTable:
         )
 
     def receive(self, manager: NodeId, entries: Sequence[LivenessEntry], now: float) -> None:
-        """Note the list of another manager in place of its last one."""
+        """Store another manager's report, replacing its previous one.
+
+        Args:
+            manager: The sender.
+            entries: The report's entries.
+            now: Monotonic time of arrival, in seconds.
+        """
         self._reports[manager] = (
             now,
             {s.node: LastSeen(now - s.age_s, s.is_connected, s.is_restarting) for s in entries},
         )
 
     def reporters(self, since: float) -> set[NodeId]:
-        """Return the managers whose last report came since then."""
+        """Return the managers whose last report arrived at or after monotonic time `since`."""
         return {manager for manager, (at, _) in self._reports.items() if at >= since}
 
     def merged(self, now: float, nodes: Collection[NodeId]) -> dict[NodeId, LastSeen]:
-        """Return what is known of each of `nodes` that anyone has seen.
+        """Return the latest contact of any manager with each of `nodes`, at monotonic time `now`.
 
-        A node is connected if it is with any manager.
+        A node counts as connected if it has a session with any manager. Unseen nodes are omitted.
         """
         self._reports = {
             manager: report

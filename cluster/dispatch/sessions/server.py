@@ -1,13 +1,10 @@
-"""The managers' side of sessions, on any manager, leading or not.
+"""Serves node sessions on any manager, whether or not it is the leader.
 
-Every session is told what the local snapshot says: the cluster's facts and the node's assignment,
-first whole, then differences, each with the Raft index it was taken at. A node that has already
-seen a later index than this manager is sent away: its assignment must not go back in time.
+Each session is fed from the local snapshot (see `feed`). A node that has already seen a later Raft
+index than this manager is disconnected, so that its assignment never goes back in time.
 
-Driven by `run` (watches the replica, proposes statuses) and by `serve`, once per connection.
-
-Invariants: a node has at most one session here, the newest; a session outlives neither its node's
-membership nor its certificate.
+Invariants: a node has at most one session with this manager, the newest. A session outlives neither
+its node's membership nor its certificate.
 """
 
 from __future__ import annotations
@@ -64,17 +61,17 @@ from gossip.timers import TokenBuckets
 logger = logging.getLogger(__name__)
 
 HELLO_S = 5.0
-"""How long a node may take to say hello."""
+"""Timeout for a node's `Hello` message."""
 CATCH_UP_S = 2.0
-"""How long a session waits for this manager to have seen what its node has seen."""
+"""Maximum wait for this manager to reach the Raft index that a connecting node has already seen."""
 CHANGES_S = 0.1
-"""Least time between two differences of one assignment (swarmkit manager/dispatcher)."""
+"""Minimum interval between assignment updates, as in SwarmKit's dispatcher."""
 SESSIONS_MAX = 6_000
-"""More than a cluster has nodes."""
+"""Default session limit, which is above the maximum number of nodes in a cluster."""
 
 
 class SessionClosedError(Exception):
-    """This manager ends the session."""
+    """Raised inside a session to make the manager close it with the given code and reason."""
 
     def __init__(self, code: CloseCode, reason: str) -> None:
         super().__init__(reason)
@@ -83,7 +80,7 @@ class SessionClosedError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class ServerStats:
-    """Counters since start, and the sessions now."""
+    """A manager's current number of node sessions, and counters since the daemon started."""
 
     sessions: int
     begun: int
@@ -115,7 +112,7 @@ class _Session:
 
 
 class SessionServer:
-    """One manager's sessions."""
+    """Serves the sessions of the nodes that are connected to this manager."""
 
     def __init__(
         self,
@@ -127,7 +124,16 @@ class SessionServer:
         rng: Random,
         sessions_max: int = SESSIONS_MAX,
     ) -> None:
-        """clock: unix time, seconds."""
+        """Create the server. `run` must be running while it serves sessions.
+
+        Args:
+            replica: The local copy of the cluster state.
+            propose: Commits changes to the cluster state.
+            forward: Sends a liveness report to the leader.
+            clock: Returns the Unix time in seconds.
+            rng: Generates session IDs.
+            sessions_max: Maximum number of concurrent sessions.
+        """
         self.write_budget = WriteBudget()
         self._replica = replica
         self._propose = propose
@@ -144,7 +150,7 @@ class SessionServer:
         self._begun = self._malformed = self._silent = self._sent = 0
 
     async def run(self) -> None:
-        """Keep all sessions up to date until cancelled; then end them."""
+        """Keep all sessions up to date until canceled, and then close them."""
         try:
             async with TaskGroup() as group:
                 group.create_task(self._watch())
@@ -154,34 +160,37 @@ class SessionServer:
             await self._end_all()
 
     async def serve(self, channel: Channel, identity: PeerIdentity, address: str) -> None:
-        """Hold one session until it ends.
+        """Serve one node's session until it closes.
 
-        identity: as the handshake has proved it. address: the IP address that the node came from.
+        Args:
+            channel: The node's WebSocket.
+            identity: The identity from the node's TLS certificate.
+            address: The connection's source IP address.
         """
         try:
             hello = await self._receive_hello(channel)
             await self._serve(channel, identity, hello, address)
         except* ChannelClosedError as errors:
             logger.info(
-                "session over: node=%s reason=%s", identity.node, loggable(first_of(errors))
+                "session disconnected: node=%s reason=%s", identity.node, loggable(first_of(errors))
             )
         except* (SessionClosedError, MalformedMessageError, TimeoutError) as errors:
             await self._end(channel, identity.node, first_of(errors))
 
     async def reject_removed(self, channel: Channel, identity: PeerIdentity) -> None:
-        """Tell a node that it was removed: with the words of a session that ends for that."""
+        """Close a new session, notifying the node that it was removed from the cluster."""
         await self._end(channel, identity.node, _removed())
 
     def receive_liveness(self, manager: NodeId, report: LivenessReport) -> None:
-        """Take what another manager sees."""
+        """Store the node liveness report of another manager."""
         self._liveness.receive(manager, report.sightings, self._loop.time())
 
     def reporting(self, within_s: float) -> set[NodeId]:
-        """Return the other managers that have reported here within so many seconds."""
+        """Return the other managers that sent a liveness report in the last `within_s` seconds."""
         return self._liveness.reporters(self._loop.time() - within_s)
 
     def liveness(self) -> Mapping[NodeId, LivenessSample]:
-        """Return what all managers that reported see of each node: for the leader."""
+        """Return each node's last contact with any manager, in Unix time, for the leader's use."""
         clock_offset_s = self._clock() - self._loop.time()
         seen = self._liveness.merged(self._loop.time(), self._replica.snapshot().nodes)
         return {
@@ -190,14 +199,15 @@ class SessionServer:
         }
 
     def has_session(self, node: NodeId) -> bool:
-        """Return whether the node has its session here."""
+        """Return whether the node has a session with this manager."""
         return node in self._sessions
 
     async def request_tunnel(self, node: NodeId, request: DialBack) -> None:
-        """Send the request down the node's session.
+        """Send a reverse tunnel request to a node over its session.
 
         Raises:
-            NotFound, ChannelClosed: it has no session here.
+            NotFoundError: If the node has no session with this manager.
+            ChannelClosedError: If the session closes before the request is sent.
         """
         session = self._sessions.get(node)
         if session is None or not session.feed.has_started:  # Welcome must be sent first
@@ -205,7 +215,7 @@ class SessionServer:
         await session.send(request)
 
     def stats(self) -> ServerStats:
-        """Return counters."""
+        """Return the current number of sessions and the session counters."""
         return ServerStats(
             sessions=len(self._sessions),
             begun=self._begun,
@@ -248,7 +258,7 @@ class SessionServer:
         async with asyncio.timeout(HELLO_S):
             hello = self._decode(await channel.receive())
         if not isinstance(hello, Hello):
-            raise MalformedMessageError("the first message is no hello")
+            raise MalformedMessageError("invalid first message: expected Hello")
         try:
             check_release(hello.registration.description)
         except FailedPreconditionError as error:
@@ -276,7 +286,7 @@ class SessionServer:
         self._begun += 1
         self._liveness.record_contact(node, self._loop.time())
         self._reporter.report_soon()
-        logger.info("session begun: node=%s address=%s", node, address)
+        logger.info("session opened: node=%s address=%s", node, address)
         try:
             async with TaskGroup() as group:
                 group.create_task(self._send_updates(session))
@@ -289,7 +299,7 @@ class SessionServer:
                 self._reporter.report_soon()
 
     async def _send_updates(self, session: _Session) -> None:
-        """Tell the node all that concerns it, again whenever that changes."""
+        """Send the cluster info and the node's assignment, and then every change to them."""
         period_s = self._shared.refresh().info.heartbeat_period_s
         await session.send(Welcome(session.id, period_s))
         await self._catch_up(session)
@@ -297,7 +307,9 @@ class SessionServer:
             session.changed.clear()
             self._check_not_isolated()
             if self._sessions.get(session.node) is not session:
-                raise SessionClosedError(CloseCode.SUPERSEDED, "the node has begun another session")
+                raise SessionClosedError(
+                    CloseCode.SUPERSEDED, "the node has opened a newer session"
+                )
             view = self._shared.refresh()
             if session.node not in view.snapshot.nodes:
                 raise _removed()
@@ -319,15 +331,17 @@ class SessionServer:
         except TimeoutError:
             raise SessionClosedError(
                 CloseCode.BEHIND,
-                f"this manager knows state {self._replica.snapshot().index}, "
-                f"the node has already seen {session.sequence}",
+                (
+                    f"this manager is at Raft index {self._replica.snapshot().index}, behind the "
+                    f"node's {session.sequence}"
+                ),
             ) from None
 
     async def _receive_messages(self, session: _Session, group: TaskGroup) -> None:
         while True:
             grace_s = HEARTBEATS_MISSED_MAX * self._shared.view.info.heartbeat_period_s
             try:
-                async with asyncio.timeout(grace_s):  # a node that does not read is silent, too
+                async with asyncio.timeout(grace_s):  # also covers a node that stops reading
                     data = await session.channel.receive()
                     self._record_contact(session)
                     await self._receive(session, self._decode(data), group)
@@ -340,7 +354,7 @@ class SessionServer:
     def _check_not_isolated(self) -> None:
         if self._reporter.is_isolated:
             raise SessionClosedError(
-                CloseCode.GOING_AWAY, "this manager is out of touch with the leader"
+                CloseCode.GOING_AWAY, "this manager has lost contact with the leader"
             )
 
     def _record_contact(self, session: _Session) -> None:
@@ -363,12 +377,14 @@ class SessionServer:
                 await session.send(HeartbeatAck(number))
             case StatusBatch():
                 if session.status_batch is not None and not session.status_batch.done():
-                    raise MalformedMessageError("a batch of statuses before the last was answered")
+                    raise MalformedMessageError(
+                        "received a status batch before the previous one was acknowledged"
+                    )
                 session.status_batch = group.create_task(self._commit(session, message))
             case LogData() | LogEnd():
                 pass  # only managers of 0.2.0 request these
             case Hello():
-                raise MalformedMessageError("a second hello")
+                raise MalformedMessageError("unexpected second Hello message")
             case _:
                 assert_never(message)
 
@@ -397,8 +413,8 @@ class SessionServer:
             case MalformedMessageError():
                 code, reason = CloseCode.MALFORMED, str(error)
             case _:
-                code, reason = CloseCode.SILENT, "no hello in time"
-        logger.info("session ended: node=%s code=%s reason=%s", node, code.name, loggable(reason))
+                code, reason = CloseCode.SILENT, "timed out waiting for Hello"
+        logger.info("session closed: node=%s code=%s reason=%s", node, code.name, loggable(reason))
         await channel.close(code, reason)
 
 

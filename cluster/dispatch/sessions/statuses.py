@@ -1,8 +1,8 @@
-"""Batches task statuses into few proposals: at most 100 in one, at most ten a second.
+"""Batches task statuses into Raft proposals: at most 100 per proposal, and ten proposals a second.
 
-The first status after a pause is proposed at once; what comes while a proposal is under way, or
-within BATCH_S of it, waits for the next. Source: swarmkit manager/dispatcher (maxBatchItems,
-maxBatchInterval).
+The first status after an idle period is proposed immediately. Statuses that arrive during a
+proposal, or within `BATCH_S` after it, join the next one. The limits are those of SwarmKit's
+dispatcher (`maxBatchItems`, `maxBatchInterval`).
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ Propose = Callable[[Sequence[Change]], Awaitable[object]]
 BATCH_S = 0.1
 RETRY_S = 0.5
 WAITING_MAX = 10_000
-"""Most statuses that wait; a node that brings more waits itself."""
+"""Maximum number of queued statuses. Further submissions wait for capacity."""
 
 
 @dataclass(frozen=True, slots=True)
 class StatusStats:
-    """Counters since start, and what waits now."""
+    """The number of queued task statuses, and batching counters since the daemon started."""
 
     proposals: int
     statuses: int
@@ -43,11 +43,11 @@ class _Submission:
     reports: Sequence[StatusReport]
     done: asyncio.Future[None]
     is_waiting: bool = True
-    """Neither taken into a proposal, nor given up by who submitted it."""
+    """False once it is part of a proposal, or its submitter was canceled."""
 
 
 class StatusBatcher:
-    """Collects statuses and proposes them."""
+    """Commits the task statuses from all sessions to the cluster state in batches."""
 
     def __init__(self, propose: Propose) -> None:
         self._propose = propose
@@ -62,7 +62,7 @@ class StatusBatcher:
         self._retries = 0
 
     async def submit(self, node: NodeId, reports: Sequence[StatusReport]) -> None:
-        """Return when the statuses (<= STATUSES_MAX) are part of the replicated state."""
+        """Queue up to `STATUSES_MAX` statuses from a node, and wait until they are committed."""
         while self._waiting >= WAITING_MAX:
             await self._has_capacity.wait()
         submission = _Submission(node, reports, asyncio.get_running_loop().create_future())
@@ -74,7 +74,7 @@ class StatusBatcher:
             self._release(submission)
 
     async def run(self) -> None:
-        """Propose until cancelled."""
+        """Propose batches of queued statuses until canceled."""
         while True:
             await self._wake.wait()
             batch = self._take()
@@ -83,7 +83,7 @@ class StatusBatcher:
                 await asyncio.sleep(BATCH_S)
 
     def stats(self) -> StatusStats:
-        """Return counters."""
+        """Return the queue length and the batching counters."""
         return StatusStats(self._proposals, self._statuses, self._retries, self._waiting)
 
     def _count(self, more: int) -> None:
@@ -122,12 +122,14 @@ class StatusBatcher:
             except UnavailableError as error:
                 self._retries += 1
                 logger.warning(
-                    "statuses not committed, will retry: count=%d error=%s", len(changes), error
+                    "failed to commit task statuses, retrying: count=%d error=%s",
+                    len(changes),
+                    error,
                 )
                 await asyncio.sleep(RETRY_S)
             except ClusterError:
-                # A status is merged or ignored, never refused; trying again would change nothing.
-                logger.exception("statuses refused: count=%d", len(changes))
+                # Applying a status merges or ignores it but never fails, so a retry would not help.
+                logger.exception("task statuses were rejected: count=%d", len(changes))
                 break
             else:
                 break

@@ -17,7 +17,7 @@ _RETRY_S = 0.1
 
 
 class WriteBudget:
-    """One token bucket per node. Writes are delayed, never dropped."""
+    """A per-node rate limit on Raft writes. Writes are delayed, never dropped."""
 
     def __init__(self) -> None:
         self._buckets = TokenBuckets(rate=BYTES_PER_S, burst=BURST_BYTES)

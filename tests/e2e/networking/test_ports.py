@@ -106,10 +106,10 @@ def connect(layout: Layout, port: int, protocol: str = "tcp", client: int = 0) -
 def restart_worker(layout: Layout, api: Api) -> None:
     """Let the worker begin everything anew: session, gossip, tasks."""
     log = layout.log(layout.nodes[0])
-    begun = log.read_text().count("session begun")
+    begun = log.read_text().count("session opened")
     send_request(layout.control_socket, ControlRequest(do="kill", node="w1"))
     send_request(layout.control_socket, ControlRequest(do="start", node="w1"))
-    lab.wait_until("it has a session", lambda: log.read_text().count("session begun") > begun)
+    lab.wait_until("it has a session", lambda: log.read_text().count("session opened") > begun)
     lab.wait_until("all nodes are ready", lambda: states(api) == ["ready", "ready"])
 
 

@@ -1,1 +1,1 @@
-"""The dispatcher: messages, assignments, sessions."""
+"""Tests of the control port: messages, assignments and sessions."""

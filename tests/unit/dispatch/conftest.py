@@ -1,4 +1,4 @@
-"""Managers and nodes that talk on one loop: a busy machine costs them no time."""
+"""Fixtures for managers and nodes on one event loop, where host load causes no timeouts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Managers and nodes of one cluster on loopback: real certificates, real TLS, no consensus."""
+"""A test cluster on loopback, with real certificates and TLS but without consensus."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ LOCALHOST = "127.0.0.1"
 
 
 class Echo(asyncio.Protocol):
-    """Stands where Raft is: greets, then closes."""
+    """Substitutes for Raft: sends a fixed message and closes the connection."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -54,7 +54,7 @@ class Echo(asyncio.Protocol):
 
 @dataclass
 class World:
-    """One cluster's replicated state, shared by all its managers, and its trust."""
+    """A cluster's CA and replicated state, shared by all its managers."""
 
     state: Path
     clock: Callable[[], float]
@@ -96,7 +96,7 @@ class World:
         now: float | None = None,
         validity_s: float = 86400.0,
     ) -> Certified:
-        """Return a node's credentials on disk, with any part as a test wants it wrong."""
+        """Write a node's credentials to disk, optionally with invalid parts."""
         node = node or NodeId(new_id(self.rng))
         request = new_request()
         authority = authority_of(self.cluster)
@@ -114,7 +114,7 @@ class World:
         return Certified(self, node, directory)
 
     async def add_node(self, certified: Certified, role: Role, manager_address: str = "") -> Node:
-        """Make the node a member."""
+        """Add the node to the cluster state."""
         taken = {n.index for n in self.snapshot().nodes.values()}
         node = Node(
             id=certified.node,
@@ -152,7 +152,7 @@ class Certified:
 
 
 class Manager:
-    """A manager's port 2377."""
+    """A manager's control port."""
 
     def __init__(
         self,
@@ -171,7 +171,7 @@ class Manager:
         self.has_caught_up = True
         self.voters: set[NodeId] = set()
         self.committed_elsewhere: tuple[Change, ...] = ()
-        """What this manager does not know before it asks the others."""
+        """Changes that this manager applies only at its next read barrier."""
         self.barriers = 0
         self._handshake_s = handshake_s
         self._stranger_s = unauthenticated_timeout_s
@@ -186,7 +186,7 @@ class Manager:
         return ManagerAddress(self.node, self.address)
 
     async def start(self, port: int = 0) -> None:
-        """Open the port; the node object is put by `running`."""
+        """Open the port. `running` adds the node object."""
         world = self.world
         self.sessions = SessionServer(
             replica=world.replica,
@@ -231,7 +231,7 @@ class Manager:
         self.address = f"{host}:{bound}"
 
     def api(self) -> web.Application:
-        """Return what stands for the Engine API: it says what it was asked."""
+        """Return a fake Engine API that echoes the request path."""
 
         async def say(request: web.Request) -> web.Response:
             return web.json_response({"message": request.path_qs}, status=404)
@@ -300,7 +300,7 @@ async def join_with(
 
 
 class RecordingAgent:
-    """An agent that only remembers."""
+    """An agent that records the data it receives."""
 
     def __init__(self) -> None:
         self.infos: list[ClusterInfo] = []
@@ -321,7 +321,7 @@ class RecordingAgent:
 
 
 async def wait_until(condition: Callable[[], bool], *, timeout_s: float = 5.0) -> None:
-    """Wait for what is bound to become true."""
+    """Poll until `condition` is true, or raise TimeoutError."""
     async with asyncio.timeout(timeout_s):
         while not condition():
             await asyncio.sleep(0.005)

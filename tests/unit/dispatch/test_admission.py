@@ -1,4 +1,4 @@
-"""Letting nodes in: indexes, addresses, conflicts with other managers; and addresses as typed."""
+"""Node admission: indexes, addresses, concurrent joins and address parsing."""
 
 from __future__ import annotations
 
@@ -62,14 +62,14 @@ def admit(snapshot: Snapshot, request: JoinRequest = JOIN, role: Role = Role.WOR
     )
 
 
-def test_the_lowest_free_index_is_given() -> None:
+def test_new_node_gets_the_lowest_free_index() -> None:
     assert admit(Snapshot()).index == 1
     assert admit(snapshot_with([1, 2, 4])).index == 3
     with pytest.raises(FailedPreconditionError, match="the cluster is full: it has 4094 nodes"):
         admit(snapshot_with(range(1, INDEX_MAX + 1)))
 
 
-def test_addresses_are_as_asked_or_as_seen() -> None:
+def test_node_address_defaults_to_the_source_address() -> None:
     seen = admit(Snapshot())
     assert (seen.address, seen.data_address, seen.manager_address) == ("192.0.2.9",) * 2 + ("",)
     asked = Registration(NodeDescription("h"), "2001:db8::1", control_port=9)
@@ -78,7 +78,7 @@ def test_addresses_are_as_asked_or_as_seen() -> None:
     assert manager.manager_address == "[2001:db8::1]:9"
 
 
-def test_what_a_node_says_again_is_no_change() -> None:
+def test_unchanged_registration_causes_no_change() -> None:
     node = admit(Snapshot())
     assert describe_change(node, REGISTRATION, "192.0.2.9") is None
     moved = describe_change(node, REGISTRATION, "192.0.2.10")
@@ -90,16 +90,16 @@ def test_what_a_node_says_again_is_no_change() -> None:
     assert change.manager_address == "192.0.2.9:2377"
 
 
-def test_a_machine_cannot_use_a_part_of_the_gateway_pool_itself() -> None:
+def test_host_network_must_not_overlap_the_gateway_pool() -> None:
     check_networks("100.64.0.0/12", ["10.0.0.0/8", "172.17.0.0/16"])
-    for taken in ("100.64.1.0/24", "100.101.7.7/32"):  # the second: Tailscale drops what is not its
+    for taken in ("100.64.1.0/24", "100.101.7.7/32"):  # Tailscale drops other traffic in its range
         with pytest.raises(
             FailedPreconditionError, match=f"uses {taken} itself.*--gateway-addr-pool"
         ):
             check_networks("100.64.0.0/12", ["10.0.0.0/8", taken])
 
 
-def test_who_can_be_in_encrypted_networks_only_needs_an_encrypted_ingress() -> None:
+def test_rootless_node_requires_an_encrypted_ingress_network() -> None:
     def with_ingress(options: dict[str, str]) -> Snapshot:
         network = Network(NetworkId("i"), NetworkSpec("ingress", options=options, ingress=True))
         return Snapshot(networks={network.id: network})
@@ -112,7 +112,7 @@ def test_who_can_be_in_encrypted_networks_only_needs_an_encrypted_ingress() -> N
 
 
 class Rivalry:
-    """An admission where another manager takes each index first, a number of times."""
+    """An admission whose first attempts conflict with joins through another manager."""
 
     def __init__(self, state: Path, defeats: int) -> None:
         self.world = World(state, lambda: NOW)
@@ -142,7 +142,7 @@ class Rivalry:
         return self.world.snapshot().nodes[response.node]
 
 
-async def test_a_taken_index_is_not_the_end(tmp_path: Path) -> None:
+async def test_join_retries_after_an_index_conflict(tmp_path: Path) -> None:
     rivalry = Rivalry(tmp_path, defeats=4)
     node = await rivalry.join()
     nodes = rivalry.world.snapshot().nodes
@@ -150,12 +150,12 @@ async def test_a_taken_index_is_not_the_end(tmp_path: Path) -> None:
     assert [n.index for n in nodes.values()].count(node.index) == 1
 
 
-async def test_it_gives_up_in_the_end(tmp_path: Path) -> None:
+async def test_join_fails_after_too_many_conflicts(tmp_path: Path) -> None:
     with pytest.raises(UnavailableError, match="many nodes are joining"):
         await Rivalry(tmp_path, defeats=100).join()
 
 
-async def test_one_address_does_not_fill_the_cluster(tmp_path: Path) -> None:
+async def test_joins_are_rate_limited_per_address(tmp_path: Path) -> None:
     rivalry = Rivalry(tmp_path, defeats=0)
     for _ in range(JOINS_PER_ADDRESS):
         await rivalry.join()
@@ -176,7 +176,7 @@ async def test_join_is_rejected_for_an_unsupported_release(tmp_path: Path) -> No
             await rivalry.admission.join(request, "192.0.2.10")
 
 
-async def test_only_members_renew(tmp_path: Path) -> None:
+async def test_renewal_requires_membership(tmp_path: Path) -> None:
     rivalry = Rivalry(tmp_path, defeats=0)
     node = await rivalry.join()
     identity = PeerIdentity(node.id, Role.WORKER, ClusterId("c"), 0, 0)
@@ -186,7 +186,7 @@ async def test_only_members_renew(tmp_path: Path) -> None:
         await rivalry.admission.renew(replace(identity, node=NodeId("x")), new_request().csr)
 
 
-async def test_a_manager_without_state_cannot_decide(tmp_path: Path) -> None:
+async def test_manager_without_state_is_unavailable(tmp_path: Path) -> None:
     world = World(tmp_path, lambda: NOW)
     admission = Admission(
         replica=world.replica,
@@ -199,7 +199,7 @@ async def test_a_manager_without_state_cannot_decide(tmp_path: Path) -> None:
         await admission.join(JOIN, "")
 
 
-async def test_joining_again_keeps_the_role(tmp_path: Path) -> None:
+async def test_repeated_join_cannot_change_the_role(tmp_path: Path) -> None:
     rivalry = Rivalry(tmp_path, defeats=0)
     await rivalry.world.propose(PutCluster(rivalry.world.cluster))
     tokens, csr = rivalry.world.cluster.join_tokens, new_request().csr
@@ -208,7 +208,7 @@ async def test_joining_again_keeps_the_role(tmp_path: Path) -> None:
         await rivalry.admission.join(JoinRequest(tokens.manager, csr, REGISTRATION), "192.0.2.9")
 
 
-async def test_the_key_of_a_removed_node_is_not_let_in_again(tmp_path: Path) -> None:
+async def test_join_is_rejected_with_the_key_of_a_removed_node(tmp_path: Path) -> None:
     rivalry = Rivalry(tmp_path, defeats=0)
     await rivalry.world.propose(PutCluster(rivalry.world.cluster))
     token, csr = rivalry.world.cluster.join_tokens.worker, new_request().csr
@@ -235,18 +235,18 @@ async def test_the_key_of_a_removed_node_is_not_let_in_again(tmp_path: Path) -> 
         ("[2001:db8::1]:99", "[2001:db8::1]:99"),
     ],
 )
-def test_a_port_is_added_where_there_is_none(typed: str, meant: str) -> None:
+def test_default_port_is_added_to_an_address(typed: str, meant: str) -> None:
     assert with_port(typed) == meant
 
 
 @pytest.mark.parametrize(
     "typed", ["", ":2377", "h:0", "h:99999", "h:abc", "h:", "h:²", "h:-1", "[::1]:x"]
 )
-def test_what_is_no_address_is_refused_before_anything_is_asked(typed: str) -> None:
+def test_invalid_manager_address_is_rejected(typed: str) -> None:
     with pytest.raises(InvalidArgumentError, match="invalid manager address"):
         with_port(typed)
 
 
-def test_host_and_port() -> None:
+def test_host_port_brackets_ipv6_addresses() -> None:
     assert host_port("192.0.2.1", 5) == "192.0.2.1:5"
     assert host_port("::1", 5) == "[::1]:5"

@@ -1,4 +1,4 @@
-"""Assignments: what a node is told, differences, pages, and how a node puts them together."""
+"""Assignments: their content, differences, pages and reassembly on the node."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def snapshot_of(
     )
 
 
-def test_a_node_gets_its_tasks_with_their_networks_and_services() -> None:
+def test_assignment_has_tasks_with_their_networks_and_services() -> None:
     service = Service(ServiceId("s1"), ServiceSpec("web", SPEC), endpoint=Endpoint())
     other = Service(ServiceId("s2"), ServiceSpec("db", SPEC))
     tasks = [task(1), task(2, N2), task(4), task(5, None)]
@@ -110,21 +110,21 @@ def test_a_node_gets_its_tasks_with_their_networks_and_services() -> None:
             ServiceId("s1"), "web", EndpointMode.VIP, Endpoint(), restart_labels=()
         )
     }
-    assert assignment_of(view, NodeId("stranger"), Issuer()) == Assignment()
+    assert assignment_of(view, NodeId("unknown"), Issuer()) == Assignment()
 
 
-def test_a_task_that_is_not_assigned_yet_is_nothing_to_run() -> None:
+def test_assignment_omits_a_pending_task() -> None:
     """A global service's task has its node from the start."""
     pending = task(1, status=TaskStatus(TaskState.PENDING))
     assert assignment_of(view_of(snapshot_of([pending])), N1, Issuer()) == Assignment()
 
 
-def test_tasks_outlive_the_service_and_network_that_they_name() -> None:
+def test_task_stays_assigned_after_its_service_and_network_are_removed() -> None:
     view = view_of(Snapshot(tasks=tasks_of([task(1)])))
     assert assignment_of(view, N1, Issuer()) == Assignment(tasks={TaskId("t1"): task(1)})
 
 
-def test_a_node_gets_the_secrets_and_configs_of_its_tasks() -> None:
+def test_assignment_has_the_secrets_and_configs_of_its_tasks() -> None:
     files = {
         FileId(name): SecretOrConfig(FileId(name), FileKind.SECRET, name, name.encode() * 9)
         for name in ("s1", "s2", "s3", "s4")
@@ -171,7 +171,7 @@ def allocating(tasks: Sequence[Task], **more: object) -> Snapshot:
     return replace(made, **more)  # type: ignore[arg-type]
 
 
-def test_nodes_answer_an_authority_and_serve_a_name_once_it_has_a_certificate() -> None:
+def test_nodes_serve_acme_challenges_and_then_the_hostname() -> None:
     https = Https(("b.org", "a.org"), 80, is_automatic=True)
     web = Service(ServiceId("s1"), ServiceSpec("web", SPEC, https=https))
     before = view_of(allocating([], services={web.id: web}))
@@ -201,7 +201,7 @@ def test_nodes_answer_an_authority_and_serve_a_name_once_it_has_a_certificate() 
     assert assignment_of(after, N1, Issuer()).files == {FileId("pair"): FileContent(b"pair")}
 
 
-def test_a_service_that_gets_one_more_name_is_served_by_the_others_meanwhile() -> None:
+def test_existing_hostnames_stay_served_while_one_is_added() -> None:
     https = Https(("a.org", "b.org", "new.org"), 80, is_automatic=True)
     web = Service(ServiceId("s1"), ServiceSpec("web", SPEC, https=https))
     ab, a = (
@@ -213,7 +213,7 @@ def test_a_service_that_gets_one_more_name_is_served_by_the_others_meanwhile() -
     assert view.info.https == (HttpsInfo(web.id, ("a.org", "b.org"), "http", ab.file),)
 
 
-def test_a_node_is_told_what_it_may_publish_and_the_public_key_only() -> None:
+def test_node_receives_its_allocations_and_only_the_public_key() -> None:
     view = view_of(allocating([task(1)]))
     assignment = assignment_of(view, N1, Issuer())
     assert view.info.allocation_keys == (KEY.public,)
@@ -230,7 +230,7 @@ def test_a_node_is_told_what_it_may_publish_and_the_public_key_only() -> None:
     ("ended", "more"),
     [(TaskStatus(TaskState.FAILED), {}), (TaskStatus(TaskState.RUNNING), {"services": {}})],
 )
-def test_a_task_that_is_over_is_drained_with_what_it_has(
+def test_exited_task_keeps_its_allocations_on_the_node(
     ended: TaskStatus, more: dict[str, object]
 ) -> None:
     issuer = Issuer()
@@ -246,7 +246,7 @@ def test_a_task_that_is_over_is_drained_with_what_it_has(
     assert patch(before, gone) == Assignment()
 
 
-def test_a_new_port_changes_the_allocations_only() -> None:
+def test_new_port_changes_only_the_allocations() -> None:
     issuer = Issuer()
     old = task(1, gateway_host=5)
     before = assignment_of(view_of(allocating([old])), N1, issuer)
@@ -260,8 +260,8 @@ def test_a_new_port_changes_the_allocations_only() -> None:
     assert patch(before, changes) == told
 
 
-def test_the_last_port_that_is_unpublished_is_a_difference() -> None:
-    """Of a task without networks, which has nothing else to publish."""
+def test_unpublishing_the_last_port_is_a_difference() -> None:
+    """The task has no networks, so it has nothing else to publish."""
     issuer = Issuer()
     alone = task(1, gateway_host=5, attachments=())
     port = Endpoint((PortSpec("tcp", 80, 8080),), allocation=9)
@@ -273,7 +273,7 @@ def test_the_last_port_that_is_unpublished_is_a_difference() -> None:
     assert patch(open_, changes).allocations == {alone.id: ()}
 
 
-def test_a_node_is_concerned_by_its_own_tasks_and_their_services_and_networks() -> None:
+def test_node_is_affected_only_by_its_tasks_services_and_networks() -> None:
     tasks = [task(1), task(2, N2, service=ServiceId("s2"))]
     members = {n: Node(n, NodeSpec(Role.WORKER), NodeDescription(n)) for n in (N1, N2)}
     before = view_of(allocating(tasks, nodes=members))
@@ -298,7 +298,7 @@ def test_a_node_is_concerned_by_its_own_tasks_and_their_services_and_networks() 
             assert is_same(sources_of(view, N1), sources_of(before, N1))
 
 
-def test_the_clusters_facts() -> None:
+def test_cluster_info_describes_all_nodes() -> None:
     node = Node(
         N1,
         NodeSpec(Role.MANAGER),
@@ -315,7 +315,7 @@ def test_the_clusters_facts() -> None:
     assert managers_in(info) == (ManagerAddress(N1, "192.0.2.1:2377"),)
 
 
-def test_the_tasks_own_status_is_no_difference() -> None:
+def test_task_status_change_is_not_a_difference() -> None:
     old = Assignment(tasks={TaskId("t1"): task(1)})
     running = task(1, status=TaskStatus(TaskState.RUNNING, 5.0), meta=Meta(version=9))
     assert difference(old, Assignment(tasks={TaskId("t1"): running})) is None
@@ -344,7 +344,7 @@ def assignments(draw: st.DrawFn) -> Assignment:
 
 
 @given(assignments(), assignments())
-def test_a_difference_makes_the_new_of_the_old(old: Assignment, new: Assignment) -> None:
+def test_patch_reproduces_the_new_assignment(old: Assignment, new: Assignment) -> None:
     changes = difference(old, new)
     if changes is None:
         assert old == new
@@ -354,7 +354,7 @@ def test_a_difference_makes_the_new_of_the_old(old: Assignment, new: Assignment)
 
 
 @given(st.lists(assignments(), min_size=1, max_size=4))
-def test_a_node_puts_the_pages_together(history: list[Assignment]) -> None:
+def test_inbox_reassembles_pages(history: list[Assignment]) -> None:
     inbox = AssignmentInbox()
     inbox.begin_session()
     for page in full_pages(1, history[0]):
@@ -370,7 +370,7 @@ def test_a_node_puts_the_pages_together(history: list[Assignment]) -> None:
     assert inbox.sequence == sequence
 
 
-def test_large_assignments_come_in_pages_tasks_last() -> None:
+def test_large_assignment_is_paged_with_tasks_last() -> None:
     tasks = {t.id: t for t in (task(n) for n in range(250))}
     networks = {n.id: n for n in (network(n) for n in range(3))}
     pages = list(full_pages(1, Assignment(tasks=tasks, networks=networks)))
@@ -387,13 +387,13 @@ def test_large_assignments_come_in_pages_tasks_last() -> None:
     assert inbox.assignment == Assignment(tasks=tasks, networks=networks)
 
 
-def test_nothing_at_all_is_one_page() -> None:
+def test_empty_assignment_is_one_page() -> None:
     assert list(full_pages(1, Assignment())) == [FullAssignment(1, Assignment(), is_last=True)]
     inbox = AssignmentInbox()
     assert inbox.receive(FullAssignment(1, Assignment(), is_last=True)) == Assignment()
 
 
-def test_what_does_not_fit_is_not_taken() -> None:
+def test_inbox_rejects_out_of_sequence_pages() -> None:
     inbox = AssignmentInbox()
     with pytest.raises(SequenceError):
         inbox.receive(AssignmentDiff(1, 2, Assignment(), Removed(), is_last=True))
@@ -403,13 +403,13 @@ def test_what_does_not_fit_is_not_taken() -> None:
     inbox.begin_session()
     with pytest.raises(SequenceError):
         inbox.receive(AssignmentDiff(5, 6, Assignment(), Removed(), is_last=True))
-    with pytest.raises(SequenceError, match="assignment 4 came after 5"):
+    with pytest.raises(SequenceError, match="assignment 4 is older than 5"):
         inbox.receive(FullAssignment(4, Assignment(), is_last=True))
     inbox.forget_sequence()
     assert inbox.receive(FullAssignment(4, Assignment(), is_last=True)) == Assignment()
 
 
-def test_views_can_be_empty() -> None:
+def test_view_of_an_empty_snapshot_is_empty() -> None:
     assert view_of(Snapshot()) == SnapshotView(Snapshot(), view_of(Snapshot()).info)
 
 

@@ -1,6 +1,6 @@
-"""The node's side of sessions, against scripted managers over channels in memory.
+"""The node's side of sessions, against scripted managers over in-memory channels.
 
-In virtual time: heartbeats are answered in time, however busy the machine is.
+The tests run in virtual time, so host load cannot delay a heartbeat.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def info_of(*managers: ManagerAddress) -> ClusterInfo:
 
 @dataclass
 class ScriptedManager:
-    """Answers as a manager would, and can be told to misbehave."""
+    """A fake manager whose responses a test can override."""
 
     channel: MemoryChannel
     sequence: int = 1
@@ -110,7 +110,7 @@ Behavior = Callable[[ScriptedManager], Awaitable[object]]
 
 @dataclass
 class Network:
-    """Managers that can be reached: name -> what they do with a session."""
+    """The reachable managers, each with its behavior in a session."""
 
     behaviors: dict[NodeId, Behavior] = field(default_factory=dict[NodeId, Behavior])
     sessions: list[tuple[NodeId, ScriptedManager]] = field(
@@ -161,7 +161,7 @@ async def client_of(
 
 
 @virtual
-async def test_it_is_told_and_stays() -> None:
+async def test_client_receives_its_assignment_and_keeps_the_session() -> None:
     network = Network({M1.node: lambda m: m.serve(M1, M2)})
     async with client_of(network, M1) as (client, agent):
         await wait_until(lambda: len(agent.assignments) == 1)
@@ -190,7 +190,7 @@ async def test_log_request_of_an_older_manager_gets_a_notice_and_keeps_the_sessi
 
 
 @virtual
-async def test_a_session_that_it_ends_itself_is_no_failure() -> None:
+async def test_deliberate_disconnect_is_not_counted_as_a_failure() -> None:
     network = Network({M1.node: lambda m: m.serve(M1)})
     async with client_of(network, M1) as (client, _):
         await wait_until(lambda: client.stats().manager == M1.node)
@@ -201,7 +201,7 @@ async def test_a_session_that_it_ends_itself_is_no_failure() -> None:
 
 
 @virtual
-async def test_a_manager_that_is_gone_is_replaced_at_once() -> None:
+async def test_client_fails_over_immediately_when_the_session_closes() -> None:
     network = Network({M1.node: lambda m: m.serve(M1, M2), M2.node: lambda m: m.serve(M1, M2)})
     slow = ClientTiming(FAST.session, backoff_s_min=60.0, settled_s=0)
     async with client_of(network, M1, timing=slow) as (client, agent):
@@ -213,17 +213,17 @@ async def test_a_manager_that_is_gone_is_replaced_at_once() -> None:
 
 
 @virtual
-async def test_a_manager_without_power_is_noticed_by_its_silence() -> None:
+async def test_client_fails_over_when_a_heartbeat_times_out() -> None:
     network = Network({M1.node: lambda m: m.serve(M1, M2), M2.node: lambda m: m.serve(M1, M2)})
     async with client_of(network, M1) as (client, agent):
         await wait_until(lambda: len(agent.assignments) == 1)
         network.sessions[0][1].channel.is_lost = True
         await wait_until(lambda: client.stats().manager == M2.node)
-        assert "no answer to a heartbeat" in client.stats().last_error
+        assert "heartbeat timed out" in client.stats().last_error
 
 
 @virtual
-async def test_silence_from_the_start_is_noticed_too() -> None:
+async def test_client_fails_over_when_the_handshake_times_out() -> None:
     network = Network({M1.node: lambda m: m.receive(), M2.node: lambda m: m.serve(M1, M2)})
     quick = ClientTiming(SessionTiming(welcome_s=0.05, ack_s=1), 0.001, 0.01, 0)
     async with client_of(network, M1, M2, timing=quick) as (client, _):
@@ -231,7 +231,7 @@ async def test_silence_from_the_start_is_noticed_too() -> None:
 
 
 @virtual
-async def test_it_waits_only_when_all_have_failed() -> None:
+async def test_client_backs_off_only_after_all_managers_failed() -> None:
     network = Network()
     async with client_of(network, M1, M2) as (_, agent):
         await wait_until(lambda: len(network.attempts) >= 6)
@@ -241,7 +241,7 @@ async def test_it_waits_only_when_all_have_failed() -> None:
 
 
 @virtual
-async def test_malformed_managers_are_left() -> None:
+async def test_client_fails_over_after_a_malformed_message() -> None:
     async def babble(manager: ScriptedManager) -> None:
         await manager.channel.send(b"\x00")
 
@@ -257,7 +257,7 @@ async def test_malformed_managers_are_left() -> None:
 
 
 @virtual
-async def test_statuses_without_acknowledgement_are_sent_again_elsewhere() -> None:
+async def test_unacknowledged_statuses_are_resent_to_the_next_manager() -> None:
     async def without_quorum(manager: ScriptedManager) -> None:
         manager.has_quorum = False
         await manager.serve(M1, M2)
@@ -276,7 +276,7 @@ async def test_statuses_without_acknowledgement_are_sent_again_elsewhere() -> No
 
 
 @virtual
-async def test_only_the_latest_status_waits() -> None:
+async def test_only_the_latest_status_of_a_task_is_queued() -> None:
     network = Network({M1.node: lambda m: m.serve(M1)})
     async with client_of(network, M1) as (client, _):
         client.report({TaskId("t1"): TaskStatus(TaskState.STARTING, 1.0)})
@@ -289,7 +289,7 @@ async def test_only_the_latest_status_waits() -> None:
 
 
 @virtual
-async def test_it_does_not_go_back_in_time_unless_all_managers_do() -> None:
+async def test_older_assignment_is_accepted_only_if_all_managers_are_behind() -> None:
     def at(sequence: int) -> Behavior:
         async def serve(manager: ScriptedManager) -> None:
             manager.sequence = sequence
@@ -305,7 +305,7 @@ async def test_it_does_not_go_back_in_time_unless_all_managers_do() -> None:
         assert client.stats().manager == M1.node
         hellos = [s.received[0] for _, s in network.sessions if s.received]
         assert hellos[1] == Hello(REGISTRATION, 10, can_dial_back=True)
-        # The cluster was restored from a backup: now nobody knows state 10.
+        # The cluster was restored from a backup, so no manager has index 10.
         network.behaviors = {M1.node: at(3), M2.node: at(3)}
         await network.sessions[-1][1].channel.close(CloseCode.GOING_AWAY, "")
         before = len(agent.assignments)
@@ -314,7 +314,7 @@ async def test_it_does_not_go_back_in_time_unless_all_managers_do() -> None:
 
 
 @virtual
-async def test_a_slow_agent_does_not_cost_the_session() -> None:
+async def test_session_survives_a_slow_agent() -> None:
     network = Network({M1.node: lambda m: m.serve(M1)})
     release = asyncio.Event()
 

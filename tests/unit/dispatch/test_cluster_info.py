@@ -1,4 +1,4 @@
-"""The cluster's facts: whoever has patched what he was told has the new ones."""
+"""Differences between versions of the cluster info."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ facts = st.builds(ClusterInfo, st.just(ClusterId("c")), nodes, data_path_port=st
 
 
 @given(facts, facts)
-def test_patched_facts_are_the_new_ones(old: ClusterInfo, new: ClusterInfo) -> None:
+def test_patch_reproduces_the_new_cluster_info(old: ClusterInfo, new: ClusterInfo) -> None:
     change = difference(old, new)
     assert patch(old, change) == new
     assert set(change.nodes) == set(new.nodes) - set(old.nodes)
 
 
-def test_a_change_is_as_long_in_a_large_cluster_as_in_a_small_one() -> None:
+def test_difference_size_is_independent_of_cluster_size() -> None:
     sizes = set[int]()
     for count in (3, 300):
         old = tuple(map(node, range(count)))

@@ -1,4 +1,4 @@
-"""What is said of a manager that cannot be asked."""
+"""Error messages for unreachable managers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cluster.dispatch.http_client import call, http_session
 from cluster.model.errors import UnavailableError
 
 
-async def test_a_manager_that_is_not_there() -> None:
+async def test_error_names_the_manager_when_connection_is_refused() -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{closed.getsockname()[1]}"

@@ -1,4 +1,4 @@
-"""The codecs of sessions and endpoints: round trip, limits, and junk never escapes."""
+"""The session and request codecs: round trips, limits and invalid input."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ FROM_MANAGER: list[ManagerMessage] = [
 ]
 
 
-def test_every_message_is_tried_here() -> None:
+def test_samples_cover_every_message_type() -> None:
     assert tuple(map(type, FROM_NODE)) == NODE_MESSAGES
     assert tuple(map(type, FROM_MANAGER)) == MANAGER_MESSAGES
 
@@ -137,8 +137,8 @@ def test_round_trip_from_manager(message: ManagerMessage) -> None:
     assert decode_from_manager_untrusted(encode(message)) == message
 
 
-def test_a_node_cannot_speak_as_a_manager() -> None:
-    """Whatever a manager might say is, from a node, a node's message or none."""
+def test_node_cannot_send_a_manager_message() -> None:
+    """A manager's message from a node either decodes as a node message or is rejected."""
     for message in FROM_MANAGER:
         with contextlib.suppress(MalformedMessageError):
             assert isinstance(decode_from_node_untrusted(encode(message)), NODE_MESSAGES)
@@ -171,12 +171,12 @@ REFUSED: list[NodeMessage] = [
 
 
 @pytest.mark.parametrize("message", REFUSED)
-def test_what_no_node_may_say(message: NodeMessage) -> None:
+def test_invalid_node_message_is_rejected(message: NodeMessage) -> None:
     with pytest.raises(MalformedMessageError):
         decode_from_node_untrusted(encode(message))
 
 
-def test_too_long_texts_are_cut_before_they_are_sent() -> None:
+def test_long_status_texts_are_truncated_before_sending() -> None:
     long = status(message="m" * 5000, error="ä" * 5000, exit_code=3)
     cut = sanitized_status(long)
     assert (len(cut.message), len(cut.error), cut.exit_code) == (1024, 1024, 3)
@@ -196,7 +196,7 @@ def test_size_and_depth_are_bounded() -> None:
 
 @settings(max_examples=200)
 @given(st.binary(max_size=200))
-def test_junk_raises_only_malformed(data: bytes) -> None:
+def test_random_bytes_raise_only_malformed(data: bytes) -> None:
     for decode in (decode_from_node_untrusted, decode_from_manager_untrusted):
         with contextlib.suppress(MalformedMessageError):
             decode(data)
@@ -243,7 +243,7 @@ def test_bodies_round_trip_and_hide_secrets() -> None:
 
 
 @pytest.mark.parametrize("age", [float("nan"), float("inf"), -1.0])
-def test_sightings_have_a_sensible_age(age: float) -> None:
+def test_liveness_report_with_an_invalid_age_is_rejected(age: float) -> None:
     data = encode_body(LivenessReport((LivenessEntry(NodeId("n"), age, is_connected=True),)))
     with pytest.raises(MalformedMessageError):
         decode_untrusted(data, LivenessReport)

@@ -1,4 +1,4 @@
-"""What a node reports of its tasks."""
+"""The queue of task statuses that a node reports."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cluster.model.task import TaskState, TaskStatus
 
 
 @pytest.mark.parametrize("state", [TaskState.ASSIGNED, TaskState.ORPHANED])
-async def test_a_state_that_only_managers_set_is_not_reported_back(state: TaskState) -> None:
+async def test_outbox_drops_states_that_only_managers_set(state: TaskState) -> None:
     outbox, failed = StatusOutbox(), TaskStatus(TaskState.FAILED)
     outbox.put({TaskId("a"): TaskStatus(state), TaskId("b"): failed})
     assert [report.status for report in await outbox.next_batch()] == [failed]

@@ -57,7 +57,7 @@ T1 = TaskId("t1")
 
 @pytest.fixture
 def world(tmp_path: Path) -> World:
-    # A busy machine may keep a worker silent for a second.
+    # A loaded host can delay a worker's heartbeat by a second.
     return World(tmp_path, lambda: datetime.now(UTC).timestamp(), heartbeat_period_s=1.0)
 
 
@@ -91,7 +91,7 @@ def task_on(node: NodeId) -> Task:
     return Task(T1, ServiceId("s"), "web", TaskSpec("host", ("true",)), 1, node, status=status)
 
 
-async def test_from_the_token_to_a_running_task(world: World) -> None:
+async def test_joined_node_receives_and_reports_a_task(world: World) -> None:
     async with running(Manager(world)) as manager:
         worker = await joined_worker(world, manager)
         async with session_of(worker, [manager.at]) as (client, agent):
@@ -106,7 +106,7 @@ async def test_from_the_token_to_a_running_task(world: World) -> None:
         assert not manager.sessions.liveness()[worker.node].has_session
 
 
-async def test_a_session_moves_when_its_manager_stops(world: World) -> None:
+async def test_session_fails_over_when_its_manager_stops(world: World) -> None:
     worker = world.certify(Role.WORKER)
     async with running_managers(world, 2) as (first, second):
         await world.add_node(worker, Role.WORKER)
@@ -120,7 +120,7 @@ async def test_a_session_moves_when_its_manager_stops(world: World) -> None:
             await wait_until(lambda: T1 in agent.assignments[-1].tasks)
 
 
-async def test_a_removed_node_hears_it(world: World) -> None:
+async def test_node_is_notified_of_its_removal(world: World) -> None:
     async with running(Manager(world)) as manager:
         worker = world.certify(Role.WORKER)
         node = await world.add_node(worker, Role.WORKER)
@@ -132,7 +132,7 @@ async def test_a_removed_node_hears_it(world: World) -> None:
             assert "was removed from the cluster" in client.stats().last_error
 
 
-async def test_a_node_that_was_removed_while_it_was_off_hears_it(world: World) -> None:
+async def test_node_is_notified_of_removal_while_it_was_offline(world: World) -> None:
     async with running(Manager(world)) as manager:
         worker = world.certify(Role.WORKER)
         node = await world.add_node(worker, Role.WORKER)
@@ -144,11 +144,11 @@ async def test_a_node_that_was_removed_while_it_was_off_hears_it(world: World) -
             assert manager.barriers > 0
 
 
-async def test_a_manager_that_is_behind_does_not_call_a_node_removed(world: World) -> None:
+async def test_stale_manager_does_not_report_a_node_as_removed(world: World) -> None:
     async with running(Manager(world)) as manager:
         worker = world.certify(Role.WORKER)
         node = await world.add_node(worker, Role.WORKER)
-        await world.propose(DeleteNode(node.id))  # as if it had not come yet
+        await world.propose(DeleteNode(node.id))  # simulates a join that is not yet replicated
         manager.committed_elsewhere = (PutNode(node),)
         async with session_of(worker, [manager.at]) as (client, agent):
             await wait_until(lambda: bool(agent.assignments))
@@ -156,7 +156,7 @@ async def test_a_manager_that_is_behind_does_not_call_a_node_removed(world: Worl
             assert manager.barriers == 1
 
 
-async def test_a_manager_that_is_behind_does_not_renew_for_a_removed_node(world: World) -> None:
+async def test_stale_manager_rejects_renewal_for_a_removed_node(world: World) -> None:
     async with running(Manager(world)) as manager:
         worker = world.certify(Role.WORKER)
         node = await world.add_node(worker, Role.WORKER)
@@ -177,7 +177,7 @@ async def test_stale_manager_renews_a_demoted_node_as_a_worker(world: World) -> 
         assert (renewed.node, renewed.role) == (node.id, Role.WORKER)
 
 
-async def test_a_manager_that_has_not_caught_up_has_no_sessions(world: World) -> None:
+async def test_manager_rejects_sessions_until_it_has_caught_up(world: World) -> None:
     async with running(Manager(world)) as manager:
         manager.has_caught_up = False
         worker = world.certify(Role.WORKER)
@@ -218,7 +218,7 @@ def where(manager: Manager) -> tuple[str, int]:
 
 
 async def speak_raft(certified: Certified, manager: Manager) -> None:
-    """Do what a manager does that dials another one."""
+    """Open a Raft connection to the manager, as another manager would."""
     context = certified.contexts().raft
     reader, writer = await asyncio.open_connection(
         *where(manager), ssl=context, server_hostname=manager.node
@@ -228,8 +228,10 @@ async def speak_raft(certified: Certified, manager: Manager) -> None:
 
 
 @pytest.mark.parametrize("hosts", [FIVE_HOSTS[:1], FIVE_HOSTS])
-async def test_half_open_connections_shut_out_nobody(world: World, hosts: Sequence[str]) -> None:
-    """Neither a node that is not known here yet, nor another manager."""
+async def test_half_open_connections_do_not_lock_out_peers(
+    world: World, hosts: Sequence[str]
+) -> None:
+    """This holds for a node that this manager does not know yet, and for another manager."""
     manager = Manager(world, limits=PortLimits(handshakes=64))
     other = world.certify(Role.MANAGER)
     flood = half_open_connections
@@ -241,7 +243,7 @@ async def test_half_open_connections_shut_out_nobody(world: World, hosts: Sequen
 
 
 async def test_half_open_connections_leave_no_memory_behind(world: World) -> None:
-    """Not even until cycles are looked for: a thousand of them are 60 MB."""
+    """The memory must be freed without garbage collection: 1,000 connections hold 60 MB."""
     manager = Manager(world, limits=PortLimits(handshakes=16))
     async with running(manager):
         gc.collect()
@@ -255,8 +257,8 @@ async def test_half_open_connections_leave_no_memory_behind(world: World) -> Non
             gc.enable()
 
 
-async def test_strangers_who_stay_shut_out_nobody(world: World) -> None:
-    """They have shaken hands, and hold all places of those who have no certificate yet."""
+async def test_unauthenticated_connections_do_not_lock_out_peers(world: World) -> None:
+    """The clients complete the TLS handshake and fill the pool for unauthenticated peers."""
     manager = Manager(world, limits=PortLimits(strangers=8))
     async with running(manager), AsyncExitStack() as stack:
         for number in range(20):
@@ -269,7 +271,7 @@ async def test_strangers_who_stay_shut_out_nobody(world: World) -> None:
         await join_with(world, [manager.address], world.cluster.join_tokens.worker)
 
 
-async def test_one_worker_has_few_connections(world: World) -> None:
+async def test_connections_are_limited_per_worker(world: World) -> None:
     manager = Manager(world)
     greedy, modest = world.certify(Role.WORKER), world.certify(Role.WORKER)
     async with running(manager), AsyncExitStack() as stack:
@@ -285,7 +287,7 @@ async def test_one_worker_has_few_connections(world: World) -> None:
             assert client.stats().manager == manager.node
 
 
-async def test_workers_read_the_api_for_tasks_that_have_the_engines_socket(world: World) -> None:
+async def test_worker_reads_the_api_only_if_a_task_mounts_the_socket(world: World) -> None:
     manager, worker = Manager(world), world.certify(Role.WORKER)
     socket = Mount(MountKind.BIND, "/s", ENGINE_SOCKETS[0])
     spec = TaskSpec("host", mounts=(socket,))
@@ -306,7 +308,7 @@ async def test_workers_read_the_api_for_tasks_that_have_the_engines_socket(world
             await ask()
 
 
-async def test_a_manager_tells_its_time(world: World) -> None:
+async def test_manager_reports_its_time(world: World) -> None:
     manager, worker = Manager(world), world.certify(Role.WORKER)
     async with running(manager), worker.peers() as peers:
         now = datetime.now(UTC).timestamp()
@@ -316,7 +318,7 @@ async def test_a_manager_tells_its_time(world: World) -> None:
             await peers.ask_time(manager.at)
 
 
-async def test_workers_ask_for_containers_of_their_own(world: World) -> None:
+async def test_worker_manages_only_its_own_containers(world: World) -> None:
     manager, worker = Manager(world), world.certify(Role.WORKER)
     bind = Mount(MountKind.BIND, "/docker.sock", ENGINE_SOCKETS[0])
     request = CreateContainer(TaskId("1" * 25), "box", TaskSpec("alpine", mounts=(bind,)))
@@ -325,7 +327,7 @@ async def test_workers_ask_for_containers_of_their_own(world: World) -> None:
         await peers.change_container([manager.at], request)
         task = world.replica.snapshot().tasks[request.id]
         assert (task.node, task.desired_state) == (worker.node, TaskState.READY)
-        with pytest.raises(ForbiddenError, match="engine's socket"):  # it gave that to itself
+        with pytest.raises(ForbiddenError, match="engine's socket"):  # the node created this mount
             async with peers.reading([manager.at], "/services"):
                 pass
         with pytest.raises(NotFoundError, match="No such container"):
@@ -334,7 +336,7 @@ async def test_workers_ask_for_containers_of_their_own(world: World) -> None:
         assert world.replica.snapshot().tasks[request.id].desired_state is TaskState.REMOVE
 
 
-async def test_idle_connections_end_and_so_do_those_of_removed_nodes(world: World) -> None:
+async def test_idle_connections_and_those_of_removed_nodes_are_closed(world: World) -> None:
     manager = Manager(world, unauthenticated_timeout_s=0.2)
     idle, removed = world.certify(Role.WORKER), world.certify(Role.WORKER)
     async with running(manager), AsyncExitStack() as stack:
@@ -358,7 +360,7 @@ async def open_idle(
     )
 
 
-async def test_closing_the_port_ends_all_connections(world: World) -> None:
+async def test_closing_the_port_closes_all_connections(world: World) -> None:
     manager = Manager(world)
     worker = world.certify(Role.WORKER)
     async with running(manager):

@@ -1,4 +1,4 @@
-"""Managers reach the APIs of nodes: tickets, bounds, and bytes that arrive whole."""
+"""Reverse tunnels: tickets, limits and data integrity."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def spliced(group: asyncio.TaskGroup) -> list[End]:
     return ends
 
 
-async def test_an_answer_follows_the_end_of_the_request() -> None:
+async def test_response_is_delivered_after_half_close() -> None:
     async with asyncio.TaskGroup() as group:
         (from_server, client), (from_client, server) = await spliced(group)
         client.write(BULK)
@@ -49,7 +49,7 @@ async def test_an_answer_follows_the_end_of_the_request() -> None:
         client.close()
 
 
-async def test_a_client_that_goes_is_noticed_though_the_server_reads_nothing() -> None:
+async def test_disconnect_is_detected_while_server_is_not_reading() -> None:
     async with asyncio.TaskGroup() as group:
         (_, client), (_, server) = await spliced(group)
         client.write(BULK)
@@ -61,7 +61,7 @@ async def test_a_client_that_goes_is_noticed_though_the_server_reads_nothing() -
 
 
 @given(st.lists(st.sampled_from([CREDIT, END, DATA, DATA + b"x"]) | st.binary(max_size=3)))
-def test_any_messages_end_in_a_closed_connection(messages: list[bytes]) -> None:
+def test_splice_closes_its_socket_after_any_messages(messages: list[bytes]) -> None:
     async def run() -> None:
         near, far = channel_pair()
         ours, theirs = socket.socketpair()
@@ -75,7 +75,7 @@ def test_any_messages_end_in_a_closed_connection(messages: list[bytes]) -> None:
     asyncio.run(run())
 
 
-async def test_a_ticket_is_good_once_and_for_its_node_only() -> None:
+async def test_ticket_is_valid_once_and_only_for_its_node() -> None:
     sent: asyncio.Queue[DialBack] = asyncio.Queue()
     tunnel_broker = TunnelBroker(lambda _, request: sent.put(request))
     thief, right, again = (channel_pair()[0] for _ in range(3))
@@ -89,12 +89,12 @@ async def test_a_ticket_is_good_once_and_for_its_node_only() -> None:
             assert [it.closed_with is None for it in (thief, right, again)] == [False, True, False]
 
 
-async def test_connections_never_take_the_place_of_a_session() -> None:
+async def test_tunnels_are_limited_per_node() -> None:
     async def ask(node: NodeId, request: DialBack) -> None:
         group.create_task(tunnel_broker.accept(node, request.ticket, channel_pair()[0]))
 
     tunnel_broker = TunnelBroker(ask)
-    for _ in range(2):  # places come back
+    for _ in range(2):  # closed tunnels free their slots
         async with asyncio.TaskGroup() as group:
             held = [await tunnel_broker.connect(NODE) for _ in range(NODE_DIAL_BACKS_MAX)]
             with pytest.raises(FailedPreconditionError, match="at most"):

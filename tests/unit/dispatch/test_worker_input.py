@@ -1,7 +1,7 @@
-"""Whatever a manager accepts from a worker can be stored, scheduled, assigned and displayed.
+"""Any input that a manager accepts from a worker can be stored, scheduled, assigned and displayed.
 
-Each message has a valid sample. The tests replace its values with hostile ones, pass it through
-the manager's validation, and run the consumers of the cluster's state on the result.
+Each message has a valid sample. The tests replace its values with hostile ones, pass it through the
+manager's validation, and run the consumers of the cluster state on the result.
 """
 
 from __future__ import annotations
@@ -179,7 +179,7 @@ BASE = initial_state()
 
 @pytest.fixture(scope="module")
 def get() -> Generator[Get]:
-    """Yield a function that asks the real API about any snapshot."""
+    """Yield a function that queries the real API with a given snapshot."""
     backend, stack = MemoryBackend(), AsyncExitStack()
     runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
     with runner, pytest.MonkeyPatch.context() as patch:

@@ -1,4 +1,4 @@
-"""Sightings: one manager's list, and many joined."""
+"""The liveness table: one manager's entries, and merged reports."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ A, B = NodeId("a"), NodeId("b")
 M1, M2 = NodeId("m1"), NodeId("m2")
 
 
-def test_a_lost_session_is_reported_with_the_last_word_heard() -> None:
+def test_disconnected_node_is_reported_with_its_last_contact() -> None:
     table = LivenessTable()
     table.record_contact(A, 10.0)
     assert table.report(11.0) == (LivenessEntry(A, 1.0, is_connected=True),)
@@ -25,7 +25,7 @@ def test_a_lost_session_is_reported_with_the_last_word_heard() -> None:
     assert table.report(10.0 + DISCONNECTED_RETENTION_S) == ()
 
 
-def test_the_leader_joins_what_managers_report() -> None:
+def test_leader_merges_the_managers_reports() -> None:
     leader = LivenessTable()
     leader.record_contact(A, 100.0)
     leader.record_disconnect(A, 101.0)
@@ -38,21 +38,21 @@ def test_the_leader_joins_what_managers_report() -> None:
     assert leader.merged(102.0, [B]) == {B: LastSeen(99.0, is_connected=False)}
 
 
-def test_a_report_replaces_the_managers_last_one() -> None:
+def test_report_replaces_the_same_managers_previous_one() -> None:
     leader = LivenessTable()
     leader.receive(M1, [LivenessEntry(A, 0.0, is_connected=True)], 1.0)
     leader.receive(M1, [], 2.0)
     assert leader.merged(2.0, [A]) == {}
 
 
-def test_a_silent_managers_report_ages_and_is_dropped() -> None:
+def test_report_expires_when_its_manager_stops_reporting() -> None:
     leader = LivenessTable()
     leader.receive(M1, [LivenessEntry(A, 0.0, is_connected=True)], 1.0)
     assert leader.merged(31.0, [A]) == {A: LastSeen(1.0, is_connected=True)}
     assert leader.merged(1.0 + REPORT_RETENTION_S, [A]) == {}
 
 
-def test_a_report_never_makes_a_node_look_older() -> None:
+def test_report_never_makes_last_contact_older() -> None:
     leader = LivenessTable()
     leader.record_contact(A, 50.0)
     leader.receive(M1, [LivenessEntry(A, 30.0, is_connected=False)], 51.0)

@@ -1,4 +1,4 @@
-"""The managers' side of sessions, over channels in memory and a store of one."""
+"""The manager's side of sessions, over in-memory channels and a single-node store."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ from tests.unit.virtual_time import virtual
 DESCRIPTION = REGISTRATION.description
 NOW = 1_800_000_000.0
 BEAT_S = 1 / 64
-"""Adds up without rounding."""
+"""A power of two, so that sums have no rounding error."""
 _M = TypeVar("_M")
 
 
@@ -74,7 +74,7 @@ class Clock:
 
 
 class Served:
-    """A running session server, and what it proposed and forwarded."""
+    """A running session server that records its proposals and liveness reports."""
 
     def __init__(self, world: World, group: asyncio.TaskGroup, clock: Clock) -> None:
         self.world = world
@@ -184,7 +184,7 @@ def task_on(node: NodeId, number: int = 1) -> Task:
     )
 
 
-async def test_a_node_is_told_its_assignment_and_what_changes_in_it(served: Served) -> None:
+async def test_node_receives_its_assignment_and_updates(served: Served) -> None:
     node, other = await served.new_node(), await served.new_node()
     await served.world.propose(PutTask(task_on(node)), PutTask(task_on(other, 2)))
     end = await served.session(node)
@@ -204,7 +204,7 @@ async def test_a_node_is_told_its_assignment_and_what_changes_in_it(served: Serv
     await end.channel.close(CloseCode.NORMAL, "")
 
 
-async def test_what_a_node_says_of_itself_is_proposed_once(served: Served) -> None:
+async def test_node_description_is_proposed_once(served: Served) -> None:
     node = await served.new_node()
     registration = Registration(NodeDescription("new name"), address="192.0.2.9")
     end = NodeEnd(served.connect(node))
@@ -221,7 +221,7 @@ async def test_what_a_node_says_of_itself_is_proposed_once(served: Served) -> No
     await again.channel.close(CloseCode.NORMAL, "")
 
 
-async def test_a_node_that_describes_itself_anew_all_the_time_fills_no_log(served: Served) -> None:
+async def test_description_updates_are_rate_limited(served: Served) -> None:
     node = await served.new_node()
     proposals = len(served.proposed)
     for number in range(3 * DESCRIPTIONS_BURST):
@@ -306,7 +306,7 @@ async def test_statuses_are_proposed_together_and_acknowledged(served: Served) -
         await end.channel.close(CloseCode.NORMAL, "")
 
 
-async def test_a_node_speaks_only_for_its_own_tasks(served: Served) -> None:
+async def test_node_reports_statuses_only_for_its_own_tasks(served: Served) -> None:
     node, other = await served.new_node(), await served.new_node()
     await served.world.propose(PutTask(task_on(other)))
     end = await served.session(node)
@@ -317,7 +317,7 @@ async def test_a_node_speaks_only_for_its_own_tasks(served: Served) -> None:
     await end.channel.close(CloseCode.NORMAL, "")
 
 
-async def test_without_quorum_statuses_wait(served: Served) -> None:
+async def test_statuses_wait_for_quorum(served: Served) -> None:
     node = await served.new_node()
     await served.world.propose(PutTask(task_on(node)))
     end = await served.session(node)
@@ -331,7 +331,7 @@ async def test_without_quorum_statuses_wait(served: Served) -> None:
     await end.channel.close(CloseCode.NORMAL, "")
 
 
-async def test_heartbeats_are_answered_and_seen(served: Served) -> None:
+async def test_heartbeats_are_acknowledged_and_recorded(served: Served) -> None:
     node = await served.new_node()
     end = await served.session(node)
     await end.send(Heartbeat(5))
@@ -347,7 +347,7 @@ async def test_heartbeats_are_answered_and_seen(served: Served) -> None:
 
 
 @virtual
-async def test_a_manager_out_of_touch_with_the_leader_sends_nodes_to_others(
+async def test_isolated_manager_closes_its_sessions(
     tmp_path: Path,
 ) -> None:
     async with serving(tmp_path) as served:
@@ -363,7 +363,7 @@ async def test_a_manager_out_of_touch_with_the_leader_sends_nodes_to_others(
         beating.cancel()
         closed = await NodeEnd(served.connect(node)).ended()
         assert (closed.code, str(closed)) == (
-            CloseCode.GOING_AWAY, "this manager is out of touch with the leader"
+            CloseCode.GOING_AWAY, "this manager has lost contact with the leader"
         )  # fmt: skip
 
         served.has_leader = True
@@ -372,7 +372,7 @@ async def test_a_manager_out_of_touch_with_the_leader_sends_nodes_to_others(
         await end.channel.close(CloseCode.NORMAL, "")
 
 
-async def test_the_leader_joins_reports(served: Served) -> None:
+async def test_leader_merges_liveness_reports(served: Served) -> None:
     node = await served.new_node()
     report = LivenessReport((LivenessEntry(node, 2.0, is_connected=True),))
     served.server.receive_liveness(NodeId("m2"), report)
@@ -381,7 +381,7 @@ async def test_the_leader_joins_reports(served: Served) -> None:
     assert sample.last_heartbeat_at == pytest.approx(NOW - 2.0, abs=0.5)
 
 
-async def test_a_silent_node_loses_its_session(served: Served) -> None:
+async def test_session_closes_after_missed_heartbeats(served: Served) -> None:
     node = await served.new_node()
     end = await served.session(node)
     closed = await end.ended()
@@ -391,7 +391,7 @@ async def test_a_silent_node_loses_its_session(served: Served) -> None:
     assert served.server.stats().silent == 1
 
 
-async def test_the_newest_session_of_a_node_counts(served: Served) -> None:
+async def test_newer_session_supersedes_the_older_one(served: Served) -> None:
     node = await served.new_node()
     first = await served.session(node)
     await first.expect(FullAssignment)
@@ -403,7 +403,7 @@ async def test_the_newest_session_of_a_node_counts(served: Served) -> None:
     await second.channel.close(CloseCode.NORMAL, "")
 
 
-async def test_a_removed_node_is_sent_away(served: Served) -> None:
+async def test_session_closes_when_its_node_is_removed(served: Served) -> None:
     node = await served.new_node()
     end = await served.session(node)
     await end.expect(FullAssignment)
@@ -413,7 +413,7 @@ async def test_a_removed_node_is_sent_away(served: Served) -> None:
     assert str(closed) == "the node was removed from the cluster"
 
 
-async def test_a_session_ends_with_its_certificate(served: Served) -> None:
+async def test_session_closes_when_its_certificate_expires(served: Served) -> None:
     node = await served.new_node()
     end = await served.session(node)
     await end.expect(FullAssignment)
@@ -422,7 +422,7 @@ async def test_a_session_ends_with_its_certificate(served: Served) -> None:
     assert (await end.ended()).code == CloseCode.REFUSED
 
 
-async def test_a_node_that_knows_more_waits_for_this_manager_to_catch_up(served: Served) -> None:
+async def test_session_waits_for_a_stale_manager_to_catch_up(served: Served) -> None:
     node = await served.new_node()
     index = served.world.snapshot().index + 1  # the node's description is a change, too
     end = await served.session(node, sequence=index + 1)
@@ -434,7 +434,7 @@ async def test_a_node_that_knows_more_waits_for_this_manager_to_catch_up(served:
     await end.channel.close(CloseCode.NORMAL, "")
 
 
-async def test_nonsense_ends_the_session(served: Served) -> None:
+async def test_malformed_message_closes_the_session(served: Served) -> None:
     node = await served.new_node()
     status = StatusReport(TaskId("t1"), TaskStatus(TaskState.RUNNING, NOW))
     cases: list[list[bytes]] = [
@@ -463,7 +463,7 @@ async def test_session_is_refused_for_an_unsupported_release(served: Served) -> 
     assert not served.server.has_session(node)
 
 
-async def test_an_answer_to_no_log_request_is_ignored(served: Served) -> None:
+async def test_unsolicited_log_message_is_ignored(served: Served) -> None:
     node = await served.new_node()
     end = await served.session(node)
     await end.send(LogEnd(99))
@@ -472,13 +472,13 @@ async def test_an_answer_to_no_log_request_is_ignored(served: Served) -> None:
     await end.channel.close(CloseCode.NORMAL, "")
 
 
-async def test_stopping_says_goodbye(tmp_path: Path) -> None:
+async def test_sessions_close_with_going_away_on_shutdown(tmp_path: Path) -> None:
     async with serving(tmp_path) as served:
         end = await served.session(await served.new_node())
     assert (await end.ended()).code == CloseCode.GOING_AWAY
 
 
-async def test_many_changes_become_few_differences(served: Served) -> None:
+async def test_rapid_changes_are_batched_into_few_updates(served: Served) -> None:
     node = await served.new_node()
     end = await served.session(node)
     await end.expect(FullAssignment)

@@ -1,4 +1,4 @@
-"""Batching of statuses: at once when idle, together when busy, never lost."""
+"""Task statuses are proposed immediately when idle, batched under load, and never lost."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def batching(propose: Propose) -> AsyncGenerator[tuple[StatusBatcher, asyn
         running.cancel()
 
 
-async def test_what_comes_together_is_proposed_together() -> None:
+async def test_concurrent_statuses_share_a_proposal() -> None:
     sizes: list[int] = []
 
     async def propose(changes: Sequence[Change]) -> int:
@@ -52,7 +52,7 @@ async def test_what_comes_together_is_proposed_together() -> None:
     assert batcher.stats().waiting == 0
 
 
-async def test_a_refused_batch_does_not_stop_the_others(
+async def test_rejected_batch_does_not_block_later_ones(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     answers = [InvalidArgumentError("too long"), UnavailableError("no leader"), None]
@@ -71,7 +71,7 @@ async def test_a_refused_batch_does_not_stop_the_others(
     assert [r.levelname for r in caplog.records] == ["ERROR", "WARNING"]
 
 
-async def test_a_submitter_that_goes_away_takes_its_statuses_along() -> None:
+async def test_canceled_submission_is_not_proposed() -> None:
     proposed: list[int] = []
 
     async def propose(changes: Sequence[Change]) -> int:
@@ -91,7 +91,7 @@ async def test_a_submitter_that_goes_away_takes_its_statuses_along() -> None:
     assert proposed == [2]
 
 
-async def test_there_is_room_for_only_so_many() -> None:
+async def test_status_queue_is_bounded() -> None:
     async def propose(_: Sequence[Change]) -> int:
         return 1
 
