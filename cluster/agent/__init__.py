@@ -1,33 +1,35 @@
-"""The worker side of a node: runs its tasks, publishes their endpoints, plans its data plane.
+"""The worker side of a node: runs its tasks, publishes their endpoints, and plans its data plane.
 
-`worker.Worker` is what the node drives. Modules marked (p) are pure.
+The entry point is `worker.Worker`. A scope is a gossip topic: one overlay network, or the ingress
+scope for published ports. An allocation is the managers' signed permission to publish an endpoint.
 
 Modules:
-    conflicts: Resolves conflicts: two endpoints that claim one name, address or port (pure).
-    downtime: Measures how long the agent was down, to tell whether its saved assignment is still
-        plausible.
-    drain: Tells whether every node has stopped sending new connections to a task (pure).
-    drain_acks: A node's `applied` record: which draining tasks its own plan no longer connects to
+    conflicts: Resolves conflicts between endpoints that claim the same name, address or port
         (pure).
-    endpoints: Composes this node's own endpoint records: the managers' allocation and a phase
+    downtime: Measures the agent's downtime, to decide whether its saved assignment is still usable.
+    drain: Determines whether every node has stopped sending new connections to a task (pure).
+    drain_acks: Encodes the `applied` gossip record, with which a node acknowledges draining tasks
         (pure).
-    gossip_view: Reads the records in gossip: whose count, and which endpoints they hold (pure).
-    gossip_watcher: Listens to gossip, and keeps the records that the managers have signed.
-    host_probe: Finds out which dead members' machines still answer: only their daemon is gone.
-    https_routes: Plans what this node's edge serves: names on the web and the replicas behind them
+    endpoints: Builds this node's endpoint records from the managers' allocations and task phases
         (pure).
-    network_plan: Plans one overlay network of a node: remote endpoints, virtual IPs and names
+    gossip_view: Decodes and verifies the endpoint records that other nodes publish in gossip
         (pure).
-    plan_cache: Memoizes pure functions from one plan to the next (pure, but for its memory).
-    plan_loop: Applies a new plan to the data plane, and publishes to gossip, whenever something
-        changes.
-    planner: Joins assignment, gossip and liveness into one NodePlan (pure).
-    port_conflicts: Finds ports that other programs of this machine listen on: no service takes
-        them.
-    publisher: Publishes and withdraws this node's records in gossip until they are as wanted.
-    state_file: Saves what the agent needs to go on alone: `worker/state` below the node's
-        directory.
+    gossip_watcher: Watches gossip, and maintains the verified endpoint records of the other nodes.
+    host_probe: Probes the hosts of dead gossip members, to distinguish a stopped daemon from a
+        failed host.
+    https_routes: Plans the routes of this node's HTTPS proxy: hostnames and their backend replicas
+        (pure).
+    network_plan: Plans one overlay network of a node: remote endpoints, VIPs and DNS names (pure).
+    plan_cache: Memoizes pure functions from one data plane plan to the next.
+    plan_loop: Reconciles the node's data plane and its gossip records with the desired state.
+    planner: Computes a node's data plane plan from its assignment, gossip records and liveness
+        (pure).
+    port_conflicts: Detects ports on which other programs on this host listen, so that services do
+        not take them.
+    publisher: Publishes and withdraws this node's gossip records to match the desired set.
+    state_file: Persists the state that the agent needs to restart without a manager, in
+        `worker/state`.
     tasks: Runs the tasks of one node: state machine, health checks and restarts.
     traffic: Decides which peers receive new connections, and which keep their open ones (pure).
-    worker: The agent of one node: runs the tasks that the managers assign to it.
+    worker: The agent of one node, which runs the tasks that the managers assign to it.
 """

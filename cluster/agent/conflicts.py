@@ -1,9 +1,9 @@
-"""Resolves conflicts: two endpoints that claim one name, address or port (pure).
+"""Resolves conflicts between endpoints that claim the same name, address or port (pure).
 
-All records are proven by the managers, but a node may go on saying what it was once allowed to: an
-address that another task has by now, a port, name or virtual IP that another service has. The later
-allocation is right; the loser loses what is contested, and nothing else. So it is with a slot of a
-service, which is a share of its connections: of two tasks that serve it, the later gets them.
+All endpoint records are signed by the managers, but a node can keep publishing an outdated one,
+whose address, port, name or VIP has since been reallocated. The later allocation wins, and the
+loser loses only the contested item. The same applies to a service's slot, which represents a share
+of its connections: if two tasks serve one slot, the later task receives them.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from dataplane.addressing import Address
 from dataplane.plan import Protocol
 
 Claim = str | Address | tuple[Protocol, int]
-"""What one service of a scope has alone: its name (lower case), a virtual IP, a published port."""
+"""An item that only one service in a scope can own: a lowercase name, a VIP or a published port."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReservedNames:
-    """The part of a service's directory entry that no later allocation has taken."""
+    """The names and VIP of a service's directory entry, minus those lost to a later allocation."""
 
     name: str | None
     vip: Address | None
@@ -37,33 +37,33 @@ class ReservedNames:
 
 @dataclass(frozen=True, slots=True)
 class ResolvedEndpoints:
-    """The endpoints of one scope, and what came of their claims."""
+    """The endpoints of one network or of the ingress scope, after conflict resolution."""
 
     at: Mapping[Address, Endpoint] = field(default_factory=dict[Address, Endpoint])
-    """The endpoint at each address, in the order of addresses."""
+    """The winning endpoint for each IP address, sorted by address."""
     lost: AbstractSet[tuple[ServiceId, Claim]] = frozenset()
     conflicts: int = 0
-    """Addresses and claims that were contested."""
+    """The number of contested addresses and claims."""
     reserved: tuple[ReservedNames, ...] = ()
 
     def vip_of(self, record: EndpointRecord) -> Address | None:
-        """Return the record's virtual IP; None: it has none, or lost it."""
+        """Return the record's VIP, or None if it has none or lost it in a conflict."""
         return None if (record.service, record.vip) in self.lost else record.vip
 
     def has_name(self, record: EndpointRecord) -> bool:
-        """Return whether the record's service may be called by its name."""
+        """Return whether the record's service kept its DNS name after conflict resolution."""
         return (record.service, record.service_name.lower()) not in self.lost
 
     def has_port(self, record: EndpointRecord, port: RecordPort) -> bool:
-        """Return whether the record's service may have this port."""
+        """Return whether the record's service kept a published port after conflict resolution."""
         return (record.service, (port.protocol, port.published)) not in self.lost
 
 
 def supersede(endpoints: Collection[Endpoint]) -> list[Endpoint]:
-    """Return the endpoints of one scope, those drained whose slot a later task serves.
+    """Return the endpoints, with each marked as draining if a later task serves the same slot.
 
-    What they have goes on, for nobody can tell a task that is about to be stopped from one that was
-    stopped long ago. While no later one serves, they get connections as before.
+    Open connections are kept, because a task that is about to stop is indistinguishable from one
+    that stopped long ago. An endpoint keeps serving until its successor does.
     """
     latest: dict[tuple[ServiceId, str], int] = {}
     for record in (endpoint.record for endpoint in endpoints):
@@ -82,9 +82,10 @@ def supersede(endpoints: Collection[Endpoint]) -> list[Endpoint]:
 def resolve_conflicts(
     endpoints: Iterable[Endpoint], directory: Mapping[ServiceId, DirectoryEntry] | None = None
 ) -> ResolvedEndpoints:
-    """Return what each endpoint and service of one scope may have.
+    """Decide which endpoint or service owns each address, name, VIP and port in one scope.
 
-    Directory entries compete like records, because a node without a manager has outdated ones.
+    Directory entries compete like endpoint records, because they are outdated on a node that has no
+    manager.
     """
     at: dict[Address, Endpoint] = {}
     claimed: defaultdict[Claim, dict[ServiceId, int]] = defaultdict(dict)
@@ -129,7 +130,7 @@ def resolve_conflicts(
 
 
 def _slot(record: EndpointRecord) -> tuple[ServiceId, str]:
-    # A task's name is its service's, its slot (or its node, of a global service) and its own id.
+    # A task name consists of the service name, the slot (or node, if global) and the task ID.
     return (record.service, record.task_name.removesuffix(record.task))
 
 

@@ -1,6 +1,6 @@
-"""Measures how long the agent was down, to tell whether its saved assignment is still plausible.
+"""Measures the agent's downtime, to decide whether its saved assignment is still usable.
 
-The time is kept as the mtime of an empty file, which can be updated on a full disk.
+The time is stored as the mtime of an empty file, which can be updated on a full disk.
 """
 
 from __future__ import annotations
@@ -12,7 +12,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 DOWNTIME_S_MAX = 3600.0
-"""Well below the day for which managers reserve the addresses of a lost node's tasks."""
+"""Longest downtime that counts as brief. Managers reserve a lost node's task addresses for a day.
+"""
 RECORD_INTERVAL_S = 60.0
 _FILE = "last-alive"
 

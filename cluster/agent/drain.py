@@ -1,4 +1,4 @@
-"""Tells whether every node has stopped sending new connections to a task (pure)."""
+"""Determines whether every node has stopped sending new connections to a task (pure)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cluster.agent.gossip_view import DecodedRecords
 from cluster.model.ids import NodeId, TaskId
 
 ScopeMember = tuple[str, NodeId]
-"""A scope, and a node that is attached to it."""
+"""A gossip scope and a node that is attached to it."""
 
 
 def unacknowledged(
@@ -19,10 +19,17 @@ def unacknowledged(
     reading: DecodedRecords,
     pending: AbstractSet[ScopeMember] = frozenset(),
 ) -> frozenset[ScopeMember]:
-    """Return the other live nodes, attached to any of `scopes`, that still may connect to `task`.
+    """Return the (scope, node) pairs of live nodes that may still send connections to a task.
 
-    A node that is attached without having said so yet has not planned anything either; but one of
-    `pending`, if it says nothing now, has a new daemon, which has its old plan in the kernel.
+    An attached node without an `applied` record has no plan yet, and is ignored unless it is in
+    `pending`.
+
+    Args:
+        task: The draining task.
+        scopes: The gossip scopes in which the task has endpoints.
+        reading: The other nodes' records.
+        pending: Nodes that must acknowledge even if their record is missing, because their daemon
+            may be restarting while its old plan remains in the kernel.
     """
     expected = task_hash(task)
     rows = {

@@ -1,4 +1,4 @@
-"""Composes this node's own endpoint records: the managers' allocation and a phase (pure)."""
+"""Builds this node's endpoint records from the managers' allocations and task phases (pure)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from cluster.model.ids import TaskId
 def endpoint_values(
     assignment: Assignment, phases: Mapping[TaskId, Phase]
 ) -> dict[RecordKey, bytes]:
-    """Return what gossip is to say of this node's tasks, which are in these phases."""
+    """Return the encoded endpoint records to publish in gossip for the tasks in `phases`."""
     return {
         RecordKey(allocation.scope, allocation.key): encode(
             phase, allocation.body, allocation.token
@@ -31,7 +31,7 @@ def endpoint_values(
 def endpoint_records(
     assignment: Assignment, phases: Mapping[TaskId, Phase]
 ) -> dict[RecordKey, EndpointRecord]:
-    """Return the same as records."""
+    """Return the decoded endpoint records of the local tasks in `phases`, by scope and key."""
     return {
         RecordKey(allocation.scope, allocation.key): decode_body(allocation.body, phase)
         for allocation, phase in _offered(assignment, phases)
@@ -43,6 +43,6 @@ def _offered(
 ) -> Iterator[tuple[Allocation, Phase]]:
     for task, phase in sorted(phases.items()):
         for allocation in assignment.allocations.get(task, ()):
-            # Replies must reach a task that starts, but no published port leads to it.
+            # A starting task must receive replies, but no traffic from published ports.
             if phase is not Phase.STARTING or allocation.scope != INGRESS_SCOPE:
                 yield allocation, phase

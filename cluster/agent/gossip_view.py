@@ -1,13 +1,13 @@
-"""Reads the records in gossip: whose count, and which endpoints they hold (pure).
+"""Decodes and verifies the endpoint records that other nodes publish in gossip (pure).
 
-An endpoint counts only if the managers have allocated it to the node that publishes it.
+An endpoint is accepted only if the managers allocated it to the node that publishes it. Records of
+nodes that are not live are hidden, and reappear when the node returns.
 
-Records of owners that are not live are hidden, not forgotten: they come back with their owner.
-After a start, what the daemon before this one knew stands in for what gossip has not said yet, so
-that a restart does not interrupt the node's traffic, and a node that boots alone forwards. What
-another daemon said before its own restart stands in likewise (`RestartCache`).
+After the daemon starts, the previous daemon's cached records substitute for those that have not
+arrived yet. A restart therefore does not interrupt traffic, and a node that boots alone can forward
+it. `RestartCache` does the same while another node's daemon restarts.
 
-Invariant: what gossip says of an owner and a scope replaces everything remembered of them.
+Invariant: current records of a node in a scope replace all cached records of that node and scope.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from cluster.model.ids import NodeId
 
 @dataclass(frozen=True, slots=True)
 class RawRecord:
-    """One record as gossip has it."""
+    """A gossip record that has not been decoded or verified."""
 
     owner: NodeId
     key: str
@@ -40,23 +40,23 @@ class RawRecord:
 
 @dataclass(frozen=True, slots=True)
 class GossipView:
-    """What gossip says of the other nodes."""
+    """A snapshot of gossip membership and of the undecoded records of live nodes."""
 
     live: dict[NodeId, str] = field(default_factory=dict[NodeId, str])
-    """Members that are ALIVE or SUSPECT -> data-path address as they say it."""
+    """The self-reported data path address of each member that is ALIVE or SUSPECT."""
     dead: frozenset[NodeId] = frozenset()
-    """Members that are known not to be."""
+    """The known members that are neither ALIVE nor SUSPECT."""
     records: dict[str, tuple[RawRecord, ...]] = field(
         default_factory=dict[str, tuple[RawRecord, ...]]
     )
-    """By scope; of live owners."""
+    """The records of live nodes, by scope."""
     suspects: frozenset[NodeId] = frozenset()
-    """Live members that may be dead."""
+    """The live members that are in the SUSPECT state."""
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """A record and whose it is."""
+    """A task's endpoint record, with the node that published it."""
 
     owner: NodeId
     record: EndpointRecord
@@ -65,66 +65,72 @@ class Endpoint:
 
     @property
     def is_backend(self) -> bool:
-        """Whether load balancers send new connections to it."""
+        """Whether load balancers send new connections to this endpoint."""
         return self.record.phase is Phase.SERVING and not self.is_avoided
 
 
 @dataclass(frozen=True, slots=True)
 class DecodedRecords:
-    """The other nodes' records, decoded."""
+    """The verified gossip records of the other nodes, and the liveness of those nodes."""
 
     live: Mapping[NodeId, str] = field(default_factory=dict[NodeId, str])
     endpoints: Mapping[str, tuple[Endpoint, ...]] = field(
         default_factory=dict[str, tuple[Endpoint, ...]]
     )
-    """By scope."""
+    """The endpoints of live nodes, by scope."""
     applied: Mapping[str, Mapping[NodeId, frozenset[bytes]]] = field(
         default_factory=dict[str, Mapping[NodeId, frozenset[bytes]]]
     )
-    """Scope -> attached node -> hashes of the draining tasks that it has taken out."""
+    """The hashes of the draining tasks that each attached node has acknowledged, by scope and node.
+    """
     suspects: frozenset[NodeId] = frozenset()
-    """Live nodes that may be dead."""
+    """The live nodes that are in the SUSPECT state."""
     lost: Mapping[NodeId, str] = field(default_factory=dict[NodeId, str])
-    """Dead nodes whose hosts live -> data-path address: the way there stays open."""
+    """The data path address of each dead node whose host still responds. Routes to it are kept."""
     stranded_endpoints: Mapping[str, tuple[Endpoint, ...]] = field(
         default_factory=dict[str, tuple[Endpoint, ...]]
     )
-    """Scope -> endpoints of lost nodes: reachable, but given new connections only where no other
-    endpoint of their service serves."""
+    """The endpoints of `lost` nodes, by scope.
+
+    They stay reachable, but get new connections only if their service has no other backend.
+    """
     malformed: int = 0
     unsigned: Mapping[NodeId, int] = field(default_factory=dict[NodeId, int])
-    """Owner -> its records that the managers have not allocated to it."""
+    """The number of records without a valid manager signature, by publishing node."""
     unresponsive: frozenset[NodeId] = frozenset()
-    """Live nodes that are suspected and do not answer this node's own probes."""
+    """The live nodes that are suspected and do not respond to this node's own probes."""
     restarting: frozenset[NodeId] = frozenset()
     """Nodes within the grace period of a planned daemon restart."""
 
 
 def merge_cached(
-    now: GossipView, remembered: GossipView, *, unknown_live: bool, silent_live: bool
+    current: GossipView, remembered: GossipView, *, unknown_live: bool, silent_live: bool
 ) -> GossipView:
-    """Return what is said now, completed from what is remembered.
+    """Return the current gossip view, with gaps filled from a cached view.
 
-    unknown_live: members that gossip has not heard of yet count as live, with what they had.
-    silent_live: live members that have said nothing in a scope still have what they had there.
+    Args:
+        current: The current view.
+        remembered: The cached view.
+        unknown_live: Whether cached members that gossip has not discovered yet count as live, with
+            their cached records.
+        silent_live: Whether live members without current records in a scope keep their cached ones.
     """
-    unknown = {n for n in remembered.live if n not in now.live and n not in now.dead}
+    unknown = {n for n in remembered.live if n not in current.live and n not in current.dead}
     if not unknown_live:
         unknown.clear()
-    silent = set(now.live if silent_live else ())
+    silent = set(current.live if silent_live else ())
     records: dict[str, tuple[RawRecord, ...]] = {}
-    for scope in sorted(now.records.keys() | remembered.records.keys()):
-        current = now.records.get(scope, ())
-        pending = {record.owner for record in current}
-        kept = (unknown | silent) - pending
+    for scope in sorted(current.records.keys() | remembered.records.keys()):
+        fresh = current.records.get(scope, ())
+        kept = (unknown | silent) - {record.owner for record in fresh}
         old = (r for r in remembered.records.get(scope, ()) if r.owner in kept)
-        records[scope] = (*current, *old)
-    live = {node: remembered.live[node] for node in sorted(unknown)} | now.live
-    return GossipView(live, now.dead, records, now.suspects)
+        records[scope] = (*fresh, *old)
+    live = {node: remembered.live[node] for node in sorted(unknown)} | current.live
+    return GossipView(live, current.dead, records, current.suspects)
 
 
 def restrict(view: GossipView, nodes: Collection[NodeId]) -> GossipView:
-    """Return the addresses and records of the given nodes only."""
+    """Return a view with only the addresses and records of the given nodes."""
     live = {node: address for node, address in view.live.items() if node in nodes}
     if not live:
         return GossipView()
@@ -135,33 +141,41 @@ def restrict(view: GossipView, nodes: Collection[NodeId]) -> GossipView:
     return GossipView(live, records=records)
 
 
-def with_absent(now: GossipView, before: GossipView, absent: Collection[NodeId]) -> GossipView:
-    """Return the current view, with the `absent` nodes still as they were in `before`."""
+def with_absent(current: GossipView, before: GossipView, absent: Collection[NodeId]) -> GossipView:
+    """Return the current view, with some dead nodes restored from the previous view.
+
+    Args:
+        current: The current view.
+        before: The previous view.
+        absent: The nodes whose addresses and records are carried over.
+    """
     kept = restrict(before, absent)
     if not kept.live:
-        return now
-    revived = replace(now, dead=now.dead.difference(kept.live))
+        return current
+    revived = replace(current, dead=current.dead.difference(kept.live))
     return merge_cached(revived, kept, unknown_live=True, silent_live=False)
 
 
 class RestartCache:
-    """What members said before their daemons were restarted, until the new ones speak.
+    """Caches the gossip records of nodes whose daemon restarted, until they publish again.
 
-    A new life in gossip hides the records of the one before, and its own come a moment later.
+    A new incarnation hides the records of the previous one, and its own arrive slightly later.
     """
 
     def __init__(self, silent_s_max: float) -> None:
-        """silent_s_max: after this, who has said nothing in a scope has nothing to say there."""
+        """Create a cache that keeps a restarted node's records for `silent_s_max` seconds."""
         self._silent_s_max = silent_s_max
         self._incarnations: Mapping[NodeId, int] = {}
         self._until: dict[NodeId, float] = {}
         self._records: dict[str, tuple[RawRecord, ...]] = {}
 
     def update(self, incarnations: Mapping[NodeId, int], before: GossipView, now: float) -> bool:
-        """Take which life each live member is in; return whether others are restarted than before.
+        """Cache the records of newly restarted nodes, and return whether there are any.
 
-        before: the last look's view, including nodes whose daemon is absent.
-        now: seconds, monotonic.
+        Args:
+            incarnations: The current incarnation number of each live member.
+            before: The previous view, including nodes whose daemon is absent.
+            now: Monotonic time in seconds.
         """
         new = {
             node
@@ -184,34 +198,52 @@ class RestartCache:
 
     @property
     def cached_view(self) -> GossipView:
-        """What stands in for what is yet to come."""
+        """A view of the cached records that substitute for those not yet republished."""
         return GossipView(records=self._records)
 
     def complete(self, current: GossipView) -> GossipView:
-        """Return what is said now, completed; who speaks in a scope needs no stand-in any more."""
+        """Return `current` with the cached records added, evicting those that were republished."""
         if not self._records:
             return current
         for scope, records in self._records.items():
-            pending = {record.owner for record in current.records.get(scope, ())}
-            self._records[scope] = tuple(it for it in records if it.owner not in pending)
+            republished = {record.owner for record in current.records.get(scope, ())}
+            self._records[scope] = tuple(it for it in records if it.owner not in republished)
         return merge_cached(current, self.cached_view, unknown_live=False, silent_live=True)
 
 
 def is_cache_confirmed(
-    now: GossipView, remembered: GossipView, scopes: Collection[str], own: NodeId
+    current: GossipView, remembered: GossipView, scopes: Collection[str], own: NodeId
 ) -> bool:
-    """Return whether all others of whom there are memories speak again, or are known not to."""
+    """Return whether every other node with cached records has published again or is dead.
+
+    Args:
+        current: The current view.
+        remembered: The cached view.
+        scopes: The scopes to check.
+        own: This node's ID.
+    """
     for scope in scopes:
         owed = {record.owner for record in remembered.records.get(scope, ())}
-        if owed - now.dead - {own} - {record.owner for record in now.records.get(scope, ())}:
+        if (
+            owed
+            - current.dead
+            - {own}
+            - {record.owner for record in current.records.get(scope, ())}
+        ):
             return False
     return True
 
 
 def with_lost(
-    now: DecodedRecords, lost: Mapping[NodeId, str], before: DecodedRecords
+    current: DecodedRecords, lost: Mapping[NodeId, str], before: DecodedRecords
 ) -> DecodedRecords:
-    """Return what is said now, completed by what lost nodes said before they were dead."""
+    """Return the current records, plus the last known endpoints of dead nodes.
+
+    Args:
+        current: The current records.
+        lost: The data path address of each dead node to include.
+        before: The previous result, which supplies those nodes' endpoints.
+    """
     scopes = sorted(before.endpoints.keys() | before.stranded_endpoints.keys())
     stranded_endpoints = {
         scope: tuple(
@@ -225,11 +257,11 @@ def with_lost(
         for scope in scopes
     }
     occupied = {scope: endpoints for scope, endpoints in stranded_endpoints.items() if endpoints}
-    return replace(now, lost=lost, stranded_endpoints=occupied)
+    return replace(current, lost=lost, stranded_endpoints=occupied)
 
 
 def only_lost(reading: DecodedRecords, lost: Mapping[NodeId, str]) -> DecodedRecords:
-    """Return the reading without the last words of other nodes than `lost`."""
+    """Return the records without the stranded endpoints of nodes that are not in `lost`."""
     stranded_endpoints = {
         scope: tuple(endpoint for endpoint in endpoints if endpoint.owner in lost)
         for scope, endpoints in reading.stranded_endpoints.items()
@@ -239,22 +271,22 @@ def only_lost(reading: DecodedRecords, lost: Mapping[NodeId, str]) -> DecodedRec
 
 @dataclass(frozen=True, slots=True)
 class AppliedTasks:
-    """A decoded `applied` record."""
+    """A node's drain acknowledgment: hashes of the tasks that it no longer connects to."""
 
     hashes: frozenset[bytes]
 
 
 class RejectReason(Enum):
-    """Why a record counts for nothing."""
+    """The reason that a gossip record is ignored."""
 
     MALFORMED = auto()
     UNSIGNED = auto()
-    """The managers have not allocated this to its owner."""
+    """The managers did not allocate this endpoint to the node that published it."""
 
 
 @dataclass(frozen=True, slots=True)
 class PendingRecord:
-    """A record of another node that is yet to be read."""
+    """Another node's gossip record that still has to be decoded and verified."""
 
     scope: str
     record: RawRecord
@@ -262,7 +294,7 @@ class PendingRecord:
 
 @dataclass(frozen=True, slots=True)
 class _Read:
-    """What one value was found to be."""
+    """The cached result of decoding one record value."""
 
     value: bytes
     meaning: EndpointRecord | AppliedTasks | RejectReason
@@ -271,19 +303,20 @@ class _Read:
 
 
 class RecordReader:
-    """Reads the other nodes' records; each value is decoded, and each token verified, once.
+    """Decodes and verifies other nodes' gossip records, and caches the results.
 
-    Verifying takes long enough (0.25 ms) that the caller may want to let others run in between.
+    Verifying a signature takes about 0.25 ms, so callers should yield to the event loop between
+    batches.
     """
 
     def __init__(self, own: NodeId, verifier: Verifier) -> None:
         self._own = own
         self.verifier = verifier
         self._read: dict[tuple[str, NodeId, str], _Read] = {}
-        """By scope, owner and key; no more than gossip holds."""
+        """Keyed by scope, owner and key. Bounded by the records that gossip holds."""
 
     def unread(self, gossip_view: GossipView, scopes: Collection[str]) -> list[PendingRecord]:
-        """Return what `examine` has not seen, by turns: who says much makes nobody else wait."""
+        """Return the records that need verification, interleaved by node for fairness."""
         turns: list[tuple[int, PendingRecord]] = []
         counts: Counter[NodeId] = Counter()
         for scope in sorted(scopes):
@@ -296,7 +329,7 @@ class RecordReader:
         return [pending for _, pending in turns]
 
     def examine(self, pending: PendingRecord) -> None:
-        """Find out what a record means."""
+        """Decode and verify one record, and cache the result."""
         raw = pending.record
         key_path = (pending.scope, raw.owner, raw.key)
         try:
@@ -309,9 +342,9 @@ class RecordReader:
             self._read[key_path] = _Read(raw.value, RejectReason.MALFORMED)
 
     def reading(self, gossip_view: GossipView, scopes: Collection[str]) -> DecodedRecords:
-        """Return what the other nodes say in `scopes`, as far as it is read.
+        """Return the other nodes' verified records in `scopes`, and evict obsolete cache entries.
 
-        Until a new value is read, the one before it stands in.
+        A record keeps its previous value until `examine` has processed the new one.
         """
         endpoints: dict[str, tuple[Endpoint, ...]] = {}
         applied: dict[str, Mapping[NodeId, frozenset[bytes]]] = {}

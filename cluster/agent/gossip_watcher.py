@@ -1,11 +1,10 @@
-"""Listens to gossip, and keeps the records that the managers have signed.
+"""Watches gossip, and maintains the verified endpoint records of the other nodes.
 
-Driven by gossip, by `listen` (where) and by `trust` (whom). Proofs are checked a few at a time, so
-that the daemon goes on meanwhile.
+Signatures are verified in small batches, so that the event loop stays responsive.
 
-Invariants: a look counts as a whole; until it is done, what was heard before it counts, and of a
-scope that is new nothing is known (`is_ready`). After a start, what is remembered of an owner
-stands in until all that it has said is known.
+Invariants: a refresh takes effect atomically. Until it completes, the previous result applies, and
+a new scope has no data (`is_ready`). After a daemon start, a node's cached records are used until
+its current ones have arrived completely.
 """
 
 from __future__ import annotations
@@ -41,26 +40,28 @@ from gossip.messages import MemberState
 logger = logging.getLogger(__name__)
 
 COALESCE_S = 0.005
-"""What comes through gossip within this time shares one look."""
+"""Gossip changes within this time share one refresh."""
 VERIFY_BATCH_SIZE = 20
-"""Records that are verified before others may run: 5 ms."""
+"""Records verified before yielding to the event loop, about 5 ms of work."""
 VERIFIED_PER_REFRESH_MAX = 2000
-"""Records that one look verifies: 0.5 s; the rest is the next look's."""
+"""Maximum records verified per refresh, about 0.5 s of work. The rest wait for the next one."""
 WARNING_INTERVAL_S = 600.0
-"""A node that publishes what is not its own is named no more often."""
+"""Minimum interval between warnings about one node's unsigned records."""
 RECALL_UNKNOWN_S = 30.0
-"""After a start: how long members that gossip has not found yet count as live."""
+"""Time after a daemon start for which cached members count as live until gossip discovers them."""
 RECALL_SILENT_S = 3.0
-"""After a start, ours or theirs: how long records of live members may still be on their way."""
+"""Time after a local or remote daemon start for which live members' records may be in transit."""
 JOIN_S = 0.7
-"""After it began to listen to a scope, a node has heard what the others say there: gossip compares
-notes within a probe's interval. Who has said nothing by then has nothing to say."""
+"""Time after attaching to a scope by which the other nodes' records have arrived.
+
+Gossip exchanges digests within one probe interval, so a node that is still silent has no records.
+"""
 RECALL_FIRST_S = 2.0
-"""After a start: how long the others may take to be heard at all."""
+"""Maximum wait after a daemon start for the first records from other nodes."""
 
 
 class GossipWatcher:
-    """Hears and reads."""
+    """Keeps a verified view of the other nodes' endpoint records and liveness up to date."""
 
     def __init__(
         self,
@@ -71,57 +72,61 @@ class GossipWatcher:
         probe_host: HostProbe,
         on_refresh: Callable[[], None],
     ) -> None:
-        """Get ready; nothing happens before `run`.
+        """Create the watcher. It reads nothing before `run`.
 
-        remembered: what gossip said before this start. host_answers: see `hosts`. on_heard:
-        called after every look.
+        Args:
+            node: This node's ID.
+            gossip: This node's gossip peer.
+            remembered: The view that the previous daemon saved.
+            probe_host: Checks whether the host of a dead member still responds.
+            on_refresh: Called after every refresh.
         """
         self._node = node
         self._gossip = gossip
         self._remembered = remembered
         self._on_refresh = on_refresh
         self._reader = RecordReader(node, Verifier(ClusterId(""), ()))
-        """Believes nobody until it is told whom to believe."""
+        """Rejects all endpoint records until `trust` supplies the managers' keys."""
         self._scopes: frozenset[str] = frozenset()
         self._read_scopes: frozenset[str] = frozenset()
-        """Scopes of the last look."""
+        """The scopes that the last refresh covered."""
         self._joined_at: dict[str, float] = {}
-        """Since when each scope has been listened to."""
+        """Monotonic time at which each scope was attached."""
         self._synced_at: dict[str, float] = {}
-        """When another node's records were first read in a scope."""
+        """Monotonic time at which another node's records were first read, by scope."""
         self._due = asyncio.Event()
-        """Another look is."""
+        """Set when a refresh is needed."""
         self._restarts = RestartCache(RECALL_SILENT_S)
         self._hosts = DeadHosts(probe_host, self._request_refresh)
         self._started_at = 0.0
         self._restart_deadlines: dict[NodeId, float] = {}
-        """When each planned restart expires, even if no manager is left to say so."""
+        """Monotonic expiry time of each planned restart, which applies even without managers."""
         self._warned_at: dict[NodeId, float] = {}
         self.gossip_view = remembered
-        """What gossip said last, with what is remembered."""
+        """The latest gossip view, with gaps filled from the caches."""
         self.last_known = remembered
         """The same, plus the dead members whose hosts respond. Their tasks still have connections,
         which a gap in their records would reset when their daemon returns or this one restarts."""
         self.reading = DecodedRecords()
         """`gossip_view`, decoded and verified."""
         self._with_dead = DecodedRecords()
-        """The same with the last words of all dead members, be their hosts gone or not."""
+        """The same, plus the last endpoints of all dead members, even if their hosts are down."""
         self.is_up_to_date = False
-        """The others have been heard since the start, or waited for: what is remembered is at least
-        as old as what the kernel holds."""
+        """Whether the other nodes' records have arrived or timed out since the daemon started.
+        From then on, the view is at least as recent as the kernel's configuration."""
 
     @property
     def is_ready(self) -> bool:
-        """Whether all scopes have been looked at."""
+        """Whether the last refresh covered all attached scopes."""
         return self._scopes <= self._read_scopes
 
     @property
     def _is_alone(self) -> bool:
-        """Whether no other member lives."""
+        """Whether no other member is live."""
         return not self.gossip_view.live.keys() - {self._node}
 
     def trust(self, info: ClusterInfo) -> None:
-        """Believe the managers of this cluster, including their list of planned restarts."""
+        """Update the manager keys that verify records, and the list of planned daemon restarts."""
         self._note_restarts(info.restarting_nodes)
         verifier = Verifier(info.cluster, info.allocation_keys)
         if verifier != self._reader.verifier:
@@ -129,7 +134,7 @@ class GossipWatcher:
             self._due.set()
 
     def listen(self, scopes: frozenset[str]) -> None:
-        """Listen to these scopes, which gossip is attached to."""
+        """Set the gossip scopes to read. The gossip peer must already be attached to them."""
         loop = asyncio.get_running_loop()
         if scopes - self._scopes:
             self._due.set()
@@ -139,13 +144,14 @@ class GossipWatcher:
         self._synced_at = {scope: at for scope, at in self._synced_at.items() if scope in scopes}
 
     def has_synced_since(self, moment: float) -> bool:
-        """Return whether somebody was first heard in a scope after a moment of the loop's clock."""
+        """Return whether any scope got its first remote records after monotonic time `moment`."""
         return any(at > moment for at in self._synced_at.values())
 
     def is_synced(self, scope: str, before: float) -> bool:
-        """Return whether what the others say in a scope was known at a moment of the loop's clock.
+        """Return whether a scope's remote records had arrived by monotonic time `before`.
 
-        Else a task would look names up that are there, and find nothing.
+        A task that starts earlier could fail to resolve existing names. The result is also true if
+        there are no other nodes, or once `JOIN_S` has passed.
         """
         now = asyncio.get_running_loop().time()
         if self._is_alone:
@@ -154,7 +160,7 @@ class GossipWatcher:
         return is_late or self._synced_at.get(scope, math.inf) <= before
 
     async def run(self) -> None:
-        """Listen until cancelled."""
+        """Refresh the view on every gossip change, until canceled."""
         self._started_at = asyncio.get_running_loop().time()
         with self._gossip.watch() as self._due:
             async with TaskGroup() as group:
@@ -178,7 +184,7 @@ class GossipWatcher:
         self._due.set()
 
     async def _expire_cache(self) -> None:
-        """Look again when what is remembered no longer counts."""
+        """Trigger a refresh at each time that a part of the saved view expires."""
         passed_s = 0.0
         for at_s in (RECALL_FIRST_S, RECALL_SILENT_S, RECALL_UNKNOWN_S):
             await asyncio.sleep(at_s - passed_s)
@@ -186,7 +192,7 @@ class GossipWatcher:
             self._due.set()
 
     async def _refresh(self) -> None:
-        """Take in what gossip says now."""
+        """Read the current gossip state, verify new records, and publish the result."""
         now = asyncio.get_running_loop().time()
         scopes, reader = self._scopes, self._reader
         is_recent = now - self._started_at < RECALL_SILENT_S
@@ -219,7 +225,7 @@ class GossipWatcher:
                 reader.examine(pending)
             await asyncio.sleep(0)
         if reader is not self._reader:
-            return  # whom to believe has changed meanwhile: another look is due
+            return  # the trusted keys changed, which triggered another refresh
         if len(unread) > VERIFIED_PER_REFRESH_MAX:
             self._due.set()
         reading = reader.reading(self.gossip_view, scopes)
@@ -238,7 +244,7 @@ class GossipWatcher:
         self._on_refresh()
 
     def _warn(self, now: float) -> None:
-        """Name those who publish what the managers have not allocated to them, now and then."""
+        """Log a rate-limited warning for each node that publishes unsigned records."""
         self._warned_at = {
             n: at for n, at in self._warned_at.items() if now - at < WARNING_INTERVAL_S
         }
@@ -246,14 +252,17 @@ class GossipWatcher:
             if owner not in self._warned_at:
                 self._warned_at[owner] = now
                 logger.warning(
-                    "ignoring records that the managers have not allocated: owner=%s records=%d",
+                    (
+                        "ignoring endpoint records without a valid manager signature: owner=%s "
+                        "records=%d"
+                    ),
                     owner,
                     count,
                 )
 
 
 def _incarnations(gossip: Gossip) -> dict[NodeId, int]:
-    """Return which life each live member is in."""
+    """Return the incarnation number of each live member."""
     return {
         NodeId(m.node_id): m.incarnation for m in gossip.members() if m.state <= MemberState.SUSPECT
     }
@@ -268,9 +277,10 @@ def _dead(gossip: Gossip) -> dict[NodeId, DeadMember]:
 
 
 def _gossip_view(gossip: Gossip, scopes: frozenset[str], cached: GossipView) -> GossipView:
-    """Return what gossip says; of an owner with stand-ins nothing until all before it is known.
+    """Return the current gossip view, omitting incomplete record sets of nodes that are cached.
 
-    After a start the newest records come first: half of what an owner has would cut off the rest.
+    After a start, the newest records arrive first. A partial set would replace the cached one and
+    remove the remaining endpoints.
     """
     members = gossip.members()
     is_live = {member.node_id: member.state <= MemberState.SUSPECT for member in members}
@@ -291,9 +301,9 @@ def _gossip_view(gossip: Gossip, scopes: frozenset[str], cached: GossipView) -> 
 
 
 def _partial(gossip: Gossip, cached: GossipView) -> frozenset[tuple[str, str]]:
-    """Return the scopes and owners of stand-ins whose logs are known in part."""
+    """Return the cached (scope, owner) pairs whose current records have only partly arrived."""
     if not cached.records:
-        return frozenset()  # as nearly always: a view of all logs takes long
+        return frozenset()  # the usual case; listing all logs is slow
     known = {(log.scope, log.owner): log.version for log in gossip.logs()}
     remembered = {(s, str(r.owner)) for s, found in cached.records.items() for r in found}
     return frozenset(

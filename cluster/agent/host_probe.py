@@ -1,15 +1,13 @@
-"""Finds out which dead members' machines still answer: only their daemon is gone.
+"""Probes the hosts of dead gossip members, to distinguish a stopped daemon from a failed host.
 
-Gossip declares daemons dead. Where only the daemon is gone, its node's tasks and forwarding go on
-in the kernel, so the way there must stay open; where the machine is gone, connections to it must
-end. A machine that lives answers at the port where gossip was, if only by refusing.
+If only the daemon is down, the node's tasks and kernel forwarding keep working, so routes to it
+must be kept. If the host is down, connections to it must be reset. A running host responds on the
+gossip port, if only by refusing the connection.
 
-Driven by `take` with the members that are dead, and by `run`, which asks them again and again.
+If there are several other members and none of their hosts responds, this node has probably lost its
+own link. All hosts then count as up, so that traffic resumes as soon as the link does.
 
-Where no member lives and no host of several answers, this node has lost its own link: they all
-count as living, so that its traffic flows again as soon as the link does.
-
-Invariant: until a host has been asked, it counts as living: the way to it stays as it was.
+Invariant: a host counts as up until it has been probed.
 """
 
 from __future__ import annotations
@@ -26,40 +24,41 @@ from cluster.model.ids import NodeId
 logger = logging.getLogger(__name__)
 
 PROBE_INTERVAL_S = 5.0
-"""Between two questions to a dead member's host."""
+"""Interval between probes of a dead member's host."""
 PROBED_HOSTS_MAX = 64
-"""Hosts that are asked at one time; further ones count as gone."""
+"""Maximum number of hosts to probe. Any further hosts count as down."""
 
 HostProbe = Callable[[str, int], Coroutine[None, None, bool]]
-"""(address, port) -> whether the host answers there, be it with a refusal; never raises OSError."""
+"""Returns whether a host accepts or refuses a connection to (address, port). Never raises OSError.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class DeadMember:
-    """A member that gossip has declared dead."""
+    """The addresses of a node that gossip has declared dead."""
 
     address: str
     port: int
-    """Where it spoke gossip."""
+    """The gossip port at `address`."""
     data_address: str
-    """As it said last."""
+    """The data path address that the node last published."""
 
 
 class DeadHosts:
-    """The hosts of dead members."""
+    """Tracks which hosts of dead gossip members still respond."""
 
     def __init__(self, probe: HostProbe, on_change: Callable[[], None]) -> None:
-        """on_change: called when `living` has other nodes than before."""
+        """Create the tracker. `on_change` is called when a probe result changes."""
         self._probe = probe
         self._on_change = on_change
         self._dead: dict[NodeId, DeadMember] = {}
         self._gone: set[NodeId] = set()
-        """Those that did not answer when they were asked last."""
+        """The nodes whose host failed its last probe."""
         self._has_changes = asyncio.Event()
         self._is_alone = False
 
     def take(self, dead: Mapping[NodeId, DeadMember], *, is_alone: bool) -> None:
-        """Take who is dead now; is_alone: all other members are."""
+        """Set the members that are currently dead. `is_alone` means that all other members are."""
         self._is_alone = is_alone
         before, self._dead = self._dead, dict(sorted(dead.items())[:PROBED_HOSTS_MAX])
         self._gone &= self._dead.keys()
@@ -68,13 +67,13 @@ class DeadHosts:
 
     @property
     def living(self) -> dict[NodeId, str]:
-        """The dead members whose hosts live -> data-path address."""
+        """The data path address of each dead member whose host counts as up."""
         is_cut_off = self._is_alone and len(self._dead) > 1 and self._gone == self._dead.keys()
         gone = frozenset[NodeId]() if is_cut_off else self._gone
         return {n: m.data_address for n, m in self._dead.items() if n not in gone}
 
     async def run(self) -> None:
-        """Ask until cancelled."""
+        """Probe the hosts of dead members periodically, until canceled."""
         while True:
             await self._wait()
             probed = dict(self._dead)
@@ -85,7 +84,7 @@ class DeadHosts:
                 }
             gone = {node for node, probe in probes.items() if not probe.result()}
             for node in sorted(gone - self._gone):
-                logger.info("host of a dead member does not answer: node=%s", node)
+                logger.info("host of dead node is unreachable: node=%s", node)
             if gone != self._gone:
                 self._gone = gone & self._dead.keys()
                 self._on_change()

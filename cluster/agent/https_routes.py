@@ -1,4 +1,4 @@
-"""Plans what this node's edge serves: names on the web and the replicas behind them (pure)."""
+"""Plans the routes of this node's HTTPS proxy: hostnames and their backend replicas (pure)."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from dataplane.plan import Protocol, PublishedPort
 
 @dataclass(frozen=True, slots=True)
 class HttpsRoutes:
-    """All that a node's edge is to do."""
+    """The desired configuration of a node's HTTPS proxy."""
 
     ports: tuple[ProxyPort, ...] = ()
     transparency: TproxyConfig | None = None
-    """None: nothing is served."""
+    """The transparent proxy settings, or None if the proxy serves nothing."""
 
 
 def plan_https_routes(
@@ -45,9 +45,15 @@ def plan_https_routes(
     *,
     statuses: Mapping[NodeId, TrafficStatus] | None = None,
 ) -> HttpsRoutes:
-    """Return what the edge is to do; see `plan_proxy_ports`.
+    """Return the desired configuration of this node's HTTPS proxy.
 
-    plain: further ports. statuses: of every node; None if all are active.
+    Args:
+        info: The cluster info, which lists the HTTPS hostnames.
+        own: This node's entry in `info`.
+        endpoints: The endpoints of the ingress scope.
+        taken: The TCP ports that services publish.
+        plain: Additional ports to serve, from `plain_ports`.
+        statuses: The traffic status of every node, or None if all are active.
     """
     if not (info.https or info.web_proofs or plain):
         return HttpsRoutes()
@@ -101,7 +107,7 @@ def _advertised_ipv4(nodes: Iterable[NodeInfo]) -> list[IPv4Address]:
 
 
 def plain_ports(ports: Iterable[PublishedPort]) -> tuple[ProxyPort, ...]:
-    """Return published ports as the edge of a node without root answers on them."""
+    """Convert published ports to plain TCP or UDP proxy ports, as a rootless node needs."""
     return tuple(
         ProxyPort(
             port.port + (UDP if port.protocol is Protocol.UDP else 0),
@@ -125,11 +131,17 @@ def plan_proxy_ports(
     *,
     forward: ProxyRoute | None = None,
 ) -> tuple[ProxyPort, ...]:
-    """Return the ports that the edge answers on.
+    """Return the HTTPS port and the HTTP redirect port of the proxy, with their routes.
 
-    endpoints: those of the ingress scope. taken: TCP ports that are published otherwise.
-    balancers, proofs: see `ProxyPort`. What a route calls its credential is `credential_of`.
-    forward: replaces the routes that need a private key, on a node that does not terminate TLS.
+    Routes refer to their certificates by the names that `credential_of` returns.
+
+    Args:
+        https: The services with HTTPS hostnames. The first one to list a hostname gets it.
+        endpoints: The endpoints of the ingress scope.
+        taken: The TCP ports that services publish. The redirect port is omitted if it is one.
+        balancers: The networks of trusted load balancers (see `ProxyPort`).
+        proofs: The key authorizations for ACME HTTP-01 challenges.
+        forward: Replaces the routes that need a private key, if this node does not terminate TLS.
     """
     if not https and not proofs:
         return ()
@@ -161,17 +173,17 @@ def plan_proxy_ports(
 
 
 def credential_of(https: HttpsInfo) -> str:
-    """Return what stands for a service's secrets in routes; empty: its tasks speak TLS."""
+    """Return the name by which routes refer to a service's TLS secrets; empty for passthrough."""
     return " ".join(_secrets(https))
 
 
 def secrets_of(https: Iterable[HttpsInfo]) -> frozenset[FileId]:
-    """Return the secrets that a node needs to serve these services."""
+    """Return the IDs of the certificate and client CA secrets needed to serve these services."""
     return frozenset(secret for each in https for secret in _secrets(each))
 
 
 def secrets_named(ports: Iterable[ProxyPort]) -> frozenset[FileId]:
-    """Return the secrets that routes name."""
+    """Return the IDs of the secrets that the routes of these proxy ports refer to."""
     named = (route.credential.split() for port in ports for route in port.routes)
     return frozenset(FileId(secret) for names in named for secret in names)
 
@@ -179,11 +191,14 @@ def secrets_named(ports: Iterable[ProxyPort]) -> frozenset[FileId]:
 def credentials(
     ports: Iterable[ProxyPort], contents: Mapping[FileId, FileContent]
 ) -> dict[str, Credential]:
-    """Return the credentials that routes name; a secret has key and certificates in one."""
+    """Return the TLS credentials that the routes refer to, by credential name.
+
+    One secret holds both the private key and the certificate chain.
+    """
     found: dict[str, Credential] = {}
     for name in {route.credential for port in ports for route in port.routes} - {""}:
         pair, *client_ca = (contents[FileId(secret)].data for secret in name.split())
-        if all(client_ca):  # an empty CA would admit everyone; no credential admits no one
+        if all(client_ca):  # an empty CA would admit every client, so fail closed
             found[name] = Credential(pair, pair, *client_ca)
     return found
 

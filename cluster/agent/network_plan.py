@@ -1,4 +1,4 @@
-"""Plans one overlay network of a node: remote endpoints, virtual IPs and names (pure)."""
+"""Plans one overlay network of a node: remote endpoints, VIPs and DNS names (pure)."""
 
 from __future__ import annotations
 
@@ -35,9 +35,13 @@ def plan_network(
     stranded: Iterable[Endpoint],
     tunnels: Mapping[NodeId, Address],
 ) -> Network:
-    """Return the plan of an allocated network.
+    """Return the desired data plane state of one overlay network on this node.
 
-    stranded: its endpoints on lost nodes. tunnels: where it sends to, for each other node.
+    Args:
+        network: The network, which must have its subnet and VNI allocated.
+        resolved: The network's endpoints after conflict resolution.
+        stranded: Its endpoints on nodes whose daemon is dead but whose host responds.
+        tunnels: The VXLAN destination address of each other node.
     """
     subnet, gateway = IPv4Network(network.subnet), IPv4Address(network.gateway)
     endpoints = {a: e for a, e in resolved.at.items() if a in subnet and a != gateway}
@@ -75,7 +79,8 @@ def _services(
     serving: Mapping[Address, EndpointRecord],
     subnet: IPv4Network,
 ) -> tuple[VirtualService, ...]:
-    # A service whose last endpoint drains is kept: its clients are refused, not left waiting.
+    # Keep the VIP while its last endpoint drains, so that clients are refused instead of timing
+    # out.
     vips = {vip for r in records if (vip := resolved.vip_of(r)) is not None and vip in subnet}
     vips |= {it.vip for it in resolved.reserved if it.vip is not None and it.vip in subnet}
     backends: dict[Address, list[Address]] = {vip: [] for vip in sorted(vips)}
@@ -87,10 +92,10 @@ def _services(
 
 
 def _names(resolved: ResolvedEndpoints, endpoints: Mapping[Address, Endpoint]) -> dict[str, Name]:
-    """Return what each name stands for: endpoints that serve; where none does, all there are.
+    """Return the addresses of each DNS name: its serving endpoints, or all if none is serving.
 
-    A name that exists is refused a connection rather than unknown: clients retry that. Names of
-    services and their tasks replace those of standalone containers, which any worker can choose.
+    Clients retry a refused connection more readily than a failed lookup. Names of services and
+    their tasks override those of standalone containers, which any worker can choose.
     """
     names: dict[str, Name] = {}
     avoided = {address for address, endpoint in endpoints.items() if endpoint.is_avoided}

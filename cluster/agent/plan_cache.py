@@ -1,4 +1,4 @@
-"""Memoizes pure functions from one plan to the next (pure, but for its memory)."""
+"""Memoizes pure functions from one data plane plan to the next."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import TypeVar, TypeVarTuple, cast
 _Arguments = TypeVarTuple("_Arguments")
 _Result = TypeVar("_Result")
 _Calls = dict[tuple[str, object], tuple[object, object]]
-"""Key and function -> arguments and result."""
+"""Maps (key, function) to (arguments, result)."""
 
 
 class PlanCache:
-    """Holds the calls of two rounds at most. Nobody may change their arguments or results.
+    """Caches function results for two planning rounds. Arguments and results must not be mutated.
 
-    Not `functools.lru_cache`: hashing thousands of records costs a good part of planning them,
-    while comparing stops at identical objects.
+    `functools.lru_cache` is unsuitable: hashing thousands of records is a large part of the cost of
+    planning them, whereas comparison stops early at identical objects.
     """
 
     def __init__(self) -> None:
@@ -23,13 +23,19 @@ class PlanCache:
         self._current: _Calls = {}
 
     def next_round(self) -> None:
-        """Forget the calls that the last round did not repeat."""
+        """Start a new planning round, evicting the results that the last round did not use."""
         self._previous, self._current = self._current, {}
 
     def call(
         self, key: str, function: Callable[[*_Arguments], _Result], *arguments: *_Arguments
     ) -> _Result:
-        """Return `function(*arguments)`: the last round's under `key`, if its arguments equal."""
+        """Return `function(*arguments)`, reusing the last round's result for equal arguments.
+
+        Args:
+            key: Distinguishes calls of the same function within a round.
+            function: A pure function.
+            *arguments: Its arguments.
+        """
         known = self._previous.pop((key, function), None)
         result = known[1] if known is not None and known[0] == arguments else function(*arguments)
         self._current[key, function] = (arguments, result)

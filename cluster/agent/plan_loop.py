@@ -1,14 +1,13 @@
-"""Applies a new plan to the data plane, and publishes to gossip, whenever something changes.
+"""Reconciles the node's data plane and its gossip records with the desired state.
 
-Driven by `update`, with everything that this node is told and runs, and by gossip. What this node
-says is brought up to date at once; the plan is computed anew and applied by one loop, so that a
-burst of changes becomes one application.
+Changes come from `update` and from gossip. This node's records are published immediately. The plan
+is recomputed and applied by one loop, so a burst of changes is applied once.
 
-What the driver could not do for one sandbox is that task's trouble alone: it is tried again, ever
-more seldom, and the rest of the plan is in effect.
+A driver failure in one sandbox affects only that task. It is retried with exponential backoff, and
+the rest of the plan takes effect.
 
-Invariants: nothing is applied before `update` was called with an assignment and cluster facts; an
-`applied` record names only what an applied plan avoids (but in a broken sandbox).
+Invariants: nothing is applied before the first `update`. An `applied` record acknowledges only
+drains that an applied plan implements, except within a broken sandbox.
 """
 
 from __future__ import annotations
@@ -47,13 +46,18 @@ logger = logging.getLogger(__name__)
 
 RETRY_AFTER_S = 0.5
 SANDBOX_ATTEMPTS_MAX = 3
-"""After so many failures in a row a sandbox will not be made: what passes by itself (a VNI that the
-kernel has not given back yet) has done so by then, 1.5 s after the first."""
+"""Consecutive failures after which a sandbox's task fails.
+
+The attempts span 1.5 s, enough for transient errors such as a VNI that the kernel has not released.
+"""
 REAPPLY_AFTER_S = 30.0
-"""An unchanged plan is applied again after this: heals what failed half-way, like a resolver."""
+"""Interval for reapplying an unchanged plan, which repairs partial failures such as a DNS listener.
+"""
 COOLDOWN_S_MAX = 0.2
-"""The next plan waits as long as the last one took to apply, this at most: where many tasks start,
-plans hold more of them, and the kernel makes as many networks with half of the work."""
+"""Upper bound of the pause after applying a plan, which otherwise equals the time that it took.
+
+When many tasks start, the pause batches them into fewer plans and reduces the kernel's work.
+"""
 _DOUBLINGS_MAX = 10
 _TIMER_SLACK_S = 0.01
 """Timers can fire early by the resolution of the clock."""
@@ -61,10 +65,16 @@ _WAITING = "waiting for the network"
 
 
 class ApplyNames(Protocol):
-    """Makes the DNS server answer from a plan; raises DriverError or OSError to be called again."""
+    """A callback that loads a plan's DNS names into the node's DNS server."""
 
     async def __call__(self, plan: NodePlan, *, is_early: bool) -> None:
-        """is_early: it is what a restarted daemon remembers, no newer than what is answered."""
+        """Load the plan's DNS names. A DriverError or OSError causes a retry.
+
+        Args:
+            plan: The plan to take the names from.
+            is_early: Whether the plan is based on the previous daemon's saved state, and so is no
+                newer than the data of a DNS server that is already running.
+        """
 
 
 ApplyRoutes = Callable[[HttpsRoutes], Awaitable[None]]
@@ -72,67 +82,71 @@ ApplyRoutes = Callable[[HttpsRoutes], Awaitable[None]]
 
 @dataclass(frozen=True, slots=True)
 class LocalState:
-    """What this node is told, and what it runs."""
+    """The node's assignment, cluster info and task state, from which its data plane is planned."""
 
     assignment: Assignment
     info: ClusterInfo
     sandboxes: frozenset[TaskId] = frozenset()
     phases: Mapping[TaskId, Phase] = field(default_factory=dict[TaskId, Phase])
     files: frozenset[FileId] = frozenset()
-    """The secrets and configs that are here."""
+    """The IDs of the secrets and configs that this node holds in memory."""
     is_leaving: bool = False
-    """Nothing is to be left of the data plane once no task needs a sandbox."""
+    """Whether to remove the whole data plane once no task needs a sandbox."""
 
 
 @dataclass(frozen=True, slots=True)
 class PlanStats:
-    """Counts since the start, and how things stand."""
+    """Counters and current state of data plane reconciliation."""
 
     plans: int
-    """Times that a plan was applied."""
+    """The number of plans applied."""
     failures: int
-    """Times that the node could not be made as planned, or a part of the plan was left out."""
+    """The number of plans that failed entirely or in part."""
     broken: int
-    """Sandboxes that are not as planned now."""
+    """The number of sandboxes that currently differ from the plan."""
     last_apply_ms: float
     records: int
-    """Published now."""
+    """The number of gossip records that this node currently publishes."""
     refused: int
-    """Times that gossip would not take something."""
+    """The number of records and scopes that the gossip peer rejected."""
     malformed: int
-    """Records of other nodes that cannot be read, in the last look."""
+    """The number of other nodes' records that could not be decoded in the last refresh."""
     unsigned: int
-    """Records of other nodes that the managers have not allocated to them, in the last look."""
+    """The number of other nodes' records without a valid manager signature in the last refresh."""
     conflicts: int
-    """Addresses, names, virtual IPs and ports that several records claim, in the last plan."""
+    """The number of addresses, names, VIPs and ports that several records claim in the last plan.
+    """
     live_nodes: int
-    """Other nodes."""
+    """The number of live nodes other than this one."""
 
 
 @dataclass(frozen=True, slots=True)
 class _DesiredState:
-    """A plan, and what it means for tasks."""
+    """A plan, with the drains that it implements and the HTTPS proxy's routes."""
 
     plan: NodePlan
     draining: frozenset[tuple[str, TaskId]]
-    """Scope and task of what it gives no new connections."""
+    """The (scope, task) pairs to which the plan sends no new connections."""
     https_routes: HttpsRoutes | None = HttpsRoutes()
-    """None: not all secrets for them are here; those that the edge has are no older."""
+    """None if some of their secrets are missing, in which case the proxy keeps its current routes.
+    """
     is_early: bool = False
-    """The others have not been heard since the start: what the kernel holds is no older."""
+    """Whether gossip has not synchronized since the start, so the kernel's state is at least as
+    new.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class _Broken:
-    """A sandbox that is not as planned."""
+    """A sandbox that the driver failed to configure."""
 
     reason: str
     attempts: int
-    """Applications in a row that have failed it."""
+    """The number of consecutive failures."""
 
 
 class PlanLoop:
-    """Plans, applies and publishes."""
+    """Computes and applies the node's data plane plan, and publishes its endpoints in gossip."""
 
     def __init__(
         self,
@@ -149,20 +163,20 @@ class PlanLoop:
         edge_ports: AbstractSet[Port],
         on_yield: Callable[[], None],
     ) -> None:
-        """Wire up; nothing happens before `run`.
+        """Create the loop. It applies nothing before `run`.
 
         Args:
-            node: this node.
-            driver: its data plane.
-            gossip: its gossip peer.
-            apply_names: makes the DNS server answer from a plan.
-            apply_edges: makes the edge do this; raises OSError to be called again.
-            host_answers: whether the host of a dead member lives.
-            has_predecessor: a daemon before this one may have left a plan in the kernel.
-            edge_ports: those that its edge listens on.
-            on_yield: called when other published ports than before are left to programs.
-            on_change: called when a plan was applied, could not be, or others said something.
-            remembered: what gossip said before this start.
+            node: This node's ID.
+            driver: Applies plans to the data plane.
+            gossip: This node's gossip peer.
+            apply_names: Loads a plan's names into the DNS server.
+            apply_routes: Configures the HTTPS proxy. An OSError causes a retry.
+            on_change: Called after each attempt to apply a plan, and after gossip changes.
+            remembered: The gossip view that the previous daemon saved.
+            probe_host: Checks whether the host of a dead member still responds.
+            has_predecessor: Whether a previous daemon may have left its plan in the kernel.
+            edge_ports: The ports on which the previous daemon's HTTPS proxy listens.
+            on_yield: Called when the set of published ports that host programs occupy changes.
         """
         self._node = node
         self._driver = driver
@@ -182,17 +196,17 @@ class PlanLoop:
         self._changed = asyncio.Event()
         self._taken = HostPortMonitor(self._list_host_ports, self._changed.set)
         self._proxy_ports = edge_ports
-        """That this node's edge has: they are no other program's."""
+        """The HTTPS proxy's own ports, which do not count as conflicts."""
         self._skipped_ports: frozenset[Port] = frozenset()
         self._on_yield = on_yield
         self._local: LocalState | None = None
         self._applied: _DesiredState | None = None
         self._named: _DesiredState | None = None
-        """An early plan whose names are answered, and nothing else of it is in effect."""
+        """An early plan of which only the DNS names were applied."""
         self._sandboxes: frozenset[str] = frozenset()
         self._applied_at = 0.0
         self._planned_at = 0.0
-        """What was heard by then is in effect."""
+        """Gossip records received before this monotonic time are in the applied plan."""
         self._last_apply_ms = 0.0
         self._plans = 0
         self._cache = PlanCache()
@@ -200,10 +214,10 @@ class PlanLoop:
         self._conflicts = 0
         self._failures = 0
         self._error = ""
-        """Why the last plan could not be applied; empty: it was."""
+        """The error from the last attempt to apply a plan, or empty after a success."""
         self._broken: dict[str, _Broken] = {}
         self._incomplete = 0
-        """How many applications in a row have left something out."""
+        """The number of consecutive plans that were applied only in part."""
 
     @property
     def gossip_view(self) -> GossipView:
@@ -217,20 +231,20 @@ class PlanLoop:
 
     @property
     def plan(self) -> NodePlan | None:
-        """The plan that was applied last; None: none yet."""
+        """The most recently applied plan, or None if there is none yet."""
         return None if self._applied is None else self._applied.plan
 
     @property
     def has_published(self) -> bool:
-        """Whether what this node has to say is with gossip."""
+        """Whether this node's records have been passed to the gossip peer."""
         return bool(self._publisher.published.scopes)
 
     def sandbox(self, task: TaskId) -> Path | None:
-        """Return where a task's sandbox is; None: it is not there."""
+        """Return the path of a task's network namespace, or None if it is not ready."""
         return self._driver.sandbox_path(task) if task in self._sandboxes else None
 
     def has_names(self, task: Task) -> bool:
-        """Return whether what the others say in a task's networks is in the last plan."""
+        """Return whether a task can already resolve and reach the peers on its networks."""
         if self._stack_start.is_delayed(task.id, asyncio.get_running_loop().time()):
             return False
         return all(
@@ -246,32 +260,32 @@ class PlanLoop:
         return any(network is not None and network.spec.is_encrypted for network in attached)
 
     def _is_key_known(self) -> bool:
-        """Return whether the managers have told everybody the key of this node's tunnels."""
+        """Return whether the managers have distributed this node's current WireGuard public key."""
         nodes = () if self._local is None else self._local.info.nodes
         registered = next((node.tunnel_key for node in nodes if node.id == self._node), b"")
         return bool(registered) and registered == self._driver.tunnel_key
 
     def last_error(self, task: TaskId) -> str:
-        """Return why a task waits for its sandbox, as far as that is an error; else nothing."""
+        """Return the error that is delaying a task's sandbox, or an empty string."""
         broken = self._broken.get(task)
         return self._error if broken is None else f"{_WAITING}: {broken.reason}"
 
     def fatal_error(self, task: TaskId) -> str:
-        """Return why a task will not get its sandbox; empty: it may yet."""
+        """Return the error if a task's network setup has failed permanently, or an empty string."""
         broken = self._broken.get(task)
         if broken is None or broken.attempts < SANDBOX_ATTEMPTS_MAX:
             return ""
-        return f"the network cannot be made: {broken.reason}"
+        return f"failed to set up the task's network: {broken.reason}"
 
     def port_conflict(self, task: Task) -> str:
-        """Return why a task cannot have its host-mode ports; empty: it can."""
+        """Return an error if one of a task's host-mode ports is in use, or an empty string."""
         for port in task.host_ports or ():
             if (port.protocol, port.published_port) in self._taken.ports:
                 return f"port {port.published_port}/{port.protocol} is already in use"
         return ""
 
     def update(self, local: LocalState) -> None:
-        """Take what this node is told and runs: publish it at once, and plan soon."""
+        """Set the node's local state, publish its endpoints, and schedule a new plan."""
         self._local = local
         loop = asyncio.get_running_loop()
         for ends_at in self._stack_start.update(local.assignment, loop.time()):
@@ -281,17 +295,19 @@ class PlanLoop:
         self._changed.set()
 
     async def open_ports(self, task: TaskId) -> AbstractSet[tuple[str, int]] | None:
-        """Return the ports (protocol, number) that are open in a task's sandbox.
-
-        None: nobody can tell.
-        """
+        """Return the (protocol, port) pairs that a task listens on, or None if that is unknown."""
         try:
             return await asyncio.to_thread(self._driver.open_ports, task)
         except OSError:
-            return None  # the sandbox is gone, and soon the task; or no kernel module for that
+            return None  # the sandbox was removed, or the sock_diag kernel module is missing
 
     def is_drained(self, task: TaskId, pending: AbstractSet[ScopeMember]) -> bool:
-        """See `local_task.TaskNetwork`."""
+        """Return whether all nodes, including this one, send no new connections to a task.
+
+        Args:
+            task: The draining task.
+            pending: Nodes that must acknowledge while they are live, even without a record.
+        """
         if self._applied is None:
             return False
         scopes = {p.scope for p in self._publisher.published.records if _task_of(p) == task}
@@ -300,14 +316,14 @@ class PlanLoop:
         return not unacknowledged(task, scopes, self._watcher.reading, pending)
 
     def suspects(self, task: TaskId) -> frozenset[ScopeMember]:
-        """See `local_task.TaskNetwork`."""
+        """Return the (scope, node) pairs of suspected nodes that have not acknowledged a drain."""
         scopes = {p.scope for p in self._publisher.published.records if _task_of(p) == task}
         reading = self._watcher.reading
         pending = unacknowledged(task, scopes, reading)
         return frozenset(row for row in pending if row[1] in reading.suspects)
 
     async def run(self) -> None:
-        """Plan and apply until cancelled."""
+        """Compute and apply a plan after every change, until canceled."""
         self._taken.poll()
         async with TaskGroup() as group:
             group.create_task(self._taken.run())
@@ -326,7 +342,7 @@ class PlanLoop:
             )
 
     def stats(self) -> PlanStats:
-        """Return counts."""
+        """Return the reconciliation counters and current state."""
         return PlanStats(
             plans=self._plans,
             failures=self._failures,
@@ -362,7 +378,7 @@ class PlanLoop:
         if local.is_leaving and not local.sandboxes:
             return _DesiredState(NodePlan(), frozenset())
         if not self._watcher.is_ready:
-            return None  # a plan without the others would cut connections that a restart must keep
+            return None  # a plan without remote endpoints would reset open connections
         view = planner.PlanInputs(
             node=self._node,
             assignment=local.assignment,
@@ -381,7 +397,8 @@ class PlanLoop:
             self._skipped_ports = planned.yielded
             ports = [f"{number}/{protocol}" for protocol, number in sorted(planned.yielded)]
             logger.warning(
-                "published ports left to programs that listen there: %s", ports or "none"
+                "published ports not served because host programs use them: ports=%s",
+                ports or "none",
             )
             self._on_yield()
         has_secrets = secrets_of(local.info.https_served_by(self._node)) <= local.files
@@ -393,7 +410,7 @@ class PlanLoop:
         now = asyncio.get_running_loop().time()
         age_s = now - self._applied_at
         if desired == self._applied and self._watcher.has_synced_since(self._planned_at):
-            self._planned_at = now  # what was heard changes nothing
+            self._planned_at = now  # the new records do not change the plan
             self._on_change()
         if (
             desired is None
@@ -404,7 +421,7 @@ class PlanLoop:
         return [desired]
 
     def _retry_s(self) -> float:
-        """Return how long what was applied may stay so, seconds."""
+        """Return the time in seconds after which an unchanged plan is applied again."""
         if not self._incomplete:
             return REAPPLY_AFTER_S
         doublings = min(self._incomplete - 1, _DOUBLINGS_MAX)
@@ -418,7 +435,7 @@ class PlanLoop:
                 self._named = desired
                 continue
             begun = clock()
-            # While it is under way, a sandbox to be removed may be half gone.
+            # Sandboxes that the plan removes are unusable as soon as it starts to apply.
             kept = {sandbox.id for sandbox in desired.plan.sandboxes}
             self._sandboxes = self._sandboxes & kept
             try:
@@ -444,7 +461,7 @@ class PlanLoop:
             self._on_change()
 
     def _take(self, outcome: ApplyResult) -> None:
-        """Take note of what an application has left out; each thing is logged once."""
+        """Record the parts of a plan that failed, and log each new failure once."""
         before = self._broken
         self._broken = {
             sandbox: _Broken(reason, 1 if sandbox not in before else before[sandbox].attempts + 1)
@@ -452,9 +469,14 @@ class PlanLoop:
         }
         for sandbox in sorted(self._broken.keys() - before.keys()):
             reason = self._broken[sandbox].reason
-            logger.warning("sandbox broken, will retry: task=%s error=%s", sandbox, reason)
+            logger.warning(
+                "failed to set up task network, retrying: task=%s error=%s", sandbox, reason
+            )
         if outcome.leftovers and not self._incomplete:
-            logger.warning("leftovers, will retry: error=%s", "; ".join(outcome.leftovers))
+            logger.warning(
+                "failed to remove obsolete network resources, retrying: error=%s",
+                "; ".join(outcome.leftovers),
+            )
         self._incomplete = 0 if outcome.is_complete else self._incomplete + 1
         self._failures += not outcome.is_complete
 
@@ -466,9 +488,9 @@ def _task_of(key: RecordKey) -> str:
 def _publication(
     local: LocalState, applied: _DesiredState | None, *, has_predecessor: bool
 ) -> Publication:
-    """Return what this node says: its endpoints, and what its applied plan avoids.
+    """Return the records to publish: this node's endpoints and its drain acknowledgments.
 
-    Of a plan that a predecessor applied nothing is known: it may avoid nothing.
+    A previous daemon's plan is unknown, so it acknowledges no drains.
     """
     tasks = (local.assignment.tasks.get(task) for task in local.sandboxes)
     attachments = (a.network for task in tasks if task is not None for a in task.attachments)

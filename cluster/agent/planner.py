@@ -1,9 +1,8 @@
-"""Joins assignment, gossip and liveness into one NodePlan (pure).
+"""Computes a node's data plane plan from its assignment, gossip records and liveness (pure).
 
-Invariants: the same inputs, in any order, give an equal plan; an endpoint of another node is in the
-plan exactly as long as its owner is of the cluster and its host lives, and its record stands;
-connections are given only to endpoints that serve, as `traffic` decides; of one slot only to the
-latest.
+Invariants: equal inputs, in any order, produce an equal plan. A remote endpoint is in the plan
+exactly while its record exists, its node is a cluster member, and its host is up. New connections
+go only to serving endpoints that `traffic` selects, and only to the latest task of each slot.
 """
 
 from __future__ import annotations
@@ -50,66 +49,71 @@ from dataplane.plan import (
 
 @dataclass(frozen=True, slots=True)
 class PlanInputs:
-    """Everything that the plan of one node follows from."""
+    """All inputs from which a node's data plane plan is computed."""
 
     node: NodeId
     assignment: Assignment
     info: ClusterInfo
     sandboxes: Collection[TaskId] = ()
-    """Own tasks that have, or are to have, a sandbox."""
+    """The local tasks that have or need a sandbox."""
     phases: Mapping[TaskId, Phase] = field(default_factory=dict[TaskId, Phase])
-    """Own tasks that may be reached."""
+    """The phase of each local task that is reachable."""
     reading: DecodedRecords = DecodedRecords()
-    """What the live others say; what gossip has of this node itself does not count."""
+    """The verified records of the other nodes. This node's own gossip records are ignored."""
     taken: Collection[tuple[str, int]] = ()
-    """Ports (protocol, number) of this node that other programs listen on."""
+    """The (protocol, port) pairs on which other programs on this host listen."""
     has_reachable_ports: bool = True
-    """See `Driver`. Else the edge answers on published ports."""
+    """Whether the driver can serve published ports. If not, the HTTPS proxy forwards them."""
 
 
 @dataclass(frozen=True, slots=True)
 class PlanResult:
-    """A plan, and what else follows from the same view."""
+    """A node's data plane plan, with its HTTPS routes, draining tasks and conflicts."""
 
     plan: NodePlan
     draining: frozenset[tuple[str, TaskId]] = frozenset()
-    """Scope and task of everything whose owner drains it: the plan gives it no new connections."""
+    """The (scope, task) pairs that their nodes are draining. They receive no new connections."""
     conflicts: int = 0
-    """Things that several records claim."""
+    """The number of addresses, names, VIPs and ports that several records claim."""
     yielded: frozenset[tuple[str, int]] = frozenset()
-    """Published ports that this node leaves to other programs."""
+    """The published ports that this node does not serve, because host programs use them."""
     https_routes: HttpsRoutes = HttpsRoutes()
-    """What is served by names on the web."""
+    """The desired configuration of the HTTPS proxy."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Scope:
-    """Everyone's endpoints in one network, or behind published ports."""
+    """The endpoints of all nodes in one network, or in the ingress scope."""
 
     endpoints: Collection[Endpoint] = ()
     resolved: ResolvedEndpoints = ResolvedEndpoints()
     draining: Collection[TaskId] = ()
-    """Tasks that their owners drain."""
+    """The tasks that their nodes are draining."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Node:
-    """A view, and what follows from it at once."""
+    """The plan's inputs, with the values that several planning steps derive from them."""
 
     view: PlanInputs
     own: NodeInfo
     subnet: IPv4Network
-    """Its gateway subnet."""
+    """This node's gateway subnet."""
     nodes: Mapping[NodeId, NodeInfo]
     tunnels: Mapping[NodeId, Address]
-    """Data-path addresses of the other nodes that live, or whose hosts do."""
+    """The data path addresses of the other nodes whose daemon or host is up."""
     scopes: Mapping[str, _Scope]
 
 
 def plan(view: PlanInputs, cache: PlanCache | None = None) -> PlanResult | None:
-    """Return this node's plan; None while the cluster has not told who this node is.
+    """Compute this node's data plane plan.
 
-    memo: that of the last call; networks and ports whose inputs are equal are not planned again.
+    Args:
+        view: The assignment, cluster info and gossip records.
+        cache: The previous call's cache, to skip networks and ports with unchanged inputs.
+
+    Returns:
+        The plan, or None if the cluster info has no data path address for this node yet.
     """
     nodes = {node.id: node for node in view.info.nodes}
     own = nodes.get(view.node)
@@ -198,12 +202,12 @@ def _endpoints(
     phases = {**dict.fromkeys(view.sandboxes, Phase.STARTING), **view.phases}
     for place, record in endpoint_records(view.assignment, phases).items():
         found[place.scope].append(Endpoint(view.node, record))
-    # A node that the managers removed may go on speaking: its allocations are worth nothing then.
+    # A removed node can keep publishing records, but its allocations are no longer valid.
     members = {owner for owner in view.reading.live if owner in statuses}
     active = {owner for owner, status in statuses.items() if status is TrafficStatus.ACTIVE}
     for scope, endpoints in view.reading.endpoints.items():
         found[scope].extend(e for e in endpoints if e.owner in members)
-    # Where nobody serves, those that did before their node was lost may still do so.
+    # If a service has no other backend, its endpoints on lost nodes may still be serving.
     for scope, endpoints in view.reading.stranded_endpoints.items():
         if not endpoints:
             continue
@@ -224,7 +228,7 @@ def _sandboxes(node: _Node) -> Iterator[Sandbox]:
     for task_id in sorted(node.view.sandboxes):
         task = assignment.tasks.get(task_id)
         if task is None or not all(map(partial(_is_allocated, assignment), task.attachments)):
-            continue  # it waits for a network
+            continue  # one of its networks is not allocated yet
         addresses = [(a.network, IPv4Address(a.address)) for a in task.attachments]
         service = assignment.services.get(task.service)
         # Open in every phase: other nodes learn of a start or a drain at different times.
@@ -254,7 +258,7 @@ def _tunnels(
 ) -> dict[NodeId, Address]:
     def tunnel_to(node: NodeId, gossiped: str) -> Address | None:
         registered = nodes[node].data_address if node in nodes else ""
-        # What the node says of itself is fresher than what the managers last heard.
+        # The address from gossip is more recent than the one that the managers store.
         return _address(gossiped) or _address(registered)
 
     tunnels: dict[NodeId, Address] = {}
@@ -264,7 +268,7 @@ def _tunnels(
     taken = {*tunnels.values(), _address(nodes[own].data_address)}
     for node, gossiped in lost.items():
         tunnel = tunnel_to(node, gossiped)
-        # A machine may have come back as another node.
+        # The host may have rejoined under another node ID.
         if node in nodes and tunnel is not None and tunnel not in taken:
             tunnels[node] = tunnel
     return tunnels
@@ -295,7 +299,7 @@ def _encrypted_tunnels(
 
 
 _Offer = tuple[RecordPort, int, Address, bool]
-"""A port, the index of its node, the gateway address behind it, whether that serves."""
+"""A port, the index of its node, the task's gateway address, and whether the task is serving."""
 
 
 def _ports(node: _Node, pool: IPv4Network, cache: PlanCache) -> tuple[PublishedPort, ...]:
@@ -339,7 +343,7 @@ def _ingress_offers(
         if owner is None or record.gateway_address is None:
             continue
         if record.gateway_address not in subnets[owner.id]:
-            continue  # a node speaks for its own subnet only
+            continue  # a node may publish only addresses in its own subnet
         offers += (
             (port, owner.index, record.gateway_address, endpoint.is_backend)
             for port in record.ports

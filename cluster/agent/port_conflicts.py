@@ -1,7 +1,7 @@
-"""Finds ports that other programs of this machine listen on: no service takes them.
+"""Detects ports on which other programs on this host listen, so that services do not take them.
 
-Invariant: a port is free once nobody has listened there for FREE_AFTER_S, so that a program which
-is restarted gets its port back.
+A port becomes free only after `FREE_AFTER_S` without a listener, so a program that restarts gets
+its port back.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 
 Port = tuple[str, int]
-"""Protocol and number."""
+"""A protocol name and a port number."""
 
 logger = logging.getLogger(__name__)
 
@@ -21,12 +21,17 @@ FREE_AFTER_S = 5.0
 
 
 class HostPortMonitor:
-    """Looks at the node's own ports, again and again."""
+    """Polls the ports on which other programs on this host listen."""
 
     def __init__(
         self, list_ports: Callable[[], AbstractSet[Port]], on_change: Callable[[], None]
     ) -> None:
-        """look: returns the ports that somebody listens on; at once; raises OSError."""
+        """Create the monitor.
+
+        Args:
+            list_ports: Returns the host's listening ports without blocking. May raise OSError.
+            on_change: Called when `ports` changes.
+        """
         self._list_ports = list_ports
         self._on_change = on_change
         self._seen_at: dict[Port, float] = {}
@@ -34,18 +39,18 @@ class HostPortMonitor:
 
     @property
     def ports(self) -> AbstractSet[Port]:
-        """The ports that are taken."""
+        """The ports that are in use, or were within the last `FREE_AFTER_S`."""
         return self._seen_at.keys()
 
     def poll(self) -> None:
-        """Bring `ports` up to date."""
+        """Read the host's listening ports once, and update `ports`."""
         now = asyncio.get_running_loop().time()
         try:
             found = self._list_ports()
         except OSError as error:
             if str(error) != self._error:
                 self._error = str(error)
-                logger.warning("cannot tell which ports are taken: error=%s", error)
+                logger.warning("failed to list the host's listening ports: error=%s", error)
             return
         before = frozenset(self._seen_at)
         kept = {port: at for port, at in self._seen_at.items() if now - at < FREE_AFTER_S}
@@ -54,7 +59,7 @@ class HostPortMonitor:
             self._on_change()
 
     async def run(self) -> None:
-        """Look until cancelled."""
+        """Poll the host's listening ports until canceled."""
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
             self.poll()

@@ -1,10 +1,10 @@
-"""Publishes and withdraws this node's records in gossip until they are as wanted.
+"""Publishes and withdraws this node's gossip records to match the desired set.
 
-`difference` is the pure part; `Publisher` performs it on the gossip peer, whose methods only queue
+`difference` is pure. `Publisher` applies its result to the gossip peer, whose methods only queue
 packets.
 
-Invariants: nothing is published in a scope before it is attached to; a scope that is left takes
-its records along; what gossip refuses hinders nothing else.
+Invariants: a scope is attached before anything is published in it. Detaching a scope removes its
+records. A rejected record does not affect the others.
 """
 
 from __future__ import annotations
@@ -24,53 +24,66 @@ logger = logging.getLogger(__name__)
 
 
 class Gossip(Protocol):
-    """What the agent needs of `gossip.peer.Peer`."""
+    """The part of `gossip.peer.Peer` that the agent uses."""
 
     def attach(self, scope: str) -> None:
-        """Take part in a scope; raises InvalidError."""
+        """Start sending and receiving the records of a scope.
+
+        Raises:
+            InvalidError: If the gossip peer rejects the scope.
+        """
         ...
 
     def detach(self, scope: str) -> None:
-        """Leave a scope, with all records in it."""
+        """Leave a scope, and drop all its records."""
         ...
 
     def publish(self, scope: str, key: str, value: bytes) -> None:
-        """Say something in an attached scope; raises InvalidError."""
+        """Create or replace one of this node's records in an attached scope.
+
+        Args:
+            scope: The scope of the record.
+            key: The record's key within this node's records.
+            value: The encoded record.
+
+        Raises:
+            InvalidError: If the gossip peer rejects the record.
+        """
         ...
 
     def withdraw(self, scope: str, key: str) -> None:
-        """Take it back."""
+        """Delete one of this node's records from a scope."""
         ...
 
     def members(self) -> Sequence[MemberView]:
-        """Return what is believed of every known node, this one included."""
+        """Return the local view of every known member, including this node."""
         ...
 
     def records(self, scope: str) -> Sequence[RecordView]:
-        """Return the visible records of an attached scope, own ones included."""
+        """Return the visible records of an attached scope, including this node's own."""
         ...
 
     def logs(self) -> Sequence[LogView]:
-        """Return how much is known of what each owner has said in each scope."""
+        """Return the replication progress of each node's record log in each scope."""
         ...
 
     def watch(self) -> AbstractContextManager[asyncio.Event]:
-        """Lend an event that every change of members or records sets."""
+        """Return a context manager whose event is set on any membership or record change."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Publication:
-    """Everything that this node says."""
+    """The gossip scopes that this node is attached to, and the records that it publishes."""
 
     scopes: frozenset[str] = frozenset()
     records: Mapping[RecordKey, bytes] = field(default_factory=dict[RecordKey, bytes])
-    """All in one of `scopes`."""
+    """Each record's scope must be in `scopes`."""
 
 
 @dataclass(frozen=True, slots=True)
 class PublicationDiff:
-    """What leads from one publication to another, in this order."""
+    """The gossip operations that turn one publication into another, applied in field order."""
 
     attach: tuple[str, ...]
     withdraw: tuple[RecordKey, ...]
@@ -79,7 +92,10 @@ class PublicationDiff:
 
 
 def difference(published: Publication, desired: Publication) -> PublicationDiff:
-    """Return what leads from `published` to `desired`. Withdrawals come first: they are urgent."""
+    """Return the gossip operations that turn `published` into `desired`.
+
+    Withdrawals precede publications, because they are more urgent.
+    """
     return PublicationDiff(
         attach=tuple(sorted(desired.scopes - published.scopes)),
         withdraw=tuple(
@@ -100,21 +116,21 @@ def difference(published: Publication, desired: Publication) -> PublicationDiff:
 
 
 class Publisher:
-    """Says what this node has to say."""
+    """Keeps this node's gossip scopes and records equal to a desired set."""
 
     def __init__(self, gossip: Gossip) -> None:
         self._gossip = gossip
         self._published = Publication()
         self.refused = 0
-        """How often gossip would not take something."""
+        """The number of records and scopes that the gossip peer rejected."""
 
     @property
     def published(self) -> Publication:
-        """What was said last, refused parts included: they are not tried again unchanged."""
+        """The last published set. It includes rejected records, which are not retried unchanged."""
         return self._published
 
     def sync(self, desired: Publication) -> None:
-        """Make gossip say `desired`, and nothing else."""
+        """Publish the records in `desired`, and withdraw all others of this node."""
         todo = difference(self._published, desired)
         self._published = desired
         for scope in todo.attach:
@@ -134,4 +150,6 @@ class Publisher:
                 self._gossip.attach(scope)
         except InvalidError as error:
             self.refused += 1
-            logger.warning("gossip refused: scope=%s key=%s error=%s", scope, key, error)
+            logger.warning(
+                "failed to publish gossip record: scope=%s key=%s error=%s", scope, key, error
+            )

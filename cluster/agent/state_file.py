@@ -1,11 +1,11 @@
-"""Saves what the agent needs to go on alone: `worker/state` below the node's directory.
+"""Persists the state that the agent needs to restart without a manager, in `worker/state`.
 
-It holds the last assignment and cluster facts, the states of the tasks and what the other nodes
-last said. Written whole: to a new file, flushed to the disk, renamed over the old one.
+The file holds the last assignment, the cluster info, task statuses and the other nodes' gossip
+records. It is replaced atomically: written to a new file, synced, and renamed.
 
-Invariants: secrets and configs are never in it (`worker` keeps them apart), nor are registry
-logins. `load` returns what one `save` wrote, or nothing; a file that cannot be read is set aside
-and never keeps the node from starting.
+Invariants: the file never contains secrets, configs (`worker` removes them) or registry logins.
+`load` returns either the result of one `save` or an empty state. A corrupt file is renamed, and
+never prevents the node from starting.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ _DIGEST_BYTES = 16
 
 @dataclass(frozen=True, slots=True)
 class WorkerState:
-    """Everything worth remembering."""
+    """The agent state that is saved to disk and survives a daemon restart."""
 
     assignment: Assignment | None = None
-    """None: no manager has told yet."""
+    """None if no manager has sent an assignment yet."""
     info: ClusterInfo | None = field(default=None, repr=False)
     statuses: dict[TaskId, TaskStatus] = field(default_factory=dict[TaskId, TaskStatus])
     gossip_view: GossipView = GossipView()
@@ -57,7 +57,7 @@ _decode = msgspec.msgpack.Decoder(WorkerState).decode
 
 
 class StateFile:
-    """The file in `directory`, which is made if missing."""
+    """Loads and saves the agent's state file in a directory, which is created if necessary."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "state"
@@ -65,7 +65,7 @@ class StateFile:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     def load(self) -> WorkerState:
-        """Return what was saved last; an empty state if there is nothing that can be read."""
+        """Return the last saved state, or an empty state if the file is missing or corrupt."""
         try:
             data = self._path.read_bytes()
         except FileNotFoundError:
@@ -88,9 +88,12 @@ class StateFile:
         return state
 
     def save(self, state: WorkerState) -> None:
-        """Remember `state`; when it returns, it is on the disk. Raises OSError.
+        """Write `state` to disk atomically, and sync it.
 
-        May be called from any thread: a disk can take seconds, which the event loop has not.
+        This is thread-safe. Call it from a thread, because a slow disk would block the event loop.
+
+        Raises:
+            OSError: If the file cannot be written.
         """
         payload = _encode(_without_logins(state))
         with self._lock:
@@ -114,7 +117,7 @@ def _without_logins(state: WorkerState) -> WorkerState:
 def _parse(data: bytes) -> WorkerState:
     start = len(_MAGIC) + _DIGEST_BYTES
     if not data.startswith(_MAGIC):
-        raise ValueError("not a state file of this version")
+        raise ValueError("unknown state file format")
     if _digest(data[start:]) != data[len(_MAGIC) : start]:
         raise ValueError("the checksum does not match")
     return _decode(data[start:])  # msgspec's errors are ValueErrors

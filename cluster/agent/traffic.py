@@ -1,7 +1,7 @@
 """Decides which peers receive new connections, and which keep their open ones (pure).
 
-`traffic_status` is the only place where liveness becomes a traffic decision. Its evidence against a
-peer comes from this node's own probes, so no node can divert traffic by accusing another.
+`traffic_status` is the only place where liveness becomes a traffic decision. It relies on this
+node's own probes, so no node can divert traffic by reporting another as suspect.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from cluster.model.ids import NodeId
 
 
 class TrafficStatus(IntEnum):
-    """How this node treats a peer's tasks. Lower values are preferred."""
+    """How this node routes traffic to another node's tasks. Lower values are preferred."""
 
     ACTIVE = auto()
     AVOIDED = auto()
@@ -25,9 +25,9 @@ class TrafficStatus(IntEnum):
 
 
 def traffic_status(peer: NodeId, reading: DecodedRecords) -> TrafficStatus:
-    """Return the status of another node.
+    """Return whether another node's tasks are used, avoided or removed from load balancing.
 
-    A planned restart excuses a silent daemon, but not a host that has stopped responding.
+    During a planned restart, a node stays active without its daemon, as long as its host responds.
     """
     if peer not in reading.live and peer not in reading.lost:
         return TrafficStatus.DEAD

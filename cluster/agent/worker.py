@@ -1,11 +1,11 @@
-"""The agent of one node: runs the tasks that the managers assign to it.
+"""The agent of one node, which runs the tasks that the managers assign to it.
 
-Driven by `set_assignment` and `set_cluster_info`, by gossip and by the tasks themselves. Each task
-has a runner of its own; what they have in common, data plane and gossip, is `plan_loop`'s.
+Each task has its own `TaskRunner`. The data plane and gossip are shared, and handled by
+`plan_loop`.
 
-Invariants: without managers everything goes on, over a restart too; a process that this node does
-not know is stopped only when a manager has said what should run. Secrets and configs are only in
-memory: after a restart, tasks that need them start once a manager has sent them again.
+Invariants: tasks keep running without managers, including across a daemon restart. An unknown
+process is stopped only after a manager has sent an assignment. Secrets and configs are held only in
+memory, so after a restart, tasks that need them wait until a manager resends them.
 """
 
 from __future__ import annotations
@@ -56,31 +56,32 @@ from dataplane.plan import NodePlan
 logger = logging.getLogger(__name__)
 
 STARTS_MAX = 8
-"""Tasks that are started at one time."""
+"""Maximum number of tasks that start concurrently."""
 CHECKS_MAX = 4
-"""Health checks that are started at one time: a node with many tasks has other things to do."""
+"""Maximum number of health checks that start concurrently, to limit load on a node with many tasks.
+"""
 SAVE_AFTER_S = 1.0
-"""The state file is written at most once in this time, unless tasks wait for it."""
+"""Minimum interval between writes of the state file, unless a task is waiting for one."""
 UNKNOWN_GRACE_S = 10.0
-"""Between the signal to a task that no assignment knows, and its end."""
+"""Stop grace period for a task that is not in any assignment."""
 UNKNOWN_RETRY_S = 5.0
 UNKNOWN_ATTEMPTS_MAX = 5
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerStats:
-    """What the agent counts, and how things stand."""
+    """The agent's task counts by state, and its counters since the daemon started."""
 
     tasks: Mapping[TaskState, int]
     adopted: int
-    """Tasks that ran already when the agent started."""
+    """The number of tasks that were already running when the agent started."""
     drains: int
     drains_timed_out: int
     plan: PlanStats
 
 
 class _SavedTasks:
-    """Which tasks the state file knows of: those may start (see `task_machine`)."""
+    """Tracks the tasks in the state file. Only those may start (see `tasks.state_machine`)."""
 
     def __init__(self, saved: Assignment | None) -> None:
         self.saved = saved
@@ -91,7 +92,7 @@ class _SavedTasks:
 
 
 class Worker:
-    """The agent of one node."""
+    """The agent of one node: runs its assigned tasks and maintains its data plane."""
 
     def __init__(
         self,
@@ -112,24 +113,24 @@ class Worker:
         edge_ports: AbstractSet[Port] = frozenset(),
         on_yield: Callable[[], None] = lambda: None,
     ) -> None:
-        """Wire up, and read what an earlier agent left; nothing else happens before `run`.
+        """Create the agent and load its saved state. It starts nothing before `run`.
 
         Args:
-            node_id: this node's.
-            architecture: of this machine, as `uname -m` says it.
-            runtime: where its tasks run.
-            driver: its data plane.
-            gossip: this node's gossip peer, which somebody else runs.
-            apply_names: makes the DNS server answer from a plan.
-            apply_edges: makes the edge do this, with secrets that are here.
-            report: takes a task's new status, for the managers; must not block.
-            wait_until_committed: returns once the managers have committed a task's last report.
-            state_directory: what the agent remembers; made if missing.
-            boot_id: identifies the current boot of this machine.
-            host_answers: whether the host of a dead member lives (see `hosts`).
-            now: Unix time, seconds.
-            edge_ports: those that the edge of an earlier daemon listens on.
-            on_yield: called when other published ports than before are left to the node's programs.
+            node_id: This node's ID.
+            architecture: The host's architecture, as printed by `uname -m`.
+            runtime: Runs the tasks' processes.
+            driver: Applies plans to the data plane.
+            gossip: This node's gossip peer, which the caller runs.
+            apply_names: Loads a plan's names into the DNS server.
+            apply_routes: Configures the HTTPS proxy with routes and the available secrets.
+            report: Queues a task's new status for the managers. Must not block.
+            wait_until_committed: Returns once the managers have committed a task's last report.
+            state_directory: The directory for the state file, created if necessary.
+            boot_id: Identifies the host's current boot.
+            probe_host: Checks whether the host of a dead member still responds.
+            now: Returns the Unix time in seconds.
+            edge_ports: The ports on which the previous daemon's HTTPS proxy listens.
+            on_yield: Called when the set of published ports that host programs occupy changes.
         """
         self._node_id = node_id
         self._architecture = architecture
@@ -147,18 +148,18 @@ class Worker:
         self._received: Assignment | None = None
         """The last assignment from a manager, without secrets and configs."""
         self._contents: Contents = {}
-        """The secrets and configs that came with it."""
+        """The secrets and configs of that assignment."""
         self._unknown = set[str]()
-        """Tasks that the runtime keeps and no assignment has named yet."""
+        """Tasks that exist in the runtime but have not appeared in an assignment."""
         self._stopping_unknown = set[str]()
-        """Such tasks whose stop has begun and is not confirmed."""
+        """Unknown tasks that are being stopped and may still be running."""
         self._has_begun = False
-        """What was saved is taken up."""
+        """Whether the runtime's existing tasks have been listed."""
         self._is_leaving = False
         self._group: TaskGroup | None = None
         self._unsaved = asyncio.Event()
         self._awaited = asyncio.Event()
-        """A task waits for the state file."""
+        """Set when a task is waiting for the state file to be written."""
         self._memory = _SavedTasks(self._saved.assignment)
         self._emptied = asyncio.Event()
         self._adopted = 0
@@ -201,7 +202,10 @@ class Worker:
         )
 
     async def run(self) -> None:
-        """Run until cancelled; tasks and their connections outlive it. Only once."""
+        """Run the agent until canceled. Call it only once.
+
+        Tasks and their connections keep running after it returns.
+        """
         try:
             async with TaskGroup() as group:
                 self._group = group
@@ -220,10 +224,13 @@ class Worker:
                 try:
                     self._file.save(state)
                 except OSError as error:
-                    logger.warning("worker state not saved: %s", error)
+                    logger.warning("failed to save worker state: error=%s", error)
 
     def set_assignment(self, assignment: Assignment) -> None:
-        """Take a whole assignment from a manager; before `run` too. A leaving node takes none."""
+        """Apply a complete assignment from a manager. May be called before `run`.
+
+        The assignment is ignored while the node is leaving the cluster.
+        """
         if self._is_leaving:
             return
         self._contents = assignment.files
@@ -232,15 +239,15 @@ class Worker:
             self._take(assignment)
 
     def set_cluster_info(self, info: ClusterInfo) -> None:
-        """Take the cluster's common facts from a manager; before `run` too."""
+        """Apply the cluster info from a manager. May be called before `run`."""
         self._info = info
         self._update()
         self._wake()
 
     async def leave(self) -> None:
-        """Stop and remove all tasks, then everything of the data plane; return when it is done.
+        """Stop and remove all tasks, tear down the data plane, and wait until that is done.
 
-        `run` must be running, and goes on.
+        `run` must be running, and keeps running afterwards.
         """
         self.set_assignment(Assignment())
         self._is_leaving = True
@@ -256,7 +263,7 @@ class Worker:
         self._wake()
 
     def cancel_shutdown(self) -> None:
-        """Start tasks again. Those that `shut_down` has begun to stop still end."""
+        """Allow tasks to start again after `shut_down`. Tasks already stopping still stop."""
         self._is_shutting_down = False
         for local in (runner.local for runner in self._tasks.runners.values()):
             if not local.is_started and not local.is_adopting:
@@ -271,29 +278,33 @@ class Worker:
 
     @property
     def has_last_replica(self) -> bool:
-        """Whether a movable replica serves here while no other node serves its service."""
+        """Whether this node has the only serving replica of a service that could run elsewhere."""
         endpoints = (it for scope in self.reading().endpoints.values() for it in scope)
         served = {it.record.service for it in endpoints if it.is_backend}
         return not served.issuperset(self._tasks.movable_services())
 
     def statuses(self) -> dict[TaskId, TaskStatus]:
-        """Return the status of every task here: what a new session with a manager begins with."""
+        """Return the current status of every task on this node."""
         return self._tasks.statuses()
 
     def health(self, task_id: TaskId) -> HealthReport:
-        """Return how a task of this node is, with its last checks."""
+        """Return a local task's health status and its most recent health check results."""
         runner = self._tasks.runners.get(task_id)
         return HealthReport() if runner is None else runner.local.health
 
     async def execute(self, task_id: TaskId, spec: ExecSpec) -> Exec:
-        """Start a further command in a task of this node; see `Runtime.execute`."""
+        """Start an exec process in a task on this node.
+
+        Raises:
+            TaskRuntimeError: If the task is not on this node, or the process cannot be started.
+        """
         runner = self._tasks.runners.get(task_id)
         if runner is None:
-            raise TaskRuntimeError(f"task {task_id} is not here")
+            raise TaskRuntimeError(f"task {task_id} is not on this node")
         return await runner.execute(spec)
 
     def assignment(self) -> Assignment:
-        """Return what this node runs, each task with its latest status and its own host name."""
+        """Return this node's assignment, with each task's latest status and expanded hostname."""
         assignment = self._tasks.assignment or Assignment()
         statuses = self._tasks.statuses()
         node = self._node_facts()
@@ -305,7 +316,7 @@ class Worker:
 
     @property
     def subnet(self) -> IPv4Network | None:
-        """This node's gateway subnet; None: no manager has said so yet."""
+        """This node's gateway subnet, or None if no manager has sent it yet."""
         nodes = () if self._info is None else self._info.nodes
         own = next((node for node in nodes if node.id == self._node_id), None)
         if self._info is None or own is None:
@@ -314,19 +325,19 @@ class Worker:
 
     @property
     def has_published(self) -> bool:
-        """Whether gossip has been given what this node has to say, what runs already included."""
+        """Whether this node's records, including those of adopted tasks, are in gossip."""
         return self._plans.has_published
 
     def plan(self) -> NodePlan | None:
-        """Return the plan that was applied last; None: none yet."""
+        """Return the most recently applied data plane plan, or None if there is none yet."""
         return self._plans.plan
 
     def reading(self) -> DecodedRecords:
-        """Return the other nodes' verified records."""
+        """Return the other nodes' verified gossip records."""
         return self._plans.reading
 
     def stats(self) -> WorkerStats:
-        """Return counts."""
+        """Return the task counts by state, and the drain and data plane counters."""
         return WorkerStats(
             tasks=Counter(status.state for status in self._tasks.statuses().values()),
             adopted=self._adopted,
@@ -336,7 +347,7 @@ class Worker:
         )
 
     def _take(self, assignment: Assignment) -> None:
-        """Make the tasks here those of `assignment`."""
+        """Reconcile the local tasks with `assignment`."""
         for task in self._tasks.take(assignment):
             self._begin(task)
         if any(not self._memory.holds(task) for task in assignment.tasks):
@@ -386,7 +397,7 @@ class Worker:
         self._update()
 
     async def _remove_unknown(self, task_id: str) -> None:
-        logger.warning("task=%s is in no assignment, removing it", task_id)
+        logger.warning("removing task that is not assigned to this node: task=%s", task_id)
         for _ in range(UNKNOWN_ATTEMPTS_MAX):
             try:
                 await self._runtime.stop(task_id, signal="SIGTERM", grace_s=UNKNOWN_GRACE_S)
@@ -394,7 +405,7 @@ class Worker:
                 self._wake()
                 await self._runtime.remove(task_id)
             except Exception:
-                logger.exception("task=%s cannot be removed, will retry", task_id)
+                logger.exception("failed to remove unassigned task, retrying: task=%s", task_id)
                 await asyncio.sleep(UNKNOWN_RETRY_S)
             else:
                 return
@@ -406,7 +417,7 @@ class Worker:
 
     def _changed(self, task_id: TaskId) -> None:
         if task_id not in self._tasks.runners:
-            return  # gone, while something still watched it
+            return  # removed while a background coroutine was still watching it
         status = self._tasks.to_report(task_id)
         if status is not None:
             self._report(task_id, status)
@@ -433,11 +444,11 @@ class Worker:
 
     def _spawn(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
         if self._group is None:
-            raise RuntimeError("the worker does not run")
+            raise RuntimeError("the worker is not running")
         return self._group.create_task(coroutine)
 
     def _update(self) -> None:
-        """Tell the plan loop how things stand here, once that is known."""
+        """Pass the local state to the plan loop, once all tasks are adopted."""
         self._unsaved.set()
         self._check_emptied()
         assignment = self._tasks.assignment
@@ -455,7 +466,7 @@ class Worker:
         )
 
     def _wake(self) -> None:
-        """Let every task look again."""
+        """Make every task runner reevaluate its next step."""
         self._unsaved.set()
         self._check_emptied()
         for runner in self._tasks.runners.values():
@@ -481,8 +492,8 @@ class Worker:
         try:
             await asyncio.to_thread(self._file.save, state)
         except OSError as error:
-            if str(error) != self._memory.last_error:  # each second the same, on a full disk
-                logger.warning("worker state not saved, will retry: %s", error)
+            if str(error) != self._memory.last_error:  # a full disk repeats the error every second
+                logger.warning("failed to save worker state, retrying: error=%s", error)
             self._memory.last_error = str(error)
             self._wake()
         else:
@@ -491,7 +502,7 @@ class Worker:
                 runner.wake()
 
     def _unsaved_state(self) -> WorkerState | None:
-        """Return what is worth remembering; None: it is remembered already."""
+        """Return the state to save, or None if the file is up to date."""
         if not self._has_begun:
             return None
         state = WorkerState(

@@ -173,7 +173,7 @@ class SessionClient:
         """Return once the managers have committed the latest reported status of a task."""
         await self._outbox.wait_until_committed(task)
 
-    async def hang_up(self) -> None:
+    async def disconnect(self) -> None:
         """Close the current session, if any. The client then reconnects through `connect`."""
         if self._channel is not None:
             self._is_disconnecting = True

@@ -50,7 +50,7 @@ class PortLimits:
 
     handshakes: int = 128
     """Size of each of the two handshake pools. A handshake holds about 200 KB of memory."""
-    strangers: int = 128
+    unauthenticated: int = 128
     workers: int = 8192
     managers: int = 512
     raft: int = 64
@@ -58,7 +58,7 @@ class PortLimits:
     @property
     def total(self) -> int:
         """The number of file descriptors needed for all pools and for the accept queue."""
-        return 3 * self.handshakes + self.strangers + self.workers + self.managers + self.raft
+        return 3 * self.handshakes + self.unauthenticated + self.workers + self.managers + self.raft
 
 
 class ConnectionSlots:
@@ -81,7 +81,7 @@ class ConnectionSlots:
         self._member_handshakes = ConnectionLimit[Connection](limits.handshakes)
         self._other_handshakes = ConnectionLimit[Connection](limits.handshakes)
         self._handshakes = (self._member_handshakes, self._other_handshakes)
-        self._unauthenticated = ConnectionLimit[Connection](limits.strangers)
+        self._unauthenticated = ConnectionLimit[Connection](limits.unauthenticated)
         self._workers = ConnectionLimit[Connection](limits.workers, WORKER_CONNECTIONS_MAX)
         self._managers = ConnectionLimit[Connection](limits.managers, MANAGER_CONNECTIONS_MAX)
         self._raft = ConnectionLimit[Connection](limits.raft, RAFT_CONNECTIONS_MAX)

@@ -21,7 +21,7 @@ from tests.prerequisites import LOCAL_CLUSTER, LOOP_DEVICES, requires
 pytestmark = [requires(LOCAL_CLUSTER, LOOP_DEVICES), pytest.mark.timeout(180)]
 DISK_BYTES = 64 << 20
 REPLICAS = 4
-SENT_AWAY = "sessions end: error=the disk of this manager does not answer"
+SENT_AWAY = "closing node sessions: error=failed to send the liveness report: this manager's disk"
 
 
 @contextmanager

@@ -143,7 +143,7 @@ async def test_joining_again_with_the_same_key_is_the_same_node(
     first = await attempt(tokens.worker)
     assert await attempt(tokens.worker) == first
     assert len(world.snapshot().nodes) == 2
-    with pytest.raises(ConflictError, match="has joined already, as worker"):
+    with pytest.raises(ConflictError, match="has already joined as a worker"):
         await attempt(tokens.manager)
 
 
@@ -189,7 +189,7 @@ async def test_someone_in_between_is_noticed_before_the_token_is_shown(
         stolen = replace(impostor.cluster, ca_certificate=world.cluster.ca_certificate)
         await impostor.propose(PutCluster(stolen))
         with pytest.raises(
-            InvalidArgumentError, match="failed to authenticate: invalid certificate"
+            InvalidArgumentError, match=r"failed to authenticate .*: invalid certificate"
         ):
             await join_with(world, [between.address], world.cluster.join_tokens.worker)
         assert len(impostor.snapshot().nodes) == 1
@@ -202,7 +202,7 @@ async def test_a_worker_cannot_pose_as_a_manager(world: World) -> None:
     posing.contexts = posing.certified.contexts()
     async with running(posing):
         with pytest.raises(
-            InvalidArgumentError, match=r"failed to authenticate: node \w+ is not a manager"
+            InvalidArgumentError, match=r"failed to authenticate .*: node \w+ is not a manager"
         ):
             await join_with(world, [posing.address], world.cluster.join_tokens.worker)
         with pytest.raises(PeerIdentityError, match="is not a manager"):
@@ -253,10 +253,10 @@ async def test_a_member_may_have_a_session(world: World, manager: Manager) -> No
 async def test_no_certificate_no_session(manager: Manager) -> None:
     async with http_session() as session:
         for path in ("/v1/session", "/v1/logs"):
-            with pytest.raises(ForbiddenError, match="a client certificate of this cluster is required"):
+            with pytest.raises(ForbiddenError, match="certificate of this cluster is required"):
                 await call(session, manager.address, path, context=pinning_context())
         for path in ("/v1/renew", "/v1/raft/join", "/v1/sightings"):
-            with pytest.raises(ForbiddenError, match="a client certificate of this cluster is required"):
+            with pytest.raises(ForbiddenError, match="certificate of this cluster is required"):
                 await call(
                     session,
                     manager.address,
@@ -301,9 +301,7 @@ async def test_another_manager_than_the_one_called_is_not_believed(world: World)
     async with running_managers(world, 2) as (first, second):
         await world.add_node(worker, Role.WORKER)
         mixed_up = ManagerAddress(first.node, second.address)
-        with pytest.raises(
-            PeerIdentityError, match=r"invalid certificate .*Hostname mismatch"
-        ):
+        with pytest.raises(PeerIdentityError, match=r"invalid certificate .*Hostname mismatch"):
             await open_session(worker, mixed_up)
 
 

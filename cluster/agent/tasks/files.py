@@ -1,4 +1,4 @@
-"""Makes the files of a task from its secrets and configs (pure)."""
+"""Builds the files that a task mounts from its secrets and configs (pure)."""
 
 from __future__ import annotations
 
@@ -18,21 +18,27 @@ from cluster.runtime.base import TaskFile
 from cluster.runtime.shim.secret_mounts import SECRETS
 
 TASK_FILES_BYTES_MAX = 32 * 1024 * 1024
-"""All files of one task, placeholders filled."""
+"""Maximum total size of one task's secrets and configs, after template expansion."""
 
 Contents = Mapping[FileId, FileContent]
 
 
 def has_contents(spec: TaskSpec, contents: Contents) -> bool:
-    """Return whether everything is here that the task reads."""
+    """Return whether `contents` has every secret and config that the task spec refers to."""
     return all(reference.id in contents for reference in (*spec.secrets, *spec.configs))
 
 
 def task_files(task: Task, node: NodeFacts, contents: Contents) -> tuple[TaskFile, ...]:
-    """Return the files that `task` reads on `node`; all of its `contents` must be there.
+    """Return the secret and config files to mount into a task, with templates expanded.
+
+    Args:
+        task: The task that mounts the files.
+        node: The node's values for template placeholders.
+        contents: The data of all secrets and configs that the task refers to.
 
     Raises:
-        Invalid: a template asks for what the task does not have, or they are too large.
+        InvalidArgumentError: If a template refers to a secret or config that the task lacks, or the
+            files exceed `TASK_FILES_BYTES_MAX`.
     """
     left = TASK_FILES_BYTES_MAX
 
@@ -41,7 +47,7 @@ def task_files(task: Task, node: NodeFacts, contents: Contents) -> tuple[TaskFil
         left -= len(data)
         if left < 0:
             limit = f"{TASK_FILES_BYTES_MAX >> 20} MiB"
-            raise InvalidArgumentError(f"the task's secrets and configs have more than {limit}")
+            raise InvalidArgumentError(f"the task's secrets and configs exceed {limit} in total")
         return data
 
     def finder(kind: str, references: tuple[FileReference, ...]) -> Callable[[str], str]:
@@ -69,7 +75,7 @@ def task_files(task: Task, node: NodeFacts, contents: Contents) -> tuple[TaskFil
 
 
 def _paths(spec: TaskSpec) -> Iterable[tuple[str, FileReference]]:
-    """Yield the absolute path of each file: Docker's places for relative ones."""
+    """Yield each file's absolute path, resolving relative targets as Docker does."""
     for directory, references in ((SECRETS, spec.secrets), ("/", spec.configs)):
         for reference in references:
             path = posixpath.normpath(posixpath.join(directory, reference.target))
@@ -77,10 +83,10 @@ def _paths(spec: TaskSpec) -> Iterable[tuple[str, FileReference]]:
 
 
 def _find(kind: str, references: tuple[FileReference, ...], name: str) -> FileReference:
-    """Return the secret or config that a template means: by its target, as in Swarm, or its name.
+    """Look up a template's secret or config by its target, as in Swarm, or else by its name.
 
     Raises:
-        Invalid: the task has none of them.
+        InvalidArgumentError: If the task has no such secret or config.
     """
     for reference in references:
         if name == reference.target:
@@ -88,4 +94,6 @@ def _find(kind: str, references: tuple[FileReference, ...], name: str) -> FileRe
     for reference in references:
         if name == reference.name:
             return reference
-    raise InvalidArgumentError(f"a template reads {kind} {name!r}, which the service does not have")
+    raise InvalidArgumentError(
+        f"a template refers to {kind} {name!r}, which the service does not have"
+    )

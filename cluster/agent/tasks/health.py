@@ -1,12 +1,13 @@
-"""Judges health checks as Docker does, and says when the next one is due (pure).
+"""Evaluates health check results as Docker does, and schedules the next check (pure).
 
-Docker makes the first check after a whole interval, 30 s by default, and until then a healthy task
-gets no traffic. Here checks begin at once, and their failures count from when Docker's would.
+Docker runs the first check after a whole interval, 30 seconds by default, and a healthy task gets
+no traffic until then. Here, checks begin immediately, but failures count only from the time that
+Docker's would.
 
-The times are those of the service, else of its image, else Docker's defaults. `health_monitor` runs
-the checks; `task_runner` acts on what comes of them.
+Settings come from the service, then the image, then Docker's defaults. `health_monitor` runs the
+checks, and `runner` acts on the results.
 
-Source: moby, daemon/health.go; the merging: moby, daemon/commit.go `merge`.
+Source: moby, `daemon/health.go`, and `merge` in `daemon/commit.go`.
 """
 
 from __future__ import annotations
@@ -22,37 +23,38 @@ TIMEOUT_S = 30.0
 RETRIES = 3
 START_INTERVAL_S = 5.0
 FIRST_S = 0.5
-"""From the start of a task to its first check; the next ones follow at growing distances."""
+"""Delay from a task's start to its first health check. The following delays increase."""
 RESULTS_MAX = 5
-"""Results that are kept of a task."""
+"""The number of health check results kept per task."""
 _SHELL = ("/bin/sh", "-c")
 _REASON_LENGTH_MAX = 200
-"""Characters of a check's output that the managers are told."""
+"""Maximum characters of a check's output that are reported to the managers."""
 _REASON_HEAD_LENGTH = 60
-"""Of longer output; the rest is its end, where curl and tracebacks name the cause."""
+"""Characters kept from the start of long output. The rest is its end, which usually has the cause.
+"""
 _COLOR = re.compile(r"\x1b\[[\d;]*[A-Za-z]")
 
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """A health check with nothing left to fill in."""
+    """A health check's command and settings, with all defaults applied."""
 
     command: tuple[str, ...]
     interval_s: float = INTERVAL_S
     timeout_s: float = TIMEOUT_S
     retries: int = RETRIES
-    """Failures in a row that make a task unhealthy."""
+    """Consecutive failures that make a task unhealthy."""
     start_period_s: float = 0.0
     start_interval_s: float = START_INTERVAL_S
 
     @property
     def lenient_s(self) -> float:
-        """For so long after a task's start failures don't count, until it has passed once."""
+        """The time after a task's start in which failed checks are ignored, until one passes."""
         return max(self.start_period_s, self.interval_s)
 
 
 def probe_of(own: HealthCheck, of_image: HealthCheck) -> Probe | None:
-    """Return how to check a task whose service and image ask for this; None: there is no check."""
+    """Merge the service's health check with the image's, or return None if there is none."""
     match own.test or of_image.test:
         case ("CMD", *arguments) if arguments:
             command = tuple(arguments)
@@ -71,16 +73,26 @@ def probe_of(own: HealthCheck, of_image: HealthCheck) -> Probe | None:
 
 
 def pause_s(probe: Probe, health: Health, age_s: float) -> float:
-    """Return the time until the next check of a task that started `age_s` ago."""
+    """Return the delay in seconds before a task's next health check.
+
+    Args:
+        probe: The health check's settings.
+        health: The task's current health status.
+        age_s: Time since the task started.
+    """
     if health is Health.STARTING and age_s < probe.lenient_s:
         return min(max(age_s, FIRST_S), probe.start_interval_s, probe.interval_s)
     return probe.interval_s
 
 
 def judge(probe: Probe, before: HealthReport, result: CheckResult, age_s: float) -> HealthReport:
-    """Return what is known after one more check.
+    """Return a task's health report, updated with one more health check result.
 
-    age_s: how long before the check the task started.
+    Args:
+        probe: The health check's settings.
+        before: The report before this check.
+        result: The result of this check.
+        age_s: Time from the task's start to this check.
     """
     results = (*before.results, result)[-RESULTS_MAX:]
     if result.has_passed:
@@ -93,7 +105,7 @@ def judge(probe: Probe, before: HealthReport, result: CheckResult, age_s: float)
 
 
 def failure_message(report: HealthReport) -> str:
-    """Return why a task is not well, for people, in one line; empty: the last check has passed."""
+    """Return a one-line error for the last health check, or an empty string if it did not fail."""
     last = report.results[-1] if report.results else None
     if last is None or last.has_passed:
         return ""

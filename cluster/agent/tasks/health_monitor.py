@@ -1,7 +1,7 @@
-"""Runs a task's health checks, as long as it runs: the shell of `health`.
+"""Runs a task's health checks periodically, and evaluates the results with `health`.
 
-Driven by `task_runner`, with one `monitor` per task that has a check. The checks of all tasks of a
-node are started a few at a time; a check that hangs keeps no other one waiting.
+The task runner calls `monitor` for each task with a health check. A node starts only a few checks
+concurrently, but a check that hangs does not delay the others.
 """
 
 from __future__ import annotations
@@ -16,30 +16,33 @@ from cluster.model.health import CheckResult, Health, HealthReport
 from cluster.runtime.base import Exec, ExecSpec, TaskRuntimeError
 
 OUTPUT_BYTES_MAX = 4096
-"""Kept of what one check writes, as Docker does."""
+"""Maximum output kept per health check, as in Docker."""
 _DID_NOT_END = -1
-"""As Docker's exit code of a check that was killed, or that could not be started."""
+"""Docker's exit code for a health check that was killed or could not be started."""
 
 
 Execute = Callable[[ExecSpec], Awaitable[Exec]]
-"""Starts a command in a task (see `Runtime.execute`)."""
+"""Starts an exec process in a task (see `Runtime.execute`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class HealthChecks:
-    """What the health checks of a node share."""
+    """Runs the health checks of all tasks on a node, with a shared concurrency limit."""
 
     starts: asyncio.Semaphore
-    """Bounds how many are started at one time."""
+    """Limits the number of checks that start concurrently."""
     now: Callable[[], float]
-    """Unix time, seconds."""
+    """Returns the Unix time in seconds."""
 
     async def monitor(
         self, execute: Execute, probe: Probe, before: HealthReport
     ) -> AsyncGenerator[HealthReport]:
-        """Yield what is known after each check, from `before` on, until the task is unhealthy.
+        """Run health checks, and yield the updated report after each until the task is unhealthy.
 
-        The first one comes after a pause, as with Docker.
+        Args:
+            execute: Starts an exec process in the task.
+            probe: The health check's settings. As in Docker, a delay precedes the first check.
+            before: The initial report.
         """
         clock = asyncio.get_running_loop().time
         begun, report = clock(), before
@@ -50,7 +53,7 @@ class HealthChecks:
             yield report
 
     async def check(self, execute: Execute, probe: Probe) -> CheckResult:
-        """Run one check, to its end or for as long as it may take."""
+        """Run one health check until it exits or times out, and return its result."""
         output = bytearray()
         async with self.starts:
             began_at = self.now()

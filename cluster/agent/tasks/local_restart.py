@@ -1,10 +1,10 @@
 """Decides whether and when a node restarts a task in place, without a manager (pure).
 
 When a process exits, the agent first reports only that the task is not serving. If the managers
-commit that report, they are available: the agent reports the end, and they replace the task.
-Otherwise the agent restarts it. See `docs/decisions/0029-restart-in-place.md`.
+commit that report, they are available: the agent reports the exit, and they replace the task.
+Otherwise the agent restarts it. The decision record on restarting in place gives the reasons.
 
-Invariants: a task whose end may have been reported is never restarted (`Runtime.retire`), so a
+Invariants: a task whose exit may have been reported is never restarted (`Runtime.retire`), so a
 confirmed stop is final. A task that is known to be at-most-one is never restarted.
 """
 
@@ -23,11 +23,11 @@ from cluster.model.volume import is_at_most_one
 MANAGER_TIMEOUT_S = 5.0
 """Time for the managers to commit a report. It also limits the rate of a crash loop."""
 MANAGER_TIMEOUT_AFTER_BOOT_S = 10.0
-"""The same after a reboot, when the node must first connect to managers and peers."""
+"""The same timeout after a reboot, when the node must first connect to managers and peers."""
 
 
 class ExitCause(Enum):
-    """The reason for the end of a task's process."""
+    """The reason that a task's process exited."""
 
     SUCCESS = auto()
     FAILURE = auto()
@@ -36,7 +36,7 @@ class ExitCause(Enum):
 
 
 def is_allowed(task: Task, service: ServiceInfo | None) -> bool:
-    """Return whether the managers allow this task to restart without them."""
+    """Return whether a task may be restarted in place while no manager is reachable."""
     labels = None if service is None else service.restart_labels
     return labels is not None and not is_at_most_one(task.spec, dict(labels))
 
@@ -59,13 +59,13 @@ def is_superseded(task: Task, endpoints: Mapping[str, Iterable[Endpoint]]) -> bo
 
 
 def restart_delay_s(task: Task, status: TaskStatus, cause: ExitCause, now: float) -> float | None:
-    """Return the time until the restart, or None if the restart policy allows none.
+    """Return the delay before an in-place restart, or None if the restart policy allows none.
 
     Args:
-        task: The task whose process has ended.
+        task: The task whose process exited.
         status: Its status on this node, which may be newer than `task.status`.
-        cause: The reason for the end.
-        now: Unix time of the end, in seconds.
+        cause: The reason for the exit.
+        now: Unix time of the exit, in seconds.
     """
     policy = task.spec.restart
     if policy.condition is RestartCondition.NONE:
@@ -82,7 +82,14 @@ def restart_delay_s(task: Task, status: TaskStatus, cause: ExitCause, now: float
 
 
 def restarted(task: Task, status: TaskStatus, cause: ExitCause, now: float) -> TaskStatus:
-    """Return the status after a restart at Unix time `now`. A reboot uses no attempt."""
+    """Return a task's status after an in-place restart.
+
+    Args:
+        task: The restarted task.
+        status: Its status before the restart.
+        cause: The reason for the exit. A reboot does not count as a restart attempt.
+        now: Unix time of the restart, in seconds.
+    """
     attempts = status.attempts
     if task.spec.restart.attempts_max and cause is not ExitCause.REBOOT:
         attempts = (*attempts, now)[-ATTEMPTS_RECORDED_MAX:]

@@ -1,4 +1,4 @@
-"""What is known here of one task, and what all tasks of a node share."""
+"""The node-local state of one task, and the dependencies that all task runners share."""
 
 from __future__ import annotations
 
@@ -21,26 +21,25 @@ from cluster.model.task import Task, TaskState, TaskStatus, is_ended
 from cluster.runtime.base import Exit, Runtime
 
 Port = tuple[str, int]
-"""(protocol, number in the task's sandbox)."""
+"""A protocol name and a port number inside the task's sandbox."""
 
 
 @dataclass(slots=True)
 class LocalTask:
-    """What is known here of one task of this node."""
+    """The mutable, node-local state of one task, shared by its runner and the worker."""
 
     task: Task
     status: TaskStatus
     is_adopting: bool = False
-    """It is not known yet whether its process runs."""
+    """Whether the agent is still checking for a process that a previous daemon started."""
     is_deleted: bool = False
     is_prepared: bool = False
     is_launching: bool = False
-    """The runtime is starting its process."""
+    """Whether the runtime is currently starting the task's process."""
     is_started: bool = False
     is_draining: bool = False
     is_drained: bool = False
     health: HealthReport = HealthReport()
-    """As its checks tell."""
     exit: Exit | None = None
     failure: str = ""
     interruption: str = ""
@@ -48,17 +47,17 @@ class LocalTask:
 
     @property
     def has_process(self) -> bool:
-        """Whether its process runs, as far as is known."""
+        """Whether the task's process was started and no exit has been observed."""
         return self.is_started and self.exit is None
 
     @property
     def may_have_process(self) -> bool:
-        """Whether its process runs, is being started, or has not been looked up yet."""
+        """Whether the task's process is running, is starting, or has not been looked up yet."""
         return self.has_process or self.is_launching or self.is_adopting
 
     @property
     def is_stopping(self) -> bool:
-        """Whether its process may still be running, although it is no longer wanted."""
+        """Whether the task should be stopped, but its process may still be running."""
         is_unwanted = self.is_deleted or is_ended(max(self.task.desired_state, self.status.state))
         return is_unwanted and self.may_have_process
 
@@ -73,18 +72,18 @@ class LocalTask:
 
     @property
     def is_on_host(self) -> bool:
-        """Whether it has its node's network, and no sandbox."""
+        """Whether the task uses the host's network namespace instead of a sandbox."""
         return self.task.spec.options.network is NodeNetwork.HOST
 
     @property
     def needs_sandbox(self) -> bool:
-        """Whether the node's plan has its sandbox."""
+        """Whether the data plane plan must include a network namespace for this task."""
         is_in_progress = TaskState.PREPARING <= self.status.state <= TaskState.RUNNING
         return not self.is_on_host and (is_in_progress or self.has_process)
 
     @property
     def phase(self) -> Phase | None:
-        """What other nodes may do with it; None: nothing."""
+        """The task's endpoint phase (starting, serving or draining), or None if unreachable."""
         match self.status.state:
             case TaskState.READY | TaskState.STARTING:
                 return Phase.STARTING
@@ -97,56 +96,58 @@ class LocalTask:
 
 
 class TaskNetwork(Protocol):
-    """The data plane, as a task sees it (`plan_loop`)."""
+    """The data plane queries that a task runner needs. `PlanLoop` implements them."""
 
     def sandbox(self, task: TaskId) -> Path | None:
-        """Return where the task's sandbox is; None: it is not there."""
+        """Return the path of a task's network namespace, or None if it is not ready."""
         ...
 
     def has_names(self, task: Task) -> bool:
-        """Return whether a task's sandbox knows the others in its networks, and they its node."""
+        """Return whether a task can already resolve and reach the peers on its networks."""
         ...
 
     def last_error(self, task: TaskId) -> str:
-        """Return why a task waits for its sandbox, as far as that is an error; else nothing."""
+        """Return the error that is delaying a task's sandbox, or an empty string."""
         ...
 
     def fatal_error(self, task: TaskId) -> str:
-        """Return why a task will not get its sandbox; empty: it may yet."""
+        """Return the error if a task's network setup has failed permanently, or an empty string."""
         ...
 
     def port_conflict(self, task: Task) -> str:
-        """Return why a task cannot have its host-mode ports; empty: it can."""
+        """Return an error if one of a task's host-mode ports is in use, or an empty string."""
         ...
 
     def is_drained(self, task: TaskId, pending: AbstractSet[ScopeMember]) -> bool:
-        """Return whether no plan, here or elsewhere, gives a draining task new connections.
+        """Return whether all nodes, including this one, send no new connections to a task.
 
-        pending: those who must say so themselves, as long as they live.
+        Args:
+            task: The draining task.
+            pending: Nodes that must acknowledge while they are live, even without a record.
         """
         ...
 
     def suspects(self, task: TaskId) -> frozenset[ScopeMember]:
-        """Return who may be dead, and else still may connect to a draining task."""
+        """Return the (scope, node) pairs of suspected nodes that have not acknowledged a drain."""
         ...
 
 
 class TaskStateStore(Protocol):
-    """What the next daemon will know (`worker`)."""
+    """Reports which tasks are saved in the agent's state file."""
 
     def holds(self, task: TaskId) -> bool:
-        """Return whether the disk has the task's assignment."""
+        """Return whether the task is in the assignment that is saved on disk."""
         ...
 
     @property
     def last_error(self) -> str:
-        """Why the disk takes nothing; empty: it does."""
+        """The error from the last attempt to write the state file, or an empty string."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class TaskContext:
-    """What all tasks of a node share."""
+    """The dependencies and callbacks that all task runners on a node share."""
 
     runtime: Runtime
     network: TaskNetwork
@@ -156,9 +157,9 @@ class TaskContext:
     declared_ports: Callable[[TaskId], AbstractSet[Port]]
     """Returns the ports that the task's service declares."""
     stop_delay_s: Callable[[ServiceId], float]
-    """Returns how long a drained task of the service runs on before its stop signal."""
+    """Returns the delay between draining a task of the service and sending its stop signal."""
     open_ports: Callable[[TaskId], Awaitable[AbstractSet[Port] | None]]
-    """Returns the ports that the task listens on; None: nobody can tell."""
+    """Returns the ports that the task listens on, or None if that is unknown."""
     may_overlap: Callable[[Task], bool]
     """Returns whether an at-most-one task must wait before it starts."""
     may_restart: Callable[[Task], bool]
@@ -173,15 +174,15 @@ class TaskContext:
     wait_until_committed: Callable[[TaskId], Awaitable[None]]
     """Returns once the managers have committed a task's last report."""
     starts: asyncio.Semaphore
-    """Bounds how many tasks are started at one time."""
+    """Limits the number of tasks that start concurrently."""
     health: HealthChecks
     node: Callable[[], NodeFacts]
-    """Returns what tasks are told of their node."""
+    """Returns the node's hostname, architecture and addresses."""
     now: Callable[[], float]
-    """Unix time, seconds."""
+    """Returns the Unix time in seconds."""
     changed: Callable[[TaskId], None]
-    """Takes note of whatever changed in a task; returns at once."""
+    """Notifies the worker that a task's local state changed. Does not block."""
     drained: Callable[[bool], None]
-    """Counts a task that was drained, in time or not."""
+    """Counts a completed drain. The argument is false if the drain timed out."""
     spawn: Callable[[Coroutine[None, None, None]], asyncio.Task[None]]
     """Runs a coroutine in the worker's task group."""

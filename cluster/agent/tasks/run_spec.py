@@ -1,4 +1,4 @@
-"""Translates a task into what the runtime starts (pure)."""
+"""Translates a task into the `RunSpec` that the runtime starts (pure)."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ from cluster.model.templates import Value, expand, values_of
 from cluster.runtime.base import RunSpec
 
 CLUSTER_DNS = "127.0.0.11"
-"""Where every sandbox has its DNS server; Docker's."""
+"""The address of the DNS server in every sandbox, as in Docker."""
 _OWN_ADDRESS = "127.0.1.1"
-"""For the name of a task that has no address in a network, as Debian does it."""
+"""The /etc/hosts address for the hostname of a task without networks, as in Debian."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeFacts:
-    """What tasks are told of their node."""
+    """The properties of a node that its tasks' templates and network settings use."""
 
     hostname: str = ""
     architecture: str = ""
-    """As `uname -m` says it."""
+    """The host's architecture, as printed by `uname -m`."""
     gateway: str = ""
-    """The node's address as its own tasks reach it."""
+    """The address at which the node's own tasks reach the host."""
     resolvers: tuple[str, ...] = ()
-    """Its DNS servers."""
+    """The host's DNS servers."""
 
 
 def identity(task: Task) -> tuple[tuple[str, str], ...]:
-    """Return the variables by which a task knows who it is; the spec's own come after them."""
+    """Return the environment variables that identify a task. The task spec can override them."""
     return (
         ("HIVEWIRE_SERVICE_NAME", task.service_name),
         ("HIVEWIRE_TASK_ID", task.id),
@@ -43,10 +43,11 @@ def identity(task: Task) -> tuple[tuple[str, str], ...]:
 
 
 def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
-    """Return what the runtime needs to run `task` on `node`; placeholders are filled.
+    """Return the runtime's specification for a task on a node, with templates expanded.
 
     Raises:
-        Invalid, Unimplemented: an older manager let a placeholder through that cannot be.
+        InvalidArgumentError: If an older manager accepted an invalid template.
+        UnimplementedError: If an older manager accepted an unsupported template.
     """
     spec = _filled(task.spec, values_of(task, node.hostname, node.architecture))
     dns = spec.options.dns
@@ -108,6 +109,6 @@ def _filled(spec: TaskSpec, values: Mapping[str, Value]) -> TaskSpec:
 
 
 def _dns_options(requested: tuple[str, ...]) -> tuple[str, ...]:
-    """Return options of resolv.conf(5); names are asked as they are unless `ndots` is wanted."""
+    """Return the resolv.conf(5) options, adding `ndots:0` unless `ndots` is already set."""
     has_ndots = any(option.startswith("ndots:") for option in requested)
     return requested if has_ndots else ("ndots:0", *requested)

@@ -1,10 +1,10 @@
-"""Takes one task through its life: the shell around `task_machine`.
+"""Runs one task through its lifecycle by performing the steps that `state_machine` selects.
 
-One coroutine per task asks for the next step and performs it; a second one waits for the task's
-process. Everything that both know is in `LocalTask`, which the worker reads to plan and publish.
+One coroutine per task performs the steps, and a second one waits for the task's process. They share
+a `LocalTask`, which the worker reads to plan the data plane and publish endpoints.
 
-Invariants: a process that ended is known to the worker before anything else happens; a failing
-runtime hinders no other task.
+Invariants: the worker is notified of a process exit before any further step. A runtime failure in
+one task does not affect the others.
 """
 
 from __future__ import annotations
@@ -34,37 +34,40 @@ from cluster.runtime.base import Exec, ExecSpec, Exit, RunSpec, TaskRuntimeError
 logger = logging.getLogger(__name__)
 
 DRAIN_TIMEOUT_S = 2.0
-"""Longest wait for the other nodes; what Swarm always waits."""
+"""Maximum wait for other nodes to acknowledge a drain. Swarm always waits this long."""
 DRAIN_SUSPECT_S = 6.0
-"""The same where a node is suspected: its daemon may be on its way back (2.5 s, see `node.agent`),
-and its kernel still forwards to the task."""
+"""The drain timeout if a node is suspected.
+
+Its daemon may be restarting, while its kernel still forwards connections to the task.
+"""
 DRAIN_SHUTDOWN_S = 20.0
-"""The same during a shutdown, when the other nodes are busy starting the replacements."""
+"""The drain timeout during a host shutdown, when the other nodes are busy starting replacements."""
 DRAIN_GRACE_S = 0.1
-"""After the last node has obeyed: connections made just before reach the process."""
+"""Delay after the last drain acknowledgment, so that connections in flight reach the process."""
 ADOPT_PROBE_S = 0.05
-"""How long an adopted task's process may take to turn out not to run."""
+"""Time to wait for an adopted task's exit status before assuming that it is running."""
 OPENING_TIMEOUT_S = 30.0
-"""Longest that a running task is kept from traffic because it listens nowhere yet."""
+"""Maximum time that traffic is withheld from a running task that does not listen on any port yet.
+"""
 OTHER_PORTS_S = 1.0
-"""The same once it listens somewhere: other ports of its service may never be opened."""
+"""The same timeout once the task listens on some port, because it may never open the others."""
 UNDECLARED_S = 1.0
-"""The same where its service declares no port: it may listen nowhere, ever."""
+"""The same timeout if the service declares no port, because the task may never listen."""
 OPENING_POLL_S = (0.02, 0.5)
-"""First and longest pause between two looks at what a task listens on."""
+"""Initial and maximum interval for polling a task's listening ports."""
 PROGRESS_S = 2.0
-"""Least time between two messages about a pull."""
+"""Minimum interval between status updates with image pull progress."""
 RETRY_AFTER_S = 1.0
-"""After a failure of the runtime that is not the task's fault."""
+"""Delay before retrying after an unexpected runtime error."""
 AWAITS_FILES = "waiting for a manager to send secrets and configs"
 _LOST = 128 + SIGKILL
 
 
 class TaskRunner:
-    """Runs one task."""
+    """Prepares, starts, monitors, drains and stops one task on this node."""
 
     def __init__(self, context: TaskContext, local: LocalTask) -> None:
-        """Begin with what is known; `local` is shared with the worker."""
+        """Create the runner for a task. `local` is shared with the worker."""
         self.local = local
         self._context = context
         self._wake = asyncio.Event()
@@ -76,11 +79,11 @@ class TaskRunner:
         """The task will not restart in place."""
 
     def wake(self) -> None:
-        """Say that something may have changed."""
+        """Make the runner reevaluate the task's next step."""
         self._wake.set()
 
     async def adopt(self) -> None:
-        """Find out whether its process, started by an earlier daemon, still runs."""
+        """Resume monitoring the task's process if a previous daemon left it running."""
         local = self.local
         local.is_started = True
         probe = self._probe()
@@ -106,17 +109,23 @@ class TaskRunner:
         try:
             await self._context.runtime.renew_socket(self._run_spec())
         except TaskRuntimeError as error:
-            logger.warning("task=%s cannot use the API: %s", self.local.task.id, error)
+            logger.warning(
+                "failed to restore the task's Engine API socket: task=%s error=%s",
+                self.local.task.id,
+                error,
+            )
 
     async def run(self) -> None:
-        """Take the task through its life; return when nothing of it is left."""
+        """Perform the task's lifecycle steps, and return once the task is removed."""
         while True:
             self._wake.clear()
             step = machine.next_step(self._view())
             try:
                 await self._perform(step)
             except Exception as error:
-                logger.exception("task=%s step=%r failed, will retry", self.local.task.id, step)
+                logger.exception(
+                    "task step failed, retrying: task=%s step=%r", self.local.task.id, step
+                )
                 self._set_error(f"{type(error).__name__}: {error}")
                 await asyncio.sleep(RETRY_AFTER_S)
                 continue
@@ -124,7 +133,7 @@ class TaskRunner:
                 return
 
     async def _watch(self) -> None:
-        """Wait for the end of the process, and make it known at once."""
+        """Wait for the task's process to exit, and notify the worker immediately."""
         local = self.local
         while local.has_process:
             try:
@@ -132,7 +141,9 @@ class TaskRunner:
             except TaskRuntimeError as error:
                 self._lost(str(error))
             except Exception:
-                logger.exception("task=%s cannot be waited for, will retry", local.task.id)
+                logger.exception(
+                    "failed to wait for task process, retrying: task=%s", local.task.id
+                )
                 await asyncio.sleep(RETRY_AFTER_S)
             else:
                 local.exit = end
@@ -207,12 +218,14 @@ class TaskRunner:
                 assert_never(step)
 
     def _explain(self, step: machine.AwaitRecord | machine.AwaitFiles) -> None:
-        """Tell the managers what a task waits for that could run."""
+        """Report why a task that is otherwise ready cannot start yet."""
         if isinstance(step, machine.AwaitFiles):
             self._set_message(AWAITS_FILES)
             return
         error = self._context.memory.last_error
-        self._set_error(f"cannot remember the task: {error}" if error else "")
+        self._set_error(
+            f"failed to save the task to the node's state file: {error}" if error else ""
+        )
 
     async def _await_sandbox(self) -> None:
         local, network = self.local, self._context.network
@@ -240,7 +253,13 @@ class TaskRunner:
         if local.status.is_opening:
             self._context.spawn(self._await_open_ports())
         level = logging.WARNING if step.error else logging.INFO
-        logger.log(level, "task=%s state=%s error=%s", local.task.id, step.state.name, step.error)
+        logger.log(
+            level,
+            "task state changed: task=%s state=%s error=%s",
+            local.task.id,
+            step.state.name,
+            step.error,
+        )
         self._context.changed(local.task.id)
 
     def _may_listen(self) -> bool:
@@ -249,7 +268,7 @@ class TaskRunner:
         return bool(task.attachments or self._context.declared_ports(task.id))
 
     def _set_error(self, error: str) -> None:
-        """Tell the managers why the task does not get on; its state stays."""
+        """Report an error in the task's status, without changing its state."""
         local = self.local
         if local.status.error != error and not is_ended(local.status.state):
             local.status = replace(local.status, error=error, timestamp=self._context.now())
@@ -268,7 +287,7 @@ class TaskRunner:
             local.is_prepared = True
 
     def _report_progress(self, message: str) -> None:
-        """Say how preparing gets on, now and then: the managers write down each word."""
+        """Report image pull progress. This is rate limited, because each report is a Raft write."""
         status = self.local.status
         if (
             status.state is TaskState.PREPARING
@@ -323,7 +342,7 @@ class TaskRunner:
         return restart_delay_s(local.task, local.status, self._exit_cause(), self._context.now())
 
     async def _await_managers(self) -> None:
-        """Report that the task is not serving. If the managers commit that, leave it to them."""
+        """Report that the task is not serving, and schedule a restart unless that is committed."""
         local, context = self.local, self._context
         if (delay_s := self._restart_delay_s()) is None:
             return
@@ -350,7 +369,9 @@ class TaskRunner:
         try:
             await context.runtime.reset(self._run_spec())
         except TaskRuntimeError as error:
-            logger.warning("task not restarted: task=%s error=%s", local.task.id, error)
+            logger.warning(
+                "failed to restart task in place: task=%s error=%s", local.task.id, error
+            )
             self._is_exit_final = True
         if machine.next_step(self._view()) != machine.Restart():
             return
@@ -376,7 +397,7 @@ class TaskRunner:
         return probe_of(task.spec.health, HealthCheck() if image is None else image.config.health)
 
     async def execute(self, spec: ExecSpec) -> Exec:
-        """Start a further command in the running task; see `Runtime.execute`."""
+        """Start an exec process in the running task (see `Runtime.execute`)."""
         return await self._context.runtime.execute(self._run_spec(), spec)
 
     def _run_spec(self) -> RunSpec:
@@ -387,28 +408,28 @@ class TaskRunner:
             self._checks = self._context.spawn(self._check(probe))
 
     async def _check(self, probe: Probe) -> None:
-        """Follow the task's health, until it is unhealthy or its process ends."""
+        """Run health checks until the task is unhealthy or its process exits."""
         local = self.local
         while local.health.health is not Health.UNHEALTHY:
             try:
                 async for report in self._context.health.monitor(self.execute, probe, local.health):
                     self._update_health(report)
             except Exception:
-                logger.exception("task=%s cannot be checked, will retry", local.task.id)
+                logger.exception("failed to run health check, retrying: task=%s", local.task.id)
                 await asyncio.sleep(RETRY_AFTER_S)
 
     def _update_health(self, report: HealthReport) -> None:
         local = self.local
         local.health = report
         if is_ended(local.task.desired_state):
-            return  # what it says while it stops is nobody's trouble
+            return  # failed checks are expected while the task stops
         if report.health is Health.UNHEALTHY:
             local.failure = failure_message(report)
         self._set_error(failure_message(report))
         self._wake.set()
 
     async def _await_open_ports(self) -> None:
-        """Let traffic come once the task listens: a process runs before it can be reached."""
+        """Withhold traffic until the task listens on its ports, or until a timeout."""
         local, clock = self.local, asyncio.get_running_loop().time
         missing = declared = self._context.declared_ports(local.task.id)
         pause_s, pause_s_max = OPENING_POLL_S
@@ -438,7 +459,7 @@ class TaskRunner:
     async def _drain(self) -> None:
         local = self.local
         was_serving = local.phase is Phase.SERVING
-        local.is_draining = True  # nor does one that did not listen yet begin to serve
+        local.is_draining = True  # also keeps a task that is not listening yet from serving
         self._context.changed(local.task.id)
         if was_serving:
             in_time = await self._wait_until_acknowledged()
@@ -473,7 +494,10 @@ class TaskRunner:
             if self._context.is_shutdown_near():
                 limit_s = DRAIN_SHUTDOWN_S
             if clock() >= begun + limit_s:
-                logger.warning("task=%s stopped, though other nodes still use it", local.task.id)
+                logger.warning(
+                    "drain timed out, stopping task that may still receive connections: task=%s",
+                    local.task.id,
+                )
                 return False
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(begun + limit_s):
@@ -487,7 +511,9 @@ class TaskRunner:
         try:
             await runtime.stop(local.task.id, signal=spec.stop_signal, grace_s=spec.stop_grace_s)
         except TaskRuntimeError as error:
-            logger.warning("task=%s killed, for it cannot be stopped: %s", local.task.id, error)
+            logger.warning(
+                "failed to stop task, sending SIGKILL: task=%s error=%s", local.task.id, error
+            )
             await runtime.stop(local.task.id, signal="SIGKILL", grace_s=0.0)
         while local.has_process:
             await self._wake.wait()

@@ -1,6 +1,6 @@
 """Delays the first tasks of a stack's new services until the rest of the stack exists (pure).
 
-`docker stack deploy` creates services one at a time, in random order, and does not tell the API
+`docker stack deploy` creates services one at a time, in random order, and does not notify the API
 when it has finished. Programs such as nginx exit if a name does not resolve when they start. These
 tasks therefore wait until services stop appearing on their networks. Images are pulled meanwhile.
 """
@@ -30,13 +30,13 @@ class _Delay:
 
 
 class StackStart:
-    """The start delays of one node's tasks. Times are monotonic seconds."""
+    """Delays the first tasks of a new stack until its other services exist."""
 
     def __init__(self) -> None:
         self._delays: dict[TaskId, _Delay] = {}
 
     def update(self, assignment: Assignment, now: float) -> set[float]:
-        """Begin, extend and forget delays, and return the new end times."""
+        """Update the start delays at monotonic time `now`, and return the newly set end times."""
         end_times = set[float]()
         known, self._delays = self._delays, {}
         directory = assignment.directory
@@ -54,7 +54,7 @@ class StackStart:
         return end_times
 
     def is_delayed(self, task: TaskId, now: float) -> bool:
-        """Return whether a task must still wait."""
+        """Return whether a task still waits for the rest of its stack at monotonic time `now`."""
         return task in self._delays and now < self._delays[task].ends_at
 
 

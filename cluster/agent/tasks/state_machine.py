@@ -1,12 +1,14 @@
-"""Decides the next single step of one task's life on its node (pure).
+"""Decides the next step in a task's lifecycle on its node (pure).
 
-Driven by `task_runner`, which asks for a step, performs it, and asks again with what it then knows
-(after swarmkit's `agent/exec.Do`). Level-triggered: the same view always gives the same step.
+`runner` requests a step, performs it, and repeats with the updated view, like SwarmKit's
+`agent/exec.Do`. The function is level-triggered: the same view always yields the same step.
 
-Invariants: a reported state is higher than the one before; a task starts only in a sandbox that the
-data plane has made, and not before the disk knows of it: a daemon that knew nothing of a running
-task would take its sandbox away; a task with a health check is STARTING until it has passed; a task
-that serves is drained before it is stopped; nothing is removed while it runs.
+Invariants:
+- Reported states only increase.
+- A task starts only after its sandbox exists and it is saved in the state file. Otherwise, a
+  restarted daemon could remove the sandbox of a running task.
+- A task with a health check stays in STARTING until the check passes.
+- A serving task is drained before it is stopped, and a running task is never removed.
 """
 
 from __future__ import annotations
@@ -20,46 +22,45 @@ from cluster.runtime.base import Exit
 
 @dataclass(frozen=True, slots=True)
 class TaskView:
-    """All that is known of a task here and now."""
+    """The facts about a task from which its next lifecycle step is decided."""
 
     state: TaskState
-    """As last reported."""
+    """The last reported state."""
     desired: TaskState
     is_deleted: bool = False
-    """The managers have forgotten it: nothing of it may stay."""
+    """Whether the managers have deleted the task, so that it must be removed from this node."""
     is_prepared: bool = False
     is_started: bool = False
-    """Its process was started, perhaps by a daemon before this one; see `exit` for whether it
-    still runs."""
+    """Whether this or a previous daemon started the process. `exit` is set once it has exited."""
     exit: Exit | None = None
     health: Health = Health.NONE
     failure: str = ""
-    """Why preparing or starting cannot succeed, why it will not get a sandbox, or why it is
-    unhealthy."""
+    """The error if preparation, sandbox setup, startup or the health check has failed."""
     has_sandbox: bool = False
-    """The data plane has applied a plan with its sandbox."""
+    """Whether the data plane has created the task's sandbox."""
     has_names: bool = True
-    """It will find the others in its networks."""
+    """Whether the task can resolve the names of the peers on its networks."""
     is_remembered: bool = False
-    """The next daemon will know of it, whenever this one is killed."""
+    """Whether the task is saved in the state file, so that it survives a daemon crash."""
     has_files: bool = True
-    """Its secrets and configs are here; only managers keep them over a restart of the daemon."""
+    """Whether its secrets and configs are in memory. After a restart, a manager must resend them.
+    """
     has_login: bool = True
-    """Its registry login is here, or it has none. Like a secret, a login is kept in memory only."""
+    """Whether its registry login is in memory, or it needs none. Logins are never saved to disk."""
     may_overlap: bool = False
-    """It is an at-most-one task, and another task of its slot may be running."""
+    """Whether it is an at-most-one task, and another task of its slot may be running."""
     interruption: str = ""
-    """NODE_RESTARTED or NODE_SHUT_DOWN if its process ends with the machine; otherwise empty."""
+    """NODE_RESTARTED or NODE_SHUT_DOWN if a host reboot or shutdown stops it; otherwise empty."""
     may_restart: bool = False
-    """Its process has ended, and restarts in place unless the managers respond first."""
+    """Whether its process has exited, and will restart in place unless a manager responds first."""
     is_restart_due: bool = False
     is_drained: bool = False
-    """No node gives it new connections any more, or it was waited for long enough."""
+    """Whether all nodes have stopped sending it new connections, or the drain has timed out."""
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """Enter a state, and tell the managers."""
+    """Step: move the task to a new state, and report it to the managers."""
 
     state: TaskState
     message: str
@@ -69,57 +70,57 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class Prepare:
-    """Have the runtime prepare it."""
+    """Step: have the runtime pull the image and prepare the task."""
 
 
 @dataclass(frozen=True, slots=True)
 class AwaitSandbox:
-    """Wait until the data plane has made its sandbox, or anything else changes."""
+    """Step: wait until the task's network namespace is ready, or anything else changes."""
 
 
 @dataclass(frozen=True, slots=True)
 class AwaitRecord:
-    """Wait until the disk knows of it, or anything else changes."""
+    """Step: wait until the task is saved in the state file, or anything else changes."""
 
 
 @dataclass(frozen=True, slots=True)
 class AwaitFiles:
-    """Wait until a manager has sent its secrets, configs and login, or anything else changes."""
+    """Step: wait until a manager sends the task's secrets, configs and registry login."""
 
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """Have the runtime start it."""
+    """Step: have the runtime start the task's process."""
 
 
 @dataclass(frozen=True, slots=True)
 class AwaitManagers:
-    """Wait until the managers respond to its exit, its restart is due, or anything else changes."""
+    """Step: wait until a manager commits the task's exit, or its in-place restart is due."""
 
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """Start its process again, with the same addresses; see `local_restart`."""
+    """Step: start the task's process again, with the same addresses (see `local_restart`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Drain:
-    """Tell every node to give it no new connections, and wait until they have obeyed."""
+    """Step: mark the task as draining, and wait until no node sends it new connections."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """Have the runtime stop it."""
+    """Step: have the runtime stop the task's process."""
 
 
 @dataclass(frozen=True, slots=True)
 class Remove:
-    """Have the runtime delete what it keeps of it, and forget it."""
+    """Step: delete the task's data from the runtime, and drop the task from the agent."""
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Nothing to do until something changes."""
+    """Step: do nothing until the task's state or desired state changes."""
 
 
 Step = (
@@ -129,7 +130,7 @@ Step = (
 
 
 def next_step(view: TaskView) -> Step:
-    """Return what to do next."""
+    """Return the next step that moves a task toward its desired state."""
     if is_ended(view.state):
         return _after_end(view)
     if view.is_deleted or is_ended(view.desired):
@@ -148,7 +149,7 @@ def _is_alive(view: TaskView) -> bool:
 
 def _after_end(view: TaskView) -> Step:
     if _is_alive(view):
-        # The managers gave it up while this node was away; its process has survived them.
+        # The managers marked the task as terminated while this node was offline, but it still runs.
         return Stop()
     return Remove() if view.is_deleted else Wait()
 
@@ -179,11 +180,11 @@ def _towards_running(view: TaskView) -> Step:  # noqa: PLR0911  (one return per 
         case TaskState.RUNNING:
             return Wait()
         case _:
-            raise AssertionError(f"{view.state!r} is an ended state")
+            raise AssertionError(f"unexpected terminal state {view.state!r}")
 
 
 def _supervise(view: TaskView) -> Step:
-    """Return what to do for a task whose process was started, however long ago."""
+    """Return the next step for a task whose process was started."""
     if view.state < TaskState.RUNNING and view.health in (Health.NONE, Health.HEALTHY):
         return Report(TaskState.RUNNING, "started")
     if view.state < TaskState.STARTING:
@@ -226,8 +227,8 @@ def _code_of(failure: str) -> int:
 
 def _report_exit(end: Exit, failure: str) -> Step:
     if end.code == 0:
-        # Swarm calls an unhealthy task complete if it obeys the signal; it would not be replaced
-        # where only failures are.
+        # Swarm reports an unhealthy task as complete if it exits with code 0 on the stop signal.
+        # The on-failure restart policy would then not replace it.
         return (
             Report(TaskState.FAILED, "started", f"task: {failure}")
             if failure

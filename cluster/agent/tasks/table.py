@@ -1,7 +1,7 @@
-"""Keeps the tasks of this node and their networks until nothing is left of them.
+"""Tracks this node's tasks, with their networks and services, until they are fully removed.
 
-A task that the managers deleted stays here until nothing of it is left, and with it its networks
-its service and its allocations, for it is still to be drained.
+A task that the managers deleted still has to be drained, so its networks, service and allocations
+are retained until then.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from cluster.model.volume import is_node_bound
 
 
 class TaskTable:
-    """All tasks of this node."""
+    """The tasks on this node, including deleted ones that are still draining or stopping."""
 
     def __init__(self) -> None:
         self.runners: dict[TaskId, TaskRunner] = {}
@@ -29,7 +29,7 @@ class TaskTable:
 
     @property
     def assignment(self) -> Assignment | None:
-        """What is assigned or still here; None: no assignment was taken yet."""
+        """The assignment plus any deleted tasks that remain, or None before the first one."""
         if self._received is None:
             return None
         tasks = {task: runner.local.task for task, runner in sorted(self.runners.items())}
@@ -39,11 +39,11 @@ class TaskTable:
 
     @property
     def is_adopting(self) -> bool:
-        """Whether there are tasks of which it is not known yet whether they run."""
+        """Whether any task is still being checked for a process that a previous daemon started."""
         return any(runner.local.is_adopting for runner in self.runners.values())
 
     def take(self, assignment: Assignment) -> list[Task]:
-        """Make `assignment` what is assigned; return the tasks that have no runner yet."""
+        """Apply a new assignment, and return its tasks that have no runner yet."""
         self._received = assignment
         for task_id, runner in self.runners.items():
             task = assignment.tasks.get(task_id)
@@ -74,7 +74,7 @@ class TaskTable:
         return None if self._received is None else self._received.services.get(task.service)
 
     def declared_ports(self, task: TaskId) -> set[tuple[str, int]]:
-        """Return the ports (protocol, number in its sandbox) that a task's service declares."""
+        """Return the (protocol, target port) pairs that a task's service declares."""
         runner = self.runners.get(task)
         service = None if runner is None else self._services.get(runner.local.task.service)
         ports = () if service is None else service.endpoint.ports
@@ -87,7 +87,7 @@ class TaskTable:
         return 0.0 if service is None else service.stop_delay_s
 
     def forget(self, task: TaskId) -> None:
-        """Forget a task of which nothing is left."""
+        """Drop a task from the table after it has been removed from the runtime."""
         del self.runners[task]
         self._reported.pop(task, None)
 
@@ -96,13 +96,13 @@ class TaskTable:
         return {task: runner.local.status for task, runner in sorted(self.runners.items())}
 
     def interruptions(self) -> dict[TaskId, str]:
-        """Return the cause for each task whose process ends, or has ended, with the machine."""
+        """Return the cause for each task that is stopped by a host reboot or shutdown."""
         tasks = (runner.local for runner in self.runners.values())
         started = (it for it in tasks if it.is_started or it.is_adopting)
         return {it.task.id: it.interruption for it in started if it.interruption}
 
     def movable_services(self) -> set[ServiceId]:
-        """Return the services with a replica that gets traffic here and is not bound here."""
+        """Return the services with a serving replica here that could run on another node."""
         tasks = (it.local.task for it in self.runners.values() if it.local.phase is Phase.SERVING)
         return {
             task.service
@@ -113,16 +113,16 @@ class TaskTable:
         }
 
     def sandboxes(self) -> frozenset[TaskId]:
-        """Return the tasks that need a sandbox."""
+        """Return the IDs of the tasks that need a network namespace."""
         return frozenset(t for t, runner in self.runners.items() if runner.local.needs_sandbox)
 
     def phases(self) -> dict[TaskId, Phase]:
-        """Return what others may do with the tasks that may be reached at all."""
+        """Return the endpoint phase (starting, serving or draining) of each reachable task."""
         found = ((task, runner.local.phase) for task, runner in sorted(self.runners.items()))
         return {task: phase for task, phase in found if phase is not None}
 
     def to_report(self, task: TaskId) -> TaskStatus | None:
-        """Return a task's status if it has changed since the last call; None: it has not."""
+        """Return a task's status if it changed since the last call, or else None."""
         status = self.runners[task].local.status
         if self._reported.get(task) == status:
             return None
@@ -130,7 +130,7 @@ class TaskTable:
         return status
 
     def ahead_of(self, assignment: Assignment) -> dict[TaskId, TaskStatus]:
-        """Return the statuses that the managers seem to have missed."""
+        """Return the local task statuses that are newer than those in the managers' assignment."""
         return {
             task: status
             for task, runner in self.runners.items()

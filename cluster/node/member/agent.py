@@ -223,7 +223,7 @@ class Agent:
         """
         self._address_error = reason
         if reason:
-            await self.client.hang_up()
+            await self.client.disconnect()
 
     def announce(self) -> None:
         """Schedule a re-registration to send the node's description to the managers."""
@@ -407,7 +407,7 @@ class Agent:
         while True:
             await self._needs_registration.wait()
             self._needs_registration.clear()
-            await self.client.hang_up()
+            await self.client.disconnect()
             await asyncio.sleep(REGISTER_AGAIN_S)
 
     async def _apply_names(self, plan: NodePlan, *, is_early: bool) -> None:

@@ -77,7 +77,7 @@ class ShutdownCoordinator:
         if not self.has_begun:
             logger.info("preparing for shutdown")
             self.has_begun = True
-            await agent.client.hang_up()  # the description is sent when a session begins
+            await agent.client.disconnect()  # the description is sent when a session begins
         if not await self._wait(self._is_announced, MANAGER_TIMEOUT_S):
             logger.warning("failed to announce the shutdown: no manager confirmed it")
         if not await self._wait(lambda: not self._awaits_move(), move_timeout_s):
@@ -96,7 +96,7 @@ class ShutdownCoordinator:
         self.has_begun = False
         if self._agent.worker is not None:
             self._agent.worker.cancel_shutdown()
-        await self._agent.client.hang_up()
+        await self._agent.client.disconnect()
 
     def _is_announced(self) -> bool:
         return any(it.id == self._node and it.is_shutting_down for it in self._agent.info.nodes)

@@ -45,7 +45,7 @@ def divide_fd_limit(limit: int) -> FdBudget:
     rest = limit - FdBudget(own, PortLimits(0, 0, 0, 0, 0), 0).total
     port = PortLimits(
         handshakes=min(most.handshakes, rest // 12),
-        strangers=min(most.strangers, rest // 12),
+        unauthenticated=min(most.unauthenticated, rest // 12),
         workers=0,
         managers=min(most.managers, rest // 6),
         raft=min(most.raft, rest // 12),

@@ -87,7 +87,10 @@ def test_it_speaks_for_its_own_tasks_only(layout: Layout) -> None:
     with broken_into(layout, "w1", liar.__name__, shop) as process:
         for node in honest:
             log = layout.log(node)
-            wait_until("it is named", lambda log=log: "have not allocated" in log.read_text())  # type: ignore[misc]
+            wait_until(
+                "it is named",
+                lambda log=log: "without a valid manager signature" in log.read_text(),
+            )  # type: ignore[misc]
             # Its own tasks are hidden for a moment if it was slow to take the daemon's place.
             wait_until("its tasks serve", lambda node=node: answers(layout, node) == fair)  # type: ignore[misc]
         until = time.monotonic() + WATCHED_S

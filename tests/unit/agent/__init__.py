@@ -1,1 +1,1 @@
-"""Tests of the agent: pure parts one by one, the worker on shipped fakes in virtual time."""
+"""Tests of the agent: pure modules in isolation, and the worker on fakes in virtual time."""

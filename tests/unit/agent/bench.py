@@ -1,4 +1,4 @@
-"""A worker on a test bench: memory runtime, memory driver, ether."""
+"""A test harness that runs a worker with an in-memory runtime, driver and gossip."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TIMEOUT_S = 60.0
 
 
 class FlakyDriver(MemoryDriver):
-    """A memory driver that fails when told to, and takes its time."""
+    """An in-memory driver with configurable failures and delays."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -44,7 +44,7 @@ _: type[Driver] = FlakyDriver
 
 
 class Bench:
-    """Keep it over a simulated restart: processes and the kernel's state survive."""
+    """A simulated host. Its processes and kernel state survive a worker restart."""
 
     def __init__(self, directory: Path, *others: NodeId, node: NodeId = A) -> None:
         self.node = node
@@ -57,14 +57,14 @@ class Bench:
         self.managers_respond = asyncio.Event()
         self.boot_id = "first"
         self.started_at = 1000.0
-        """Unix time when the loop's clock is 0."""
+        """Unix time at which the event loop's clock is 0."""
         self.hosts_answer = False
-        """Whether dead nodes' hosts live."""
+        """Whether the hosts of dead nodes respond to probes."""
         self.reports: list[tuple[TaskId, TaskStatus]] = []
         self.peer = EtherPeer(self.ether, node)
 
     def states(self, task: TaskId) -> list[TaskState]:
-        """Return the states that were reported of a task, in order, without repetitions."""
+        """Return a task's reported states in order, without repetitions."""
         states: list[TaskState] = []
         for reported, status in self.reports:
             if reported == task and status.state not in states[-1:]:
@@ -72,7 +72,7 @@ class Bench:
         return states
 
     def status(self, task: TaskId) -> TaskStatus:
-        """Return what was last reported of a task."""
+        """Return a task's last reported status."""
         return [status for reported, status in self.reports if reported == task][-1]
 
     async def _wait_until_committed(self, _: TaskId) -> None:
@@ -84,7 +84,7 @@ class Bench:
 
     @asynccontextmanager
     async def worker(self) -> AsyncGenerator[Worker]:
-        """Run a worker; at the end its daemon is killed, as it were."""
+        """Run a worker, and simulate a daemon crash on exit."""
         self.peer = EtherPeer(self.ether, self.node)
 
         async def apply_names(plan: NodePlan, *, is_early: bool) -> None:  # noqa: ARG001
@@ -115,7 +115,7 @@ class Bench:
 
 
 async def wait_until(condition: Callable[[], object]) -> float:
-    """Return once `condition` holds: the (virtual) seconds that it took."""
+    """Wait until `condition` is true, and return the elapsed virtual seconds."""
     clock = asyncio.get_running_loop().time
     begun = clock()
     async with asyncio.timeout(TIMEOUT_S):

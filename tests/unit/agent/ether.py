@@ -1,4 +1,4 @@
-"""Gossip without a protocol: what is said is heard at once by every node that is not cut off."""
+"""Fake gossip that delivers each record immediately to every node that is not partitioned."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from gossip.views import LogView, MemberView, RecordView
 
 
 class Ether:
-    """What everybody said."""
+    """The records and member states that all fake peers share."""
 
     def __init__(self, *nodes: NodeId) -> None:
         self.states = dict.fromkeys(nodes, MemberState.ALIVE)
         self.records: dict[tuple[str, NodeId], dict[str, bytes]] = {}
         """(scope, owner) -> key -> value."""
         self.partial: set[tuple[str, NodeId]] = set()
-        """(scope, owner) of which not everything has arrived yet."""
+        """The (scope, owner) pairs whose records have only partly arrived."""
         self.unresponsive: set[NodeId] = set()
         self.watchers: set[asyncio.Event] = set()
 
     def say(self, owner: NodeId, scope: str, key: str, value: bytes | None) -> None:
-        """Publish, or withdraw, in the name of `owner`."""
+        """Publish or withdraw a record on behalf of `owner`."""
         said = self.records.setdefault((scope, owner), {})
         if value is None:
             said.pop(key, None)
@@ -34,7 +34,7 @@ class Ether:
         self.wake()
 
     def set_state(self, node: NodeId, state: MemberState | None) -> None:
-        """Let everyone believe this of `node`; None: nobody knows it."""
+        """Set the state in which all peers see `node`. None makes it unknown."""
         self.states.pop(node, None)
         if state is not None:
             self.states[node] = state
@@ -49,7 +49,7 @@ class Ether:
 
 
 class EtherPeer:
-    """One node's end of the ether."""
+    """One node's gossip peer."""
 
     def __init__(self, ether: Ether, node: NodeId) -> None:
         self._ether = ether

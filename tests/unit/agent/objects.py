@@ -1,4 +1,4 @@
-"""Objects for tests: short to write, deterministic."""
+"""Deterministic builders of tasks, assignments and endpoint records for tests."""
 
 from __future__ import annotations
 
@@ -161,7 +161,7 @@ def allocated(bare: Assignment) -> Assignment:
 
 
 def allocation(owner: NodeId, scope: str, made: EndpointRecord, key: str = "") -> Allocation:
-    """Return what allows `owner` to publish the record."""
+    """Return the signed allocation that allows `owner` to publish the record."""
     return SIGNER.allocate(owner, scope, key or made.task, encode_body(made))
 
 

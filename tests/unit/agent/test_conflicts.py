@@ -1,4 +1,4 @@
-"""Claims: the later allocation is right, and the loser loses only what is contested."""
+"""Conflict resolution: the later allocation wins, and the loser loses only the contested item."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DNS = RecordPort(Protocol.UDP, 8080, 53)
 
 
 def of(service: str, number: int, since: int, *ports: RecordPort) -> EndpointRecord:
-    """Return the record of a service that has been allocated what it claims since then."""
+    """Return the record of a service with the given allocation number."""
     made = ingress_record(C, number) if ports else record(number)
     return replace(
         made,
@@ -31,13 +31,13 @@ def of(service: str, number: int, since: int, *ports: RecordPort) -> EndpointRec
     )
 
 
-def test_peace() -> None:
+def test_distinct_endpoints_have_no_conflicts() -> None:
     resolved = resolve_conflicts([endpoint(B, 2), endpoint(C, 3)])
     assert (resolved.lost, resolved.conflicts) == (set(), 0)
     assert [e.owner for e in resolved.at.values()] == [B, C]
 
 
-def test_an_address_is_the_later_tasks() -> None:
+def test_newer_task_wins_address_conflict() -> None:
     old = endpoint(B, 2)
     new = Endpoint(C, replace(old.record, task=TaskId("a"), allocation=old.record.allocation + 1))
     for order in ([old, new], [new, old]):
@@ -46,12 +46,12 @@ def test_an_address_is_the_later_tasks() -> None:
         assert resolved.conflicts == 1
 
 
-def test_a_tie_is_broken_the_same_way_everywhere() -> None:
+def test_tie_is_broken_deterministically() -> None:
     one, two = endpoint(B, 2), endpoint(C, 2)
     assert resolve_conflicts([one, two]).at == resolve_conflicts([two, one]).at
 
 
-def test_a_virtual_address_is_the_later_services() -> None:
+def test_newer_service_wins_vip_conflict() -> None:
     old, new = of("old", 2, 10), of("new", 3, 20)
     resolved = resolve_conflicts([Endpoint(B, old), Endpoint(C, new)])
     assert resolved.vip_of(old) is None
@@ -60,7 +60,7 @@ def test_a_virtual_address_is_the_later_services() -> None:
     assert resolved.conflicts == 1
 
 
-def test_a_name_is_the_later_services() -> None:
+def test_newer_service_wins_name_conflict() -> None:
     old = replace(of("web", 2, 10), service=ServiceId("zzz"), vip=None)
     new = replace(of("Web", 3, 20), service=ServiceId("aaa"))
     resolved = resolve_conflicts([Endpoint(B, old), Endpoint(C, new)])
@@ -68,7 +68,7 @@ def test_a_name_is_the_later_services() -> None:
     assert resolved.has_name(new)
 
 
-def test_a_port_is_the_later_services_and_the_loser_keeps_its_others() -> None:
+def test_newer_service_wins_only_the_contested_port() -> None:
     other = RecordPort(Protocol.TCP, 9090, 80)
     old, new = of("old", 2, 10, HTTP, other), of("new", 3, 20, HTTP)
     resolved = resolve_conflicts([Endpoint(B, old), Endpoint(C, new)])
@@ -77,15 +77,15 @@ def test_a_port_is_the_later_services_and_the_loser_keeps_its_others() -> None:
     assert resolved.has_port(new, HTTP)
 
 
-def test_protocols_have_ports_of_their_own() -> None:
+def test_same_port_with_different_protocols_is_no_conflict() -> None:
     assert (
         resolve_conflicts([Endpoint(B, of("a", 2, 1, HTTP)), Endpoint(C, of("b", 3, 2, DNS))]).lost
         == set()
     )
 
 
-def test_a_stale_record_does_not_borrow_its_services_age() -> None:
-    """`old` gave the port up and changed again later; one of its nodes still says the first."""
+def test_stale_record_competes_with_its_own_allocation_number() -> None:
+    """`old` released the port and changed again, but a node still publishes its first record."""
     stale, fresh = of("old", 2, 10, HTTP), of("old", 4, 30, DNS)
     new = of("new", 3, 20, HTTP)
     resolved = resolve_conflicts([Endpoint(B, stale), Endpoint(B, fresh), Endpoint(C, new)])
@@ -95,7 +95,7 @@ def test_a_stale_record_does_not_borrow_its_services_age() -> None:
 
 
 def of_slot(number: int, since: int, phase: Phase = Phase.SERVING) -> EndpointRecord:
-    """Return the record of the task that was number `since` to have slot 1."""
+    """Return the record of a task in slot 1 with allocation number `since`."""
     made = record(number, phase)
     return replace(made, task_name=f"web.1.{made.task}", allocation=since)
 
@@ -104,22 +104,22 @@ def phases(*found: EndpointRecord) -> list[Phase]:
     return [e.record.phase for e in supersede([Endpoint(B, made) for made in found])]
 
 
-def test_a_task_drains_once_a_later_one_of_its_slot_serves() -> None:
-    """Whatever its owner says of it, and however many such there are."""
+def test_task_drains_when_a_newer_task_serves_its_slot() -> None:
+    """This holds for any number of older tasks, regardless of the phase that they publish."""
     old = [of_slot(number, number) for number in range(2, 9)]
     new = of_slot(9, 9)
     assert phases(*old, new) == [Phase.DRAINING] * 7 + [Phase.SERVING]
     assert phases(new, *old) == [Phase.SERVING] + [Phase.DRAINING] * 7
 
 
-def test_a_task_serves_on_while_its_successor_does_not() -> None:
+def test_task_keeps_serving_until_its_successor_serves() -> None:
     old = of_slot(2, 1)
     for phase in (Phase.STARTING, Phase.DRAINING):
         assert phases(old, of_slot(3, 2, phase)) == [Phase.SERVING, phase]
     assert phases(old) == [Phase.SERVING]
 
 
-def test_slots_are_of_one_service_and_a_task_may_have_several_records() -> None:
+def test_task_is_not_superseded_by_itself_or_by_another_service() -> None:
     old, new = of_slot(2, 1), of_slot(3, 2)
     other = replace(new, service=ServiceId("other"))
     assert phases(old, replace(old), other, record(4)) == [Phase.SERVING] * 4
@@ -143,7 +143,7 @@ records = st.lists(
 
 
 @given(records, st.randoms(use_true_random=False))
-def test_order_makes_no_difference_and_somebody_wins(found: list[Endpoint], rng: Random) -> None:
+def test_conflict_has_one_winner_in_any_order(found: list[Endpoint], rng: Random) -> None:
     shuffled = list(found)
     rng.shuffle(shuffled)
     resolved = resolve_conflicts(found)

@@ -1,4 +1,4 @@
-"""`applied` records: what is said is understood, what is not said does no harm."""
+"""Encoding and decoding of drain acknowledgment (`applied`) records."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.unit.agent.objects import B, record, signed
 
 
 @given(st.binary(max_size=RECORD_BYTES_MAX + 10))
-def test_any_bytes(data: bytes) -> None:
+def test_any_bytes_are_decoded_or_rejected(data: bytes) -> None:
     with contextlib.suppress(MalformedRecordError):
         decode_applied_untrusted(data)
 
@@ -35,7 +35,7 @@ def test_round_trip(tasks: set[str]) -> None:
     assert decode_applied_untrusted(data) == {task_hash(task) for task in tasks}
 
 
-def test_it_is_bounded() -> None:
+def test_record_size_is_bounded() -> None:
     data = encode_applied(f"task{n}" for n in range(10 * APPLIED_TASKS_MAX))
     assert len(data) <= RECORD_BYTES_MAX
     assert len(decode_applied_untrusted(data)) == APPLIED_TASKS_MAX
@@ -44,10 +44,10 @@ def test_it_is_bounded() -> None:
 @pytest.mark.parametrize(
     "bad", [signed(B, record(1)), msgspec.msgpack.encode([2, b"1234567"]), b"\x91" * 1025]
 )
-def test_other_kinds_are_refused(bad: bytes) -> None:
+def test_other_record_kinds_are_rejected(bad: bytes) -> None:
     with pytest.raises(MalformedRecordError):
         decode_applied_untrusted(bad)
 
 
-def test_its_key_is_no_task_id() -> None:
+def test_record_key_cannot_be_a_task_id() -> None:
     assert len(APPLIED_KEY) != ID_LENGTH

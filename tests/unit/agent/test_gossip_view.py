@@ -1,4 +1,4 @@
-"""Reading gossip: who is hidden, what stands in for what was not said yet."""
+"""Verification of gossip records, and the caches that cover restarts."""
 
 from __future__ import annotations
 
@@ -48,8 +48,8 @@ def read(
     gossip_view: GossipView, scopes: Collection[str] = (NET,), reader: RecordReader | None = None
 ) -> DecodedRecords:
     reader = reader or RecordReader(A, VERIFIER)
-    for heard in reader.unread(gossip_view, scopes):
-        reader.examine(heard)
+    for pending in reader.unread(gossip_view, scopes):
+        reader.examine(pending)
     assert reader.unread(gossip_view, scopes) == []
     return reader.reading(gossip_view, scopes)
 
@@ -58,7 +58,7 @@ def said(*records: RawRecord, scope: str = NET) -> GossipView:
     return GossipView({B: "", C: ""}, records={scope: records})
 
 
-def test_records_count_while_their_owner_lives() -> None:
+def test_records_are_used_while_their_owner_is_live() -> None:
     seen = GossipView(
         live={A: "", B: "192.0.2.2"}, dead=frozenset({C}), records={NET: (TWO, THREE)}
     )
@@ -67,21 +67,21 @@ def test_records_count_while_their_owner_lives() -> None:
     assert reading.live == {B: "192.0.2.2"}
 
 
-def test_own_echo_and_other_scopes_are_left_out() -> None:
+def test_own_records_and_other_scopes_are_ignored() -> None:
     own = RawRecord(A, record(1).task, signed(A, record(1)))
     seen = GossipView(live={A: ""}, records={NET: (own,), "other": (TWO,)})
     assert read(seen).endpoints == {NET: ()}
 
 
-def test_junk_is_counted() -> None:
+def test_malformed_records_are_counted() -> None:
     junk = (RawRecord(B, "x", b"\xff"), RawRecord(B, APPLIED_KEY, b""))
     reading = read(said(*junk, TWO))
     assert reading.malformed == 2
     assert len(reading.endpoints[NET]) == 1
 
 
-def test_what_was_not_allocated_is_counted_by_owner() -> None:
-    """Another node's record, another task's token, a place of its own choice, another scope."""
+def test_unsigned_records_are_counted_by_owner() -> None:
+    """Covers another node's record, another task's token, another key and another scope."""
     moved = allocation(B, NET, record(4))
     stolen = allocation(B, NET, record(5))
     forged = (
@@ -106,16 +106,16 @@ def test_what_was_not_allocated_is_counted_by_owner() -> None:
         Verifier(ClusterId("other"), VERIFIER.keys),
     ],
 )
-def test_only_the_clusters_own_managers_are_believed(verifier: Verifier) -> None:
+def test_only_this_clusters_managers_are_trusted(verifier: Verifier) -> None:
     assert read(said(TWO), reader=RecordReader(A, verifier)).unsigned == {B: 1}
 
 
-def test_an_earlier_key_is_believed_while_the_managers_say_so() -> None:
+def test_previous_key_is_trusted_while_the_managers_list_it() -> None:
     both = Verifier(CLUSTER, (new_key(bytes(32)).public, KEY.public))
     assert read(said(TWO), reader=RecordReader(A, both)).unsigned == {}
 
 
-def test_values_are_read_once() -> None:
+def test_each_value_is_verified_once() -> None:
     reader = RecordReader(A, VERIFIER)
     first = read(said(TWO, THREE), reader=reader)
     assert read(said(TWO, THREE), reader=reader) == first
@@ -124,8 +124,8 @@ def test_values_are_read_once() -> None:
     ]
 
 
-def test_a_phase_needs_no_proof() -> None:
-    """It is the node's own to say: many tasks that drain at once cost nothing."""
+def test_phase_change_needs_no_verification() -> None:
+    """The node sets the phase itself, so draining many tasks needs no signature checks."""
     reader = RecordReader(A, VERIFIER)
     read(said(TWO), reader=reader)
     reader.verifier = Verifier(CLUSTER, ())
@@ -137,7 +137,7 @@ def test_a_phase_needs_no_proof() -> None:
     assert read(said(TWO), reader=reader).unsigned == {B: 1}
 
 
-def test_the_value_before_stands_in_until_the_next_is_read() -> None:
+def test_previous_value_is_used_until_the_next_is_verified() -> None:
     reader = RecordReader(A, VERIFIER)
     first = read(said(TWO), reader=reader)
     changed = said(replace(TWO, value=signed(B, record(2, Phase.DRAINING))), THREE)
@@ -145,14 +145,14 @@ def test_the_value_before_stands_in_until_the_next_is_read() -> None:
     assert len(reader.unread(changed, [NET])) == 2
 
 
-def test_what_is_no_longer_said_is_forgotten() -> None:
+def test_withdrawn_record_is_evicted_from_the_cache() -> None:
     reader = RecordReader(A, VERIFIER)
     read(said(TWO), reader=reader)
     reader.reading(said(), [NET])
     assert reader.unread(said(TWO), [NET]) != []
 
 
-def test_who_says_much_makes_nobody_wait() -> None:
+def test_record_flood_does_not_starve_other_nodes() -> None:
     flood = tuple(RawRecord(B, f"k{n}", b"junk") for n in range(100))
     assert THREE in [
         h.record for h in RecordReader(A, VERIFIER).unread(said(*flood, THREE), [NET])[:2]
@@ -160,7 +160,7 @@ def test_who_says_much_makes_nobody_wait() -> None:
 
 
 @given(st.data())
-def test_no_byte_of_a_record_can_be_changed_but_its_phase(data: st.DataObject) -> None:
+def test_only_the_phase_of_a_record_can_be_modified(data: st.DataObject) -> None:
     value = bytearray(TWO.value)
     place = data.draw(st.integers(0, len(value) - 1))
     value[place] ^= data.draw(st.integers(1, 255))
@@ -174,7 +174,7 @@ def test_no_byte_of_a_record_can_be_changed_but_its_phase(data: st.DataObject) -
         assert reading.malformed + sum(reading.unsigned.values()) == 1
 
 
-def test_unknown_members_are_recalled_for_a_while() -> None:
+def test_undiscovered_members_are_cached_temporarily() -> None:
     now = GossipView(live={A: ""})
     assert merge_cached(now, REMEMBERED, unknown_live=True, silent_live=True) == GossipView(
         {A: "", B: "192.0.2.2", C: ""}, records={NET: (TWO, THREE)}
@@ -183,14 +183,14 @@ def test_unknown_members_are_recalled_for_a_while() -> None:
     assert (late.live, late.records) == ({A: ""}, {NET: ()})
 
 
-def test_the_dead_are_not_recalled() -> None:
+def test_dead_members_are_not_restored_from_the_cache() -> None:
     now = GossipView(live={A: ""}, dead=frozenset({B}))
     seen = merge_cached(now, REMEMBERED, unknown_live=True, silent_live=True)
     assert B not in seen.live
     assert seen.records == {NET: (THREE,)}
 
 
-def test_what_is_said_replaces_what_is_remembered() -> None:
+def test_current_records_replace_cached_ones() -> None:
     fresh = RawRecord(B, "fresh", signed(B, record(4)))
     now = GossipView(live={B: "192.0.2.22", C: ""}, records={NET: (fresh,)})
     seen = merge_cached(now, REMEMBERED, unknown_live=True, silent_live=True)
@@ -201,7 +201,7 @@ def test_what_is_said_replaces_what_is_remembered() -> None:
     }
 
 
-def test_what_was_said_before_a_restart_stands_in() -> None:
+def test_cached_records_are_used_during_a_peer_restart() -> None:
     restarts = RestartCache(3.0)
     assert not restarts.update({B: 1, C: 1}, GossipView(), 0.0)
     assert restarts.complete(said(TWO, THREE)) == said(TWO, THREE)
@@ -214,7 +214,7 @@ def test_what_was_said_before_a_restart_stands_in() -> None:
     assert restarts.complete(said(THREE)) == said(THREE)
 
 
-def test_who_speaks_after_a_restart_may_take_it_back() -> None:
+def test_restarted_peer_can_withdraw_its_records() -> None:
     restarts = RestartCache(3.0)
     restarts.update({B: 1}, GossipView(), 0.0)
     restarts.update({B: 2}, said(TWO), 1.0)
@@ -228,18 +228,18 @@ def reading(**applied: list[str]) -> DecodedRecords:
     return DecodedRecords(live={B: "", C: ""}, applied={NET: rows})
 
 
-def test_drain_is_acknowledged_by_all_who_are_attached() -> None:
+def test_drain_needs_acknowledgment_from_all_attached_nodes() -> None:
     task = record(1, Phase.DRAINING).task
     assert unacknowledged(task, {NET}, reading(b=[], c=[task])) == {(NET, B)}
     assert unacknowledged(task, {NET}, reading(b=[task, "x"], c=[task])) == frozenset()
     assert unacknowledged(task, {NET}, reading(dead=[])) == frozenset()
-    pending = {(NET, B)}  # it was suspected before it had obeyed
+    pending = {(NET, B)}  # B was suspected before it acknowledged
     assert unacknowledged(task, {NET}, reading(c=[task]), pending) == pending
     assert unacknowledged(task, {NET}, reading(b=[task], c=[task]), pending) == frozenset()
     assert unacknowledged(task, {NET, "unheard"}, reading()) == frozenset()
 
 
-def test_applied_rows_are_read() -> None:
+def test_drain_acknowledgments_are_decoded() -> None:
     row = RawRecord(B, APPLIED_KEY, encode_applied(["x"]))
     seen = read(said(row))
     assert seen.applied == {NET: {B: frozenset({task_hash("x")})}}

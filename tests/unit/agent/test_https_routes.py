@@ -1,4 +1,4 @@
-"""What the edge of a node serves: names, replicas that serve, secrets by what routes call them."""
+"""The routes of a node's HTTPS proxy: hostnames, backends and credentials."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def named(owner: NodeId, number: int, phase: Phase = Phase.SERVING) -> Endpoint:
     return Endpoint(owner, replace(record, ports=(by_name, *record.ports), phase=phase))
 
 
-def test_every_name_leads_to_the_replicas_that_serve() -> None:
+def test_every_hostname_routes_to_the_serving_replicas() -> None:
     endpoints = (named(A, 1), named(B, 2), named(B, 3, Phase.DRAINING))
     addresses = sorted(e.record.gateway_address for e in endpoints[:2] if e.record.gateway_address)
     backends = tuple(ProxyBackend(IPv4Address(str(a)), 8000) for a in addresses)
@@ -46,12 +46,12 @@ def test_every_name_leads_to_the_replicas_that_serve() -> None:
     assert clear == ProxyPort(80, (ProxyRoute("", (), ProtocolMode.REDIRECT),))
 
 
-def test_port_80_is_left_to_who_publishes_it() -> None:
+def test_redirect_is_omitted_when_a_service_publishes_port_80() -> None:
     assert [port.port for port in plan_proxy_ports((SITE,), (), taken={80})] == [443]
     assert plan_proxy_ports((), (named(A, 1),), taken=()) == ()
 
 
-def test_authorities_may_ask_before_there_is_a_certificate() -> None:
+def test_acme_challenges_are_served_before_a_certificate_exists() -> None:
     secure, clear = plan_proxy_ports((), (), taken=(), proofs=("token.print",))
     assert (secure.routes, secure.key_authorizations, clear.key_authorizations) == (
         (),
@@ -60,13 +60,13 @@ def test_authorities_may_ask_before_there_is_a_certificate() -> None:
     )
 
 
-def test_a_name_belongs_to_the_first_that_has_it() -> None:
+def test_first_service_wins_hostname_conflict() -> None:
     later = HttpsInfo(ServiceId("late"), ("b.org",), "bytes", None)
     routes = plan_proxy_ports((SITE, later), (), taken=())[0].routes
     assert {route.mode for route in routes} == {ProtocolMode.HTTP}
 
 
-def test_a_secret_has_key_and_certificate_in_one() -> None:
+def test_one_secret_holds_key_and_certificate() -> None:
     contents = {FileId(name): FileContent(name.encode()) for name in ("pair", "ca")}
     assert secrets_of((SITE,)) == contents.keys()
     (found,) = credentials(plan_proxy_ports((SITE,), (), taken=()), contents).values()

@@ -1,4 +1,4 @@
-"""A malicious worker: it has the gossip key and its own certificate, and says what it likes."""
+"""A compromised worker with the gossip key and a valid certificate publishes arbitrary records."""
 
 from __future__ import annotations
 
@@ -48,11 +48,11 @@ from tests.unit.virtual_time import virtual
 TOLD = assignment(task(1), services=(service(EndpointMode.VIP, published()),))
 TWO, THREE = record(2), record(3)
 MALLORY = B
-"""It was given task 2; task 3 is C's."""
+"""The compromised node. It runs task 2, and C runs task 3."""
 
 
-def wishes() -> Iterator[tuple[str, EndpointRecord]]:
-    """Yield everything that a worker might like to be: scope and record."""
+def forged_endpoints() -> Iterator[tuple[str, EndpointRecord]]:
+    """Yield the scope and record of each endpoint that the worker tries to forge."""
     more = replace(TWO, task=TaskId("mallory"), allocation=10**9, service_allocation=10**9)
     yield NET, replace(more, address=THREE.address)
     yield NET, replace(more, address=IPv4Address("10.0.1.11"))
@@ -75,26 +75,28 @@ def wishes() -> Iterator[tuple[str, EndpointRecord]]:
     yield INGRESS_SCOPE, replace(offer, task=TaskId("mallory"))
 
 
-def proofs(scope: str, wish: EndpointRecord) -> Iterator[bytes]:
-    """Yield the record with every token that the worker can get at or make."""
-    body = encode_body(wish)
+def proofs(scope: str, forged_record: EndpointRecord) -> Iterator[bytes]:
+    """Yield the record with every token that the worker can obtain or create."""
+    body = encode_body(forged_record)
     mine = SIGNER.allocate(MALLORY, NET, TWO.task, encode_body(TWO))
     yield encode(Phase.SERVING, body, b"")
     yield encode(Phase.SERVING, body, bytes(64))
     yield encode(Phase.SERVING, body, mine.token)
     own = Signer(CLUSTER, new_key(bytes(32)))
-    yield encode(Phase.SERVING, body, own.allocate(MALLORY, scope, wish.task, body).token)
+    yield encode(Phase.SERVING, body, own.allocate(MALLORY, scope, forged_record.task, body).token)
     elsewhere = Signer(ClusterId("other"), new_key(bytes(range(32))))
-    yield encode(Phase.SERVING, body, elsewhere.allocate(MALLORY, scope, wish.task, body).token)
+    yield encode(
+        Phase.SERVING, body, elsewhere.allocate(MALLORY, scope, forged_record.task, body).token
+    )
 
 
 def lies() -> list[tuple[str, str, bytes]]:
     found = [
         (scope, f"{number}x{n}", value)
-        for number, (scope, wish) in enumerate(wishes())
-        for n, value in enumerate(proofs(scope, wish))
+        for number, (scope, forged_record) in enumerate(forged_endpoints())
+        for n, value in enumerate(proofs(scope, forged_record))
     ]
-    # What others were given, and what it was given, said elsewhere.
+    # Other nodes' tokens, and its own token in another scope.
     found += [
         (NET, THREE.task, signed(C, THREE)),
         (INGRESS_SCOPE, THREE.task, signed(C, ingress_record(C, 3))),
@@ -118,7 +120,7 @@ async def settled_plan(bench: Bench) -> NodePlan:
 
 
 @virtual
-async def test_it_changes_nothing_but_its_own_phase(tmp_path: Path) -> None:
+async def test_malicious_node_can_change_only_its_own_phase(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B, C)
     async with bench.worker() as worker:
         worker.set_cluster_info(info())
@@ -130,13 +132,13 @@ async def test_it_changes_nothing_but_its_own_phase(tmp_path: Path) -> None:
         await wait_until(lambda: worker.stats().plan.unsigned == len(said))
         assert worker.stats().plan.conflicts == 0
         assert bench.driver.plan == before
-        # All it can do is take its own task out.
+        # It can only remove its own task from load balancing.
         bench.ether.say(MALLORY, NET, TWO.task, encode(Phase.SERVING, encode_body(THREE), b""))
         await wait_until(lambda: [len(n.remotes) for n in bench.driver.plan.networks] == [1])
 
 
 @virtual
-async def test_it_is_named_once_in_a_while(
+async def test_warning_about_a_malicious_node_is_rate_limited(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     bench = Bench(tmp_path, B, C)
@@ -148,21 +150,25 @@ async def test_it_is_named_once_in_a_while(
             for number, (scope, key, value) in enumerate(lies(), start=1):
                 bench.ether.say(MALLORY, scope, key, value)
                 await wait_until(partial(ignores, worker, number))
-            warnings = [r.getMessage() for r in caplog.records if "not allocated" in r.msg]
+            warnings = [
+                r.getMessage()
+                for r in caplog.records
+                if "without a valid manager signature" in r.msg
+            ]
             assert len(warnings) == 1
             assert f"owner={MALLORY} records=1" in warnings[0]
 
 
 @virtual
-async def test_its_flood_keeps_nobody_from_being_heard(tmp_path: Path) -> None:
+async def test_record_flood_does_not_block_other_nodes(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B, C)
     async with bench.worker() as worker:
         worker.set_cluster_info(info())
         worker.set_assignment(TOLD)
         await settled_plan(bench)
-        wish = encode_body(replace(TWO, vip=THREE.address))
+        forged_record = encode_body(replace(TWO, vip=THREE.address))
         for number in range(VERIFIED_PER_REFRESH_MAX + 10):
-            value = encode(Phase.SERVING, wish, number.to_bytes(64))
+            value = encode(Phase.SERVING, forged_record, number.to_bytes(64))
             bench.ether.say(MALLORY, NET, f"k{number}", value)
         bench.ether.say(C, NET, THREE.task, None)
         await wait_until(lambda: [len(n.remotes) for n in bench.driver.plan.networks] == [1])
@@ -170,8 +176,8 @@ async def test_its_flood_keeps_nobody_from_being_heard(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_what_it_was_once_given_is_lost_to_the_next_who_gets_it(tmp_path: Path) -> None:
-    """An old token stays true; the later allocation of the same address wins."""
+async def test_replayed_record_loses_to_a_newer_allocation(tmp_path: Path) -> None:
+    """An old token stays valid, but the later allocation of the same address wins."""
     bench = Bench(tmp_path, B, C)
     async with bench.worker() as worker:
         worker.set_cluster_info(info())
@@ -186,10 +192,10 @@ async def test_what_it_was_once_given_is_lost_to_the_next_who_gets_it(tmp_path: 
 
 
 @virtual
-async def test_what_it_was_once_given_gets_nothing_when_its_slot_is_served_elsewhere(
+async def test_replayed_record_gets_no_traffic_once_its_slot_is_served_elsewhere(
     tmp_path: Path,
 ) -> None:
-    """No clock ends an old token: it gets connections until a later task of its slot serves."""
+    """Tokens do not expire, so the record gets connections until a newer task serves its slot."""
     bench = Bench(tmp_path, B, C)
     heir = replace(THREE, task_name=f"web.2.{THREE.task}")
 
@@ -208,7 +214,7 @@ async def test_what_it_was_once_given_gets_nothing_when_its_slot_is_served_elsew
         bench.ether.say(C, INGRESS_SCOPE, THREE.task, signed(C, new))
         await wait_until(lambda: TWO.address not in backends() and THREE.address in backends())
         (found,) = bench.driver.plan.networks
-        assert TWO.address in {r.address for r in found.remotes}  # what it has goes on
+        assert TWO.address in {r.address for r in found.remotes}  # open connections continue
         port = next(p for p in bench.driver.plan.ports if p.port == 8080)
         assert old.gateway_address not in {b.address for b in port.backends}
         assert new.gateway_address in {b.address for b in port.backends}
@@ -217,7 +223,7 @@ async def test_what_it_was_once_given_gets_nothing_when_its_slot_is_served_elsew
 
 
 @virtual
-async def test_a_removed_node_is_not_believed_any_more(tmp_path: Path) -> None:
+async def test_records_of_a_removed_node_are_ignored(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B, C)
     async with bench.worker() as worker:
         worker.set_cluster_info(info())
@@ -229,7 +235,7 @@ async def test_a_removed_node_is_not_believed_any_more(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_nothing_is_planned_before_it_is_known_whom_to_believe(tmp_path: Path) -> None:
+async def test_nothing_is_planned_before_the_manager_keys_arrive(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B, C)
     bench.ether.say(C, NET, THREE.task, signed(C, THREE))
     async with bench.worker() as worker:
@@ -242,7 +248,7 @@ async def test_nothing_is_planned_before_it_is_known_whom_to_believe(tmp_path: P
 
 
 @virtual
-async def test_rotated_keys_interrupt_nothing(tmp_path: Path) -> None:
+async def test_key_rotation_does_not_interrupt_traffic(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B, C)
     new = new_key(bytes(32))
     async with bench.worker() as worker:

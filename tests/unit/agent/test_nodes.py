@@ -1,4 +1,4 @@
-"""Several workers on one ether: they find each other's tasks, and drain together."""
+"""Several workers on fake gossip discover each other's tasks and coordinate drains."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ async def test_no_node_connects_to_a_task_that_was_sent_its_signal(tmp_path: Pat
 
 
 @virtual
-async def test_partition_hides_and_healing_restores(tmp_path: Path) -> None:
+async def test_endpoints_are_removed_in_a_partition_and_restored_after_it(tmp_path: Path) -> None:
     nodes = benches(tmp_path, A, B)
     async with AsyncExitStack() as stack:
         for number, (node, bench) in enumerate(nodes.items(), start=1):
@@ -134,8 +134,8 @@ ROUNDS = 25
 
 @pytest.mark.parametrize("seed", range(12))
 @virtual
-async def test_whatever_happens_the_node_ends_as_wanted(tmp_path: Path, seed: int) -> None:
-    """Orders, exits, driver failures and restarts at random; then peace, then look."""
+async def test_node_converges_after_random_events(tmp_path: Path, seed: int) -> None:
+    """Apply random assignments, exits, driver failures and restarts, then check the final state."""
     rng = Random(seed)
     numbers = count(1)
     bench = Bench(tmp_path, B)

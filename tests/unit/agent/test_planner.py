@@ -1,4 +1,4 @@
-"""The planner: one golden plan, then what must hold for any."""
+"""The planner: one golden plan, and properties that hold for every plan."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def view(*endpoints: Endpoint, live: dict[NodeId, str] | None = None) -> PlanInp
 
 
 def planned(seen: PlanInputs) -> NodePlan:
-    """Return the plan, which is the same after another one, and leaves no trace in the next."""
+    """Return the plan, after checking that the plan cache does not change the result."""
     made, cache, other = plan(seen), PlanCache(), view(endpoint(B, 2))
     assert made is not None
     for each in (other, seen, seen, other):
@@ -102,7 +102,7 @@ def by_name(*names: Name) -> tuple[Name, ...]:
     return tuple(sorted(names, key=lambda name: name.name))
 
 
-def test_golden() -> None:
+def test_plan_matches_the_golden_plan() -> None:
     two = f"web.2.{task(2).id}"
     one = f"web.1.{ONE.id}"
     vip = ip(VIP)
@@ -180,7 +180,7 @@ def test_host_mode_answers_with_own_tasks_only() -> None:
     )
 
 
-def test_a_port_that_a_program_of_the_machine_listens_on_is_left_to_it() -> None:
+def test_published_port_is_skipped_when_a_host_program_uses_it() -> None:
     made = plan(replace(view(), taken={("tcp", 8080), ("tcp", 22), ("udp", 8080)}))
     assert made is not None
     assert made.plan.ports == ()
@@ -205,13 +205,13 @@ def test_service_without_backends_refuses_and_has_its_names(phase: Phase) -> Non
     assert [pointer.address for pointer in overlay(seen).pointers] == [ip(VIP), OWN_ADDRESS]
 
 
-def test_a_service_is_named_by_tasks_that_serve_if_there_are_any() -> None:
+def test_service_name_resolves_to_serving_tasks_if_any() -> None:
     seen = view(endpoint(B, 2, Phase.STARTING))
     assert names(seen)["tasks.web"] == [str(OWN_ADDRESS)]
     assert names(seen)[f"web.2.{task(2).id}"] == ["10.0.1.12"]
 
 
-def test_only_internal_networks_mean_no_way_out() -> None:
+def test_task_on_only_internal_networks_has_no_egress() -> None:
     seen = view()
     inside = allocated(replace(seen.assignment, networks={NET: network(internal=True)}))
     made = planned(replace(seen, assignment=inside))
@@ -220,7 +220,7 @@ def test_only_internal_networks_mean_no_way_out() -> None:
     assert made.ports[0].backends == (IngressBackend(2, ip("100.64.2.12"), 80),)
 
 
-def test_the_nodes_own_networks() -> None:
+def test_only_the_bridge_node_network_gets_a_gateway_address() -> None:
     seen = view()
     inside = {NET: network(internal=True)}
     for own, networks in ((NodeNetwork.BRIDGE, (NET,)), (NodeNetwork.NONE, ())):
@@ -251,7 +251,7 @@ def test_no_plan_before_the_node_is_known() -> None:
     assert plan(replace(view(), info=ClusterInfo(ClusterId("cluster")))) is None
 
 
-def test_mtu_option() -> None:
+def test_network_uses_the_mtu_option() -> None:
     seen = view()
     tuned = network()
     spec = replace(tuned.spec, options={"com.docker.network.driver.mtu": "1300"})
@@ -264,7 +264,7 @@ def test_mtu_option() -> None:
 
 
 def encrypted(seen: PlanInputs, keys: dict[NodeId, bytes]) -> PlanInputs:
-    """Return a view in which the network is encrypted and these nodes have told their keys."""
+    """Return inputs with an encrypted network, in which these nodes have WireGuard keys."""
     clear = network()
     spec = replace(clear.spec, options={"encrypted": ""})
     nodes = tuple(replace(n, tunnel_key=keys.get(n.id, b"")) for n in seen.info.nodes)
@@ -275,7 +275,7 @@ def encrypted(seen: PlanInputs, keys: dict[NodeId, bytes]) -> PlanInputs:
     )
 
 
-def test_an_encrypted_network_knows_other_nodes_inside_of_their_tunnels() -> None:
+def test_encrypted_network_uses_wireguard_addresses_for_peers() -> None:
     made = planned(encrypted(view(endpoint(B, 2), endpoint(C, 3)), {A: b"a", B: b"b"}))
     (overlay_network,) = made.networks
     assert overlay_network.is_encrypted
@@ -291,11 +291,11 @@ def test_no_tunnels_without_an_encrypted_network() -> None:
     assert planned(view()).encryption is None
 
 
-def test_own_echo_does_not_count() -> None:
+def test_own_gossip_records_are_ignored() -> None:
     assert overlay(view(endpoint(A, 7))) == overlay(view())
 
 
-def test_later_task_has_the_address() -> None:
+def test_newer_task_wins_address_conflict() -> None:
     old = endpoint(B, 2)
     new = Endpoint(C, replace(old.record, task=TaskId("newer"), allocation=99_000))
     for order in ((old, new), (new, old)):
@@ -309,19 +309,19 @@ def test_own_task_keeps_its_address_from_an_older_one() -> None:
 
 
 @pytest.mark.parametrize("address", ["10.0.2.9", "10.0.1.1", "192.0.2.1"])
-def test_addresses_that_are_not_the_networks_do_not_count(address: str) -> None:
+def test_endpoint_outside_the_subnet_is_ignored(address: str) -> None:
     alien = endpoint(B, 2)
     alien = Endpoint(B, replace(alien.record, address=ip(address)))
     assert overlay(view(alien)) == overlay(view())
 
 
-def test_virtual_address_outside_the_network_does_not_count() -> None:
+def test_vip_outside_the_subnet_is_ignored() -> None:
     alien = endpoint(B, 2)
     alien = Endpoint(B, replace(alien.record, vip=ip("8.8.8.8")))
     assert [s.vip for s in overlay(view(alien)).services] == [ip(VIP)]
 
 
-def test_a_node_that_is_not_of_the_cluster_has_no_endpoints() -> None:
+def test_endpoints_of_a_non_member_are_ignored() -> None:
     removed = replace(view(endpoint(B, 2)), info=info(A, C))
     made = planned(removed)
     assert made.networks == planned(replace(view(), info=info(A, C))).networks
@@ -329,12 +329,12 @@ def test_a_node_that_is_not_of_the_cluster_has_no_endpoints() -> None:
 
 
 def claiming(number: int, **claims: object) -> Endpoint:
-    """Return an endpoint of B's whose service was allocated what it claims later than `web`."""
+    """Return an endpoint on B whose service has a later allocation than `web`."""
     made = replace(record(number), service=ServiceId("rival"), service_allocation=99)
     return Endpoint(B, replace(made, **claims))  # type: ignore[arg-type]
 
 
-def test_a_lost_virtual_address_balances_only_the_winner() -> None:
+def test_contested_vip_balances_only_to_the_winner() -> None:
     seen = view(claiming(2, service_name="rival"))
     assert overlay(seen).services == (VirtualService(ip(VIP), (ip("10.0.1.12"),)),)
     assert names(seen)["web"] == [str(OWN_ADDRESS)]
@@ -346,7 +346,7 @@ def test_a_lost_virtual_address_balances_only_the_winner() -> None:
     assert made.conflicts == 1
 
 
-def test_a_lost_name_is_the_winners() -> None:
+def test_contested_name_resolves_to_the_winner() -> None:
     seen = view(claiming(2, vip=ip("10.0.1.3")))
     assert names(seen)["web"] == ["10.0.1.3"]
     assert names(seen)["tasks.web"] == ["10.0.1.12"]
@@ -354,7 +354,7 @@ def test_a_lost_name_is_the_winners() -> None:
     assert not [p for p in overlay(seen).pointers if p.address == ip(VIP)]
 
 
-def test_a_lost_port_is_the_winners() -> None:
+def test_contested_port_routes_to_the_winner() -> None:
     rival = replace(ingress_record(B, 2), service=ServiceId("rival"), service_allocation=99)
     seen = view()
     reading = replace(seen.reading, endpoints={INGRESS_SCOPE: (Endpoint(B, rival),)})
@@ -363,7 +363,7 @@ def test_a_lost_port_is_the_winners() -> None:
     )
 
 
-def test_node_speaks_for_its_own_gateway_subnet_only() -> None:
+def test_gateway_address_outside_the_owners_subnet_is_ignored() -> None:
     forged = Endpoint(B, ingress_record(C, 3))
     seen = view()
     seen = replace(seen, reading=replace(seen.reading, endpoints={INGRESS_SCOPE: (forged,)}))
@@ -377,7 +377,7 @@ def losing(
     return replace(seen, reading=replace(seen.reading, lost=lost, stranded_endpoints={NET: words}))
 
 
-def test_the_way_to_a_lost_node_stays_open_and_gets_nothing_new() -> None:
+def test_lost_node_keeps_its_routes_but_gets_no_new_connections() -> None:
     made = planned(losing(endpoint(C, 3), lost={B: "192.0.2.2"}, words=(endpoint(B, 2),)))
     assert {p.index for p in made.peers} == {2, 3}
     (network,) = made.networks
@@ -387,13 +387,13 @@ def test_the_way_to_a_lost_node_stays_open_and_gets_nothing_new() -> None:
     assert not [p for p in network.pointers if p.address == ip("10.0.1.12")]
 
 
-def test_a_lost_node_gets_connections_where_nobody_else_serves() -> None:
+def test_lost_node_gets_connections_when_no_other_replica_serves() -> None:
     seen = losing(lost={B: "192.0.2.2"}, words=(endpoint(B, 2), endpoint(B, 4, Phase.DRAINING)))
     (network,) = planned(replace(seen, phases={ONE.id: Phase.STARTING})).networks
     assert network.services == (VirtualService(ip(VIP), (ip("10.0.1.12"),)),)
 
 
-def test_what_a_lost_node_had_may_be_anothers_by_now() -> None:
+def test_live_node_takes_over_the_addresses_of_a_lost_node() -> None:
     moved = planned(losing(endpoint(C, 2), lost={B: "192.0.2.2"}, words=(endpoint(B, 2),)))
     (remote,) = moved.networks[0].remotes
     assert remote.tunnel == ip("192.0.2.3")
@@ -415,7 +415,7 @@ others = st.dictionaries(st.integers(2, 40), st.tuples(owners, phases), max_size
 
 
 @given(others, st.sets(owners))
-def test_endpoint_is_planned_exactly_as_its_owner_and_phase_say(
+def test_endpoint_is_planned_according_to_its_owner_and_phase(
     endpoints: list[Endpoint], live: set[NodeId]
 ) -> None:
     made = overlay(view(*endpoints, live=dict.fromkeys(sorted(live), "")))
@@ -435,7 +435,7 @@ def test_endpoint_is_planned_exactly_as_its_owner_and_phase_say(
 
 @settings(max_examples=50, deadline=None)
 @given(others, st.randoms(use_true_random=False))
-def test_order_makes_no_difference(endpoints: list[Endpoint], rng: Random) -> None:
+def test_plan_is_independent_of_input_order(endpoints: list[Endpoint], rng: Random) -> None:
     shuffled = list(endpoints)
     rng.shuffle(shuffled)
     first, second = view(*endpoints), view(*shuffled, live=dict(reversed(LIVE.items())))
@@ -448,7 +448,7 @@ def test_endpoint_with_an_ipv6_address_is_left_out() -> None:
     assert planned(view(Endpoint(B, later))) == planned(view())
 
 
-def test_only_what_changed_is_planned_again() -> None:
+def test_only_changed_parts_are_planned_again() -> None:
     cache = PlanCache()
     first, same, other = (plan(view(endpoint(B, slot)), cache) for slot in (2, 2, 3))
     assert first is not None

@@ -1,4 +1,4 @@
-"""What a node says: the records of its tasks, and getting gossip to say them."""
+"""The endpoint records of a node's tasks, and their publication in gossip."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ PUBLISHED = service(EndpointMode.VIP, published())
 
 
 def said(told: Assignment, phase: Phase) -> dict[RecordKey, EndpointRecord]:
-    """Return what others read of the records of the one task in `told`."""
+    """Return the decoded records that are published for the assignment's only task."""
     phases = dict.fromkeys(told.tasks, phase)
     values = endpoint_values(told, phases)
     assert all(len(value) <= RECORD_BYTES_MAX for value in values.values())
@@ -59,17 +59,17 @@ def test_serving_task_has_a_record_in_each_scope() -> None:
     }
 
 
-def test_starting_task_is_reachable_only() -> None:
+def test_starting_task_has_no_ingress_record() -> None:
     made = said(assignment(ONE, services=(PUBLISHED,)), Phase.STARTING)
     assert [(p.scope, r.phase) for p, r in made.items()] == [(NET, Phase.STARTING)]
 
 
-def test_what_the_managers_have_not_allocated_is_not_said() -> None:
+def test_task_without_allocations_is_not_published() -> None:
     bare = replace(assignment(ONE, services=(PUBLISHED,)), allocations={})
     assert said(bare, Phase.SERVING) == {}
 
 
-def test_host_ports_stay_at_home() -> None:
+def test_host_mode_ports_are_not_published() -> None:
     host = service(EndpointMode.VIP, published(8080, PublishMode.HOST))
     assert [p.scope for p in said(assignment(ONE, services=(host,)), Phase.SERVING)] == [NET]
 
@@ -107,7 +107,7 @@ publications = st.sets(scopes).flatmap(
 
 @settings(max_examples=40, deadline=None)
 @given(st.lists(publications, max_size=4))
-def test_gossip_says_what_is_wanted(wanted: list[Publication]) -> None:
+def test_gossip_matches_the_desired_publication(wanted: list[Publication]) -> None:
     ether = Ether(A)
     peer = EtherPeer(ether, A)
     publisher = Publisher(peer)
@@ -126,7 +126,7 @@ def test_gossip_says_what_is_wanted(wanted: list[Publication]) -> None:
     assert publisher.refused == 0
 
 
-def test_refusal_hinders_nothing_else() -> None:
+def test_rejected_record_does_not_block_the_others() -> None:
     class Choosy(EtherPeer):
         def attach(self, scope: str) -> None:
             if scope != "s1":

@@ -1,4 +1,4 @@
-"""Tasks that end with their machine are not reported as complete or failed."""
+"""Tasks that stop with their host are not reported as complete or failed."""
 
 from __future__ import annotations
 

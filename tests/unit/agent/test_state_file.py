@@ -1,4 +1,4 @@
-"""The state file: all of it or nothing, and never in the way."""
+"""The state file is written atomically, and corruption never prevents a start."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_round_trip(tmp_path: Path) -> None:
     assert StateFile(tmp_path / "worker").load() == STATE
 
 
-def test_secrets_are_the_owners_alone(tmp_path: Path) -> None:
+def test_state_file_is_readable_only_by_its_owner(tmp_path: Path) -> None:
     directory = tmp_path / "worker"
     StateFile(directory).save(STATE)
     assert directory.stat().st_mode & 0o777 == 0o700
@@ -40,7 +40,7 @@ def test_secrets_are_the_owners_alone(tmp_path: Path) -> None:
     assert "kkk" not in repr(STATE)
 
 
-def test_leftover_of_a_crash_does_not_matter(tmp_path: Path) -> None:
+def test_temporary_file_from_a_crash_is_ignored(tmp_path: Path) -> None:
     file = StateFile(tmp_path)
     file.save(STATE)
     (tmp_path / "state.next").write_bytes(b"half")
@@ -51,7 +51,7 @@ def test_leftover_of_a_crash_does_not_matter(tmp_path: Path) -> None:
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=50)
 @given(position=st.integers(0, 10_000), value=st.integers(1, 255))
-def test_damage_is_noticed(
+def test_corruption_is_detected(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, position: int, value: int
 ) -> None:
     file = StateFile(tmp_path)
@@ -66,7 +66,7 @@ def test_damage_is_noticed(
 
 
 @pytest.mark.parametrize("data", [b"", b"hivewire worker 1\n", b"\x80" * 100])
-def test_nonsense_is_set_aside(tmp_path: Path, data: bytes) -> None:
+def test_invalid_state_file_is_set_aside(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "state").write_bytes(data)
     assert StateFile(tmp_path).load() == WorkerState()
     assert not (tmp_path / "state").exists()

@@ -1,4 +1,4 @@
-"""The worker: tasks come, run, drain and go; daemons, managers and drivers fail."""
+"""The worker's task lifecycle, including failures of the daemon, the managers and the driver."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ async def test_task_runs_only_after_its_sandbox_exists(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_a_task_on_its_nodes_network_needs_no_sandbox(tmp_path: Path) -> None:
+async def test_task_on_the_host_network_needs_no_sandbox(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     one = task(1, networks=(), options=ContainerOptions(network=NodeNetwork.HOST))
     async with bench.worker() as worker:
@@ -99,7 +99,7 @@ async def test_a_task_on_its_nodes_network_needs_no_sandbox(tmp_path: Path) -> N
 
 @virtual
 async def test_secrets_are_only_in_memory(tmp_path: Path) -> None:
-    """Over a restart, what runs goes on, and what is to start waits for a manager."""
+    """After a restart, running tasks continue, and new tasks wait for a manager."""
     bench = Bench(tmp_path)
     old, new = FileId("old"), FileId("new")
     one, two = (
@@ -142,7 +142,7 @@ async def test_exit_is_reported_and_withdrawn_at_once(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_task_that_completes(tmp_path: Path) -> None:
+async def test_task_is_complete_after_exit_code_zero(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     async with bench.worker() as worker:
         worker.set_cluster_info(info())
@@ -207,7 +207,7 @@ async def test_drain_waits_for_every_node_that_is_attached(tmp_path: Path) -> No
 
 
 @virtual
-async def test_drain_does_not_wait_for_ever(tmp_path: Path) -> None:
+async def test_drain_times_out(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B)
     bench.ether.say(B, NET, APPLIED_KEY, encode_applied([]))
     tasks = assignment(ONE)
@@ -234,7 +234,7 @@ async def test_drain_waits_longer_during_a_shutdown(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_drain_does_not_wait_for_the_dead(tmp_path: Path) -> None:
+async def test_drain_does_not_wait_for_dead_nodes(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B)
     bench.ether.say(B, NET, APPLIED_KEY, encode_applied([]))
     tasks = assignment(ONE)
@@ -250,11 +250,11 @@ async def test_drain_does_not_wait_for_the_dead(tmp_path: Path) -> None:
 
 
 @virtual
-@pytest.mark.parametrize("fate", [MemberState.DEAD, MemberState.ALIVE])
+@pytest.mark.parametrize("outcome", [MemberState.DEAD, MemberState.ALIVE])
 async def test_drain_waits_until_a_suspect_is_dead_or_back(
-    tmp_path: Path, fate: MemberState
+    tmp_path: Path, outcome: MemberState
 ) -> None:
-    """Its daemon may be on its way back, and its kernel forwards meanwhile as it was told last."""
+    """The suspect's daemon may be restarting, while its kernel forwards with the last plan."""
     bench = Bench(tmp_path, B)
     bench.ether.say(B, NET, APPLIED_KEY, encode_applied([]))
     tasks = assignment(ONE)
@@ -268,9 +268,9 @@ async def test_drain_waits_until_a_suspect_is_dead_or_back(
         await asyncio.sleep(3.0)
         assert phase_of(bench) is Phase.DRAINING
         assert S.SHUTDOWN not in bench.states(ONE.id)
-        bench.ether.set_state(B, fate)
-        if fate is MemberState.ALIVE:
-            bench.ether.say(B, NET, APPLIED_KEY, None)  # its new daemon has yet to be heard
+        bench.ether.set_state(B, outcome)
+        if outcome is MemberState.ALIVE:
+            bench.ether.say(B, NET, APPLIED_KEY, None)  # B's new daemon has not published yet
             await asyncio.sleep(0.5)
             assert S.SHUTDOWN not in bench.states(ONE.id)
             bench.ether.say(B, NET, APPLIED_KEY, encode_applied([ONE.id]))
@@ -280,7 +280,7 @@ async def test_drain_waits_until_a_suspect_is_dead_or_back(
 
 
 @virtual
-async def test_drain_does_not_wait_for_ever_for_a_suspect(tmp_path: Path) -> None:
+async def test_drain_times_out_for_a_suspected_node(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B)
     bench.ether.say(B, NET, APPLIED_KEY, encode_applied([]))
     bench.ether.set_state(B, MemberState.SUSPECT)
@@ -315,7 +315,7 @@ async def test_drain_of_a_published_port_waits_for_nodes_without_the_network(
 
 
 @virtual
-async def test_node_says_which_draining_tasks_its_plan_avoids(tmp_path: Path) -> None:
+async def test_node_acknowledges_the_drains_that_its_plan_implements(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B)
     two = record(2)
     bench.ether.say(B, NET, two.task, signed(B, two))
@@ -339,7 +339,7 @@ async def test_node_says_which_draining_tasks_its_plan_avoids(tmp_path: Path) ->
 
 
 @virtual
-async def test_process_that_ends_while_it_drains(tmp_path: Path) -> None:
+async def test_drain_stops_when_the_process_exits(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B)
     bench.ether.say(B, NET, APPLIED_KEY, encode_applied([]))
     tasks = assignment(ONE)
@@ -401,13 +401,16 @@ async def test_broken_sandbox_fails_its_own_task_alone(tmp_path: Path) -> None:
         assert bench.status(ONE.id).state is S.PREPARING
         took_s = await wait_until(lambda: S.REJECTED in bench.states(ONE.id))
         assert took_s < 5.0
-        assert "the network cannot be made: no room for another cable" in bench.status(ONE.id).error
+        assert (
+            "failed to set up the task's network: no room for another cable"
+            in bench.status(ONE.id).error
+        )
         assert bench.status(TWO.id).state is S.RUNNING
         await wait_until(lambda: worker.stats().plan.broken == 0)
 
 
 @virtual
-async def test_sandbox_that_is_mended_in_time(tmp_path: Path) -> None:
+async def test_task_starts_when_its_sandbox_recovers_in_time(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.driver.obstacles = {ONE.id: "not yet"}
     async with bench.worker() as worker:
@@ -420,7 +423,7 @@ async def test_sandbox_that_is_mended_in_time(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_running_task_whose_sandbox_breaks_goes_on(tmp_path: Path) -> None:
+async def test_running_task_survives_a_broken_sandbox(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     async with bench.worker() as worker:
         worker.set_cluster_info(info())
@@ -432,7 +435,7 @@ async def test_running_task_whose_sandbox_breaks_goes_on(tmp_path: Path) -> None
         await asyncio.sleep(120.0)
         assert bench.status(ONE.id).state is S.RUNNING
         assert worker.stats().plan.broken == 1
-        assert worker.stats().plan.failures < 20  # ever more seldom
+        assert worker.stats().plan.failures < 20  # exponential backoff
 
 
 @virtual
@@ -452,7 +455,7 @@ async def test_running_tasks_survive_the_daemon(tmp_path: Path) -> None:
     bench.ether.set_state(B, None)
 
     async with bench.worker() as worker:
-        # No manager, and gossip knows nobody yet.
+        # There is no manager, and gossip has not discovered any member yet.
         await wait_until(lambda: bench.driver.plans)
         assert bench.driver.plans[0] == plan
         await wait_until(lambda: phase_of(bench) is Phase.SERVING)
@@ -467,8 +470,8 @@ async def test_running_tasks_survive_the_daemon(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_first_plan_is_no_older_than_what_the_kernel_has(tmp_path: Path) -> None:
-    """What changed since the state file was written is heard before anything is applied."""
+async def test_first_plan_is_no_older_than_the_kernel_state(tmp_path: Path) -> None:
+    """Gossip changes since the state file was written must arrive before any plan is applied."""
     bench = Bench(tmp_path, B)
     two, three = record(2), record(3)
     bench.ether.say(B, NET, two.task, signed(B, two))
@@ -500,10 +503,10 @@ async def test_first_plan_is_no_older_than_what_the_kernel_has(tmp_path: Path) -
 
 
 @virtual
-async def test_new_node_takes_what_is_known_of_an_owner_that_goes_on_writing(
+async def test_new_node_accepts_a_partial_record_set(
     tmp_path: Path,
 ) -> None:
-    """Nothing is remembered of it, so there is nothing that a part would cut off."""
+    """The node has no cached records that a partial set could replace."""
     bench = Bench(tmp_path, B)
     two = record(2)
     bench.ether.say(B, NET, two.task, signed(B, two))
@@ -516,7 +519,9 @@ async def test_new_node_takes_what_is_known_of_an_owner_that_goes_on_writing(
 
 
 @virtual
-async def test_task_that_was_started_just_before_the_daemon_was_killed(tmp_path: Path) -> None:
+async def test_task_keeps_its_sandbox_when_started_just_before_a_daemon_crash(
+    tmp_path: Path,
+) -> None:
     bench = Bench(tmp_path)
     state = tmp_path / "worker" / "state"
     async with bench.worker() as worker:
@@ -537,7 +542,7 @@ async def test_task_that_was_started_just_before_the_daemon_was_killed(tmp_path:
 
 
 @virtual
-async def test_task_does_not_start_before_the_disk_knows_of_it(tmp_path: Path) -> None:
+async def test_task_does_not_start_before_it_is_saved(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     async with bench.worker() as worker:
         worker.set_cluster_info(info())
@@ -546,7 +551,7 @@ async def test_task_does_not_start_before_the_disk_knows_of_it(tmp_path: Path) -
         in_the_way = next_of(tmp_path / "worker" / "state")
         in_the_way.mkdir()
         worker.set_assignment(assignment(ONE, TWO))
-        await wait_until(lambda: "cannot remember" in worker.statuses()[TWO.id].error)
+        await wait_until(lambda: "failed to save the task" in worker.statuses()[TWO.id].error)
         await asyncio.sleep(5)
         assert bench.status(TWO.id).state is S.STARTING
         in_the_way.rmdir()
@@ -555,7 +560,7 @@ async def test_task_does_not_start_before_the_disk_knows_of_it(tmp_path: Path) -
 
 
 @virtual
-async def test_members_that_gossip_never_finds_are_forgotten(tmp_path: Path) -> None:
+async def test_cached_members_expire_if_gossip_never_discovers_them(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B)
     two = record(2)
     bench.ether.say(B, NET, two.task, signed(B, two))
@@ -573,7 +578,7 @@ async def test_members_that_gossip_never_finds_are_forgotten(tmp_path: Path) -> 
 
 
 @virtual
-async def test_task_that_ended_while_the_daemon_was_away(tmp_path: Path) -> None:
+async def test_exit_is_reported_when_it_happened_during_daemon_downtime(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     async with bench.worker() as worker:
         worker.set_cluster_info(info())
@@ -589,7 +594,7 @@ async def test_task_that_ended_while_the_daemon_was_away(tmp_path: Path) -> None
 
 
 @virtual
-async def test_restart_of_the_host(tmp_path: Path) -> None:
+async def test_task_fails_when_its_process_is_lost(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     async with bench.worker() as worker:
         worker.set_cluster_info(info())
@@ -603,7 +608,9 @@ async def test_restart_of_the_host(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_unknown_processes_are_stopped_only_on_a_managers_word(tmp_path: Path) -> None:
+async def test_unknown_processes_are_stopped_only_after_an_assignment_arrives(
+    tmp_path: Path,
+) -> None:
     bench = Bench(tmp_path)
     async with bench.worker() as worker:
         worker.set_cluster_info(info())
@@ -618,7 +625,7 @@ async def test_unknown_processes_are_stopped_only_on_a_managers_word(tmp_path: P
         await asyncio.sleep(60)
         assert len(bench.driver.plans) == plans
         assert len(await bench.runtime.adopt()) == 2
-        # The managers remember one of them: it goes on, as it was.
+        # One of them is in the assignment, and keeps running unchanged.
         running = task(1, state=S.RUNNING)
         worker.set_assignment(assignment(running))
         await wait_until(lambda: phase_of(bench) is Phase.SERVING)
@@ -655,7 +662,7 @@ async def test_task_is_held_back_until_it_may_run(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_nodes_that_die_and_return(tmp_path: Path) -> None:
+async def test_dead_node_is_removed_from_the_plan_until_it_returns(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B)
     two = record(2)
     bench.ether.say(B, NET, two.task, signed(B, two))
@@ -676,7 +683,7 @@ async def test_nodes_that_die_and_return(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_the_way_to_a_dead_daemons_node_stays_open_while_its_host_lives(
+async def test_routes_to_a_dead_node_are_kept_while_its_host_responds(
     tmp_path: Path,
 ) -> None:
     bench = Bench(tmp_path, B)
@@ -707,7 +714,7 @@ async def test_the_way_to_a_dead_daemons_node_stays_open_while_its_host_lives(
 
 
 @virtual
-async def test_a_node_that_loses_everybody_keeps_the_last_backends(tmp_path: Path) -> None:
+async def test_isolated_node_keeps_its_last_backends(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B, C)
     for owner, number in ((B, 2), (C, 3)):
         offered = ingress_record(owner, number)
@@ -733,7 +740,7 @@ async def test_a_node_that_loses_everybody_keeps_the_last_backends(tmp_path: Pat
 
 
 @virtual
-async def test_stubborn_task_is_killed_after_its_grace(tmp_path: Path) -> None:
+async def test_task_is_killed_after_its_stop_grace_period(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     stubborn = task(1, command=("sh", "-c", "trap '' TERM; sleep infinity"), stop_grace_s=3.0)
     tasks = assignment(stubborn)
@@ -748,7 +755,7 @@ async def test_stubborn_task_is_killed_after_its_grace(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_leave_leaves_nothing(tmp_path: Path) -> None:
+async def test_leave_removes_all_tasks_and_the_data_plane(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     async with bench.worker() as worker:
         worker.set_cluster_info(info())
@@ -760,8 +767,8 @@ async def test_leave_leaves_nothing(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_a_leaving_node_takes_nothing_more(tmp_path: Path) -> None:
-    # The managers, told of the stopped task, assign its successor to the same node.
+async def test_leaving_node_ignores_new_assignments(tmp_path: Path) -> None:
+    # The managers react to the stopped task by assigning its successor to the same node.
     bench = Bench(tmp_path)
     async with bench.worker() as worker, asyncio.TaskGroup() as group:
         worker.set_cluster_info(info())
@@ -777,7 +784,7 @@ async def test_a_leaving_node_takes_nothing_more(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_leave_of_a_node_that_never_had_anything(tmp_path: Path) -> None:
+async def test_leave_succeeds_on_an_empty_node(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     async with bench.worker() as worker:
         await asyncio.sleep(0)
@@ -802,8 +809,8 @@ async def test_task_gets_no_traffic_before_it_listens(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_a_task_without_declared_ports_is_waited_for_a_moment(tmp_path: Path) -> None:
-    """Others connect to it by its name; or it never listens."""
+async def test_traffic_is_withheld_briefly_without_declared_ports(tmp_path: Path) -> None:
+    """Other tasks may connect to it by name, but it may also never listen."""
     for listening, least_s, most_s in (
         ({("tcp", 5432)}, 0.0, 0.1),
         (set[tuple[str, int]](), 0.9, 1.2),
@@ -821,8 +828,8 @@ async def test_a_task_without_declared_ports_is_waited_for_a_moment(tmp_path: Pa
 
 @virtual
 @pytest.mark.parametrize("open_port", [80, 5432])
-async def test_one_port_that_listens_is_enough(tmp_path: Path, open_port: int) -> None:
-    """Another may never be opened: a dashboard that is off, or what only other tasks use."""
+async def test_task_serves_once_one_declared_port_listens(tmp_path: Path, open_port: int) -> None:
+    """Another declared port may never open, for example that of a disabled dashboard."""
     bench = Bench(tmp_path)
     bench.driver.listening = {("tcp", open_port)}
     ports = (published(), replace(published(8443), target_port=443))
@@ -839,7 +846,7 @@ async def test_one_port_that_listens_is_enough(tmp_path: Path, open_port: int) -
 
 
 @virtual
-async def test_task_that_never_listened_may_be_gone_when_it_is_looked_at(tmp_path: Path) -> None:
+async def test_port_check_tolerates_a_removed_sandbox(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.driver.listening = set()
     async with bench.worker() as worker:
@@ -855,7 +862,7 @@ async def test_task_that_never_listened_may_be_gone_when_it_is_looked_at(tmp_pat
 
 
 class _Reluctant(MemoryRuntime):
-    """Its tasks take their time to stop."""
+    """A runtime whose tasks stop slowly."""
 
     async def stop(self, task_id: str, *, signal: str, grace_s: float) -> None:
         await asyncio.sleep(5)
@@ -863,7 +870,7 @@ class _Reluctant(MemoryRuntime):
 
 
 @virtual
-async def test_a_task_that_is_stopped_before_it_listens_never_serves(tmp_path: Path) -> None:
+async def test_task_never_serves_when_stopped_before_it_listens(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.runtime, bench.driver.listening = _Reluctant(), set()
     async with bench.worker() as worker:
@@ -878,16 +885,16 @@ async def test_a_task_that_is_stopped_before_it_listens_never_serves(tmp_path: P
 
 
 class _Interrupted(MemoryRuntime):
-    """Its daemon is killed before it learns that a task has started."""
+    """A runtime that simulates a daemon crash just after a task has started."""
 
     async def start(self, execution: RunSpec, sandbox: Path | None) -> int:
         await super().start(execution, sandbox)
         await asyncio.sleep(1000)
-        raise AssertionError("nobody waits for so long")
+        raise AssertionError("the wait should have been canceled")
 
 
 @virtual
-async def test_a_task_that_was_starting_when_the_daemon_died_has_a_pid(tmp_path: Path) -> None:
+async def test_adopted_task_has_a_pid_after_a_crash_during_its_start(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.runtime = _Interrupted()
     async with bench.worker() as worker:
@@ -923,14 +930,15 @@ async def test_adopted_task_gets_traffic_once_it_listens(tmp_path: Path) -> None
 
 
 @virtual
-async def test_adopted_task_that_runs_for_long_goes_on_getting_traffic(tmp_path: Path) -> None:
+async def test_adopted_serving_task_keeps_its_traffic(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.driver.listening = set()
     tasks = assignment(ONE, services=(service(EndpointMode.VIP, published()),))
     async with bench.worker() as worker:
         worker.set_cluster_info(info())
         worker.set_assignment(tasks)
-        await wait_until(lambda: phase_of(bench) is Phase.SERVING)  # it was waited for in vain
+        # the wait for its ports timed out
+        await wait_until(lambda: phase_of(bench) is Phase.SERVING)
         await asyncio.sleep(2)
     bench.started_at += 100.0
     bench.driver.plans.clear()
@@ -940,7 +948,7 @@ async def test_adopted_task_that_runs_for_long_goes_on_getting_traffic(tmp_path:
 
 
 @virtual
-async def test_a_taken_host_port_rejects_the_task_and_no_running_one(tmp_path: Path) -> None:
+async def test_host_port_conflict_rejects_only_the_new_task(tmp_path: Path) -> None:
     port = published(9090, PublishMode.HOST)
     one, two = (replace(t, host_ports=(port,)) for t in (ONE, TWO))
     bench = Bench(tmp_path)
@@ -963,7 +971,7 @@ async def test_a_taken_host_port_rejects_the_task_and_no_running_one(tmp_path: P
 
 
 @virtual
-async def test_a_task_starts_when_it_will_find_the_others(tmp_path: Path) -> None:
+async def test_task_starts_once_remote_records_have_arrived(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B)
     async with bench.worker() as worker:
         worker.set_cluster_info(info())
@@ -975,7 +983,7 @@ async def test_a_task_starts_when_it_will_find_the_others(tmp_path: Path) -> Non
 
 
 @virtual
-async def test_a_task_waits_no_longer_for_others_that_are_not_there(tmp_path: Path) -> None:
+async def test_task_starts_after_a_timeout_without_remote_records(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B)
     async with bench.worker() as worker:
         worker.set_cluster_info(info())
@@ -984,7 +992,7 @@ async def test_a_task_waits_no_longer_for_others_that_are_not_there(tmp_path: Pa
 
 
 class PullingRuntime(MemoryRuntime):
-    """Says every 0.1 s how a pull of 5 s gets on."""
+    """A runtime that reports progress every 0.1 s during a 5 s pull."""
 
     async def prepare(
         self, execution: RunSpec, on_progress: Callable[[str], None] = ignore
@@ -996,7 +1004,7 @@ class PullingRuntime(MemoryRuntime):
 
 
 @virtual
-async def test_managers_hear_of_a_pull_now_and_then(tmp_path: Path) -> None:
+async def test_pull_progress_reports_are_rate_limited(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.runtime = PullingRuntime(clock_ns=lambda: 0)
     async with bench.worker() as worker:

@@ -36,7 +36,7 @@ async def test_socket_has_mode_660_and_is_removed_on_exit(tmp_path: Path) -> Non
 
 
 def test_error_status_is_inherited_from_base_class() -> None:
-    assert status_of(PeerIdentityError("10.0.0.1 is not who was called")) == 503
+    assert status_of(PeerIdentityError("failed to authenticate 10.0.0.1")) == 503
     assert status_of(NodeRoleError("")) == 503
     assert status_of(ClusterError("")) == 500
 

@@ -94,7 +94,7 @@ def test_host_network_must_not_overlap_the_gateway_pool() -> None:
     check_networks("100.64.0.0/12", ["10.0.0.0/8", "172.17.0.0/16"])
     for taken in ("100.64.1.0/24", "100.101.7.7/32"):  # Tailscale drops other traffic in its range
         with pytest.raises(
-            FailedPreconditionError, match=f"uses {taken} itself.*--gateway-addr-pool"
+            FailedPreconditionError, match=f"host network {taken} overlaps.*--gateway-addr-pool"
         ):
             check_networks("100.64.0.0/12", ["10.0.0.0/8", taken])
 

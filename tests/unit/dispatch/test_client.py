@@ -194,7 +194,7 @@ async def test_deliberate_disconnect_is_not_counted_as_a_failure() -> None:
     network = Network({M1.node: lambda m: m.serve(M1)})
     async with client_of(network, M1) as (client, _):
         await wait_until(lambda: client.stats().manager == M1.node)
-        await client.hang_up()
+        await client.disconnect()
         await wait_until(lambda: len(network.sessions) == 2)
         stats = client.stats()
         assert (stats.failures, stats.last_error) == (0, "")

@@ -259,7 +259,7 @@ async def test_half_open_connections_leave_no_memory_behind(world: World) -> Non
 
 async def test_unauthenticated_connections_do_not_lock_out_peers(world: World) -> None:
     """The clients complete the TLS handshake and fill the pool for unauthenticated peers."""
-    manager = Manager(world, limits=PortLimits(strangers=8))
+    manager = Manager(world, limits=PortLimits(unauthenticated=8))
     async with running(manager), AsyncExitStack() as stack:
         for number in range(20):
             _, writer = await asyncio.open_connection(

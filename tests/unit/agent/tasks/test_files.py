@@ -1,4 +1,4 @@
-"""Which files a task has of its secrets and configs."""
+"""The files that a task mounts from its secrets and configs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def reference(name: str, target: str = "") -> FileReference:
 
 
 def files(spec: TaskSpec, **data: bytes) -> tuple[TaskFile, ...]:
-    """Return the files where those of `data` that begin with `{{` are templates."""
+    """Return the task's files. Values of `data` that start with `{{` are templates."""
     contents = {
         FileId(f"id-{name}"): FileContent(text, text.startswith(b"{{"))
         for name, text in data.items()
@@ -33,7 +33,7 @@ def files(spec: TaskSpec, **data: bytes) -> tuple[TaskFile, ...]:
     return task_files(replace(task(1), spec=spec), NODE, contents)
 
 
-def test_targets_are_where_docker_has_them() -> None:
+def test_targets_resolve_as_in_docker() -> None:
     secrets = reference("a"), reference("b", "deep/b"), reference("c", "/etc/c")
     configs = reference("d"), reference("e", "/etc/../srv//e")
     spec = TaskSpec("host", secrets=secrets, configs=configs)
@@ -45,7 +45,7 @@ def test_targets_are_where_docker_has_them() -> None:
     assert not has_contents(spec, {})
 
 
-def test_templates() -> None:
+def test_templates_are_expanded() -> None:
     spec = TaskSpec(
         "host",
         environment=(("X", "y=z"),),
@@ -67,7 +67,7 @@ def test_templates() -> None:
         (b'{{config "page"}}' * 100, "more than 32 MiB"),
     ],
 )
-def test_templates_that_cannot_be_filled(text: bytes, words: str) -> None:
+def test_invalid_templates_are_rejected(text: bytes, words: str) -> None:
     spec = TaskSpec("host", configs=(reference("page"),))
     data = text + bytes(TASK_FILES_BYTES_MAX // 99)
     with pytest.raises(InvalidArgumentError, match=words):

@@ -1,4 +1,4 @@
-"""Health checks are judged as Docker judges them."""
+"""Health check results are evaluated as in Docker."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def after(probe: Probe, *checks: tuple[float, CheckResult]) -> HealthReport:
     return report
 
 
-def test_what_a_service_leaves_out_comes_from_its_image_and_then_from_docker() -> None:
+def test_settings_default_to_the_image_and_then_to_docker() -> None:
     of_image = HealthCheck(("CMD", "true"), interval_s=7.0, retries=2)
     assert probe_of(HealthCheck(), of_image) == Probe(("true",), 7.0, 30.0, 2, 0.0, 5.0)
     own = HealthCheck(("CMD-SHELL", "ls | wc"), interval_s=1.0, start_period_s=3.0)
@@ -28,7 +28,7 @@ def test_what_a_service_leaves_out_comes_from_its_image_and_then_from_docker() -
     assert probe_of(HealthCheck(retries=9), of_image) == Probe(("true",), 7.0, 30.0, 9, 0.0, 5.0)
 
 
-def test_there_may_be_nothing_to_check() -> None:
+def test_probe_is_none_without_a_test_command() -> None:
     assert probe_of(HealthCheck(), HealthCheck()) is None
     assert probe_of(HealthCheck(interval_s=1.0), HealthCheck()) is None
     assert probe_of(HealthCheck(("NONE",)), HealthCheck(("CMD", "true"))) is None
@@ -42,7 +42,7 @@ def test_failures_in_the_start_period_do_not_count_until_a_task_has_passed() -> 
     assert after(probe, (1.0, PASSED), (2.0, FAILED), (3.0, FAILED)).health is Health.UNHEALTHY
 
 
-def test_a_task_that_starts_is_checked_soon_and_often() -> None:
+def test_starting_task_is_checked_early_and_often() -> None:
     probe = Probe(("true",), interval_s=30.0, start_interval_s=5.0)
     ages = [0.0]
     while ages[-1] < probe.lenient_s:
@@ -54,9 +54,7 @@ def test_a_task_that_starts_is_checked_soon_and_often() -> None:
 
 
 @given(st.lists(st.booleans(), max_size=20), st.integers(1, 5))
-def test_a_task_is_unhealthy_after_as_many_failures_in_a_row(
-    passed: list[bool], retries: int
-) -> None:
+def test_task_is_unhealthy_after_consecutive_failures(passed: list[bool], retries: int) -> None:
     probe = Probe(("true",), retries=retries)
     report, streak = STARTING, 0
     for has_passed in passed:

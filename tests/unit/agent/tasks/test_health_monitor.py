@@ -1,4 +1,4 @@
-"""Health checks on a test bench: what they mean for traffic, replacement and what people read."""
+"""The effect of health checks on traffic, task replacement and status messages."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ CHECK = HealthCheck(("CMD", "check"), interval_s=10.0, timeout_s=2.0, retries=3)
 
 
 class CheckedRuntime(MemoryRuntime):
-    """Every command that is executed in a task does what the test says."""
+    """A runtime in which the test controls the result of every exec process."""
 
     does = PASSES
     executed = 0
@@ -47,7 +47,7 @@ class Checked(Bench):
 
 
 @virtual
-async def test_a_task_runs_once_its_check_has_passed(tmp_path: Path) -> None:
+async def test_task_is_running_once_its_check_passes(tmp_path: Path) -> None:
     bench = Checked(tmp_path)
     bench.checked.does = FAILS
     async with bench.worker() as worker:
@@ -65,7 +65,7 @@ async def test_a_task_runs_once_its_check_has_passed(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_an_unhealthy_task_gets_no_traffic_and_fails(tmp_path: Path) -> None:
+async def test_unhealthy_task_gets_no_traffic_and_fails(tmp_path: Path) -> None:
     bench = Checked(tmp_path)
     async with bench.worker() as worker:
         worker.set_cluster_info(info())
@@ -82,7 +82,7 @@ async def test_an_unhealthy_task_gets_no_traffic_and_fails(tmp_path: Path) -> No
 
 
 @virtual
-async def test_a_check_that_hangs_is_killed(tmp_path: Path) -> None:
+async def test_check_is_killed_after_its_timeout(tmp_path: Path) -> None:
     bench = Checked(tmp_path)
     bench.checked.does = HANGS
     async with bench.worker() as worker:
@@ -96,13 +96,13 @@ async def test_a_check_that_hangs_is_killed(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_a_restarted_daemon_goes_on_where_the_last_one_was(tmp_path: Path) -> None:
+async def test_health_checks_resume_after_a_daemon_restart(tmp_path: Path) -> None:
     bench = Checked(tmp_path)
     async with bench.worker() as worker:
         worker.set_cluster_info(info())
         worker.set_assignment(assignment(bench.task))
         await wait_until(lambda: bench.phase() is Phase.SERVING)
-        await asyncio.sleep(2)  # it is on the disk
+        await asyncio.sleep(2)  # wait for the state file
     executed = bench.checked.executed
     bench.reports.clear()
     async with bench.worker() as worker:
@@ -115,7 +115,7 @@ async def test_a_restarted_daemon_goes_on_where_the_last_one_was(tmp_path: Path)
 
 
 @virtual
-async def test_long_output_is_cut(tmp_path: Path) -> None:
+async def test_long_output_is_truncated(tmp_path: Path) -> None:
     bench = Checked(tmp_path)
     bench.checked.does = f"echo {'ö' * OUTPUT_BYTES_MAX}"
     async with bench.worker() as worker:
@@ -127,7 +127,7 @@ async def test_long_output_is_cut(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_nothing_is_checked_after_the_end(tmp_path: Path) -> None:
+async def test_checks_stop_after_the_task_exits(tmp_path: Path) -> None:
     bench = Checked(tmp_path)
     async with bench.worker() as worker:
         worker.set_cluster_info(info())

@@ -1,4 +1,4 @@
-"""What a task is told of its networks and its node."""
+"""The hostname, hosts entries and DNS settings of a task."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.unit.agent.objects import task
 NODE = NodeFacts("node-1", "x86_64", "100.64.1.1", ("192.0.2.53", "192.0.2.54"))
 
 
-def test_host_gateway_is_the_node() -> None:
+def test_host_gateway_resolves_to_the_node() -> None:
     one = task(1)
     hosts = (("host-gateway", "node"), ("192.0.2.9", "db"))
     made = build_run_spec(replace(one, spec=replace(one.spec, hosts=hosts)), NODE)
@@ -21,19 +21,19 @@ def test_host_gateway_is_the_node() -> None:
     assert further == [("100.64.1.1", "node"), ("192.0.2.9", "db")]
 
 
-def test_dns_options() -> None:
+def test_dns_options_default_to_ndots_zero() -> None:
     made = build_run_spec(task(1), NODE)
     assert (made.dns_servers, made.dns_options) == (("127.0.0.11",), ("ndots:0",))
     dns = DnsOptions(("192.0.2.1",), ("example.org",), ("timeout:1",))
     made = build_run_spec(task(options=ContainerOptions(dns=dns)), NODE)
-    assert made.dns_servers == ("127.0.0.11",)  # which asks 192.0.2.1
+    assert made.dns_servers == ("127.0.0.11",)  # forwards to 192.0.2.1
     assert (made.dns_search, made.dns_options) == (("example.org",), ("ndots:0", "timeout:1"))
     dns = DnsOptions((), (".",), ("ndots:2",))
     made = build_run_spec(task(options=ContainerOptions(dns=dns)), NODE)
     assert (made.dns_search, made.dns_options) == ((), ("ndots:2",))
 
 
-def test_on_the_nodes_network_a_task_has_its_name_and_resolvers() -> None:
+def test_task_on_the_host_network_uses_its_hostname_and_resolvers() -> None:
     options = ContainerOptions(network=NodeNetwork.HOST)
     made = build_run_spec(task(networks=(), options=options), NODE)
     assert made.hostname == "node-1"

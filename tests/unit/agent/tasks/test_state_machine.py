@@ -1,4 +1,4 @@
-"""The task machine: its table, and that any task gets where it is wanted."""
+"""The task state machine: its transition table, and convergence to the desired state."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ STEPS_MAX = 20
         (replace(SICK, exit=Exit(0)), Report(S.FAILED, "started", "task: unhealthy container")),
     ],
 )
-def test_step(view: TaskView, step: machine.Step) -> None:
+def test_next_step_matches_the_table(view: TaskView, step: machine.Step) -> None:
     assert next_step(view) == step
 
 
@@ -106,7 +106,7 @@ views = st.builds(
 
 
 @given(views)
-def test_states_only_grow_and_nothing_is_removed_while_it_runs(view: TaskView) -> None:
+def test_states_only_increase_and_running_tasks_are_not_removed(view: TaskView) -> None:
     step = next_step(view)
     is_alive = view.is_started and view.exit is None
     match step:
@@ -128,7 +128,7 @@ def test_states_only_grow_and_nothing_is_removed_while_it_runs(view: TaskView) -
 
 
 @given(views)
-def test_every_task_gets_where_it_is_wanted(view: TaskView) -> None:
+def test_every_task_reaches_its_desired_state(view: TaskView) -> None:
     for _ in range(STEPS_MAX):
         step = next_step(view)
         if isinstance(step, machine.Wait | machine.Remove):
@@ -149,7 +149,7 @@ def test_every_task_gets_where_it_is_wanted(view: TaskView) -> None:
 
 
 def _performed(view: TaskView, step: machine.Step) -> TaskView:  # noqa: PLR0911  (one per step)
-    """Return what is known after a step, all going well."""
+    """Return the task's view after a step has succeeded."""
     match step:
         case Report(state=state):
             return replace(view, state=state)

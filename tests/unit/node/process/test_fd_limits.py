@@ -16,7 +16,7 @@ def test_shares_do_not_exceed_the_limit(limit: int) -> None:
     assert budget.total <= limit
     assert budget.own >= 256
     assert 0 < budget.sessions < budget.port.workers
-    assert min(budget.port.handshakes, budget.port.strangers, budget.port.raft) >= 30
+    assert min(budget.port.handshakes, budget.port.unauthenticated, budget.port.raft) >= 30
 
 
 def test_limit_of_4096_allows_1000_sessions() -> None:
