@@ -5,8 +5,24 @@ it compares the two releases. Empty the table at each release.
 """
 
 _TABLE = """
+Answer
+    ForwardedResponse
+AnswerStatus
+    ResponseStatus
+Introduction
+    LeaderHint
+Request
+    ForwardedRequest
 cluster.agent.applied._Wire
     cluster.agent.drain_acks._Wire
+cluster.consensus.messages.Answer
+    cluster.consensus.messages.ForwardedResponse
+cluster.consensus.messages.AnswerStatus
+    cluster.consensus.messages.ResponseStatus
+cluster.consensus.messages.Introduction
+    cluster.consensus.messages.LeaderHint
+cluster.consensus.messages.Request
+    cluster.consensus.messages.ForwardedRequest
 cluster.consensus.recovery.Remains
     cluster.consensus.recovery.RecoveredState
 cluster.consensus.snapshots.Snapshot
@@ -52,4 +68,7 @@ cluster.volumes.catalogue._File
 """.split()  # noqa: SIM905 - a list would need two quoted names per line
 
 RENAMED = dict(zip(_TABLE[::2], _TABLE[1::2], strict=True))
-"""Full name in the previous release -> full name now."""
+"""Name in the previous release -> name now.
+
+Enums and members of message unions also need an entry without their module.
+"""

@@ -3,7 +3,7 @@
 The rest of the cluster uses `node` (with `bootstrap`, `config` and `errors`) and `recovery`.
 PySyncObj is the Raft engine; it is not safe as it comes, and what makes it so is most of this
 package (see `raft` and `core`). In it, above to below: `node`; `membership` and `proposals` on
-`requests`; `driver` and `transport`; `core` and its parts (`follower`, `voting`, `compaction`);
+`requests`; `driver` and `transport`; `core` and its parts (`follower`, `election`, `compaction`);
 `raft`; and the rest: files, codecs and decisions.
 
 Modules:

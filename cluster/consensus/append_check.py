@@ -18,7 +18,7 @@ from cluster.consensus.storage.wal import Wal
 
 
 @dataclass(frozen=True, slots=True)
-class Trimmed:
+class TrimmedAppend:
     """The part that may be appended."""
 
     previous_index: int
@@ -30,21 +30,21 @@ class Trimmed:
 
 
 @dataclass(frozen=True, slots=True)
-class Mismatch:
+class LogMismatch:
     """Nothing may: the logs differ before it."""
 
     retry_from: int
     """The leader should send from here."""
 
 
-def trim(message: AppendEntries, log: Wal) -> Trimmed | Mismatch:
+def trim(message: AppendEntries, log: Wal) -> TrimmedAppend | LogMismatch:
     """Return what of `message` may be appended to `log`.
 
     Raises:
         SafetyViolation: it contradicts a committed entry.
     """
     if message.previous_index > log.last_index:
-        return Mismatch(log.last_index + 1)
+        return LogMismatch(log.last_index + 1)
     previous, entries = message.previous_index, message.entries
     verified = previous + len(entries)
     if previous < log.first_index:  # what is before that is in a snapshot, hence committed
@@ -65,7 +65,7 @@ def trim(message: AppendEntries, log: Wal) -> Trimmed | Mismatch:
         previous = new[0][1] - 1
         if new[0][1] <= log.commit_index:
             raise SafetyViolationError(f"the leader contradicts the committed entry {new[0][1]}")
-    return Trimmed(
+    return TrimmedAppend(
         previous_index=previous,
         previous_term=log.entry(previous)[2],
         entries=new,
@@ -74,11 +74,11 @@ def trim(message: AppendEntries, log: Wal) -> Trimmed | Mismatch:
     )
 
 
-def _mismatch(index: int, log: Wal) -> Mismatch:
+def _mismatch(index: int, log: Wal) -> LogMismatch:
     """Return the first index of the term that differs: one round per term, not per entry."""
     if index <= log.commit_index:
         raise SafetyViolationError(f"the leader contradicts the committed entry {index}")
     term = log.entry(index)[2]
     while index > log.first_index and log.entry(index - 1)[2] == term:
         index -= 1
-    return Mismatch(max(index, log.commit_index + 1))
+    return LogMismatch(max(index, log.commit_index + 1))

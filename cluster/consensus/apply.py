@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from cluster.consensus.errors import SafetyViolationError
 from cluster.consensus.members import EntryKind, decode_change, decode_command
-from cluster.consensus.sessions import Outcome, Sessions, Verdict
+from cluster.consensus.sessions import ApplyResult, ApplyStatus, Sessions
 from cluster.consensus.voters import Voters
 
 
-def apply_entry(index: int, content: bytes, sessions: Sessions, roster: Voters) -> Outcome:
+def apply_entry(index: int, content: bytes, sessions: Sessions, voters: Voters) -> ApplyResult:
     """Apply a committed entry and return its outcome."""
     match content[0]:
         case EntryKind.COMMAND:
@@ -16,9 +16,9 @@ def apply_entry(index: int, content: bytes, sessions: Sessions, roster: Voters) 
         case EntryKind.OPEN_SESSION:
             return sessions.open(index)
         case EntryKind.MEMBERSHIP | EntryKind.MOVE:
-            roster.commit(decode_change(content))
+            voters.commit(decode_change(content))
         case EntryKind.NO_OP:
             pass
         case other:
             raise SafetyViolationError(f"entry {index} is of unknown kind {other}: older version?")
-    return Outcome(Verdict.APPLIED, b"")
+    return ApplyResult(ApplyStatus.APPLIED, b"")

@@ -17,7 +17,7 @@ from cluster.consensus.sessions import Sessions
 from cluster.consensus.storage import snapshots, wal
 from cluster.consensus.storage.files import Directory
 from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore
-from cluster.consensus.storage.wal import FOUNDER_LOG, JOINER_LOG, Identity, Wal
+from cluster.consensus.storage.wal import BOOTSTRAP_LOG, JOINER_LOG, Identity, Wal
 from cluster.model.errors import InvalidArgumentError
 
 
@@ -41,7 +41,7 @@ def new_disk_id() -> str:
     return secrets.token_hex(8)
 
 
-def found(
+def initialize_storage(
     initial: InitialState,
     *,
     directory: Directory,
@@ -61,24 +61,24 @@ def found(
         raise InvalidArgumentError(
             "this manager has a log already: start it without bootstrap or join"
         )
-    if snapshots.newest_index(directory) > FOUNDER_LOG[-1][1]:
+    if snapshots.newest_index(directory) > BOOTSTRAP_LOG[-1][1]:
         raise StorageError("there is a snapshot but no log: this directory is damaged")
     snapshots.remove_all(directory)  # of a bootstrap that was cut off
     match initial:
         case Bootstrap():
             me = Member(node_id, *address, disk_id)
-            previous, last = FOUNDER_LOG
+            previous, last = BOOTSTRAP_LOG
             store = SnapshotStore(directory, data_key=data_key, chunk_bytes=1)
             store.publish(store.write(Snapshot(last, previous, (me,), sessions.dump()())))
             # The log comes last: it is what makes the directory a manager's.
-            identity, entries = Identity(node_id, cluster_id, disk_id, 0, ()), FOUNDER_LOG
+            identity, entries = Identity(node_id, cluster_id, disk_id, 0, ()), BOOTSTRAP_LOG
         case Join(members=members):
             contacts = tuple(Member(i, *a) for i, a in members.items() if i != node_id)
             identity, entries = Identity(node_id, cluster_id, disk_id, 0, contacts), JOINER_LOG
-    wal.found(directory, identity=identity, entries=entries, data_key=data_key)
+    wal.create_log(directory, identity=identity, entries=entries, data_key=data_key)
 
 
-def load(directory: Directory, *, node_id: str, cluster_id: str, data_key: bytes) -> Wal:
+def load_wal(directory: Directory, *, node_id: str, cluster_id: str, data_key: bytes) -> Wal:
     """Return the log of this manager.
 
     Raises:

@@ -1,6 +1,6 @@
 """One manager's Raft: PySyncObj's engine, and everything it lacks.
 
-Driven by `deliver` (a message came), `submit`, `ask_read`, `change_members`, `hand_over`, and
+Driven by `deliver` (a message came), `submit`, `request_read_index`, `change_members`, `transfer_leadership`, and
 `tick`: after any of these, and when `next_deadline` has come. One thread, but for what `begin_tick`
 yields; nothing else changes state.
 
@@ -24,7 +24,7 @@ from cluster.consensus.config import RaftConfig
 from cluster.consensus.election import Election
 from cluster.consensus.errors import SafetyViolationError, StorageError
 from cluster.consensus.follower import Follower
-from cluster.consensus.interfaces import Background, MessageSender, SubmitDone, SubmitResult
+from cluster.consensus.interfaces import BackgroundRunner, MessageSender, SubmitDone, SubmitResult
 from cluster.consensus.members import (
     Address,
     Member,
@@ -44,7 +44,7 @@ from cluster.consensus.messages import (
 )
 from cluster.consensus.raft import Engine, MemberNode, engine_clock
 from cluster.consensus.reads import LeaderView, ReadDone, ReadRounds
-from cluster.consensus.sessions import Outcome, Sessions
+from cluster.consensus.sessions import ApplyResult, Sessions
 from cluster.consensus.storage.compaction import Compaction
 from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore
 from cluster.consensus.storage.wal import Wal
@@ -81,8 +81,8 @@ class RaftCore:
         wal: Wal,
         snapshots: SnapshotStore,
         sessions: Sessions,
-        wire: MessageSender,
-        background: Background,
+        sender: MessageSender,
+        background: BackgroundRunner,
         rng: Random,
         address: Address,
     ) -> None:
@@ -91,7 +91,7 @@ class RaftCore:
         Raises:
             StorageFailure: they do not fit together.
         """
-        self.roster = Voters(
+        self.voters = Voters(
             Member(wal.identity.node_id, *address, wal.identity.disk_id),
             contacts=wal.identity.contacts,
         )
@@ -100,33 +100,33 @@ class RaftCore:
         self._wal = wal
         self._snapshots = snapshots
         self._sessions = sessions
-        self._wire = wire
+        self._sender = sender
         self._rng = rng
         self._outbox: list[tuple[str, EngineMessage]] = []
         self._nodes: dict[str, MemberNode] = {}
         """The other voters."""
-        self._heard: dict[str, MemberNode] = {}
+        self._peers: dict[str, MemberNode] = {}
         self._reads = ReadRounds(repeat_s=config.heartbeat_s)
         self._ticks = 0
-        self._tell_at = _NEVER
+        self._commit_notice_at = _NEVER
         """When the followers must be told of what was committed."""
-        self._is_awaited = False
+        self._is_notice_urgent = False
         """Whether a follower waits for that."""
         self._engine = Engine(config=config, wal=wal, hooks=self)
-        self._voting = Election(
+        self._election = Election(
             engine=self._engine,
             wal=wal,
-            roster=self.roster,
+            voters=self.voters,
             config=config,
             timeout_s=self.election_timeout,
             post=self._post,
-            roster_changed=self._adopt_roster,
+            voters_changed=self._update_peers,
         )
-        self._following = Follower(
+        self._follower = Follower(
             engine=self._engine,
             wal=wal,
             snapshots=snapshots,
-            voting=self._voting,
+            election=self._election,
             restore=self._restore,
             post=self._post,
         )
@@ -135,7 +135,7 @@ class RaftCore:
             wal=wal,
             snapshots=snapshots,
             sessions=sessions,
-            roster=self.roster,
+            voters=self.voters,
             background=background,
         )
         self._load()
@@ -179,9 +179,9 @@ class RaftCore:
             syncs=self._wal.syncs,
             sync_seconds=self._wal.sync_seconds,
             ticks=self._ticks,
-            elections_won=self._voting.elections_won,
-            prevotes_started=self._voting.prevotes_started,
-            snapshots_installed=self._following.snapshots_installed,
+            elections_won=self._election.elections_won,
+            prevotes_started=self._election.prevotes_started,
+            snapshots_installed=self._follower.snapshots_installed,
         )
 
     def submit(self, content: bytes, done: SubmitDone) -> None:
@@ -192,25 +192,25 @@ class RaftCore:
         """Append a change of members, if this manager leads and may."""
         self.submit(encode_change(change), done)
 
-    def ask_read(self, done: ReadDone) -> None:
+    def request_read_index(self, done: ReadDone) -> None:
         """Find the index that a linearizable read must wait for, if this manager leads."""
-        self._reads.ask(done)
+        self._reads.enqueue(done)
 
-    def hand_over(self, target: str = "") -> None:
+    def transfer_leadership(self, target: str = "") -> None:
         """Let `target`, or whoever has everything, lead; try for one election timeout."""
-        self._voting.hand_over(target)
+        self._election.transfer_leadership(target)
 
-    def note_address(self, member: Member) -> None:
+    def record_address(self, member: Member) -> None:
         """Have all managers learn where a member is now; if another one leads, it does that.
 
         Should that leader fail before it is committed, the next one does it (`won_election`).
         """
-        if self.roster.note_address(member) and self.is_leader:
+        if self.voters.record_address(member) and self.is_leader:
             self.change_members(MemberChange("move", member), _ignore)
 
     def responsive_members(self) -> set[str]:
         """See `Election.responsive_members`."""
-        return self._voting.responsive_members()
+        return self._election.responsive_members()
 
     def disconnected(self, node_id: str) -> None:
         """Note that the session to a peer ended: what was under way to it may be lost."""
@@ -219,12 +219,12 @@ class RaftCore:
     def next_deadline(self) -> float:
         """Return when `tick` must be called even if nothing happens, by the engine's clock."""
         if not self.is_leader:
-            return self._voting.next_deadline()
-        return min(self._engine.next_deadline(), self._tell_at)
+            return self._election.next_deadline()
+        return min(self._engine.next_deadline(), self._commit_notice_at)
 
-    def hasten(self) -> None:
+    def expedite_commit_notice(self) -> None:
         """Tell the followers with the next tick what was committed: one of them waits for it."""
-        self._is_awaited = True
+        self._is_notice_urgent = True
 
     def tick(self) -> bool:
         """Do all that is due; return whether there may be more at once."""
@@ -244,18 +244,18 @@ class RaftCore:
         self._ticks += 1
         yield from self._flush()
         last_index, commit_index = self._wal.last_index, self._wal.commit_index
-        connected = {node_id for node_id in self._nodes if self._wire.is_connected(node_id)}
+        connected = {node_id for node_id in self._nodes if self._sender.is_connected(node_id)}
         self._engine.set_connected(n for n in connected if not self._is_congested(n))
         if self.is_leader:
-            self._voting.step_leader(self._nodes, connected)
+            self._election.step_leader(self._nodes, connected)
         self._engine.tick()
         has_appended = self._wal.last_index > last_index
         if self.is_leader:
             self._step_reads()
             self._send_entries(has_appended, has_committed=self._wal.commit_index != commit_index)
         else:
-            self._tell_at = _NEVER
-            self._voting.step_follower()
+            self._commit_notice_at = _NEVER
+            self._election.step_follower()
             self._reads.fail()
         yield from self._flush()
         return self.is_leader and has_appended and not self._nodes
@@ -265,26 +265,26 @@ class RaftCore:
 
         Replies leave with the next tick.
         """
-        node = self._heard.get(node_id)
+        node = self._peers.get(node_id)
         if node is None:
             return False
         match message:
             case AppendEntries() | SnapshotChunk() | SnapshotPending():
-                self._following.on_message(node, message)
+                self._follower.on_message(node, message)
             case AppendReply():
                 self._on_append_reply(node, message)
                 return not (message.success and self._is_settled)
             case ReadProbe() | ReadProbeReply():
                 self._on_read_message(node, message)
             case _:
-                self._voting.on_message(node, message)
+                self._election.on_message(node, message)
         return True
 
     @property
     def _is_settled(self) -> bool:
         """Whether one more acknowledgement can change nothing: most only say that a peer is up."""
         is_committed = self._engine.commit_index() == self._wal.last_index
-        return self.is_leader and is_committed and not self._voting.is_handing_over
+        return self.is_leader and is_committed and not self._election.is_transferring
 
     def _load(self) -> None:
         snapshot = self._snapshots.opened
@@ -293,7 +293,7 @@ class RaftCore:
         if snapshot is None:
             if wal.last_index > 0:
                 raise StorageError("the log has no snapshot to stand on")
-            self._adopt_roster()
+            self._update_peers()
             return
         if wal.first_index >= snapshot.index:
             raise StorageError(
@@ -301,7 +301,7 @@ class RaftCore:
                 f" {wal.first_index} are missing"
             )
         self._restore(snapshot)
-        if self.roster.is_voter and not self._nodes:
+        if self.voters.is_voter and not self._nodes:
             self._engine.campaign_now()
 
     def _restore(self, snapshot: Snapshot) -> None:
@@ -312,22 +312,22 @@ class RaftCore:
             wal.reset([snapshot.previous, snapshot.last])
         self._sessions.restore(snapshot.state)
         self._engine.jump_to(index)
-        self.roster.restore(snapshot.members, snapshot.removed, wal.entries_from(index + 1))
-        self._engine.replace_members(self.roster.others.values())
-        self._adopt_roster()
+        self.voters.restore(snapshot.members, snapshot.removed, wal.entries_from(index + 1))
+        self._engine.replace_members(self.voters.others.values())
+        self._update_peers()
 
-    def _adopt_roster(self) -> None:
-        heard = self.roster.heard
+    def _update_peers(self) -> None:
+        peers = self.voters.peers
         self._nodes = self._engine.others()
-        self._heard = {i: self._nodes.get(i, MemberNode(m)) for i, m in heard.items()}
-        self._wire.set_peers(heard)
+        self._peers = {i: self._nodes.get(i, MemberNode(m)) for i, m in peers.items()}
+        self._sender.set_peers(peers)
 
     def _on_append_reply(self, node: MemberNode, reply: AppendReply) -> None:
         if reply.term > self.term:
-            self._voting.follow_newer_term(reply.term)
+            self._election.follow_newer_term(reply.term)
         if reply.term != self.term or not self.is_leader:
             return  # of an earlier term: it may speak of entries that were replaced since
-        if not self.roster.is_heard_as_voter(node.id):
+        if not self.voters.is_voting_peer(node.id):
             return
         end = self._wal.last_index + 1
         next_index = reply.next_index
@@ -356,12 +356,14 @@ class RaftCore:
         """
         now = engine_clock()
         if has_committed:
-            self._tell_at = min(self._tell_at, now + self._config.commit_notice_s)
-        is_due = self._tell_at < _NEVER and (self._is_awaited or now >= self._tell_at)
+            self._commit_notice_at = min(self._commit_notice_at, now + self._config.commit_notice_s)
+        is_due = self._commit_notice_at < _NEVER and (
+            self._is_notice_urgent or now >= self._commit_notice_at
+        )
         if has_appended or is_due:
             self._engine.send_append_entries()
-            self._tell_at = _NEVER
-        self._is_awaited = False
+            self._commit_notice_at = _NEVER
+        self._is_notice_urgent = False
 
     def _step_reads(self) -> None:
         view = LeaderView(
@@ -370,13 +372,13 @@ class RaftCore:
             has_committed_in_term=self._engine.has_committed_in_term(),
             others=frozenset(self._nodes),
         )
-        number, ask = self._reads.step(view, now=engine_clock())
-        for node_id in sorted(ask):
+        number, targets = self._reads.step(view, now=engine_clock())
+        for node_id in sorted(targets):
             self._post(node_id, ReadProbe(view.term, number))
 
     def _on_read_message(self, node: MemberNode, message: ReadProbe | ReadProbeReply) -> None:
         if isinstance(message, ReadProbeReply):
-            if self.roster.is_heard_as_voter(node.id):
+            if self.voters.is_voting_peer(node.id):
                 self._reads.confirm(node.id, number=message.round, term=message.term)
         elif message.term < self.term:
             self._post(node.id, NewerTerm(self.term))
@@ -384,80 +386,80 @@ class RaftCore:
             self._post(node.id, ReadProbeReply(self.term, message.round))
 
     def may_campaign(self) -> bool:
-        """See `raft.Hooks`."""
-        return self._voting.may_campaign()
+        """See `raft.EngineHooks`."""
+        return self._election.may_campaign()
 
     def won_election(self) -> None:
-        """See `raft.Hooks`."""
-        self._voting.win()
-        for member in (self.roster.me, *self.roster.moved):
-            self.note_address(member)
+        """See `raft.EngineHooks`."""
+        self._election.win()
+        for member in (self.voters.me, *self.voters.moved):
+            self.record_address(member)
 
     def election_timeout(self) -> float:
-        """See `raft.Hooks`."""
+        """See `raft.EngineHooks`."""
         config = self._config
         return self._rng.uniform(config.election_timeout_s_min, config.election_timeout_s_max)
 
     def may_change_members(self, change: MemberChange) -> bool:
-        """See `raft.Hooks`."""
+        """See `raft.EngineHooks`."""
         return not self.is_changing_members and change.member.node_id != self._me
 
     def member_changed(self, change: MemberChange, *, is_undone: bool) -> None:
-        """See `raft.Hooks`."""
-        self.roster.enter(change, is_undone=is_undone)
-        self._adopt_roster()
+        """See `raft.EngineHooks`."""
+        self.voters.append(change, is_undone=is_undone)
+        self._update_peers()
 
     def may_append(self) -> bool:
-        """See `raft.Hooks`.
+        """See `raft.EngineHooks`.
 
         Group commit: while entries are on their way to a majority, what comes waits and shares the
         next sync and message. Appended one by one, as requests come in over a network, each would
         cost both.
         """
         is_round_over = self._engine.commit_index() >= self._wal.last_index
-        return is_round_over and not self._voting.is_handing_over
+        return is_round_over and not self._election.is_transferring
 
-    def apply(self, index: int, content: bytes) -> Outcome:
-        """See `raft.Hooks`."""
-        known = self.roster.version
-        outcome = apply_entry(index, content, self._sessions, self.roster)
-        if self.roster.version != known:
-            self._adopt_roster()
+    def apply(self, index: int, content: bytes) -> ApplyResult:
+        """See `raft.EngineHooks`."""
+        known = self.voters.version
+        outcome = apply_entry(index, content, self._sessions, self.voters)
+        if self.voters.version != known:
+            self._update_peers()
         return outcome
 
     def compact(self) -> None:
-        """See `raft.Hooks`."""
+        """See `raft.EngineHooks`."""
         self._compaction.step(self.applied_index)
 
     def next_chunk(self, node_id: str) -> SnapshotChunk | None:
-        """See `raft.Hooks`."""
-        if self._wire.waiting_bytes(node_id) > self._config.snapshot_window_bytes:
+        """See `raft.EngineHooks`."""
+        if self._sender.waiting_bytes(node_id) > self._config.snapshot_window_bytes:
             return None
         return self._snapshots.next_chunk(node_id, term=self.term)
 
     def send_engine_message(self, node_id: str, message: dict[str, Any]) -> None:
-        """See `raft.Hooks`."""
-        ours = to_message(message, term=self.term, is_transfer=self._voting.is_transfer_election)
+        """See `raft.EngineHooks`."""
+        ours = to_message(message, term=self.term, is_transfer=self._election.is_transfer_election)
         if message["type"] != "append_entries":
             self._post(node_id, ours)
             return
-        self._wire.send(node_id, ours)
+        self._sender.send(node_id, ours)
         if self._is_congested(node_id):
             self._engine.disconnect(self._nodes[node_id])
 
     def send_reply(self, node_id: str) -> None:
-        """See `raft.Hooks`."""
-        self._following.send_reply(node_id)
+        """See `raft.EngineHooks`."""
+        self._follower.send_reply(node_id)
 
     def _post(self, node_id: str, message: EngineMessage) -> None:
         self._outbox.append((node_id, message))
 
     def _is_congested(self, node_id: str) -> bool:
-        return self._wire.waiting_bytes(node_id) > self._config.congested_bytes
+        return self._sender.waiting_bytes(node_id) > self._config.congested_bytes
 
     def _flush(self) -> Generator[Callable[[], None]]:
         """Let AppendEntries go, make everything durable, then let the rest go."""
-        self._wire.flush()
+        self._sender.flush()
         outbox, self._outbox = self._outbox, []
         write = self._wal.begin_sync()
         if write is not None:
@@ -466,9 +468,9 @@ class RaftCore:
             for node_id, message in outbox:
                 # A newer leader's message may have come after what this one acknowledges.
                 if not isinstance(message, AppendReply) or message.term == self.term:
-                    self._wire.send(node_id, message)
-            self._wire.flush()
+                    self._sender.send(node_id, message)
+            self._sender.flush()
 
 
-def _ignore(fate: SubmitResult, index: int, outcome: Outcome) -> None:
+def _ignore(result: SubmitResult, index: int, outcome: ApplyResult) -> None:
     """Take the fate of an entry that nobody waits for."""

@@ -18,10 +18,10 @@ from cluster.consensus.core import RaftCore
 WAITING_MAX = 64
 """With so much waiting for a tick to end, peers are held back. What they have sent before is at
 most what one read of each session takes."""
-_AT_ONCE_S = 0.002
+_BLOCKING_WAIT_S = 0.002
 """For so long the loop does wait for the disk: to come back later costs 0.1 ms or so, as much as a
 good disk takes."""
-_LATE_S = 0.0005
+_DEADLINE_MARGIN_S = 0.0005
 """The engine compares strictly: at its deadline exactly, it does nothing."""
 _SLEEP_S_MAX = 3600.0
 
@@ -122,9 +122,9 @@ class Driver:
         self._is_kicked = False
         if self._core is not None:
             self._tick = self._core.begin_tick()
-            self._go_on(self._core, self._tick)
+            self._advance(self._core, self._tick)
 
-    def _go_on(self, core: RaftCore, tick: Tick) -> None:
+    def _advance(self, core: RaftCore, tick: Tick) -> None:
         while self._tick is tick:
             try:
                 write = next(tick)
@@ -136,22 +136,22 @@ class Driver:
                 return
             self._write, self._writes_since = self._disk.submit(write), self._loop.time()
             try:
-                self._settle(self._write.exception(_AT_ONCE_S))
+                self._finish_write(self._write.exception(_BLOCKING_WAIT_S))
             except TimeoutError:
-                self._write.add_done_callback(self._announce)
+                self._write.add_done_callback(self._on_write_done)
                 return
 
-    def _announce(self, write: Future[None]) -> None:
+    def _on_write_done(self, write: Future[None]) -> None:
         """Have the loop go on: called in the thread."""
         self._loop.call_soon_threadsafe(self._written, write)
 
     def _written(self, write: Future[None]) -> None:
         core, tick = self._core, self._tick
         if write is self._write and core is not None and tick is not None:
-            self._settle(write.exception())
-            self._go_on(core, tick)
+            self._finish_write(write.exception())
+            self._advance(core, tick)
 
-    def _settle(self, failure: BaseException | None) -> None:
+    def _finish_write(self, failure: BaseException | None) -> None:
         """Take note of a write that is done."""
         self._write = None
         if isinstance(failure, Exception):
@@ -179,7 +179,7 @@ class Driver:
 
     def _wake_at(self, deadline: float) -> None:
         """Look again at the deadline, or before: deadlines move away with every message."""
-        due = min(deadline + _LATE_S, self._loop.time() + _SLEEP_S_MAX)
+        due = min(deadline + _DEADLINE_MARGIN_S, self._loop.time() + _SLEEP_S_MAX)
         if self._timer is not None:
             if self._timer.when() <= due:
                 return
@@ -191,7 +191,7 @@ class Driver:
         if self._core is None:
             return
         deadline = self._core.next_deadline()
-        if deadline + _LATE_S > self._loop.time():
+        if deadline + _DEADLINE_MARGIN_S > self._loop.time():
             self._wake_at(deadline)
         else:
             self.kick()

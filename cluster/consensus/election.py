@@ -16,7 +16,7 @@ from cluster.consensus.members import is_majority
 from cluster.consensus.messages import (
     ElectionMessage,
     EngineMessage,
-    Introduction,
+    LeaderHint,
     NewerTerm,
     PreVoteGranted,
     PreVoteRequest,
@@ -64,7 +64,7 @@ class PreVote:
 
 
 @dataclass(slots=True)
-class _HandOver:
+class _LeadershipTransfer:
     target: str
     """Empty: whoever has everything."""
     deadline: float
@@ -79,11 +79,11 @@ class Election:
         *,
         engine: Engine,
         wal: Wal,
-        roster: Voters,
+        voters: Voters,
         config: RaftConfig,
         timeout_s: Callable[[], float],
         post: Callable[[str, EngineMessage], None],
-        roster_changed: Callable[[], None],
+        voters_changed: Callable[[], None],
     ) -> None:
         self.elections_won = 0
         self.prevotes_started = 0
@@ -91,32 +91,32 @@ class Election:
         """Whether the votes asked for now are at the old leader's wish."""
         self._engine = engine
         self._wal = wal
-        self._roster = roster
+        self._voters = voters
         self._config = config
         self._timeout_s = timeout_s
         self._post = post
-        self._roster_changed = roster_changed
+        self._voters_changed = voters_changed
         self._prevote = PreVote()
         self._votes: set[tuple[int, str]] = set()
-        self._leader_heard_at = _NEVER
-        self._hand_over: _HandOver | None = None
+        self._leader_contact_at = _NEVER
+        self._transfer: _LeadershipTransfer | None = None
 
     def next_deadline(self) -> float:
         """Return when a follower must tick."""
         return max(self._engine.next_deadline(), self._prevote.repeat_at)
 
-    def hear_leader(self) -> None:
+    def record_leader_contact(self) -> None:
         """Note that the leader of this or a newer term has spoken."""
-        self._leader_heard_at = engine_clock()
+        self._leader_contact_at = engine_clock()
         self._prevote.stop()
 
     def is_leader_alive(self) -> bool:
         """Tell whether there is a leader, this manager or another, that works."""
         since = engine_clock() - self._config.election_timeout_s_min
         if self._engine.is_leader():
-            voters = len(self._roster.others) + 1
+            voters = len(self._voters.others) + 1
             return is_majority(len(self._engine.responded_since(since)) + 1, voters)
-        return self._leader_heard_at > since
+        return self._leader_contact_at > since
 
     def responsive_members(self) -> set[str]:
         """Return the other voters that this leader heard from within an election timeout."""
@@ -124,10 +124,10 @@ class Election:
 
     def may_campaign(self) -> bool:
         """Decide on an election; the deadline has passed. If not yet, ask the others."""
-        others = set(self._roster.others)
+        others = set(self._voters.others)
         term, now = self._engine.term() + 1, engine_clock()
-        is_voter = self._roster.is_voter
-        self.is_transfer_election = is_voter and self._engine.is_told_to_campaign()
+        is_voter = self._voters.is_voter
+        self.is_transfer_election = is_voter and self._engine.is_transfer_target()
         if is_voter and (
             not others or self.is_transfer_election or self._prevote.has_won(term, others)
         ):
@@ -139,7 +139,7 @@ class Election:
             self.prevotes_started += 1
             self._prevote.start(term, repeat_at=now + self._timeout_s() / 2)
             _, last_index, last_term = self._wal.entries[-1]
-            for node_id in self._roster.heard:
+            for node_id in self._voters.peers:
                 self._post(
                     node_id, PreVoteRequest(self._engine.term(), term, last_index, last_term)
                 )
@@ -148,7 +148,7 @@ class Election:
     def win(self) -> None:
         """Note that this manager leads."""
         self.elections_won += 1
-        self._hand_over = None
+        self._transfer = None
 
     def on_message(self, node: MemberNode, message: ElectionMessage) -> None:
         """Handle a message about elections, except an introduction."""
@@ -160,55 +160,55 @@ class Election:
             case PreVoteRequest():
                 self._on_prevote_request(node, message)
             case PreVoteGranted():
-                if self._roster.is_heard_as_voter(node.id):
+                if self._voters.is_voting_peer(node.id):
                     self._prevote.grant(node.id, message.proposed_term)
             case NewerTerm():
                 self.follow_newer_term(message.term)
             case TimeoutNow():
                 self._engine.receive(node, {"type": "timeout_now", "term": message.term})
-            case Introduction():
-                if self._prevote.term and self._roster.introduce(message.leader):
-                    self._roster_changed()
+            case LeaderHint():
+                if self._prevote.term and self._voters.accept_leader_hint(message.leader):
+                    self._voters_changed()
 
     def follow_newer_term(self, term: int) -> None:
         """Follow, if that term is newer."""
         if term > self._engine.term():
             self._engine.step_down(term)
 
-    def hand_over(self, target: str) -> None:
+    def transfer_leadership(self, target: str) -> None:
         """Let `target`, or whoever has everything, lead; try for one election timeout."""
         deadline = engine_clock() + self._config.election_timeout_s_max
-        self._hand_over = _HandOver(target, deadline)
+        self._transfer = _LeadershipTransfer(target, deadline)
 
     @property
-    def is_handing_over(self) -> bool:
+    def is_transferring(self) -> bool:
         """Whether this leader appends nothing, so that its successor can catch up."""
-        return self._hand_over is not None
+        return self._transfer is not None
 
     def step_leader(self, nodes: dict[str, MemberNode], connected: set[str]) -> None:
         """Hand over as soon as the successor has everything."""
-        wanted = self._hand_over
-        if wanted is None:
+        transfer = self._transfer
+        if transfer is None:
             return
-        if engine_clock() > wanted.deadline:
-            self._hand_over = None
+        if engine_clock() > transfer.deadline:
+            self._transfer = None
             return
         # One that stands still is connected and has everything, too.
-        answering = self.responsive_members()
+        responsive = self.responsive_members()
         for node_id, node in nodes.items():
             is_ready = (
-                node_id in answering and self._engine.match_index(node) == self._wal.last_index
+                node_id in responsive and self._engine.match_index(node) == self._wal.last_index
             )
-            is_wanted = wanted.target in {node_id, ""}
-            if is_ready and is_wanted and node_id in connected and not wanted.is_sent:
-                wanted.is_sent = True
+            is_target = transfer.target in {node_id, ""}
+            if is_ready and is_target and node_id in connected and not transfer.is_sent:
+                transfer.is_sent = True
                 self._engine.send_timeout_now(node)
 
     def step_follower(self) -> None:
         """Forget what only a leader does."""
-        self._hand_over = None
+        self._transfer = None
 
-    def _has_all_of_mine(self, last_term: int, last_index: int) -> bool:
+    def _is_up_to_date(self, last_term: int, last_index: int) -> bool:
         """Tell whether a log that ends there is at least as up to date as this one."""
         _, index, term = self._wal.entries[-1]
         return (last_term, last_index) >= (term, index)
@@ -230,7 +230,7 @@ class Election:
     def _on_vote_granted(self, node: MemberNode, vote: VoteGranted) -> None:
         key = (vote.term, node.id)
         is_new = vote.term == self._engine.term() and key not in self._votes
-        if is_new and self._roster.is_heard_as_voter(node.id):
+        if is_new and self._voters.is_voting_peer(node.id):
             self._votes = {v for v in self._votes if v[0] == vote.term} | {key}
             self._engine.receive(node, {"type": "response_vote", "term": vote.term})
 
@@ -239,12 +239,12 @@ class Election:
         if request.proposed_term <= term:
             self._post(node.id, NewerTerm(term))
         elif self.is_leader_alive():
-            self._introduce_leader(node)
-        elif self._has_all_of_mine(request.last_term, request.last_index):
+            self._send_leader_hint(node)
+        elif self._is_up_to_date(request.last_term, request.last_index):
             self._post(node.id, PreVoteGranted(term, request.proposed_term))
 
-    def _introduce_leader(self, node: MemberNode) -> None:
+    def _send_leader_hint(self, node: MemberNode) -> None:
         leader_id = self._engine.leader_id()
-        heard = self._roster.heard | {self._roster.me.node_id: self._roster.me}
-        if leader_id is not None and leader_id in heard:
-            self._post(node.id, Introduction(self._engine.term(), heard[leader_id]))
+        peers = self._voters.peers | {self._voters.me.node_id: self._voters.me}
+        if leader_id is not None and leader_id in peers:
+            self._post(node.id, LeaderHint(self._engine.term(), peers[leader_id]))

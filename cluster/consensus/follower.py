@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from cluster.consensus.append_check import Mismatch, trim
+from cluster.consensus.append_check import LogMismatch, trim
 from cluster.consensus.election import Election
 from cluster.consensus.errors import SafetyViolationError
 from cluster.consensus.messages import (
@@ -33,7 +33,7 @@ class Follower:
         engine: Engine,
         wal: Wal,
         snapshots: SnapshotStore,
-        voting: Election,
+        election: Election,
         restore: Callable[[Snapshot], None],
         post: Callable[[str, EngineMessage], None],
     ) -> None:
@@ -41,7 +41,7 @@ class Follower:
         self._engine = engine
         self._wal = wal
         self._snapshots = snapshots
-        self._voting = voting
+        self._election = election
         self._restore = restore
         self._post = post
         self._reply: AppendReply | None = None
@@ -56,7 +56,7 @@ class Follower:
             return
         if message.term == term and self._engine.is_leader():
             raise SafetyViolationError(f"{node.id} and this manager lead in term {term}")
-        self._voting.hear_leader()
+        self._election.record_leader_contact()
         if isinstance(message, AppendEntries):
             self._on_append_entries(node, message)
         else:
@@ -65,7 +65,7 @@ class Follower:
     def _on_append_entries(self, node: MemberNode, message: AppendEntries) -> None:
         part = trim(message, self._wal)
         received: dict[str, Any] = {"type": "append_entries", "term": message.term}
-        if isinstance(part, Mismatch):
+        if isinstance(part, LogMismatch):
             self._reply = AppendReply(message.term, part.retry_from, reset=True, success=False)
             # A place beyond the log: the engine notes the leader, appends and commits nothing.
             received |= {

@@ -8,7 +8,7 @@ from typing import Protocol, TypeVar
 
 from cluster.consensus.members import Member
 from cluster.consensus.messages import EngineMessage
-from cluster.consensus.sessions import Outcome
+from cluster.consensus.sessions import ApplyResult
 
 _T = TypeVar("_T")
 
@@ -37,7 +37,7 @@ class MessageSender(Protocol):
         ...
 
 
-class Background(Protocol):
+class BackgroundRunner(Protocol):
     """Runs slow work off the loop."""
 
     def __call__(self, job: Callable[[], _T], done: Callable[[_T], None], /) -> None:
@@ -55,7 +55,7 @@ class SubmitResult(Enum):
     """A change of members that is not allowed now."""
 
 
-SubmitDone = Callable[[SubmitResult, int, Outcome], None]
+SubmitDone = Callable[[SubmitResult, int, ApplyResult], None]
 """Called at most once, with the index and the outcome of an applied entry.
 
 Never called if this manager loses leadership and learns of the entry's fate by a snapshot.

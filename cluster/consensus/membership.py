@@ -15,10 +15,10 @@ from cluster.consensus.core import RaftCore
 from cluster.consensus.driver import Driver
 from cluster.consensus.interfaces import SubmitResult
 from cluster.consensus.members import Member, MemberChange, is_majority
-from cluster.consensus.messages import AnswerStatus, RequestKind
+from cluster.consensus.messages import RequestKind, ResponseStatus
 from cluster.consensus.network.transport import Mesh
 from cluster.consensus.requests import Reply
-from cluster.consensus.sessions import Outcome
+from cluster.consensus.sessions import ApplyResult
 from cluster.model.errors import (
     ClusterError,
     FailedPreconditionError,
@@ -68,17 +68,17 @@ class Membership:
                 case _:
                     index = self._transfer(payload.decode())
         except UnavailableError:
-            reply(AnswerStatus.RETRY, 0, b"")
+            reply(ResponseStatus.RETRY, 0, b"")
         except FailedPreconditionError as error:
-            reply(AnswerStatus.DENIED, 0, str(error).encode())
+            reply(ResponseStatus.DENIED, 0, str(error).encode())
         except (ClusterError, msgspec.MsgspecError, UnicodeError) as error:
-            reply(AnswerStatus.INVALID, 0, str(error).encode())
+            reply(ResponseStatus.INVALID, 0, str(error).encode())
         else:
-            reply(AnswerStatus.DONE, index, b"")
+            reply(ResponseStatus.DONE, index, b"")
         self._driver.kick()
 
     async def _add(self, member: Member) -> int:
-        known = self._core.roster.members.get(member.node_id)
+        known = self._core.voters.members.get(member.node_id)
         if known is not None:
             if known.address == member.address:
                 return self._committed_index()
@@ -89,7 +89,7 @@ class Membership:
         self._mesh.add_candidate(member)
         try:
             disk_id = await self._disk_of(member)
-            if self._core.roster.was_removed(disk_id):
+            if self._core.voters.was_removed(disk_id):
                 raise FailedPreconditionError(f"{member.node_id} was removed: it must begin anew")
             member = msgspec.structs.replace(member, disk_id=disk_id)
             return await self._change(MemberChange("add", member))
@@ -113,14 +113,14 @@ class Membership:
             self._session_waiters.discard(changed)
 
     async def _remove(self, node_id: str) -> int:
-        members = self._core.roster.members
+        members = self._core.voters.members
         member = members.get(node_id)
         if member is None:
             return self._committed_index()
         if node_id == self._me:
             if len(members) == 1:
                 raise FailedPreconditionError(f"{node_id} is the last manager")
-            self._core.hand_over()
+            self._core.transfer_leadership()
             raise UnavailableError("leadership is being handed over")
         left = members.keys() - {node_id}
         alive = (self._core.responsive_members() | {self._me}) & left
@@ -145,17 +145,17 @@ class Membership:
     async def _change(self, change: MemberChange) -> int:
         done: asyncio.Future[tuple[SubmitResult, int]] = asyncio.get_running_loop().create_future()
 
-        def finish(fate: SubmitResult, index: int, _: Outcome) -> None:
+        def finish(result: SubmitResult, index: int, _: ApplyResult) -> None:
             if not done.done():
-                done.set_result((fate, index))
+                done.set_result((result, index))
 
         self._driver.guard(lambda: self._core.change_members(change, finish))
         try:
             async with asyncio.timeout(_CHANGE_S):
-                fate, index = await done
+                result, index = await done
         except TimeoutError:
             raise UnavailableError("the change may still be made") from None
-        match fate:
+        match result:
             case SubmitResult.APPLIED:
                 return index
             case SubmitResult.LOST:
@@ -170,8 +170,8 @@ class Membership:
     def _transfer(self, target: str) -> int:
         if target == self._me:
             return self._core.applied_index
-        if target and target not in self._core.roster.members:
+        if target and target not in self._core.voters.members:
             raise InvalidArgumentError(f"{target} is not a manager")
-        if len(self._core.roster.members) > 1:
-            self._core.hand_over(target)
+        if len(self._core.voters.members) > 1:
+            self._core.transfer_leadership(target)
         return self._core.applied_index

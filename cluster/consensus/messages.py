@@ -144,7 +144,7 @@ class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=25):
     term: _Natural
 
 
-class Introduction(msgspec.Struct, frozen=True, array_like=True, tag=26):
+class LeaderHint(msgspec.Struct, frozen=True, array_like=True, tag=26):
     """To a member that hears no leader: this one leads, and the sender hears it."""
 
     term: _Natural
@@ -180,7 +180,7 @@ class RequestKind(IntEnum):
     """Payload: a node id, UTF-8, or nothing for any."""
 
 
-class Request(msgspec.Struct, frozen=True, array_like=True, tag=40):
+class ForwardedRequest(msgspec.Struct, frozen=True, array_like=True, tag=40):
     """Follower to leader: do this for me."""
 
     number: _Natural
@@ -188,7 +188,7 @@ class Request(msgspec.Struct, frozen=True, array_like=True, tag=40):
     payload: bytes
 
 
-class AnswerStatus(IntEnum):
+class ResponseStatus(IntEnum):
     """How a request ended."""
 
     DONE = 0
@@ -200,11 +200,11 @@ class AnswerStatus(IntEnum):
     """It makes no sense; the payload says why."""
 
 
-class Answer(msgspec.Struct, frozen=True, array_like=True, tag=41):
+class ForwardedResponse(msgspec.Struct, frozen=True, array_like=True, tag=41):
     """Leader to follower: how request `number` ended."""
 
     number: _Natural
-    status: AnswerStatus
+    status: ResponseStatus
     index: _Natural
     """Done: what the follower must have applied to see the effect."""
     payload: bytes
@@ -218,11 +218,11 @@ ElectionMessage = (
     | PreVoteGranted
     | NewerTerm
     | TimeoutNow
-    | Introduction
+    | LeaderHint
 )
 ReadMessage = ReadProbe | ReadProbeReply
 EngineMessage = ReplicationMessage | ElectionMessage | ReadMessage
-PeerMessage = EngineMessage | Request | Answer
+PeerMessage = EngineMessage | ForwardedRequest | ForwardedResponse
 """What a session carries after its greeting."""
 Message = PeerMessage | Hello | Welcome | Refused
 

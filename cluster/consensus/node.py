@@ -26,7 +26,7 @@ from typing import TypeVar
 import msgspec
 
 from cluster.aio.task_group import TaskGroup
-from cluster.consensus.bootstrap import InitialState, found, load, new_disk_id
+from cluster.consensus.bootstrap import InitialState, initialize_storage, load_wal, new_disk_id
 from cluster.consensus.config import RaftConfig
 from cluster.consensus.core import CoreStats, RaftCore
 from cluster.consensus.deadlines import Deadlines
@@ -35,17 +35,17 @@ from cluster.consensus.errors import StorageError, VoterRemovedError
 from cluster.consensus.members import Address, Member
 from cluster.consensus.membership import Membership
 from cluster.consensus.messages import (
-    Answer,
-    AnswerStatus,
+    ForwardedRequest,
+    ForwardedResponse,
     PeerMessage,
     RefusalReason,
-    Request,
     RequestKind,
+    ResponseStatus,
 )
 from cluster.consensus.network.transport import Mesh, MeshStats
-from cluster.consensus.proposals import Proposals
+from cluster.consensus.proposals import Proposer
 from cluster.consensus.recovery import RecoveredState
-from cluster.consensus.requests import Requests, fail
+from cluster.consensus.requests import RequestForwarder, fail
 from cluster.consensus.sessions import Sessions, StateMachine
 from cluster.consensus.storage.files import Directory, DiskDirectory
 from cluster.consensus.storage.snapshots import SnapshotStore
@@ -110,7 +110,7 @@ class RaftNode:
         disk = DiskDirectory(directory) if isinstance(directory, Path) else directory
         sessions = Sessions(machine, sessions_max=config.sessions_max)
         if initial is not None:
-            found(
+            initialize_storage(
                 initial,
                 directory=disk,
                 node_id=node_id,
@@ -121,7 +121,7 @@ class RaftNode:
                 data_key=data_key,
             )
         self._node_id = node_id
-        self._wal = load(disk, node_id=node_id, cluster_id=cluster_id, data_key=data_key)
+        self._wal = load_wal(disk, node_id=node_id, cluster_id=cluster_id, data_key=data_key)
         self._mesh = Mesh(
             identity=self._wal.identity,
             address=address,
@@ -140,7 +140,7 @@ class RaftNode:
             wal=self._wal,
             snapshots=SnapshotStore(disk, data_key=data_key, chunk_bytes=config.chunk_bytes),
             sessions=sessions,
-            wire=self._mesh,
+            sender=self._mesh,
             background=self._in_background,
             rng=rng,
             address=address,
@@ -148,13 +148,13 @@ class RaftNode:
         self._membership = Membership(
             node_id=node_id, core=self._core, mesh=self._mesh, driver=self._driver
         )
-        self._requests = Requests(
+        self._forwarder = RequestForwarder(
             core=self._core,
             mesh=self._mesh,
             driver=self._driver,
             serve_other=self._membership.serve,
         )
-        self._proposals = Proposals(self._requests)
+        self._proposer = Proposer(self._forwarder)
         self._deadlines = Deadlines()
         self._group: TaskGroup | None = None
         self._has_ended = False
@@ -212,7 +212,7 @@ class RaftNode:
     @property
     def is_member(self) -> bool:
         """Whether this manager has a vote, as far as it knows; not yet for a joiner."""
-        return self._core.roster.is_voter
+        return self._core.voters.is_voter
 
     @property
     def disk_wait_s(self) -> float:
@@ -226,12 +226,12 @@ class RaftNode:
 
     def members(self) -> Mapping[str, Address]:
         """Return all managers and where they listen; empty for a joiner."""
-        return {node_id: member.address for node_id, member in self._core.roster.members.items()}
+        return {node_id: member.address for node_id, member in self._core.voters.members.items()}
 
-    def remains(self) -> RecoveredState:
+    def recovered_state(self) -> RecoveredState:
         """Return what another life of this group would need to know, besides the state."""
-        roster = self._core.roster
-        disks = (*roster.removed, *(member.disk_id for member in roster.members.values()))
+        voters = self._core.voters
+        disks = (*voters.removed, *(member.disk_id for member in voters.members.values()))
         return RecoveredState(self.applied_index, self.term, disks)
 
     def stats(self) -> NodeStats:
@@ -239,7 +239,7 @@ class RaftNode:
         return NodeStats(
             is_leader=self.is_leader,
             leader_id=self.leader_id,
-            members=len(self._core.roster.members),
+            members=len(self._core.voters.members),
             disk_id=self._wal.identity.disk_id,
             core=self._core.stats(),
             mesh=self._mesh.stats(),
@@ -262,7 +262,7 @@ class RaftNode:
             Invalid: it is too large.
             Unavailable: no leader in time; it may or may not have been applied, once at most.
         """
-        return await self._in_time(self._propose(command), timeout_s)
+        return await self._with_timeout(self._propose(command), timeout_s)
 
     async def read_barrier(self, *, timeout_s: float = READ_S) -> None:
         """Return when this manager has applied all that was committed when this was called.
@@ -272,10 +272,10 @@ class RaftNode:
         """
 
         async def wait() -> None:
-            reached = await self._requests.ask(RequestKind.READ, b"")
-            await self._applied(reached.answer.index)
+            result = await self._forwarder.call(RequestKind.READ, b"")
+            await self._applied(result.response.index)
 
-        await self._in_time(wait(), timeout_s, is_read=True)
+        await self._with_timeout(wait(), timeout_s, is_read=True)
 
     async def add_member(
         self, node_id: str, address: Address, *, timeout_s: float = CHANGE_S
@@ -290,7 +290,7 @@ class RaftNode:
             Unavailable: no leader in time.
         """
         payload = msgspec.msgpack.encode(Member(node_id, *address))
-        await self._in_time(self._change(RequestKind.ADD_MEMBER, payload), timeout_s)
+        await self._with_timeout(self._change(RequestKind.ADD_MEMBER, payload), timeout_s)
 
     async def remove_member(self, node_id: str, *, timeout_s: float = CHANGE_S) -> None:
         """Take a manager's vote away; the leader hands over first. Again: no effect.
@@ -304,7 +304,7 @@ class RaftNode:
         """
         payload = node_id.encode()
         try:
-            await self._in_time(self._change(RequestKind.REMOVE_MEMBER, payload), timeout_s)
+            await self._with_timeout(self._change(RequestKind.REMOVE_MEMBER, payload), timeout_s)
         except UnavailableError:
             if node_id != self._node_id or not self._was_removed:
                 raise
@@ -328,7 +328,7 @@ class RaftNode:
             with self.watch_leadership() as changed:
                 while not is_done():
                     await self._change(RequestKind.TRANSFER, (to or "").encode())
-                    if len(self._core.roster.members) < 2:  # noqa: PLR2004 - nobody else
+                    if len(self._core.voters.members) < 2:  # noqa: PLR2004 - nobody else
                         return
                     changed.clear()
                     while not is_done():
@@ -337,17 +337,17 @@ class RaftNode:
                         if self.leader_id is not None:  # else who is asked next is the new one
                             break
 
-        await self._in_time(transfer(), timeout_s)
+        await self._with_timeout(transfer(), timeout_s)
 
     # What the mesh tells.
 
-    def message_came(self, node_id: str, message: PeerMessage) -> None:
+    def message_received(self, node_id: str, message: PeerMessage) -> None:
         """See `transport.MeshEvents`."""
         match message:
-            case Request():
-                self._driver.guard(lambda: self._requests.on_request(node_id, message))
-            case Answer():
-                self._requests.on_answer(node_id, message)
+            case ForwardedRequest():
+                self._driver.guard(lambda: self._forwarder.on_request(node_id, message))
+            case ForwardedResponse():
+                self._forwarder.on_answer(node_id, message)
             case _:
                 self._driver.enter(lambda: self._core.deliver(node_id, message))
 
@@ -355,13 +355,13 @@ class RaftNode:
         """See `transport.MeshEvents`."""
         if not self._mesh.is_connected(node_id):
             self._core.disconnected(node_id)
-        self._requests.session_changed(node_id)
+        self._forwarder.session_changed(node_id)
         self._membership.session_changed()
         self._driver.kick()
 
     def address_seen(self, member: Member) -> None:
         """See `transport.MeshEvents`."""
-        self._driver.guard(lambda: self._core.note_address(member))
+        self._driver.guard(lambda: self._core.record_address(member))
 
     def was_refused(self, node_id: str, reason: RefusalReason) -> None:
         """See `transport.MeshEvents`."""
@@ -371,7 +371,7 @@ class RaftNode:
 
     def is_removed(self, disk_id: str) -> bool:
         """See `transport.MeshEvents`."""
-        return self._core.roster.was_removed(disk_id)
+        return self._core.voters.was_removed(disk_id)
 
     # Inside.
 
@@ -379,7 +379,7 @@ class RaftNode:
         await self._driver.failure
         raise _StoppedError
 
-    async def _in_time(
+    async def _with_timeout(
         self, work: Coroutine[None, None, _T], timeout_s: float, *, is_read: bool = False
     ) -> _T:
         if self._has_ended:
@@ -394,41 +394,41 @@ class RaftNode:
             raise UnavailableError(f"{what} within {timeout_s:g} s; {outcome}") from None
 
     async def _propose(self, command: bytes) -> bytes:
-        index, answer = await self._proposals.propose(command)
+        index, response = await self._proposer.propose(command)
         if self._core.applied_index < index:
             await self._applied(index)
-        return answer
+        return response
 
     async def _change(self, kind: RequestKind, payload: bytes) -> None:
-        answer = (await self._requests.ask(kind, payload)).answer
-        text = answer.payload.decode(errors="replace")
-        if answer.status is AnswerStatus.DENIED:
+        response = (await self._forwarder.call(kind, payload)).response
+        text = response.payload.decode(errors="replace")
+        if response.status is ResponseStatus.DENIED:
             raise FailedPreconditionError(text)
-        if answer.status is AnswerStatus.INVALID:
+        if response.status is ResponseStatus.INVALID:
             raise InvalidArgumentError(text)
-        await self._applied(answer.index)
+        await self._applied(response.index)
 
     async def _applied(self, index: int) -> None:
         if self._core.applied_index >= index:
             return
-        self._requests.check()
+        self._forwarder.raise_if_stopped()
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         heapq.heappush(self._waiting_to_apply, (index, next(self._order), future))
         await future
 
     def _after_tick(self) -> None:
-        self._requests.ask_overdue_again()
+        self._forwarder.retry_overdue()
         applied = self._core.applied_index
         while self._waiting_to_apply and self._waiting_to_apply[0][0] <= applied:
             future = heapq.heappop(self._waiting_to_apply)[2]
             if not future.done():
                 future.set_result(None)
         leadership = (self._core.leader_id, self._core.term, self._core.is_leader)
-        seen = (leadership, self._core.roster.version)
+        seen = (leadership, self._core.voters.version)
         if seen == self._seen:
             return
         if leadership != self._seen[0]:
-            self._requests.leadership_changed()
+            self._forwarder.leadership_changed()
         self._seen = seen
         for changed in self._watchers:
             changed.set()
@@ -458,7 +458,7 @@ class RaftNode:
 
     def _fail_all(self, reason: str) -> None:
         """Let nobody wait any more."""
-        self._requests.fail_all(reason)
+        self._forwarder.fail_all(reason)
         waiting, self._waiting_to_apply = self._waiting_to_apply, []
         for _, _, future in waiting:
             fail(future, reason)

@@ -11,20 +11,20 @@ import asyncio
 from cluster.consensus.config import COMMAND_BYTES_MAX, PROPOSALS_MAX
 from cluster.consensus.errors import SafetyViolationError
 from cluster.consensus.members import OPEN_SESSION, CommandEntry, encode_command
-from cluster.consensus.messages import AnswerStatus, RequestKind
-from cluster.consensus.requests import LeaderResponse, Requests
-from cluster.consensus.sessions import Verdict
+from cluster.consensus.messages import RequestKind, ResponseStatus
+from cluster.consensus.requests import LeaderResponse, RequestForwarder
+from cluster.consensus.sessions import ApplyStatus
 from cluster.model.errors import InvalidArgumentError, UnavailableError
 
 _WINDOW = 8 * PROPOSALS_MAX
 """How far the newest proposal may run ahead of the oldest that waits: bounds a session's table."""
 
 
-class Proposals:
+class Proposer:
     """One life of a manager as a proposer."""
 
-    def __init__(self, requests: Requests) -> None:
-        self._requests = requests
+    def __init__(self, forwarder: RequestForwarder) -> None:
+        self._forwarder = forwarder
         self._freed = asyncio.Event()
         """Set when a proposal ends."""
         self._opening = asyncio.Lock()
@@ -64,33 +64,35 @@ class Proposals:
             if sequence - lowest > _WINDOW:
                 raise UnavailableError("an older proposal has been waiting too long: retry later")
             entry = encode_command(CommandEntry(session, sequence, lowest, command))
-            reached = await self._requests.ask(RequestKind.APPEND, entry)
-            verdict, answer = _read(reached)
-            match verdict:
-                case Verdict.APPLIED:
-                    return reached.answer.index, answer
-                case Verdict.FAILED:
-                    raise InvalidArgumentError(f"the command failed: {answer.decode()}")
-                case Verdict.STALE:
+            result = await self._forwarder.call(RequestKind.APPEND, entry)
+            status, response = _read(result)
+            match status:
+                case ApplyStatus.APPLIED:
+                    return result.response.index, response
+                case ApplyStatus.FAILED:
+                    raise InvalidArgumentError(f"the command failed: {response.decode()}")
+                case ApplyStatus.STALE:
                     raise SafetyViolationError(
                         f"proposal {sequence} is stale while it is waited for"
                     )
-                case Verdict.EXPIRED:
+                case ApplyStatus.EXPIRED:
                     if self._session == session:
                         self._session = 0
-                    if reached.attempts > 1:  # an earlier copy may have been applied
+                    if result.attempts > 1:  # an earlier copy may have been applied
                         raise UnavailableError("the session expired: the outcome is unknown")
 
     async def _open_session(self) -> int:
         async with self._opening:
             if not self._session:
-                reached = await self._requests.ask(RequestKind.APPEND, OPEN_SESSION)
-                self._session = reached.answer.index
+                result = await self._forwarder.call(RequestKind.APPEND, OPEN_SESSION)
+                self._session = result.response.index
             return self._session
 
 
-def _read(reached: LeaderResponse) -> tuple[Verdict, bytes]:
-    answer = reached.answer
-    if answer.status is not AnswerStatus.DONE or not answer.payload:
-        raise InvalidArgumentError(f"the leader refused: {answer.payload.decode(errors='replace')}")
-    return Verdict(answer.payload[0]), answer.payload[1:]
+def _read(result: LeaderResponse) -> tuple[ApplyStatus, bytes]:
+    response = result.response
+    if response.status is not ResponseStatus.DONE or not response.payload:
+        raise InvalidArgumentError(
+            f"the leader refused: {response.payload.decode(errors='replace')}"
+        )
+    return ApplyStatus(response.payload[0]), response.payload[1:]

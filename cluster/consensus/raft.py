@@ -37,12 +37,12 @@ from cluster.consensus.errors import SafetyViolationError
 from cluster.consensus.interfaces import SubmitDone, SubmitResult
 from cluster.consensus.members import Member, MemberChange, decode_change, is_membership
 from cluster.consensus.messages import SnapshotChunk
-from cluster.consensus.sessions import Outcome, Verdict
+from cluster.consensus.sessions import ApplyResult, ApplyStatus
 from cluster.consensus.storage.wal import Wal
 
 _FOLLOWER = 0
 """PySyncObj's number of the state."""
-_NOTHING = Outcome(Verdict.APPLIED, b"")
+_NOTHING = ApplyResult(ApplyStatus.APPLIED, b"")
 
 
 class _NoPickle:
@@ -64,7 +64,7 @@ def engine_clock() -> float:
     return pysyncobj_module.monotonicTime()
 
 
-class Hooks(Protocol):
+class EngineHooks(Protocol):
     """What the engine asks and tells."""
 
     def send_engine_message(self, node_id: str, message: dict[str, Any]) -> None:
@@ -99,7 +99,7 @@ class Hooks(Protocol):
         """Decide whether waiting entries may be appended now; asked on the leader."""
         ...
 
-    def apply(self, index: int, content: bytes) -> Outcome:
+    def apply(self, index: int, content: bytes) -> ApplyResult:
         """Apply a committed entry."""
         ...
 
@@ -128,7 +128,7 @@ class MemberNode(Node):
 class Engine(SyncObj):
     """PySyncObj's Raft. It has no properties, because PySyncObj's constructor evaluates them."""
 
-    def __init__(self, *, config: RaftConfig, wal: Wal, hooks: Hooks) -> None:
+    def __init__(self, *, config: RaftConfig, wal: Wal, hooks: EngineHooks) -> None:
         self._hooks = hooks
         self._wal = wal
         self._batch_bytes = config.batch_bytes
@@ -200,7 +200,7 @@ class Engine(SyncObj):
             return self._SyncObj__newAppendEntriesTime
         return self._SyncObj__raftElectionDeadline
 
-    def is_told_to_campaign(self) -> bool:
+    def is_transfer_target(self) -> bool:
         """Tell whether the leader is handing over to this manager."""
         return self._SyncObj__transferInProgress
 
@@ -315,7 +315,7 @@ class Engine(SyncObj):
             self._hooks.member_changed(MemberChange(verb, node.member), is_undone=reverse)
         return changed
 
-    def _SyncObj__doApplyCommand(self, command: bytes) -> tuple[int, Outcome]:
+    def _SyncObj__doApplyCommand(self, command: bytes) -> tuple[int, ApplyResult]:
         # PySyncObj unpickles here too. What this returns goes to the submitter's callback.
         index = self.applied_index() + 1
         return index, self._hooks.apply(index, command)
@@ -372,7 +372,7 @@ def majority_index(held: list[int]) -> int:
     return sorted(held)[(len(held) - 1) // 2]
 
 
-def _finish(done: SubmitDone, result: tuple[int, Outcome] | None, reason: int) -> None:
+def _finish(done: SubmitDone, result: tuple[int, ApplyResult] | None, reason: int) -> None:
     """Be PySyncObj's callback."""
     if reason == FAIL_REASON.SUCCESS and result is not None:
         done(SubmitResult.APPLIED, *result)

@@ -48,7 +48,7 @@ class ReadRounds:
         self._round: _Round | None = None
         self._number = 0
 
-    def ask(self, done: ReadDone) -> None:
+    def enqueue(self, done: ReadDone) -> None:
         """Answer a read when it is safe."""
         self._waiting.append(done)
 
@@ -71,9 +71,9 @@ class ReadRounds:
         if self._round is not None and self._round.term != view.term:
             self.fail()
         if self._round is not None:
-            ask = self._advance(self._round, view, now)
-            if ask is not None:
-                return self._round.number, ask
+            targets = self._advance(self._round, view, now)
+            if targets is not None:
+                return self._round.number, targets
             finished, self._round = self._round, None
             for done in finished.waiting:
                 done(finished.index)

@@ -16,15 +16,20 @@ from cluster.consensus.core import RaftCore
 from cluster.consensus.driver import Driver
 from cluster.consensus.interfaces import SubmitResult
 from cluster.consensus.members import is_forwardable
-from cluster.consensus.messages import Answer, AnswerStatus, Request, RequestKind
+from cluster.consensus.messages import (
+    ForwardedRequest,
+    ForwardedResponse,
+    RequestKind,
+    ResponseStatus,
+)
 from cluster.consensus.network.transport import Mesh
-from cluster.consensus.sessions import Outcome
+from cluster.consensus.sessions import ApplyResult
 from cluster.model.errors import UnavailableError
 
-_ASK_AGAIN_S = 2.0
+_RETRY_S = 2.0
 """An answer that takes longer was lost with its session, or waits for a majority that is not there;
 asking again is harmless."""
-_ASK_AGAIN_CHANGE_S = 15.0
+_RETRY_CHANGE_S = 15.0
 """The same for changes of members, which wait for a joiner to answer."""
 _SWEEP_S = 0.25
 """How often unanswered requests are looked for: cheaper than a timer for each."""
@@ -33,7 +38,7 @@ _NO_LEADER_S = 0.05
 _SERVED_MAX = 8192
 """Requests of others that this leader works on."""
 
-Reply = Callable[[AnswerStatus, int, bytes], None]
+Reply = Callable[[ResponseStatus, int, bytes], None]
 ServeOther = Callable[[RequestKind, bytes, Reply], None]
 """Serves the kinds that take more than the core: changes of members and leadership."""
 
@@ -41,19 +46,19 @@ ServeOther = Callable[[RequestKind, bytes, Reply], None]
 class LeaderResponse(NamedTuple):
     """The leader's answer."""
 
-    answer: Answer
+    response: ForwardedResponse
     attempts: int
     """How many copies of the request may have been received."""
 
 
-class _Asked(NamedTuple):
+class _PendingRequest(NamedTuple):
     leader: str
-    future: asyncio.Future[Answer]
-    again_at: float
+    future: asyncio.Future[ForwardedResponse]
+    retry_at: float
     """When no answer is expected any more, by the loop's clock."""
 
 
-class Requests:
+class RequestForwarder:
     """One manager's requests to the leader, and the others' to it."""
 
     def __init__(
@@ -65,28 +70,28 @@ class Requests:
         self._serve_other = serve_other
         self._loop = asyncio.get_running_loop()
         self._number = 0
-        self._asked: dict[int, _Asked] = {}
+        self._pending: dict[int, _PendingRequest] = {}
         self._sweep_at = 0.0
         self._served = 0
         self._changed: set[asyncio.Future[None]] = set()
         self._failure = ""
         """Why nobody will answer any more; empty: somebody may."""
 
-    async def ask(self, kind: RequestKind, payload: bytes) -> LeaderResponse:
+    async def call(self, kind: RequestKind, payload: bytes) -> LeaderResponse:
         """Return the leader's answer, which is not RETRY; wait for a leader if there is none."""
         attempts = 0
         while True:
             leader = self._leader() or await self._reachable_leader()
             attempts += 1
-            answer = await self._ask_once(leader, kind, payload)
-            if answer.status is not AnswerStatus.RETRY:
-                return LeaderResponse(answer, attempts)
+            response = await self._call_once(leader, kind, payload)
+            if response.status is not ResponseStatus.RETRY:
+                return LeaderResponse(response, attempts)
             await self._leadership_change(timeout_s=_NO_LEADER_S)
 
     def leadership_changed(self) -> None:
         """Have everything asked again: the old leader will not answer."""
-        for number in list(self._asked):
-            self._settle(number, _retry(number))
+        for number in list(self._pending):
+            self._complete(number, _retry(number))
         changed, self._changed = self._changed, set()
         for future in changed:
             if not future.done():
@@ -95,12 +100,12 @@ class Requests:
     def fail_all(self, reason: str) -> None:
         """Let nobody wait any more, now or later: nobody will answer."""
         self._failure = reason
-        for asked in self._asked.values():
-            fail(asked.future, reason)
+        for request in self._pending.values():
+            fail(request.future, reason)
         for changed in self._changed:
             fail(changed, reason)
 
-    def check(self) -> None:
+    def raise_if_stopped(self) -> None:
         """Find out whether waiting makes sense; call it before each wait.
 
         `fail_all` does not reach those who have been woken, and go on to wait for something else.
@@ -113,28 +118,28 @@ class Requests:
 
     def session_changed(self, node_id: str) -> None:
         """Have what was asked of this peer asked again; its answers may be lost."""
-        for number, asked in list(self._asked.items()):
-            if asked.leader == node_id:
-                self._settle(number, _retry(number))
+        for number, request in list(self._pending.items()):
+            if request.leader == node_id:
+                self._complete(number, _retry(number))
         if node_id == self._core.leader_id:
             self.leadership_changed()
 
-    def ask_overdue_again(self) -> None:
+    def retry_overdue(self) -> None:
         """Have asked again what was not answered in time; may be called as often as one likes."""
         now = self._loop.time()
         if now < self._sweep_at:
             return
         self._sweep_at = now + _SWEEP_S
-        for number in [n for n, asked in self._asked.items() if asked.again_at < now]:
-            self._settle(number, _retry(number))
+        for number in [n for n, request in self._pending.items() if request.retry_at < now]:
+            self._complete(number, _retry(number))
 
-    def on_answer(self, node_id: str, answer: Answer) -> None:
+    def on_answer(self, node_id: str, response: ForwardedResponse) -> None:
         """Take an answer of a peer."""
-        asked = self._asked.get(answer.number)
-        if asked is not None and asked.leader == node_id:
-            self._settle(answer.number, answer)
+        request = self._pending.get(response.number)
+        if request is not None and request.leader == node_id:
+            self._complete(response.number, response)
 
-    def on_request(self, node_id: str, request: Request) -> None:
+    def on_request(self, node_id: str, request: ForwardedRequest) -> None:
         """Serve a peer."""
         if self._served >= _SERVED_MAX:
             self._mesh.send(node_id, _retry(request.number))
@@ -142,31 +147,31 @@ class Requests:
         self._served += 1
         # Entries whose fate this manager never learns are never answered: see `SubmitDone`.
         timer = self._loop.call_later(
-            _again_s(request.kind), lambda: reply(AnswerStatus.RETRY, 0, b"")
+            _retry_timeout_s(request.kind), lambda: reply(ResponseStatus.RETRY, 0, b"")
         )
 
-        def reply(status: AnswerStatus, index: int, payload: bytes) -> None:
+        def reply(status: ResponseStatus, index: int, payload: bytes) -> None:
             if timer.cancelled():
                 return
             timer.cancel()
             self._served -= 1
-            self._mesh.send(node_id, Answer(request.number, status, index, payload))
-            self._core.hasten()
+            self._mesh.send(node_id, ForwardedResponse(request.number, status, index, payload))
+            self._core.expedite_commit_notice()
             self._driver.kick()
 
         self._serve(request.kind, request.payload, reply)
 
     def _serve(self, kind: RequestKind, payload: bytes, reply: Reply) -> None:
         if not self._core.is_leader:
-            reply(AnswerStatus.RETRY, 0, b"")
+            reply(ResponseStatus.RETRY, 0, b"")
         elif kind is RequestKind.READ:
-            self._core.ask_read(partial(_reply_read, reply))
+            self._core.request_read_index(partial(_reply_read, reply))
         elif kind is not RequestKind.APPEND:
             self._serve_other(kind, payload, reply)
         elif is_forwardable(payload):
             self._core.submit(payload, partial(_reply_applied, reply))
         else:
-            reply(AnswerStatus.INVALID, 0, b"only commands may be forwarded")
+            reply(ResponseStatus.INVALID, 0, b"only commands may be forwarded")
 
     def _leader(self) -> str | None:
         """Return who leads, if it can be asked."""
@@ -184,7 +189,7 @@ class Requests:
             await self._leadership_change(timeout_s=None)
 
     async def _leadership_change(self, *, timeout_s: float | None) -> None:
-        self.check()
+        self.raise_if_stopped()
         future: asyncio.Future[None] = self._loop.create_future()
         self._changed.add(future)
         timer = self._loop.call_later(timeout_s, _finish, future) if timeout_s else None
@@ -195,29 +200,35 @@ class Requests:
             if timer is not None:
                 timer.cancel()
 
-    async def _ask_once(self, leader: str, kind: RequestKind, payload: bytes) -> Answer:
-        self.check()
+    async def _call_once(self, leader: str, kind: RequestKind, payload: bytes) -> ForwardedResponse:
+        self.raise_if_stopped()
         self._number += 1
         number = self._number
-        future: asyncio.Future[Answer] = self._loop.create_future()
-        self._asked[number] = _Asked(leader, future, self._loop.time() + _again_s(kind))
+        future: asyncio.Future[ForwardedResponse] = self._loop.create_future()
+        self._pending[number] = _PendingRequest(
+            leader, future, self._loop.time() + _retry_timeout_s(kind)
+        )
         if self._core.is_leader:
-            self._driver.guard(partial(self._serve, kind, payload, partial(self._answer, number)))
+            self._driver.guard(
+                partial(self._serve, kind, payload, partial(self._respond_locally, number))
+            )
         else:
-            self._mesh.send(leader, Request(number, kind, payload))
+            self._mesh.send(leader, ForwardedRequest(number, kind, payload))
             self._driver.kick()
         try:
             return await future
         finally:
-            self._asked.pop(number, None)
+            self._pending.pop(number, None)
 
-    def _answer(self, number: int, status: AnswerStatus, index: int, payload: bytes) -> None:
-        self._settle(number, Answer(number, status, index, payload))
+    def _respond_locally(
+        self, number: int, status: ResponseStatus, index: int, payload: bytes
+    ) -> None:
+        self._complete(number, ForwardedResponse(number, status, index, payload))
 
-    def _settle(self, number: int, answer: Answer) -> None:
-        asked = self._asked.pop(number, None)
-        if asked is not None and not asked.future.done():
-            asked.future.set_result(answer)
+    def _complete(self, number: int, response: ForwardedResponse) -> None:
+        request = self._pending.pop(number, None)
+        if request is not None and not request.future.done():
+            request.future.set_result(response)
 
 
 def fail(future: asyncio.Future[Any], reason: str) -> None:
@@ -226,13 +237,13 @@ def fail(future: asyncio.Future[Any], reason: str) -> None:
         future.set_exception(UnavailableError(reason))
 
 
-def _again_s(kind: RequestKind) -> float:
+def _retry_timeout_s(kind: RequestKind) -> float:
     is_quick = kind is RequestKind.APPEND or kind is RequestKind.READ
-    return _ASK_AGAIN_S if is_quick else _ASK_AGAIN_CHANGE_S
+    return _RETRY_S if is_quick else _RETRY_CHANGE_S
 
 
-def _retry(number: int) -> Answer:
-    return Answer(number, AnswerStatus.RETRY, 0, b"")
+def _retry(number: int) -> ForwardedResponse:
+    return ForwardedResponse(number, ResponseStatus.RETRY, 0, b"")
 
 
 def _finish(future: asyncio.Future[None]) -> None:
@@ -242,13 +253,13 @@ def _finish(future: asyncio.Future[None]) -> None:
 
 def _reply_read(reply: Reply, index: int | None) -> None:
     if index is None:
-        reply(AnswerStatus.RETRY, 0, b"")
+        reply(ResponseStatus.RETRY, 0, b"")
     else:
-        reply(AnswerStatus.DONE, index, b"")
+        reply(ResponseStatus.DONE, index, b"")
 
 
-def _reply_applied(reply: Reply, fate: SubmitResult, index: int, outcome: Outcome) -> None:
-    if fate is SubmitResult.APPLIED:
-        reply(AnswerStatus.DONE, index, bytes([outcome.verdict]) + outcome.answer)
+def _reply_applied(reply: Reply, result: SubmitResult, index: int, outcome: ApplyResult) -> None:
+    if result is SubmitResult.APPLIED:
+        reply(ResponseStatus.DONE, index, bytes([outcome.status]) + outcome.response)
     else:
-        reply(AnswerStatus.RETRY, 0, b"")
+        reply(ResponseStatus.RETRY, 0, b"")

@@ -42,7 +42,7 @@ class StateMachine(Protocol):
         ...
 
 
-class Verdict(IntEnum):
+class ApplyStatus(IntEnum):
     """What became of a command."""
 
     APPLIED = 0
@@ -54,11 +54,11 @@ class Verdict(IntEnum):
     """The state machine raised, which it must not; the answer says what."""
 
 
-class Outcome(NamedTuple):
+class ApplyResult(NamedTuple):
     """The answer to one entry."""
 
-    verdict: Verdict
-    answer: bytes
+    status: ApplyStatus
+    response: bytes
 
 
 class _Session(msgspec.Struct, array_like=True):
@@ -89,18 +89,18 @@ class Sessions:
         self._max = sessions_max
         self._sessions: dict[int, _Session] = {}
 
-    def open(self, index: int) -> Outcome:
+    def open(self, index: int) -> ApplyResult:
         """Open the session named `index`; the least recently used one may have to go."""
         if len(self._sessions) >= self._max:
             del self._sessions[next(iter(self._sessions))]
         self._sessions[index] = _Session(1, {}, _PRUNE_AT)
-        return Outcome(Verdict.APPLIED, b"")
+        return ApplyResult(ApplyStatus.APPLIED, b"")
 
-    def apply(self, index: int, entry: CommandEntry) -> Outcome:
+    def apply(self, index: int, entry: CommandEntry) -> ApplyResult:
         """Apply a command, unless that was done before, and return its outcome."""
         session = self._sessions.pop(entry.session, None)
         if session is None:
-            return Outcome(Verdict.EXPIRED, b"")
+            return ApplyResult(ApplyStatus.EXPIRED, b"")
         self._sessions[entry.session] = session  # now the most recently used
         session.lowest = max(session.lowest, entry.lowest)
         if len(session.outcomes) >= session.prune_at:
@@ -108,10 +108,10 @@ class Sessions:
             session.outcomes = outcomes
             session.prune_at = max(_PRUNE_AT, 2 * len(outcomes))
         if entry.sequence < session.lowest:
-            return Outcome(Verdict.STALE, b"")
+            return ApplyResult(ApplyStatus.STALE, b"")
         known = session.outcomes.get(entry.sequence)
         if known is not None:
-            return Outcome(Verdict(known[0]), known[1])
+            return ApplyResult(ApplyStatus(known[0]), known[1])
         outcome = self._apply_new(index, entry.command)
         session.outcomes[entry.sequence] = outcome
         return outcome
@@ -131,13 +131,13 @@ class Sessions:
         self._machine.restore(dump.state)
         self._sessions = dict(dump.sessions)
 
-    def _apply_new(self, index: int, command: bytes) -> Outcome:
+    def _apply_new(self, index: int, command: bytes) -> ApplyResult:
         # A machine that raises is a bug, but the same one on every manager: stopping would stop
         # the whole cluster, again after each restart. MemoryError is this manager's own trouble.
         try:
-            return Outcome(Verdict.APPLIED, self._machine.apply(index, command))
+            return ApplyResult(ApplyStatus.APPLIED, self._machine.apply(index, command))
         except MemoryError:
             raise
         except Exception as error:  # noqa: BLE001
             _log.exception("command failed index=%d", index)
-            return Outcome(Verdict.FAILED, f"{type(error).__name__}: {error}".encode())
+            return ApplyResult(ApplyStatus.FAILED, f"{type(error).__name__}: {error}".encode())

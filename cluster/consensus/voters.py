@@ -26,9 +26,9 @@ class Voters:
         self.applied: dict[str, Member] = {}
         """Who votes, by what was applied."""
         self.version = 0
-        """Grows whenever `members` or `heard` may have changed."""
+        """Grows whenever `members` or `peers` may have changed."""
         self._contacts = {member.node_id: member for member in contacts}
-        self._introduced: Member | None = None
+        self._hinted_leader: Member | None = None
         self._removed: dict[str, None] = {}
         """Disks that had a vote and will not have one again, by what was applied."""
         self._moved: dict[str, Member] = {}
@@ -50,30 +50,30 @@ class Voters:
         return {i: m for i, m in self.members.items() if i != self.me.node_id}
 
     @property
-    def heard(self) -> dict[str, Member]:
+    def peers(self) -> dict[str, Member]:
         """Whom to have sessions with; any of them may be who leads.
 
         The voters; those whose removal is not committed, for it may be taken back; the leader whom
         a peer introduced; and, before this manager votes, its first contacts.
         """
         known = ({} if self.is_voter else self._contacts) | self.applied | self.members
-        if self._introduced is not None:
-            known[self._introduced.node_id] = self._introduced
+        if self._hinted_leader is not None:
+            known[self._hinted_leader.node_id] = self._hinted_leader
         return {i: m for i, m in known.items() if i != self.me.node_id}
 
-    def is_heard_as_voter(self, node_id: str) -> bool:
+    def is_voting_peer(self, node_id: str) -> bool:
         """Tell whether what is heard under a name is the voter of that name, with its disk."""
-        voter, introduced = self.others.get(node_id), self._introduced
-        if introduced is None or voter is None or introduced.node_id != node_id:
+        voter, hinted = self.others.get(node_id), self._hinted_leader
+        if hinted is None or voter is None or hinted.node_id != node_id:
             return voter is not None
-        return introduced.disk_id == voter.disk_id
+        return hinted.disk_id == voter.disk_id
 
     @property
     def moved(self) -> tuple[Member, ...]:
         """Voters whose new address is not committed yet."""
         return tuple(self._moved.values())
 
-    def note_address(self, member: Member) -> bool:
+    def record_address(self, member: Member) -> bool:
         """Note where a voter is now; return whether the log has another address of it."""
         known = self.members.get(member.node_id)
         has_moved = (
@@ -99,12 +99,12 @@ class Voters:
         self._removed = dict.fromkeys(removed)
         self.applied = {member.node_id: member for member in applied}
         self.members = effective_members(self.applied, later)
-        self._introduced = None
+        self._hinted_leader = None
         self.version += 1
 
-    def enter(self, change: MemberChange, *, is_undone: bool) -> None:
+    def append(self, change: MemberChange, *, is_undone: bool) -> None:
         """Note that a membership entry came into the log, or left it."""
-        self._forget_introduced(change)
+        self._clear_leader_hint(change)
         if is_undone:
             change = MemberChange("add" if change.verb == "rem" else "rem", change.member)
         change.apply(self.members)
@@ -117,7 +117,7 @@ class Voters:
         if change.verb == "rem" or change.member == self._moved.get(node_id):
             self._moved.pop(node_id, None)
         if change.verb == "rem":
-            self._forget_introduced(change)
+            self._clear_leader_hint(change)
             self._removed[change.member.disk_id] = None
             if len(self._removed) > REMOVED_MAX:
                 del self._removed[next(iter(self._removed))]
@@ -125,17 +125,17 @@ class Voters:
             change.apply(self.members)
         self.version += 1
 
-    def introduce(self, leader: Member) -> bool:
+    def accept_leader_hint(self, leader: Member) -> bool:
         """Hear this leader, because a peer does; return whether that is news.
 
         A manager that was away may not know a newer member, or may know it with an older disk. It
         is heard, but its vote does not count before the log says so. A peer that knows it only as
         its own first contact knows no disk of it, and says nothing new of one that is known.
         """
-        known = self.heard.get(leader.node_id)
-        if leader in {self._introduced, known} or (known is not None and not leader.disk_id):
+        known = self.peers.get(leader.node_id)
+        if leader in {self._hinted_leader, known} or (known is not None and not leader.disk_id):
             return False
-        self._introduced = leader
+        self._hinted_leader = leader
         self.version += 1
         return True
 
@@ -143,9 +143,9 @@ class Voters:
         """Tell whether a disk was a member's, and the removal of that member is committed."""
         return disk_id in self._removed
 
-    def _forget_introduced(self, change: MemberChange) -> None:
+    def _clear_leader_hint(self, change: MemberChange) -> None:
         """Prefer what the log says of an introduced manager."""
-        introduced, member = self._introduced, change.member
-        if introduced is not None and introduced.node_id == member.node_id:
-            is_known = change.verb == "add" or introduced.disk_id == member.disk_id
-            self._introduced = None if is_known else introduced
+        hinted, member = self._hinted_leader, change.member
+        if hinted is not None and hinted.node_id == member.node_id:
+            is_known = change.verb == "add" or hinted.disk_id == member.disk_id
+            self._hinted_leader = None if is_known else hinted

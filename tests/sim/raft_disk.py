@@ -19,27 +19,27 @@ class SimFile:
     """A file's content, by what would survive."""
 
     disk: SimDirectory
-    room_bytes: int = 0
+    zero_fill_bytes: int = 0
     synced: bytes = b""
     written: bytearray = field(default_factory=bytearray)
-    room_end: int = 0
+    zero_fill_end: int = 0
     """Up to where zeros follow what was written."""
-    synced_room_end: int = 0
+    synced_zero_fill_end: int = 0
 
     def content(self) -> bytes:
         """Return what can be read."""
-        return bytes(self.written.ljust(self.room_end, b"\0"))
+        return bytes(self.written.ljust(self.zero_fill_end, b"\0"))
 
     def append(self, data: bytes) -> None:
         """See `files.AppendFile`."""
         end = len(self.written) + len(data)
-        if end > self.room_end:
-            self.room_end = end + self.room_bytes
+        if end > self.zero_fill_end:
+            self.zero_fill_end = end + self.zero_fill_bytes
         cut = self.disk.step("append")
         if cut is not None:
             # Linux copies page by page, so a write ends between sectors, or with the file.
             kept = end - len(data) + int(len(data) * cut)
-            kept -= kept % SECTOR if self.room_bytes else 0
+            kept -= kept % SECTOR if self.zero_fill_bytes else 0
             self.written += data[: max(0, kept - len(self.written))]
             raise PowerCut
         self.written += data
@@ -49,7 +49,7 @@ class SimFile:
         if self.disk.step("sync") is not None:
             raise PowerCut
         self.synced = bytes(self.written)
-        self.synced_room_end = self.room_end
+        self.synced_zero_fill_end = self.zero_fill_end
 
     def close(self) -> None:
         """See `files.AppendFile`."""
@@ -94,11 +94,11 @@ class SimDirectory:
         """See `files.Directory`."""
         return self._files[name].content()
 
-    def create(self, name: str, *, room_bytes: int = 0) -> SimFile:
+    def create(self, name: str, *, zero_fill_bytes: int = 0) -> SimFile:
         """See `files.Directory`."""
         if self.step("create") is not None:
             raise PowerCut
-        file = SimFile(self, room_bytes)
+        file = SimFile(self, zero_fill_bytes)
         self._files[name] = file
         return file
 
@@ -135,7 +135,7 @@ class SimDirectory:
         start = len(file.synced)
         end = start + self._rng.randint(0, len(unsynced))
         if end < len(file.written):
-            end -= end % SECTOR if file.room_bytes else 0  # zeros follow: sectors are whole
+            end -= end % SECTOR if file.zero_fill_bytes else 0  # zeros follow: sectors are whole
         content = bytearray(file.synced + unsynced[: max(0, end - start)])
         while start < len(content):
             edge = min(len(content), (start // SECTOR + 1) * SECTOR)
@@ -144,4 +144,6 @@ class SimDirectory:
             start = edge
         file.written = content
         file.synced = bytes(content)
-        file.room_end = file.synced_room_end = max(file.synced_room_end, len(content))
+        file.zero_fill_end = file.synced_zero_fill_end = max(
+            file.synced_zero_fill_end, len(content)
+        )

@@ -14,7 +14,7 @@ from functools import partial
 from random import Random
 from typing import TypeVar
 
-from cluster.consensus.bootstrap import Bootstrap, InitialState, Join, found, load
+from cluster.consensus.bootstrap import Bootstrap, InitialState, Join, initialize_storage, load_wal
 from cluster.consensus.config import RaftConfig
 from cluster.consensus.core import RaftCore
 from cluster.consensus.errors import StorageError
@@ -29,20 +29,20 @@ from cluster.consensus.members import (
     encode_command,
 )
 from cluster.consensus.messages import (
-    Answer,
     AppendEntries,
     AppendReply,
     EngineMessage,
+    ForwardedRequest,
+    ForwardedResponse,
     Hello,
     Refused,
-    Request,
     SnapshotChunk,
     SnapshotPending,
     Welcome,
     decode_untrusted,
     encode,
 )
-from cluster.consensus.sessions import Outcome, Sessions
+from cluster.consensus.sessions import ApplyResult, Sessions
 from cluster.consensus.storage.snapshots import SnapshotStore
 from cluster.consensus.storage.wal import Wal
 from tests.sim.raft_disk import PowerCut, SimDirectory
@@ -106,7 +106,7 @@ class SimNode:
         sessions = Sessions(self.ledger, sessions_max=CONFIG.sessions_max)
         disk = world.disks[node_id]
         if initial is not None:
-            found(
+            initialize_storage(
                 initial,
                 directory=disk,
                 node_id=node_id,
@@ -116,21 +116,21 @@ class SimNode:
                 sessions=sessions,
                 data_key=KEY,
             )
-        self.wal: Wal = load(disk, node_id=node_id, cluster_id=CLUSTER, data_key=KEY)
+        self.wal: Wal = load_wal(disk, node_id=node_id, cluster_id=CLUSTER, data_key=KEY)
         self.disk_id = self.wal.identity.disk_id
         self.core = RaftCore(
             config=CONFIG,
             wal=self.wal,
             snapshots=SnapshotStore(disk, data_key=KEY, chunk_bytes=CONFIG.chunk_bytes),
             sessions=sessions,
-            wire=self,
+            sender=self,
             background=self.in_background,
             rng=Random(world.rng.random()),
             address=(node_id, 2377),
         )
         self.checked_index = self.core.applied_index
         self.checked_commit = self.wal.commit_index
-        self.checked_members = set(self.core.roster.members)
+        self.checked_members = set(self.core.voters.members)
 
     def holds_durably(self, entry: Entry) -> bool:
         """Tell whether a power loss now would leave an entry here."""
@@ -249,18 +249,18 @@ class Checker:
         self.applied: dict[int, tuple[Entry, str, int]] = {}
         """By index: the entry, who applied it first, and in which term, so not committed later."""
         self.complete: set[tuple[str, int]] = set()
-        self.last_lives: dict[str, SimNode] = {}
+        self.latest_runs: dict[str, SimNode] = {}
         """The newest life of each manager, whether over or not."""
 
     def check(self, node: SimNode) -> None:
         """Check one manager after a tick."""
         core, wal = node.core, node.wal
-        self.last_lives[node.node_id] = node
+        self.latest_runs[node.node_id] = node
         if core.is_leader:
             self._check_leader(node)
             self._check_quorum(node)
         node.checked_commit = wal.commit_index
-        node.checked_members = set(core.roster.members)
+        node.checked_members = set(core.voters.members)
         applied = core.applied_index
         for index in range(max(node.checked_index + 1, wal.first_index + 1), applied + 1):
             entry = wal.entry(index)
@@ -268,10 +268,10 @@ class Checker:
             if known != entry:
                 raise ViolationError(f"{node.node_id} applies {entry}, {who} applied {known}")
         node.checked_index = applied
-        expected = effective_members(core.roster.applied, wal.entries_from(applied + 1))
-        if core.roster.members != expected:
+        expected = effective_members(core.voters.applied, wal.entries_from(applied + 1))
+        if core.voters.members != expected:
             raise ViolationError(
-                f"{node.node_id} has members {core.roster.members}, not {expected}"
+                f"{node.node_id} has members {core.voters.members}, not {expected}"
             )
 
     def check_message(self, node: SimNode, message: EngineMessage) -> None:
@@ -282,7 +282,7 @@ class Checker:
         if wal.has_unsynced:
             raise ViolationError(f"{node.node_id} sends {message} before a sync")
         if isinstance(message, AppendReply) and message.success and message.next_index > 1:
-            leader = self.last_lives.get(self.leaders.get(message.term, ""))
+            leader = self.latest_runs.get(self.leaders.get(message.term, ""))
             last = message.next_index - 1
             if leader is None or leader.core.term != message.term or last <= wal.first_index:
                 return
@@ -296,10 +296,10 @@ class Checker:
         if index <= node.wal.first_index:
             return
         entry = node.wal.entry(index)
-        holders = {i for i, life in self.last_lives.items() if life.holds_durably(entry)}
+        holders = {i for i, run in self.latest_runs.items() if run.holds_durably(entry)}
         if not any(
             2 * len(holders & members) > len(members)
-            for members in (set(node.core.roster.members), node.checked_members)
+            for members in (set(node.core.voters.members), node.checked_members)
         ):
             raise ViolationError(f"{node.node_id} commits {entry}, which only {holders} hold")
 
@@ -370,20 +370,20 @@ class Client:
         if attempt == self.attempt:
             self.attempt_command()
 
-    def on_session(self, fate: SubmitResult, index: int, outcome: Outcome) -> None:
+    def on_session(self, result: SubmitResult, index: int, outcome: ApplyResult) -> None:
         """Have a session."""
         del outcome
-        if fate is SubmitResult.APPLIED and not self.session:
+        if result is SubmitResult.APPLIED and not self.session:
             self.session = index
             self.attempt_command()
 
     def on_outcome(
-        self, node: SimNode, sequence: int, fate: SubmitResult, index: int, outcome: Outcome
+        self, node: SimNode, sequence: int, result: SubmitResult, index: int, outcome: ApplyResult
     ) -> None:
         """Take the acknowledgement."""
-        if fate is not SubmitResult.APPLIED or self.is_done or sequence != self.sequence:
+        if result is not SubmitResult.APPLIED or self.is_done or sequence != self.sequence:
             return
-        if outcome.verdict != 0:
+        if outcome.status != 0:
             raise ViolationError(f"{self.name}.{self.sequence}: {outcome}")
         self.is_done = True
         self.world.checker.check_held(node, index)
@@ -506,7 +506,7 @@ class World:
             self.disconnect(node, node_id)
             return
         message = decode_untrusted(frame[4:])
-        if isinstance(message, Hello | Welcome | Refused | Request | Answer):
+        if isinstance(message, Hello | Welcome | Refused | ForwardedRequest | ForwardedResponse):
             raise TypeError(message)
         self.counts[type(message).__name__] += 1
         sender = node.node_id
@@ -515,7 +515,7 @@ class World:
 
     # Trouble.
 
-    def make_trouble(self) -> None:
+    def inject_fault(self) -> None:
         """Do one bad thing, and another later."""
         if self.is_quiet:
             return
@@ -527,26 +527,26 @@ class World:
             (0.12, self._arm_power_cut),
             (0.03, self._fill_disk),
             (0.10, self._change_members),
-            (0.05, self._hand_over),
+            (0.05, self._transfer),
         )
         chosen = self.rng.choices([k for _, k in kinds], [w for w, _ in kinds])[0]
         if self.nodes:
             chosen()
-        self.later(self.rng.uniform(0.05, 1.0), self.make_trouble)
+        self.later(self.rng.uniform(0.05, 1.0), self.inject_fault)
 
-    def _someone(self) -> SimNode:
+    def _pick_node(self) -> SimNode:
         leaders = [n for n in self.nodes.values() if n.core.is_leader]
         if leaders and self.rng.random() < 0.5:
             return self.rng.choice(leaders)
         return self.rng.choice(list(self.nodes.values()))
 
     def _cut_link(self) -> None:
-        node = self._someone()
+        node = self._pick_node()
         if node.epochs:
             self.disconnect(node, self.rng.choice(list(node.epochs)))
 
     def _isolate(self) -> None:
-        chosen = {self._someone().node_id}
+        chosen = {self._pick_node().node_id}
         if self.rng.random() < 0.3:
             chosen |= set(self.rng.sample(self.names, 2))
         only_out = self.rng.random() < 0.2
@@ -566,25 +566,25 @@ class World:
         self._blocked -= pairs
 
     def _pause(self) -> None:
-        node = self._someone()
+        node = self._pick_node()
         if not node.is_paused:
             node.is_paused = True
             self.later(self.rng.uniform(0.2, 2.5), node.resume)
 
     def _kill(self) -> None:
-        self.crash(self._someone().node_id)
+        self.crash(self._pick_node().node_id)
 
     def _arm_power_cut(self) -> None:
-        self.disks[self._someone().node_id].cut_after = self.rng.randint(0, 12)
+        self.disks[self._pick_node().node_id].cut_after = self.rng.randint(0, 12)
 
     def _fill_disk(self) -> None:
-        self.disks[self._someone().node_id].fail_after = self.rng.randint(0, 3)
+        self.disks[self._pick_node().node_id].fail_after = self.rng.randint(0, 3)
 
-    def _hand_over(self) -> None:
-        node = self._someone()
+    def _transfer(self) -> None:
+        node = self._pick_node()
         if node.core.is_leader:
             self.counts["hand-overs"] += 1
-            node.enter(node.core.hand_over)
+            node.enter(node.core.transfer_leadership)
             node.kick()
 
     def _change_members(self) -> None:
@@ -592,7 +592,7 @@ class World:
         if not leaders:
             return
         leader = self.rng.choice(leaders)
-        members = leader.core.roster.members
+        members = leader.core.voters.members
         outside = [n for n in self.names if n not in members]
         if outside and self.rng.random() < 0.6:
             self.add(leader, self.rng.choice(outside))
@@ -601,7 +601,7 @@ class World:
             change = MemberChange("rem", members[node_id])
             leader.enter(
                 lambda: leader.core.change_members(
-                    change, lambda fate, _, __: self._on_removed(node_id, fate)
+                    change, lambda result, _, __: self._on_removed(node_id, result)
                 )
             )
             leader.kick()
@@ -609,13 +609,13 @@ class World:
     def add(self, leader: SimNode, node_id: str) -> None:
         """Start a joiner, and have it added."""
         joiner = self.nodes.get(node_id)
-        if joiner is not None and joiner.core.roster.members:
+        if joiner is not None and joiner.core.voters.members:
             return  # a member that does not know yet that it was removed
         if joiner is None:
             if node_id in self.disks and node_id not in self.removed:
                 return
             self.removed.discard(node_id)
-            addresses = {i: m.address for i, m in leader.core.roster.members.items()}
+            addresses = {i: m.address for i, m in leader.core.voters.members.items()}
             self.boot(node_id, Join(addresses))
             joiner = self.nodes.get(node_id)
         if joiner is None:
@@ -623,15 +623,16 @@ class World:
         member = Member(node_id, node_id, 2377, joiner.disk_id)
         leader.enter(
             lambda: leader.core.change_members(
-                MemberChange("add", member), lambda fate, _, __: self._count(f"add {fate.value}")
+                MemberChange("add", member),
+                lambda result, _, __: self._count(f"add {result.value}"),
             )
         )
         leader.kick()
 
-    def _on_removed(self, node_id: str, fate: SubmitResult) -> None:
+    def _on_removed(self, node_id: str, result: SubmitResult) -> None:
         """Wipe the removed manager's machine; with a new disk it may join again."""
-        self._count(f"remove {fate.value}")
-        if fate is SubmitResult.APPLIED:
+        self._count(f"remove {result.value}")
+        if result is SubmitResult.APPLIED:
             self.removed.add(node_id)
             if node_id in self.nodes:
                 self.later(0.0, self._retire, node_id)
@@ -649,11 +650,11 @@ class World:
         """Note what may never be lost."""
         self.acknowledged[f"{client.name}.{client.sequence}".encode()] = index
 
-    def ask_read(self) -> None:
+    def request_read_index(self) -> None:
         """Ask for a linearizable read; it must see all that was acknowledged before."""
         if self.is_quiet:
             return
-        self.later(self.rng.uniform(0.1, 0.5), self.ask_read)
+        self.later(self.rng.uniform(0.1, 0.5), self.request_read_index)
         leaders = [n for n in self.nodes.values() if n.core.is_leader]
         if not leaders:
             return
@@ -665,7 +666,7 @@ class World:
             if index is not None and index < before:
                 raise ViolationError(f"{node.node_id} reads at {index}, {before} was acknowledged")
 
-        node.enter(lambda: node.core.ask_read(done))
+        node.enter(lambda: node.core.request_read_index(done))
         node.kick()
 
     def start(self) -> None:
@@ -677,7 +678,7 @@ class World:
             self._play(self.now + 5.0, lambda i=node_id: self._is_voter(i))  # type: ignore[misc]
         for client in self._clients:
             self.later(self.rng.uniform(0, 0.2), client.step)
-        self.later(0.1, self.ask_read)
+        self.later(0.1, self.request_read_index)
 
     def play(self, seconds: float) -> None:
         """Let time pass."""
@@ -692,11 +693,11 @@ class World:
             )
         self._check_end()
 
-    def run(self, trouble_s: float) -> None:
+    def run(self, faults_s: float) -> None:
         """Start, make trouble for some time, and settle."""
         self.start()
-        self.later(0.3, self.make_trouble)
-        self.play(trouble_s)
+        self.later(0.3, self.inject_fault)
+        self.play(faults_s)
         self.settle()
 
     def _play(self, until_s: float, is_done: Callable[[], bool]) -> bool:
@@ -711,7 +712,7 @@ class World:
 
     def _is_voter(self, node_id: str) -> bool:
         node = self.nodes.get(node_id)
-        return node is not None and node_id in node.core.roster.applied
+        return node is not None and node_id in node.core.voters.applied
 
     def _heal(self) -> None:
         self.is_quiet = True
@@ -737,7 +738,7 @@ class World:
         end = leader.wal.last_index
         return leader.core.applied_index == end and all(
             node_id in self.nodes and self.nodes[node_id].core.applied_index == end
-            for node_id in leader.core.roster.members
+            for node_id in leader.core.voters.members
         )
 
     def _describe(self) -> str:
@@ -746,7 +747,7 @@ class World:
             core = node.core
             lines.append(
                 f"{node.node_id} leader={core.leader_id} {core.stats()}"
-                f" members={sorted(core.roster.members)} sessions={sorted(node.epochs)}"
+                f" members={sorted(core.voters.members)} sessions={sorted(node.epochs)}"
             )
         return "\n".join(lines)
 
@@ -760,6 +761,6 @@ class World:
         lost = self.acknowledged.keys() - set(final)
         if lost:
             raise ViolationError(f"{len(lost)} acknowledged commands are lost, {min(lost)!r} first")
-        for node_id in leader.core.roster.members:
+        for node_id in leader.core.voters.members:
             if self.nodes[node_id].ledger.commands != final:
                 raise ViolationError(f"{node_id} has another state than {leader.node_id}")

@@ -27,7 +27,7 @@ def leader_of(world: World) -> SimNode:
     return leader
 
 
-def struck(world: World, *, is_leader: bool) -> str:
+def victim(world: World, *, is_leader: bool) -> str:
     """Return the manager to strike."""
     leader = leader_of(world).node_id
     return leader if is_leader else next(n for n in world.nodes if n != leader)
@@ -39,7 +39,7 @@ def test_power_cut_while_a_frame_is_written(
     monkeypatch: pytest.MonkeyPatch, step: int, *, is_leader: bool
 ) -> None:
     world = started(monkeypatch, step)
-    world.disks[struck(world, is_leader=is_leader)].cut_after = step
+    world.disks[victim(world, is_leader=is_leader)].cut_after = step
 
     world.play(3.0)
 
@@ -54,7 +54,7 @@ def test_power_cut_during_snapshot_and_compaction(
     monkeypatch: pytest.MonkeyPatch, step: int, *, is_leader: bool
 ) -> None:
     world = started(monkeypatch, step)
-    world.disks[struck(world, is_leader=is_leader)].cut_after_create = step
+    world.disks[victim(world, is_leader=is_leader)].cut_after_create = step
 
     world.play(6.0)
 
@@ -75,14 +75,14 @@ def test_power_cut_while_a_joiner_installs_a_snapshot(
     world.play(4.0)
 
     world.settle()
-    assert "n3" in leader_of(world).core.roster.members
+    assert "n3" in leader_of(world).core.voters.members
     assert world.counts["crashes"] == 1
 
 
 @pytest.mark.parametrize("step", range(4))
 def test_full_disk_of_the_leader(monkeypatch: pytest.MonkeyPatch, step: int) -> None:
     world = started(monkeypatch, step)
-    world.disks[struck(world, is_leader=True)].fail_after = step
+    world.disks[victim(world, is_leader=True)].fail_after = step
 
     world.play(4.0)
 

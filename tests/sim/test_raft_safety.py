@@ -13,12 +13,12 @@ import pytest
 from tests.sim.raft_world import World
 
 SEEDS = int(os.environ.get("HIVEWIRE_SEEDS", "5"))
-TROUBLE_S = 6.0
+FAULTS_S = 6.0
 
 
-def play(monkeypatch: pytest.MonkeyPatch, world: World, trouble_s: float) -> World:
+def play(monkeypatch: pytest.MonkeyPatch, world: World, faults_s: float) -> World:
     monkeypatch.setattr(pysyncobj.syncobj, "monotonicTime", lambda: world.now)
-    world.run(trouble_s)
+    world.run(faults_s)
     return world
 
 
@@ -26,7 +26,7 @@ def play(monkeypatch: pytest.MonkeyPatch, world: World, trouble_s: float) -> Wor
 def test_nothing_acknowledged_is_lost(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(seed, voters=3 + 2 * (seed % 2), power_loss=seed % 3 != 0)
 
-    play(monkeypatch, world, TROUBLE_S)
+    play(monkeypatch, world, FAULTS_S)
 
     assert world.acknowledged
 

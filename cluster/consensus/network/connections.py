@@ -31,22 +31,22 @@ from cluster.consensus.network.identity import CertificateIdentity, certificate_
 
 WAITING_BYTES_MAX = 16 * 1024 * 1024
 """A peer that lets more than this wait is cut off."""
-GREETING_S = 5.0
+HANDSHAKE_TIMEOUT_S = 5.0
 """How long a connection may take to say hello."""
-_UNANSWERED_MS = 3000
+_USER_TIMEOUT_MS = 3000
 """A peer that has not acknowledged TCP data for so long is cut off (TCP_USER_TIMEOUT): otherwise a
 session that a partition killed would wait out the kernel's retransmissions after it healed."""
 _KEEPALIVE_IDLE_S, _KEEPALIVE_INTERVAL_S, _KEEPALIVE_COUNT = 2, 1, 3
 
 
 class OutgoingConnection(asyncio.Protocol):
-    """The end that dialled. `greeted` and `closed` tell how far it is."""
+    """The end that dialled. `handshake_reply` and `closed` tell how far it is."""
 
     def __init__(
         self, *, hello: Hello, is_expected: Callable[[CertificateIdentity | None], bool]
     ) -> None:
         loop = asyncio.get_running_loop()
-        self.greeted: asyncio.Future[Welcome | Refused | None] = loop.create_future()
+        self.handshake_reply: asyncio.Future[Welcome | Refused | None] = loop.create_future()
         """The answer to the hello; None if the connection ended before."""
         self.closed: asyncio.Future[None] = loop.create_future()
         self._hello = hello
@@ -69,14 +69,14 @@ class OutgoingConnection(asyncio.Protocol):
         """Take the answer to the hello; there is nothing else to receive."""
         try:
             for body in self._frames.feed_untrusted(data):
-                self._take_answer(decode_untrusted(body))
+                self._handle_reply(decode_untrusted(body))
         except MalformedMessageError:
             self.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         """Tell whoever waits."""
-        if not self.greeted.done():
-            self.greeted.set_result(None)
+        if not self.handshake_reply.done():
+            self.handshake_reply.set_result(None)
         if not self.closed.done():
             self.closed.set_result(None)
 
@@ -112,28 +112,30 @@ class OutgoingConnection(asyncio.Protocol):
         if self._transport is not None and not self._transport.is_closing():
             self._transport.abort()
 
-    def _take_answer(self, message: Message) -> None:
-        if self.greeted.done() or not isinstance(message, Welcome | Refused):
+    def _handle_reply(self, message: Message) -> None:
+        if self.handshake_reply.done() or not isinstance(message, Welcome | Refused):
             raise MalformedMessageError("only one answer to the hello may come")
-        self.greeted.set_result(message)
+        self.handshake_reply.set_result(message)
 
 
-class IncomingOwner(Protocol):
+class IncomingHandler(Protocol):
     """Who decides about incoming links."""
 
-    def greet(self, link: IncomingConnection, hello: Hello) -> Welcome | Refused:
+    def handshake(self, connection: IncomingConnection, hello: Hello) -> Welcome | Refused:
         """Decide on a link whose certificate and hello are in order."""
         ...
 
-    def may_connect(self, link: IncomingConnection, identity: CertificateIdentity | None) -> bool:
+    def may_connect(
+        self, connection: IncomingConnection, identity: CertificateIdentity | None
+    ) -> bool:
         """Decide, by its certificate, whether a connection may say hello."""
         ...
 
-    def receive(self, link: IncomingConnection, message: PeerMessage) -> None:
+    def receive(self, connection: IncomingConnection, message: PeerMessage) -> None:
         """Take a message."""
         ...
 
-    def lost(self, link: IncomingConnection) -> None:
+    def lost(self, connection: IncomingConnection) -> None:
         """Forget a link."""
         ...
 
@@ -145,13 +147,13 @@ class IncomingOwner(Protocol):
 class IncomingConnection(asyncio.Protocol):
     """The end that was dialled."""
 
-    def __init__(self, owner: IncomingOwner) -> None:
+    def __init__(self, handler: IncomingHandler) -> None:
         self.node_id = ""
         """By its certificate."""
         self.epoch = (0, 0)
-        self._owner = owner
+        self._handler = handler
         self._frames = FrameBuffer()
-        self._is_greeted = False
+        self._is_established = False
         self._transport: asyncio.Transport | None = None
         self._timer: asyncio.TimerHandle | None = None
 
@@ -160,11 +162,11 @@ class IncomingConnection(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         set_dead_peer_timeouts(transport)
         identity = certificate_identity(transport)
-        if not self._owner.may_connect(self, identity):
+        if not self._handler.may_connect(self, identity):
             self.abort()
             return
         self.node_id = "" if identity is None else identity.node_id
-        self._timer = asyncio.get_running_loop().call_later(GREETING_S, self.abort)
+        self._timer = asyncio.get_running_loop().call_later(HANDSHAKE_TIMEOUT_S, self.abort)
 
     def data_received(self, data: bytes) -> None:
         """Take the hello, then messages."""
@@ -172,15 +174,15 @@ class IncomingConnection(asyncio.Protocol):
             for body in self._frames.feed_untrusted(data):
                 if self._transport is None or self._transport.is_closing():
                     return
-                self._take(decode_untrusted(body), self._transport)
+                self._handle(decode_untrusted(body), self._transport)
         except MalformedMessageError:
-            self._owner.count_malformed()
+            self._handler.count_malformed()
             self.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         """Tell the owner."""
         self._stop_timer()
-        self._owner.lost(self)
+        self._handler.lost(self)
 
     def pause_reading(self) -> None:
         """Receive nothing more for now."""
@@ -199,28 +201,28 @@ class IncomingConnection(asyncio.Protocol):
         if self._transport is not None and not self._transport.is_closing():
             self._transport.abort()
 
-    def _take(self, message: Message, transport: asyncio.Transport) -> None:
+    def _handle(self, message: Message, transport: asyncio.Transport) -> None:
         if isinstance(message, Welcome | Refused) or (
-            isinstance(message, Hello) is self._is_greeted
+            isinstance(message, Hello) is self._is_established
         ):
             raise MalformedMessageError("a hello must come first, and once")
         if isinstance(message, Hello):
-            self._greet(message, transport)
+            self._handshake(message, transport)
         else:
-            self._owner.receive(self, message)
+            self._handler.receive(self, message)
 
-    def _greet(self, message: Hello, transport: asyncio.Transport) -> None:
+    def _handshake(self, message: Hello, transport: asyncio.Transport) -> None:
         if message.node_id != self.node_id:
-            answer: Welcome | Refused = Refused(RefusalReason.IDENTITY)
+            reply: Welcome | Refused = Refused(RefusalReason.IDENTITY)
         else:
-            answer = self._owner.greet(self, message)
+            reply = self._handler.handshake(self, message)
         self._stop_timer()
-        transport.write(encode(answer))
-        if isinstance(answer, Refused):
+        transport.write(encode(reply))
+        if isinstance(reply, Refused):
             transport.close()
         else:
             self.epoch = message.epoch
-            self._is_greeted = True
+            self._is_established = True
 
     def _stop_timer(self) -> None:
         if self._timer is not None:
@@ -233,7 +235,7 @@ def set_dead_peer_timeouts(transport: asyncio.BaseTransport) -> None:
     sock = transport.get_extra_info("socket")
     if sock is None or sock.family not in {socket.AF_INET, socket.AF_INET6}:
         return
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNANSWERED_MS)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _USER_TIMEOUT_MS)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_IDLE_S)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE_INTERVAL_S)

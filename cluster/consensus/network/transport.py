@@ -40,7 +40,7 @@ _DIAL_S = 2.0
 """From the first packet to the answer to the hello. Below the second SYN retransmission, so that
 a peer behind a healed partition is reached soon."""
 _REDIAL_S_MIN, _REDIAL_S_MAX = 0.1, 1.0
-_GREETINGS_MAX = 64
+_HANDSHAKES_MAX = 64
 """Connections that have not said hello yet."""
 
 _log = logging.getLogger(__name__)
@@ -49,7 +49,7 @@ _log = logging.getLogger(__name__)
 class MeshEvents(Protocol):
     """What the mesh tells."""
 
-    def message_came(self, node_id: str, message: PeerMessage) -> None:
+    def message_received(self, node_id: str, message: PeerMessage) -> None:
         """Take a message from a member."""
         ...
 
@@ -109,7 +109,7 @@ class Mesh:
         self._disks: dict[str, str] = {}
         self._in: dict[str, IncomingConnection] = {}
         self._is_paused = False
-        self._greeting: set[IncomingConnection] = set()
+        self._handshaking: set[IncomingConnection] = set()
         self._unflushed: set[OutgoingConnection] = set()
         self._dialers: dict[str, asyncio.Task[None]] = {}
         self._wakes: dict[str, asyncio.Event] = {}
@@ -130,7 +130,7 @@ class Mesh:
             self._group = None
             for outgoing in self._out.values():
                 outgoing.abort()
-            for incoming in [*self._in.values(), *self._greeting]:
+            for incoming in [*self._in.values(), *self._handshaking]:
                 incoming.abort()
 
     def accept(self) -> IncomingConnection:
@@ -160,38 +160,38 @@ class Mesh:
 
     def send(self, node_id: str, message: PeerMessage) -> None:
         """See `ports.Wire`."""
-        link = self._out.get(node_id)
-        if link is not None and link.is_open:
-            link.send(encode(message))
-            self._unflushed.add(link)
+        connection = self._out.get(node_id)
+        if connection is not None and connection.is_open:
+            connection.send(encode(message))
+            self._unflushed.add(connection)
 
     def flush(self) -> None:
         """See `ports.Wire`."""
         unflushed, self._unflushed = self._unflushed, set()
-        for link in unflushed:
-            link.flush()
+        for connection in unflushed:
+            connection.flush()
 
     def is_connected(self, node_id: str) -> bool:
         """See `ports.Wire`."""
-        link = self._out.get(node_id)
-        return link is not None and link.is_open
+        connection = self._out.get(node_id)
+        return connection is not None and connection.is_open
 
     def waiting_bytes(self, node_id: str) -> int:
         """See `ports.Wire`."""
-        link = self._out.get(node_id)
-        return 0 if link is None else link.waiting_bytes
+        connection = self._out.get(node_id)
+        return 0 if connection is None else connection.waiting_bytes
 
     def pause_reading(self) -> None:
         """Take nothing from peers until `resume_reading`: their kernels, then they, hold it."""
         self._is_paused = True
-        for link in self._in.values():
-            link.pause_reading()
+        for connection in self._in.values():
+            connection.pause_reading()
 
     def resume_reading(self) -> None:
         """Go on to take what peers send."""
         self._is_paused = False
-        for link in self._in.values():
-            link.resume_reading()
+        for connection in self._in.values():
+            connection.resume_reading()
 
     # Joiners.
 
@@ -211,27 +211,29 @@ class Mesh:
 
     # IncomingOwner: what links ask.
 
-    def may_connect(self, link: IncomingConnection, identity: CertificateIdentity | None) -> bool:
+    def may_connect(
+        self, connection: IncomingConnection, identity: CertificateIdentity | None
+    ) -> bool:
         """See `links.IncomingOwner`."""
-        if len(self._greeting) >= _GREETINGS_MAX or not is_manager_of(
+        if len(self._handshaking) >= _HANDSHAKES_MAX or not is_manager_of(
             identity, self._identity.cluster_id
         ):
             self._refused["CERTIFICATE"] += 1
             return False
-        self._greeting.add(link)
+        self._handshaking.add(connection)
         return True
 
-    def greet(self, link: IncomingConnection, hello: Hello) -> Welcome | Refused:
+    def handshake(self, connection: IncomingConnection, hello: Hello) -> Welcome | Refused:
         """See `links.IncomingOwner`."""
-        self._greeting.discard(link)
+        self._handshaking.discard(connection)
         reason = self._reason_to_refuse(hello)
         if reason is not None:
             self._refused[reason.name] += 1
             return Refused(reason)
         older = self._in.get(hello.node_id)
-        self._in[hello.node_id] = link
+        self._in[hello.node_id] = connection
         if self._is_paused:
-            link.pause_reading()
+            connection.pause_reading()
         if older is not None:
             older.abort()
         address = (hello.host, hello.port)
@@ -242,16 +244,16 @@ class Mesh:
             wake.set()  # it is up: dial it now
         return Welcome(self._identity.disk_id)
 
-    def receive(self, link: IncomingConnection, message: PeerMessage) -> None:
+    def receive(self, connection: IncomingConnection, message: PeerMessage) -> None:
         """See `links.IncomingOwner`."""
-        if self._in.get(link.node_id) is link:
-            self._events.message_came(link.node_id, message)
+        if self._in.get(connection.node_id) is connection:
+            self._events.message_received(connection.node_id, message)
 
-    def lost(self, link: IncomingConnection) -> None:
+    def lost(self, connection: IncomingConnection) -> None:
         """See `links.IncomingOwner`."""
-        self._greeting.discard(link)
-        if self._in.get(link.node_id) is link:
-            del self._in[link.node_id]
+        self._handshaking.discard(connection)
+        if self._in.get(connection.node_id) is connection:
+            del self._in[connection.node_id]
 
     def count_malformed(self) -> None:
         """See `links.IncomingOwner`."""
@@ -275,25 +277,25 @@ class Mesh:
     # Dialling.
 
     def _reconcile(self) -> None:
-        wanted = self._peers.keys() | self._candidates.keys()
-        for node_id in self._dialers.keys() - wanted:
+        desired = self._peers.keys() | self._candidates.keys()
+        for node_id in self._dialers.keys() - desired:
             self._dialers.pop(node_id).cancel()
-        for node_id in self._out.keys() - wanted:
+        for node_id in self._out.keys() - desired:
             self._out[node_id].abort()
-        for node_id in self._in.keys() - wanted:
+        for node_id in self._in.keys() - desired:
             self._in[node_id].abort()
         if self._group is None:
             return
-        for node_id in wanted - self._dialers.keys():
+        for node_id in desired - self._dialers.keys():
             self._wakes[node_id] = asyncio.Event()
-            self._dialers[node_id] = self._group.create_task(self._keep_dialled(node_id))
+            self._dialers[node_id] = self._group.create_task(self._dial_loop(node_id))
 
-    async def _keep_dialled(self, node_id: str) -> None:
+    async def _dial_loop(self, node_id: str) -> None:
         wake = self._wakes[node_id]
         delay_s, failures = _REDIAL_S_MIN, 0
         while True:
             wake.clear()
-            if await self._dial(node_id, is_again=failures % 2 == 1):
+            if await self._dial(node_id, use_locator=failures % 2 == 1):
                 delay_s, failures = _REDIAL_S_MIN, 0
             else:
                 failures += 1
@@ -305,14 +307,14 @@ class Mesh:
             except TimeoutError:
                 pass
 
-    async def _dial(self, node_id: str, *, is_again: bool) -> bool:
+    async def _dial(self, node_id: str, *, use_locator: bool) -> bool:
         """Hold a session for as long as it lasts; return whether there was one.
 
         is_again: it does not answer where it was, so it is looked for where others have seen it.
         """
         member = self._peers.get(node_id) or self._candidates[node_id]
         host, port = self._seen_at.get(node_id, member.address)
-        host = (self._locate(node_id) if is_again else "") or host
+        host = (self._locate(node_id) if use_locator else "") or host
         self._dials += 1
         hello = Hello(
             PROTOCOL,
@@ -321,28 +323,30 @@ class Mesh:
             *self._address,
             (self._identity.boots, self._dials),
         )
-        link = OutgoingConnection(hello=hello, is_expected=lambda i: self._is_peer(i, node_id))
+        connection = OutgoingConnection(
+            hello=hello, is_expected=lambda i: self._is_peer(i, node_id)
+        )
         try:
             async with asyncio.timeout(_DIAL_S):
                 await asyncio.get_running_loop().create_connection(
-                    lambda: link,
+                    lambda: connection,
                     host,
                     port,
                     ssl=self._client_context(),
                     server_hostname=node_id,
                 )
-                answer = await link.greeted
-            if not self._is_welcome(node_id, member, answer):
+                reply = await connection.handshake_reply
+            if not self._is_welcome(node_id, member, reply):
                 return False
-            self._out[node_id] = link
+            self._out[node_id] = connection
             self._events.session_changed(node_id)
-            await link.closed
+            await connection.closed
         except (OSError, TimeoutError) as error:
             _log.debug("dial failed peer=%s error=%s", node_id, error)
             return False
         finally:
-            link.abort()
-            if self._out.get(node_id) is link:
+            connection.abort()
+            if self._out.get(node_id) is connection:
                 del self._out[node_id]
                 self._events.session_changed(node_id)
         return True
@@ -354,8 +358,8 @@ class Mesh:
             and identity.node_id == node_id
         )
 
-    def _is_welcome(self, node_id: str, member: Member, answer: Welcome | Refused | None) -> bool:
-        match answer:
+    def _is_welcome(self, node_id: str, member: Member, reply: Welcome | Refused | None) -> bool:
+        match reply:
             case Welcome(disk_id=disk_id):
                 if member.disk_id not in {"", disk_id}:
                     _log.error("peer lost its disk peer=%s: remove it", node_id)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.consensus.config import RaftConfig
-from cluster.consensus.interfaces import Background
+from cluster.consensus.interfaces import BackgroundRunner
 from cluster.consensus.sessions import Sessions
 from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore, StoredSnapshot
 from cluster.consensus.storage.wal import Wal
@@ -20,14 +20,14 @@ class Compaction:
         wal: Wal,
         snapshots: SnapshotStore,
         sessions: Sessions,
-        roster: Voters,
-        background: Background,
+        voters: Voters,
+        background: BackgroundRunner,
     ) -> None:
         self._config = config
         self._wal = wal
         self._snapshots = snapshots
         self._sessions = sessions
-        self._roster = roster
+        self._voters = voters
         self._background = background
         self._is_writing = False
 
@@ -36,7 +36,7 @@ class Compaction:
         if self._is_writing or not self._is_due(applied_index):
             return
         last, previous = self._wal.entry(applied_index), self._wal.entry(applied_index - 1)
-        members, removed = tuple(self._roster.applied.values()), self._roster.removed
+        members, removed = tuple(self._voters.applied.values()), self._voters.removed
         encode = self._sessions.dump()
         self._is_writing = True
         self._background(

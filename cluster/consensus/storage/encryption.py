@@ -31,18 +31,20 @@ class FileCipher:
         self._cipher = AESGCM(key.derive(data_key))
         self._purpose = purpose
 
-    def seal(self, number: int, data: bytes) -> bytes:
+    def encrypt(self, number: int, data: bytes) -> bytes:
         """Return `data` encrypted as piece `number`; each number may be used once."""
         return self._cipher.encrypt(number.to_bytes(_NONCE_BYTES, "big"), data, self._purpose)
 
-    def open(self, number: int, sealed: bytes) -> bytes:
+    def decrypt(self, number: int, ciphertext: bytes) -> bytes:
         """Return what was sealed as piece `number`.
 
         Raises:
             StorageFailure: another key, another piece, or damage.
         """
         try:
-            return self._cipher.decrypt(number.to_bytes(_NONCE_BYTES, "big"), sealed, self._purpose)
+            return self._cipher.decrypt(
+                number.to_bytes(_NONCE_BYTES, "big"), ciphertext, self._purpose
+            )
         except InvalidTag:
             raise StorageError(
                 f"the {self._purpose.decode()} cannot be decrypted: wrong key, or damaged"

@@ -41,7 +41,7 @@ class Directory(Protocol):
         """Return a file's content."""
         ...
 
-    def create(self, name: str, *, room_bytes: int = 0) -> AppendFile:
+    def create(self, name: str, *, zero_fill_bytes: int = 0) -> AppendFile:
         """Open an empty file for writing, 0600; what it held is gone.
 
         The file may read back with trailing zeros (see `reserve`).
@@ -64,18 +64,18 @@ class Directory(Protocol):
 class DiskFile:
     """A file on disk."""
 
-    def __init__(self, path: Path, descriptor: int, *, room_bytes: int) -> None:
+    def __init__(self, path: Path, descriptor: int, *, zero_fill_bytes: int) -> None:
         self._path = path
-        self._room_bytes = room_bytes
-        self._end = self._room_end = 0
+        self._zero_fill_bytes = zero_fill_bytes
+        self._end = self._zero_fill_end = 0
         self._fd = descriptor
 
     def append(self, data: bytes) -> None:
         """See `AppendFile`."""
         end = self._end + len(data)
-        if end > self._room_end:
-            self._write(data + bytes(self._room_bytes))
-            self._room_end = end + self._room_bytes
+        if end > self._zero_fill_end:
+            self._write(data + bytes(self._zero_fill_bytes))
+            self._zero_fill_end = end + self._zero_fill_bytes
         else:
             self._write(data)
         self._end = end
@@ -126,11 +126,11 @@ class DiskDirectory:
         except OSError as error:
             raise _failure("read", self._path / name, error) from error
 
-    def create(self, name: str, *, room_bytes: int = 0) -> DiskFile:
+    def create(self, name: str, *, zero_fill_bytes: int = 0) -> DiskFile:
         """See `Directory`."""
         try:
             path = self._path / name
-            return DiskFile(path, self._open_empty(path), room_bytes=room_bytes)
+            return DiskFile(path, self._open_empty(path), zero_fill_bytes=zero_fill_bytes)
         except OSError as error:
             raise _failure("create", self._path / name, error) from error
 

@@ -74,8 +74,8 @@ def _payload_at(data: bytes, offset: int, number: int) -> bytes | None:
     start, end = offset + HEADER_BYTES, _end_of(offset, length)
     payload, padding = data[start : start + length], data[start + length : end]
     _, crc, _ = _HEADER.unpack_from(data, offset)
-    is_sound = end <= len(data) and not padding.strip(_PADDING_BYTE)
-    return payload if is_sound and zlib.crc32(payload) == crc else None
+    is_valid = end <= len(data) and not padding.strip(_PADDING_BYTE)
+    return payload if is_valid and zlib.crc32(payload) == crc else None
 
 
 def _end_of(offset: int, length: int) -> int:

@@ -22,7 +22,7 @@ import msgspec
 from cluster.consensus.errors import StorageError
 from cluster.consensus.members import Entry, Member
 from cluster.consensus.messages import SnapshotChunk
-from cluster.consensus.storage.encrypted_files import open_padded_file, seal_file
+from cluster.consensus.storage.encrypted_files import decrypt_padded_file, encrypt_file
 from cluster.consensus.storage.files import Directory
 from cluster.consensus.storage.headers import FileKind
 
@@ -177,7 +177,7 @@ class SnapshotStore:
     def _write_image(self, snapshot: Snapshot, image: bytes) -> StoredSnapshot:
         file = self._directory.create(_name(snapshot.index) + _NEW_SUFFIX)
         try:
-            file.append(seal_file(FileKind.SNAPSHOT, self._data_key, image))
+            file.append(encrypt_file(FileKind.SNAPSHOT, self._data_key, image))
             file.sync()
         finally:
             file.close()
@@ -185,7 +185,7 @@ class SnapshotStore:
 
     def _open(self, name: str) -> None:
         data = self._directory.read(name)
-        image = open_padded_file(FileKind.SNAPSHOT, self._data_key, name, data)
+        image = decrypt_padded_file(FileKind.SNAPSHOT, self._data_key, name, data)
         snapshot = decode_image_untrusted(image)
         if snapshot is None or _name(snapshot.index) != name:
             raise StorageError(

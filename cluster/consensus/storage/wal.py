@@ -31,7 +31,7 @@ from cluster.consensus.storage.headers import HEADER_BYTES, FileKind, encode_hea
 FILE_NAME = "log"
 _NEW_NAME = "log.new"
 _REWRITE_FRAME_BYTES = 1024 * 1024
-_ROOM_BYTES = 256 * 1024
+_ZERO_FILL_BYTES = 256 * 1024
 """Zeros ahead of the frames: enough for hundreds of syncs, and written in less than one takes."""
 _PURPOSE = b"log"
 
@@ -74,7 +74,7 @@ _decoder: msgspec.msgpack.Decoder[list[_Record]] = msgspec.msgpack.Decoder(list[
 
 JOINER_LOG: tuple[Entry, ...] = ((NO_OP, 0, 0),)
 """No leader's log reaches back to index 0, so a joiner always gets a snapshot first."""
-FOUNDER_LOG: tuple[Entry, ...] = ((NO_OP, 1, 0), (NO_OP, 2, 0))
+BOOTSTRAP_LOG: tuple[Entry, ...] = ((NO_OP, 1, 0), (NO_OP, 2, 0))
 """What the founder's first snapshot, at index 2, stands on."""
 
 
@@ -88,7 +88,7 @@ class _Replay:
     voted_for: str | None = None
     commit_index: int = 0
 
-    def take(self, record: _Record) -> None:
+    def apply(self, record: _Record) -> None:
         entries = self.entries
         match record:
             case Identity():
@@ -140,7 +140,7 @@ class Wal:
         self._records: list[_Record] = []
         self._is_commit_recorded = True
         self._has_failed = False
-        self._file, self._seal, self._number = _write_new(directory, data_key, self._as_records())
+        self._file, self._cipher, self._number = _write_new(directory, data_key, self._as_records())
 
     @property
     def first_index(self) -> int:
@@ -247,7 +247,7 @@ class Wal:
         if not self._is_commit_recorded:
             self._records.append(_Commit(self.commit_index))
             self._is_commit_recorded = True
-        payload = self._seal.seal(self._number, _encode(self._records))
+        payload = self._cipher.encrypt(self._number, _encode(self._records))
         return partial(self._write, encode_frame(self._number, payload))
 
     def close(self) -> None:
@@ -270,7 +270,7 @@ class Wal:
 
     def _rewrite(self) -> None:
         self._has_failed = True  # until the new file is in place, there is none to append to
-        self._file, self._seal, self._number = _write_new(
+        self._file, self._cipher, self._number = _write_new(
             self._directory, self._data_key, self._as_records()
         )
         self._has_failed = False
@@ -297,7 +297,7 @@ def exists(directory: Directory) -> bool:
     return FILE_NAME in directory.names()
 
 
-def found(
+def create_log(
     directory: Directory,
     *,
     identity: Identity,
@@ -316,15 +316,15 @@ def _load(directory: Directory, data_key: bytes) -> _Replay:
     if not exists(directory):
         raise StorageError("this manager has no log")
     data = directory.read(FILE_NAME)
-    seal = FileCipher(data_key, salt=read_header(FileKind.LOG, "the log", data), purpose=_PURPOSE)
+    cipher = FileCipher(data_key, salt=read_header(FileKind.LOG, "the log", data), purpose=_PURPOSE)
     replay = _Replay()
     for number, payload in read_frames(data, HEADER_BYTES):
         try:
-            records = _decoder.decode(seal.open(number, payload))
+            records = _decoder.decode(cipher.decrypt(number, payload))
         except msgspec.MsgspecError as error:
             raise StorageError(f"frame {number} of the log holds no records") from error
         for record in records:
-            replay.take(record)
+            replay.apply(record)
     return replay
 
 
@@ -333,15 +333,15 @@ def _write_new(
 ) -> tuple[AppendFile, FileCipher, int]:
     """Write `records` to a new file in place of the old; return what appending to it needs."""
     salt = fresh_salt()
-    seal = FileCipher(data_key, salt=salt, purpose=_PURPOSE)
-    file = directory.create(_NEW_NAME, room_bytes=_ROOM_BYTES)
+    cipher = FileCipher(data_key, salt=salt, purpose=_PURPOSE)
+    file = directory.create(_NEW_NAME, zero_fill_bytes=_ZERO_FILL_BYTES)
     frames = [encode_header(FileKind.LOG, salt)]
     for number, batch in enumerate(_batches(records)):
-        frames.append(encode_frame(number, seal.seal(number, _encode(batch))))
+        frames.append(encode_frame(number, cipher.encrypt(number, _encode(batch))))
     file.append(b"".join(frames))
     file.sync()
     directory.replace(_NEW_NAME, FILE_NAME)
-    return file, seal, len(frames) - 1
+    return file, cipher, len(frames) - 1
 
 
 def _batches(records: list[_Record]) -> Iterator[list[_Record]]:

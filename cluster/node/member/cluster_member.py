@@ -227,7 +227,7 @@ class ClusterMember:
             raise UnavailableError(
                 "this manager has not received the cluster state yet; try again later"
             )
-        remains, encode = manager.raft.remains(), manager.replica.dump()
+        remains, encode = manager.raft.recovered_state(), manager.replica.dump()
         credentials, _ = self._certificates.load_at_any_time()
         secret = self._keystore.read(GOSSIP_SECRET)
 

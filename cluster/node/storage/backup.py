@@ -16,7 +16,7 @@ from cluster.ca.errors import CertificateError
 from cluster.ca.files import Credentials
 from cluster.consensus.errors import StorageError
 from cluster.consensus.recovery import RecoveredState
-from cluster.consensus.storage.encrypted_files import open_file, seal_file
+from cluster.consensus.storage.encrypted_files import decrypt_file, encrypt_file
 from cluster.consensus.storage.headers import FileKind
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import base36
@@ -49,7 +49,7 @@ def format_key(key: bytes) -> str:
 
 def encrypt_backup(backup: Backup, key: bytes) -> bytes:
     """Return the content of a backup file, encrypted with the raw backup key."""
-    return seal_file(FileKind.BACKUP, key, msgspec.msgpack.encode(backup))
+    return encrypt_file(FileKind.BACKUP, key, msgspec.msgpack.encode(backup))
 
 
 def open_untrusted(data: bytes, key: str) -> Backup:
@@ -67,7 +67,7 @@ def open_untrusted(data: bytes, key: str) -> Backup:
             "digits"
         ) from None
     try:
-        content = open_file(FileKind.BACKUP, secret, "the file", data)
+        content = decrypt_file(FileKind.BACKUP, secret, "the file", data)
         backup = msgspec.msgpack.decode(content, type=Backup)
         decode_snapshot(backup.state)
         is_whole = is_key_of(backup.credentials.key, backup.credentials.certificate)

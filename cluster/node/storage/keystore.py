@@ -16,7 +16,7 @@ from pathlib import Path
 from cluster.ca.files import CertificateDirectory
 from cluster.ca.unlock_keys import KEY_BYTES, parse_unlock_key
 from cluster.consensus.errors import StorageError
-from cluster.consensus.storage.encrypted_files import open_file, seal_file
+from cluster.consensus.storage.encrypted_files import decrypt_file, encrypt_file
 from cluster.consensus.storage.headers import FileKind
 from cluster.linux.atomic_file import sync_directory, write_private
 from cluster.model.errors import InvalidArgumentError
@@ -79,7 +79,7 @@ class KeyStore:
         lock = self.root / LOCK_FILE
         if unlock_key:
             key = self._key or secrets.token_bytes(KEY_BYTES)
-            write_private(lock, seal_file(FileKind.SECRET, unlock_key, key))
+            write_private(lock, encrypt_file(FileKind.SECRET, unlock_key, key))
             self._reencrypt(key)
         else:
             self._reencrypt(b"")
@@ -111,7 +111,7 @@ class KeyStore:
         Raises:
             OSError: If the write fails.
         """
-        content = seal_file(FileKind.SECRET, self._key, secret) if self._key else secret
+        content = encrypt_file(FileKind.SECRET, self._key, secret) if self._key else secret
         write_private(self.root / name, content)
 
     def delete(self, *names: str) -> None:
@@ -148,7 +148,7 @@ class KeyStore:
 
 def _decrypt(encrypted: bytes, key: bytes) -> bytes:
     """Decrypt a secret. Raises StorageError if the key is wrong or the data is corrupt."""
-    return open_file(FileKind.SECRET, key, "the secret", encrypted)
+    return decrypt_file(FileKind.SECRET, key, "the secret", encrypted)
 
 
 def _is_encrypted(content: bytes) -> bool:

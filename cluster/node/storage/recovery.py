@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from cluster.consensus.bootstrap import Bootstrap, found, new_disk_id
+from cluster.consensus.bootstrap import Bootstrap, initialize_storage, new_disk_id
 from cluster.consensus.errors import StorageError
-from cluster.consensus.recovery import RecoveredState, revive, salvage
+from cluster.consensus.recovery import RecoveredState, replay_log, write_recovery_snapshot
 from cluster.consensus.sessions import Sessions
 from cluster.consensus.storage.files import DiskDirectory
 from cluster.model.errors import FailedPreconditionError
@@ -52,7 +52,7 @@ def force_new_cluster(keystore: KeyStore, record: MembershipRecord, now: float) 
     """
     replica = Replica()
     try:
-        remains = salvage(
+        remains = replay_log(
             DiskDirectory(keystore.root / RAFT_DIRECTORY),
             node_id=record.node,
             cluster_id=record.cluster,
@@ -83,7 +83,7 @@ def restore(keystore: KeyStore, record: MembershipRecord, backup: Backup, now: f
         StorageError: If the state cannot be written.
     """
     replica = Replica()
-    found(
+    initialize_storage(
         Bootstrap(),
         directory=DiskDirectory(keystore.root / RAFT_DIRECTORY),
         node_id=record.node,
@@ -142,7 +142,7 @@ def _revive(
     changes: Sequence[Change] = (),
 ) -> None:
     cluster = replica.snapshot().cluster
-    revive(
+    write_recovery_snapshot(
         DiskDirectory(keystore.root / RAFT_DIRECTORY),
         remains,
         node_id=record.node,

@@ -22,10 +22,10 @@ from cluster.consensus.messages import (
     VoteGranted,
     VoteRequest,
 )
-from cluster.consensus.sessions import Outcome, Sessions
+from cluster.consensus.sessions import ApplyResult, Sessions
 from cluster.consensus.storage import wal as wal_module
 from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore
-from cluster.consensus.storage.wal import FOUNDER_LOG, Identity, Wal
+from cluster.consensus.storage.wal import BOOTSTRAP_LOG, Identity, Wal
 from tests.sim.raft_disk import SimDirectory
 
 KEY = bytes(32)
@@ -77,14 +77,14 @@ class LoneCore:
         """What was sent while something was not durable."""
         self.peers: dict[str, Member] = {}
         self.jobs: list[Callable[[], None]] = []
-        previous, last = FOUNDER_LOG
+        previous, last = BOOTSTRAP_LOG
         state = Sessions(Echo(), sessions_max=8).dump()()
         store = self._store()
         store.publish(store.write(Snapshot(last, previous, tuple(members), state)))
-        wal_module.found(
+        wal_module.create_log(
             self.disk,
             identity=Identity("n0", "c", "disk0", 0, ()),
-            entries=FOUNDER_LOG,
+            entries=BOOTSTRAP_LOG,
             data_key=KEY,
         )
         self.boot()
@@ -98,7 +98,7 @@ class LoneCore:
             wal=self.wal,
             snapshots=self._store(),
             sessions=Sessions(self.machine, sessions_max=8),
-            wire=self,
+            sender=self,
             background=self.in_background,
             rng=Random(1),
             address=("host0", 2377),
@@ -170,16 +170,16 @@ class LoneCore:
         """Deliver entries from `n1`, the leader of `term`; previous: (index, term)."""
         self.deliver("n1", AppendEntries(term, commit, *previous, entries))
 
-    def submit(self, content: bytes) -> list[tuple[SubmitResult, int, Outcome]]:
+    def submit(self, content: bytes) -> list[tuple[SubmitResult, int, ApplyResult]]:
         """Submit an entry and tick; the list fills when its fate is known."""
-        fates: list[tuple[SubmitResult, int, Outcome]] = []
+        results: list[tuple[SubmitResult, int, ApplyResult]] = []
 
-        def done(fate: SubmitResult, index: int, outcome: Outcome) -> None:
-            fates.append((fate, index, outcome))
+        def done(result: SubmitResult, index: int, outcome: ApplyResult) -> None:
+            results.append((result, index, outcome))
 
         self.core.submit(content, done)
         self.tick()
-        return fates
+        return results
 
     def _store(self) -> SnapshotStore:
         return SnapshotStore(self.disk, data_key=KEY, chunk_bytes=self.config.chunk_bytes)

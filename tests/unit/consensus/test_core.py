@@ -11,7 +11,7 @@ from cluster.consensus.members import NO_OP, OPEN_SESSION, Member, MemberChange,
 from cluster.consensus.messages import (
     AppendEntries,
     AppendReply,
-    Introduction,
+    LeaderHint,
     NewerTerm,
     PreVoteGranted,
     PreVoteRequest,
@@ -23,7 +23,7 @@ from cluster.consensus.messages import (
     VoteRequest,
 )
 from cluster.consensus.raft import majority_index
-from cluster.consensus.sessions import Outcome, Sessions
+from cluster.consensus.sessions import ApplyResult, Sessions
 from cluster.consensus.storage.snapshots import Snapshot, encode_image
 from tests.unit.consensus.lone_core import MEMBERS, Echo, LoneCore, no_ops
 
@@ -58,32 +58,32 @@ def test_second_membership_change_waits_until_the_first_is_committed(lone: LoneC
 
     assert (first, second) == ([], [])
     assert not lone.core.may_change_members(MemberChange("rem", MEMBERS[2]))
-    assert set(lone.core.roster.members) == {"n0", "n1", "n2", "n3"}
+    assert set(lone.core.voters.members) == {"n0", "n1", "n2", "n3"}
     lone.acknowledge("n1", "n2", "n3")
-    assert [fate for fate, _, _ in first] == [SubmitResult.APPLIED]
+    assert [result for result, _, _ in first] == [SubmitResult.APPLIED]
     lone.acknowledge("n1", "n3")
-    assert [fate for fate, _, _ in second] == [SubmitResult.APPLIED]
-    assert set(lone.core.roster.applied) == {"n0", "n1", "n3"}
+    assert [result for result, _, _ in second] == [SubmitResult.APPLIED]
+    assert set(lone.core.voters.applied) == {"n0", "n1", "n3"}
 
 
 def test_membership_change_waits_for_the_terms_first_commit(lone: LoneCore) -> None:
     lone.lead()
 
-    fates = lone.submit(encode_change(MemberChange("add", N3)))
+    results = lone.submit(encode_change(MemberChange("add", N3)))
 
-    assert "n3" not in lone.core.roster.members
+    assert "n3" not in lone.core.voters.members
     lone.acknowledge("n1", "n2")
     lone.acknowledge("n1", "n2", "n3")
-    assert [fate for fate, _, _ in fates] == [SubmitResult.APPLIED]
+    assert [result for result, _, _ in results] == [SubmitResult.APPLIED]
 
 
 def test_leader_does_not_remove_itself(lone: LoneCore) -> None:
     lone.lead()
     lone.acknowledge("n1", "n2")
 
-    fates = lone.submit(encode_change(MemberChange("rem", MEMBERS[0])))
+    results = lone.submit(encode_change(MemberChange("rem", MEMBERS[0])))
 
-    assert [fate for fate, _, _ in fates] == [SubmitResult.DENIED]
+    assert [result for result, _, _ in results] == [SubmitResult.DENIED]
 
 
 def test_acknowledgement_of_an_older_term_is_ignored(lone: LoneCore) -> None:
@@ -309,7 +309,7 @@ def test_leader_counts_itself_only_for_durable_entries(lone: LoneCore) -> None:
     lone.acknowledge("n1", "n2")
     counted: list[bool] = []
 
-    def done(fate: SubmitResult, index: int, outcome: Outcome) -> None:  # noqa: ARG001
+    def done(result: SubmitResult, index: int, outcome: ApplyResult) -> None:  # noqa: ARG001
         counted.append(lone.wal.has_unsynced)
 
     lone.core.submit(NO_OP, done)
@@ -332,7 +332,7 @@ def test_entries_go_to_followers_before_the_leaders_own_sync(lone: LoneCore) -> 
     assert [len(m.entries) for m in lone.unsynced_sends if isinstance(m, AppendEntries)] == [1, 1]
 
 
-def led(lone: LoneCore) -> LoneCore:
+def settled_leader(lone: LoneCore) -> LoneCore:
     """Have `n0` lead, with nothing under way and nothing to tell."""
     lone.lead()
     lone.acknowledge("n1", "n2")
@@ -343,7 +343,7 @@ def led(lone: LoneCore) -> LoneCore:
 
 
 def test_followers_are_told_of_a_commit_with_the_next_entries(lone: LoneCore) -> None:
-    led(lone).submit(NO_OP)
+    settled_leader(lone).submit(NO_OP)
     lone.acknowledge("n1")
     committed = lone.wal.commit_index
     assert [m.commit_index for m in lone.take(AppendEntries, "n1")] == [committed - 1]
@@ -357,7 +357,7 @@ def test_followers_are_told_of_a_commit_with_the_next_entries(lone: LoneCore) ->
 
 
 def test_followers_are_told_of_a_commit_soon_when_no_entries_come(lone: LoneCore) -> None:
-    led(lone).submit(NO_OP)
+    settled_leader(lone).submit(NO_OP)
     lone.acknowledge("n1")
     lone.take(AppendEntries)
     committed = lone.wal.commit_index
@@ -369,17 +369,17 @@ def test_followers_are_told_of_a_commit_soon_when_no_entries_come(lone: LoneCore
 
 
 def test_followers_are_told_of_a_commit_at_once_when_one_waits(lone: LoneCore) -> None:
-    led(lone).submit(NO_OP)
+    settled_leader(lone).submit(NO_OP)
     lone.take(AppendEntries)
 
-    lone.core.hasten()
+    lone.core.expedite_commit_notice()
     lone.acknowledge("n1")
 
     assert {m.commit_index for m in lone.take(AppendEntries)} == {lone.wal.commit_index}
 
 
 def test_only_news_are_worth_a_tick(lone: LoneCore) -> None:
-    led(lone)
+    settled_leader(lone)
     end = lone.wal.last_index + 1
     settled = AppendReply(lone.core.term, end, reset=False, success=True)
     assert not lone.core.deliver("n1", settled)
@@ -391,10 +391,10 @@ def test_only_news_are_worth_a_tick(lone: LoneCore) -> None:
 
 
 def test_entries_beyond_a_batch_wait_for_the_next_round(monkeypatch: pytest.MonkeyPatch) -> None:
-    lone = led(LoneCore(monkeypatch, config=RaftConfig(batch_bytes=3)))
-    fates: list[SubmitResult] = []
+    lone = settled_leader(LoneCore(monkeypatch, config=RaftConfig(batch_bytes=3)))
+    results: list[SubmitResult] = []
     for _ in range(5):
-        lone.core.submit(NO_OP, lambda fate, _, __: fates.append(fate))
+        lone.core.submit(NO_OP, lambda result, _, __: results.append(result))
     lone.tick()
     assert len(lone.take(AppendEntries, "n1")[0].entries) == 3
 
@@ -402,7 +402,7 @@ def test_entries_beyond_a_batch_wait_for_the_next_round(monkeypatch: pytest.Monk
     assert len(lone.take(AppendEntries, "n1")[0].entries) == 2
     lone.acknowledge("n1", "n2")
 
-    assert fates == [SubmitResult.APPLIED] * 5
+    assert results == [SubmitResult.APPLIED] * 5
 
 
 @pytest.mark.parametrize(
@@ -448,7 +448,7 @@ def test_nobody_votes_while_a_leader_is_heard(lone: LoneCore) -> None:
     lone.deliver("n2", PreVoteRequest(5, 6, 9, 5), VoteRequest(6, 9, 5, is_transfer=False))
 
     assert lone.core.term == 5
-    assert lone.take(Introduction) == [Introduction(5, MEMBERS[1])]
+    assert lone.take(LeaderHint) == [LeaderHint(5, MEMBERS[1])]
     lone.deliver("n2", VoteRequest(6, 9, 5, is_transfer=True))
     assert lone.take(VoteGranted) == [VoteGranted(6)]
 
@@ -460,12 +460,12 @@ def test_introduced_leader_is_heard(lone: LoneCore) -> None:
     lone.deliver("n3", AppendEntries(6, 0, 2, 0, no_ops(3, 1, 6)))
     assert lone.core.leader_id != "n3", "it is a stranger"
 
-    lone.deliver("n2", Introduction(6, N3))
+    lone.deliver("n2", LeaderHint(6, N3))
     lone.deliver("n3", AppendEntries(6, 0, 2, 0, no_ops(3, 1, 6)))
 
     assert "n3" in lone.peers
     assert lone.core.leader_id == "n3"
-    assert "n3" not in lone.core.roster.members, "it is heard, but has no vote"
+    assert "n3" not in lone.core.voters.members, "it is heard, but has no vote"
 
 
 def test_introduced_leader_with_a_new_disk_is_heard_but_does_not_vote(lone: LoneCore) -> None:
@@ -473,7 +473,7 @@ def test_introduced_leader_with_a_new_disk_is_heard_but_does_not_vote(lone: Lone
     lone.now += 10
     lone.tick()
     proposed = lone.take(PreVoteRequest)[0].proposed_term
-    lone.deliver("n1", Introduction(0, renewed))
+    lone.deliver("n1", LeaderHint(0, renewed))
     assert lone.peers["n2"] == renewed
 
     lone.deliver("n2", PreVoteGranted(0, proposed))
@@ -486,19 +486,19 @@ def test_introduced_leader_with_a_new_disk_is_heard_but_does_not_vote(lone: Lone
 def test_member_whose_removal_is_not_committed_is_heard(lone: LoneCore) -> None:
     remove = encode_change(MemberChange("rem", MEMBERS[2]))
     lone.append(5, (2, 0), (remove, 3, 5))
-    assert set(lone.core.roster.members) == {"n0", "n1"}
+    assert set(lone.core.voters.members) == {"n0", "n1"}
 
     lone.deliver("n2", AppendEntries(6, 0, 2, 0, no_ops(3, 1, 6)))
 
     assert lone.core.leader_id == "n2"
-    assert set(lone.core.roster.members) == {"n0", "n1", "n2"}
+    assert set(lone.core.voters.members) == {"n0", "n1", "n2"}
 
 
 def test_isolated_leader_steps_down_and_reads_nothing(lone: LoneCore) -> None:
     lone.lead()
     lone.acknowledge("n1", "n2")
     answers: list[int | None] = []
-    lone.core.ask_read(answers.append)
+    lone.core.request_read_index(answers.append)
     lone.tick()
     assert lone.take(ReadProbe)
     assert answers == []
@@ -512,7 +512,7 @@ def test_isolated_leader_steps_down_and_reads_nothing(lone: LoneCore) -> None:
 def test_read_needs_a_majority_that_answers_this_round(lone: LoneCore) -> None:
     term = lone.lead()
     early: list[int | None] = []
-    lone.core.ask_read(early.append)
+    lone.core.request_read_index(early.append)
     lone.tick()
     assert not lone.take(ReadProbe), "not before the term's first commit"
     lone.acknowledge("n1", "n2")
@@ -530,7 +530,7 @@ def test_leader_hands_over_only_to_who_has_everything(lone: LoneCore) -> None:
     lone.acknowledge("n1", "n2")
     lone.submit(NO_OP)
     lone.take(TimeoutNow)
-    lone.core.hand_over("n2")
+    lone.core.transfer_leadership("n2")
     late = lone.submit(NO_OP)
 
     lone.acknowledge("n1")
@@ -544,7 +544,7 @@ def test_leader_hands_over_only_to_who_has_everything(lone: LoneCore) -> None:
     lone.now += 0.9
     lone.acknowledge("n1", "n2")
     lone.acknowledge("n1", "n2")
-    assert [fate for fate, _, _ in late] == [SubmitResult.APPLIED], (
+    assert [result for result, _, _ in late] == [SubmitResult.APPLIED], (
         "the successor did not take over"
     )
 
@@ -602,11 +602,11 @@ def test_members_address_change_is_replicated(lone: LoneCore) -> None:
     lone.lead()
     lone.acknowledge("n1", "n2")
 
-    lone.core.note_address(Member("n2", "elsewhere", 1234, "disk2"))
+    lone.core.record_address(Member("n2", "elsewhere", 1234, "disk2"))
     lone.tick()
     lone.acknowledge("n1", "n2")
 
-    assert lone.core.roster.members["n2"].address == ("elsewhere", 1234)
+    assert lone.core.voters.members["n2"].address == ("elsewhere", 1234)
     assert lone.peers["n2"].address == ("elsewhere", 1234)
 
 
@@ -614,11 +614,11 @@ def test_a_new_leader_replicates_the_address_changes_that_the_last_one_did_not(
     lone: LoneCore,
 ) -> None:
     lone.append(1, (2, 0))
-    lone.core.note_address(Member("n2", "elsewhere", 1234, "disk2"))
+    lone.core.record_address(Member("n2", "elsewhere", 1234, "disk2"))
 
     lone.lead()
     lone.acknowledge("n1", "n2")
     lone.acknowledge("n1", "n2")
 
-    assert lone.core.roster.members["n2"].address == ("elsewhere", 1234)
-    assert lone.core.roster.moved == ()
+    assert lone.core.voters.members["n2"].address == ("elsewhere", 1234)
+    assert lone.core.voters.moved == ()

@@ -31,20 +31,20 @@ class Core:
         return float("inf")
 
 
-class Bench:
+class Harness:
     def __init__(self) -> None:
         self.core = Core()
-        self.said: list[str] = []
-        self.disk_answers = threading.Event()
+        self.events: list[str] = []
+        self.disk_ready = threading.Event()
         self.driver = Driver(
-            after_tick=lambda: self.said.append("tick"),
-            pause_reading=lambda: self.said.append("pause"),
-            resume_reading=lambda: self.said.append("resume"),
+            after_tick=lambda: self.events.append("tick"),
+            pause_reading=lambda: self.events.append("pause"),
+            resume_reading=lambda: self.events.append("resume"),
         )
 
     def enter(self, name: str, *, is_tick_due: bool = False) -> None:
         def call() -> bool:
-            self.said.append(name)
+            self.events.append(name)
             return is_tick_due
 
         self.driver.enter(call)
@@ -53,7 +53,7 @@ class Bench:
         """Begin a tick that waits for the disk."""
 
         def wait() -> None:
-            assert self.disk_answers.wait(20)
+            assert self.disk_ready.wait(20)
 
         self.core.jobs = [wait]
         self.driver.start(cast("RaftCore", self.core))
@@ -61,46 +61,46 @@ class Bench:
 
 
 async def test_what_comes_during_a_tick_enters_after_it_in_order() -> None:
-    bench = Bench()
-    await bench.stall()
-    bench.enter("a", is_tick_due=True)
-    bench.enter("b")
-    bench.driver.kick()
+    harness = Harness()
+    await harness.stall()
+    harness.enter("a", is_tick_due=True)
+    harness.enter("b")
+    harness.driver.kick()
     await asyncio.sleep(0.02)
-    assert bench.said == []
+    assert harness.events == []
 
-    bench.disk_answers.set()
-    await until(lambda: bench.core.ticks == 2)
-    assert bench.said == ["tick", "a", "b", "tick"]
-    bench.driver.stop()
+    harness.disk_ready.set()
+    await until(lambda: harness.core.ticks == 2)
+    assert harness.events == ["tick", "a", "b", "tick"]
+    harness.driver.stop()
 
 
 async def test_peers_are_held_back_while_much_waits() -> None:
-    bench = Bench()
-    await bench.stall()
+    harness = Harness()
+    await harness.stall()
     for _ in range(WAITING_MAX - 1):
-        bench.enter("a")
-    assert bench.said == []
-    bench.enter("a")
-    assert bench.said == ["pause"]
-    bench.enter("a")
+        harness.enter("a")
+    assert harness.events == []
+    harness.enter("a")
+    assert harness.events == ["pause"]
+    harness.enter("a")
 
-    bench.disk_answers.set()
-    await until(lambda: bench.core.ticks == 1)
-    assert bench.said == ["pause", "tick", "resume", *["a"] * (WAITING_MAX + 1)]
-    bench.driver.stop()
+    harness.disk_ready.set()
+    await until(lambda: harness.core.ticks == 1)
+    assert harness.events == ["pause", "tick", "resume", *["a"] * (WAITING_MAX + 1)]
+    harness.driver.stop()
 
 
 async def test_a_disk_that_fails_ends_it_and_nothing_enters_any_more() -> None:
-    bench = Bench()
+    harness = Harness()
 
     def fail() -> None:
         raise StorageError("no space left on device")
 
-    bench.core.jobs = [fail]
-    bench.driver.start(cast("RaftCore", bench.core))
-    bench.driver.kick()
-    assert "no space left" in str(await bench.driver.failure)
-    bench.enter("a", is_tick_due=True)
+    harness.core.jobs = [fail]
+    harness.driver.start(cast("RaftCore", harness.core))
+    harness.driver.kick()
+    assert "no space left" in str(await harness.driver.failure)
+    harness.enter("a", is_tick_due=True)
     await asyncio.sleep(0.01)
-    assert (bench.core.ticks, bench.said) == (0, [])
+    assert (harness.core.ticks, harness.events) == (0, [])

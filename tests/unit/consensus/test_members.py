@@ -71,56 +71,56 @@ def test_effective_members_follow_the_log() -> None:
 
 
 def test_roster_hears_contacts_until_it_votes() -> None:
-    roster = Voters(C, contacts=[A])
-    assert roster.heard == {"a": A}
-    roster.restore([B], (), [])
-    assert roster.heard == {"a": A, "b": B}
+    voters = Voters(C, contacts=[A])
+    assert voters.peers == {"a": A}
+    voters.restore([B], (), [])
+    assert voters.peers == {"a": A, "b": B}
 
-    roster.enter(MemberChange("add", C), is_undone=False)
+    voters.append(MemberChange("add", C), is_undone=False)
 
-    assert roster.is_voter
-    assert roster.heard == roster.others == {"b": B}
+    assert voters.is_voter
+    assert voters.peers == voters.others == {"b": B}
 
 
 def test_undone_removal_keeps_the_address() -> None:
-    roster = Voters(A, contacts=[])
-    roster.restore([A, B], (), [])
-    roster.enter(MemberChange("rem", B), is_undone=False)
-    assert (roster.others, roster.heard) == ({}, {"b": B})
+    voters = Voters(A, contacts=[])
+    voters.restore([A, B], (), [])
+    voters.append(MemberChange("rem", B), is_undone=False)
+    assert (voters.others, voters.peers) == ({}, {"b": B})
 
-    roster.enter(MemberChange("rem", B), is_undone=True)
+    voters.append(MemberChange("rem", B), is_undone=True)
 
-    assert roster.others == {"b": B}
+    assert voters.others == {"b": B}
 
 
 def test_committed_removal_ends_hearing() -> None:
-    roster = Voters(A, contacts=[])
-    roster.restore([A, B], (), [])
-    roster.enter(MemberChange("rem", B), is_undone=False)
+    voters = Voters(A, contacts=[])
+    voters.restore([A, B], (), [])
+    voters.append(MemberChange("rem", B), is_undone=False)
 
-    roster.commit(MemberChange("rem", B))
+    voters.commit(MemberChange("rem", B))
 
-    assert roster.was_removed(B.disk_id)
-    assert roster.heard == {}
+    assert voters.was_removed(B.disk_id)
+    assert voters.peers == {}
 
 
 def test_introduced_leader_is_heard_until_the_log_knows_better() -> None:
-    roster = Voters(A, contacts=[])
-    roster.restore([A, B], (), [])
+    voters = Voters(A, contacts=[])
+    voters.restore([A, B], (), [])
     renewed = Member("b", "host-b", 2377, "another disk")
-    assert not roster.introduce(B)
-    assert roster.introduce(renewed)
-    assert not roster.introduce(renewed)
-    assert roster.heard == {"b": renewed}
-    assert not roster.is_heard_as_voter("b")
-    roster.enter(MemberChange("rem", B), is_undone=False)
-    assert roster.heard == {"b": renewed}
+    assert not voters.accept_leader_hint(B)
+    assert voters.accept_leader_hint(renewed)
+    assert not voters.accept_leader_hint(renewed)
+    assert voters.peers == {"b": renewed}
+    assert not voters.is_voting_peer("b")
+    voters.append(MemberChange("rem", B), is_undone=False)
+    assert voters.peers == {"b": renewed}
 
-    roster.enter(MemberChange("add", renewed), is_undone=False)
+    voters.append(MemberChange("add", renewed), is_undone=False)
 
-    assert roster.is_heard_as_voter("b")
-    assert roster.introduce(C)
-    assert not roster.is_heard_as_voter("c"), "it is heard, but has no vote"
+    assert voters.is_voting_peer("b")
+    assert voters.accept_leader_hint(C)
+    assert not voters.is_voting_peer("c"), "it is heard, but has no vote"
 
 
 @pytest.mark.parametrize(

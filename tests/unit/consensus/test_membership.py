@@ -13,17 +13,17 @@ from cluster.aio.task_group import TaskGroup
 from cluster.consensus.driver import Driver
 from cluster.consensus.members import Member, MemberChange, encode_change
 from cluster.consensus.membership import Membership
-from cluster.consensus.messages import AnswerStatus, PeerMessage, RefusalReason, RequestKind
+from cluster.consensus.messages import PeerMessage, RefusalReason, RequestKind, ResponseStatus
 from cluster.consensus.network.transport import Mesh
 from tests.unit.consensus.lone_core import LoneCore
 
 N3 = Member("n3", "host3", 2377, "disk3")
 
 
-class Deaf:
+class IgnoredEvents:
     """Takes no notice of what a mesh tells."""
 
-    def message_came(self, node_id: str, message: PeerMessage) -> None:
+    def message_received(self, node_id: str, message: PeerMessage) -> None:
         pass
 
     def session_changed(self, node_id: str) -> None:
@@ -39,7 +39,7 @@ class Deaf:
         return False
 
 
-async def answer_of(lone: LoneCore, kind: RequestKind, payload: bytes) -> AnswerStatus:
+async def response_status(lone: LoneCore, kind: RequestKind, payload: bytes) -> ResponseStatus:
     """Return what `lone` answers, while nobody else does anything."""
     membership = Membership(
         node_id="n0",
@@ -48,12 +48,12 @@ async def answer_of(lone: LoneCore, kind: RequestKind, payload: bytes) -> Answer
             identity=lone.wal.identity,
             address=("host0", 2377),
             client_context=ssl.create_default_context,
-            events=Deaf(),
+            events=IgnoredEvents(),
             rng=Random(0),
         ),
         driver=Driver(after_tick=_nothing, pause_reading=_nothing, resume_reading=_nothing),
     )
-    answer: asyncio.Future[AnswerStatus] = asyncio.get_running_loop().create_future()
+    answer: asyncio.Future[ResponseStatus] = asyncio.get_running_loop().create_future()
     async with TaskGroup() as group:
         membership.start(group)
         membership.serve(kind, payload, lambda status, _, __: answer.set_result(status))
@@ -78,8 +78,8 @@ async def test_a_change_that_is_asked_for_again_is_done_when_it_is_committed(
     lone.lead()
     lone.acknowledge("n1", "n2")
     lone.submit(encode_change(MemberChange(verb, member)))
-    assert await answer_of(lone, kind, payload) is AnswerStatus.RETRY
+    assert await response_status(lone, kind, payload) is ResponseStatus.RETRY
 
     lone.acknowledge("n1", "n2")
 
-    assert await answer_of(lone, kind, payload) is AnswerStatus.DONE
+    assert await response_status(lone, kind, payload) is ResponseStatus.DONE

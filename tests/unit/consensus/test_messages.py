@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 from cluster.consensus.errors import MalformedMessageError
 from cluster.consensus.members import Member
 from cluster.consensus.messages import (
-    Answer,
-    AnswerStatus,
     AppendEntries,
     AppendReply,
+    ForwardedRequest,
+    ForwardedResponse,
     FrameBuffer,
     Hello,
-    Introduction,
+    LeaderHint,
     Message,
     NewerTerm,
     PreVoteGranted,
@@ -26,8 +26,8 @@ from cluster.consensus.messages import (
     ReadProbeReply,
     RefusalReason,
     Refused,
-    Request,
     RequestKind,
+    ResponseStatus,
     SnapshotChunk,
     SnapshotPending,
     TimeoutNow,
@@ -52,11 +52,11 @@ EXAMPLES: tuple[Message, ...] = (
     PreVoteGranted(3, 4),
     NewerTerm(3),
     TimeoutNow(3),
-    Introduction(3, Member("n1", "host", 2377, "d")),
+    LeaderHint(3, Member("n1", "host", 2377, "d")),
     ReadProbe(3, 1),
     ReadProbeReply(3, 1),
-    Request(7, RequestKind.APPEND, b"x"),
-    Answer(7, AnswerStatus.DONE, 12, b"y"),
+    ForwardedRequest(7, RequestKind.APPEND, b"x"),
+    ForwardedResponse(7, ResponseStatus.DONE, 12, b"y"),
 )
 
 

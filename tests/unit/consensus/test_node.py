@@ -27,8 +27,8 @@ class FaultyDirectory(DiskDirectory):
         self.answers = threading.Event()
         self.answers.set()
 
-    def create(self, name: str, *, room_bytes: int = 0) -> AppendFile:  # type: ignore[override]
-        return _FaultyFile(self, super().create(name, room_bytes=room_bytes))
+    def create(self, name: str, *, zero_fill_bytes: int = 0) -> AppendFile:  # type: ignore[override]
+        return _FaultyFile(self, super().create(name, zero_fill_bytes=zero_fill_bytes))
 
 
 class _FaultyFile:

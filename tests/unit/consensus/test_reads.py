@@ -20,7 +20,7 @@ def view(
 def test_one_round_serves_all_that_wait() -> None:
     reads, answers = ReadRounds(repeat_s=0.1), list[int | None]()
     for _ in range(3):
-        reads.ask(answers.append)
+        reads.enqueue(answers.append)
 
     number, asked = reads.step(view(), now=0.0)
     reads.confirm("n2", number=number, term=3)
@@ -33,9 +33,9 @@ def test_one_round_serves_all_that_wait() -> None:
 
 def test_late_reads_wait_for_the_next_round() -> None:
     reads, answers = ReadRounds(repeat_s=0.1), list[int | None]()
-    reads.ask(answers.append)
+    reads.enqueue(answers.append)
     first, _ = reads.step(view(), now=0.0)
-    reads.ask(answers.append)
+    reads.enqueue(answers.append)
     reads.confirm("n1", number=first, term=3)
 
     second, asked = reads.step(view(commit=12), now=0.01)
@@ -52,7 +52,7 @@ def test_late_reads_wait_for_the_next_round() -> None:
 
 def test_silent_followers_are_asked_again() -> None:
     reads = ReadRounds(repeat_s=0.1)
-    reads.ask(lambda _: None)
+    reads.enqueue(lambda _: None)
     number, _ = reads.step(view(others=OTHERS | {"n3", "n4"}), now=0.0)
     reads.confirm("n1", number=number, term=3)
 
@@ -62,7 +62,7 @@ def test_silent_followers_are_asked_again() -> None:
 
 def test_leader_alone_answers_at_once() -> None:
     reads, answers = ReadRounds(repeat_s=0.1), list[int | None]()
-    reads.ask(answers.append)
+    reads.enqueue(answers.append)
 
     reads.step(view(others=frozenset()), now=0.0)
 
@@ -71,7 +71,7 @@ def test_leader_alone_answers_at_once() -> None:
 
 def test_new_term_fails_the_round() -> None:
     reads, answers = ReadRounds(repeat_s=0.1), list[int | None]()
-    reads.ask(answers.append)
+    reads.enqueue(answers.append)
     reads.step(view(), now=0.0)
 
     reads.step(view(term=4, committed=False), now=0.01)
@@ -81,7 +81,7 @@ def test_new_term_fails_the_round() -> None:
 
 def test_nothing_is_read_before_the_first_commit_of_the_term() -> None:
     reads, answers = ReadRounds(repeat_s=0.1), list[int | None]()
-    reads.ask(answers.append)
+    reads.enqueue(answers.append)
 
     assert reads.step(view(committed=False, others=frozenset()), now=0.0) == (0, frozenset())
     assert answers == []

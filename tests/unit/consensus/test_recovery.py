@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from cluster.consensus.errors import StorageError
-from cluster.consensus.recovery import STRIDE, revive, salvage
+from cluster.consensus.recovery import RECOVERY_INDEX_GAP, replay_log, write_recovery_snapshot
 from cluster.consensus.storage.files import DiskDirectory
 from tests.unit.consensus.certificates import CLUSTER
 from tests.unit.consensus.managers import KEY, Register, running, until
@@ -21,13 +21,13 @@ async def test_a_survivor_has_all_and_the_others_know_that_it_is_over(tmp_path: 
         for name in ("n0", "n1", "n2"):
             await cluster.stop(name)
         directory, machine = DiskDirectory(tmp_path / "n1"), Register()
-        remains = salvage(
+        recovered = replay_log(
             directory, node_id="n1", cluster_id=CLUSTER, data_key=KEY, machine=machine
         )
         assert machine.applied == [b"a", b"b", b"c"]
-        revive(
+        write_recovery_snapshot(
             directory,
-            remains,
+            recovered,
             node_id="n1",
             cluster_id=CLUSTER,
             data_key=KEY,
@@ -39,7 +39,7 @@ async def test_a_survivor_has_all_and_the_others_know_that_it_is_over(tmp_path: 
 
         survivor = await cluster.start(group, "n1", None, port=cluster.addresses["n1"][1])
         assert await survivor.node.propose(b"d") == b"5"
-        assert survivor.node.applied_index > STRIDE
+        assert survivor.node.applied_index > RECOVERY_INDEX_GAP
         old = [await cluster.start(group, name, None) for name in ("n0", "n2")]
         await until(lambda: all(each.node.was_removed for each in old))
         assert survivor.machine.applied == [b"a", b"b", b"c", b"anew", b"d"]
@@ -48,7 +48,7 @@ async def test_a_survivor_has_all_and_the_others_know_that_it_is_over(tmp_path: 
 
 async def test_who_never_had_the_state_cannot_begin_anew(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="no log"):
-        salvage(
+        replay_log(
             DiskDirectory(tmp_path / "x"),
             node_id="x",
             cluster_id=CLUSTER,

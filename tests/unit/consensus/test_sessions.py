@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from cluster.consensus.errors import StorageError
 from cluster.consensus.members import CommandEntry
-from cluster.consensus.sessions import Outcome, Sessions, Verdict
+from cluster.consensus.sessions import ApplyResult, ApplyStatus, Sessions
 from tests.unit.consensus.managers import Register
 
 
@@ -24,7 +24,7 @@ def test_second_copy_gets_the_first_answer() -> None:
     first = sessions.apply(4, CommandEntry(3, 1, 1, b"x"))
     again = sessions.apply(5, CommandEntry(3, 1, 1, b"x"))
 
-    assert first == again == (Verdict.APPLIED, b"1")
+    assert first == again == (ApplyStatus.APPLIED, b"1")
     assert machine.applied == [b"x"]
 
 
@@ -43,7 +43,7 @@ def test_copy_of_what_its_proposer_gave_up_is_not_applied() -> None:
     sessions.open(3)
     sessions.apply(4, CommandEntry(3, 2, 2, b"new"))
 
-    assert sessions.apply(5, CommandEntry(3, 1, 1, b"late")).verdict is Verdict.STALE
+    assert sessions.apply(5, CommandEntry(3, 1, 1, b"late")).status is ApplyStatus.STALE
     assert machine.applied == [b"new"]
 
 
@@ -54,8 +54,8 @@ def test_least_recently_used_session_goes() -> None:
     sessions.apply(3, CommandEntry(1, 1, 1, b"x"))
     sessions.open(4)
 
-    assert sessions.apply(5, CommandEntry(2, 1, 1, b"y")).verdict is Verdict.EXPIRED
-    assert sessions.apply(6, CommandEntry(1, 1, 1, b"x")).answer == b"1"
+    assert sessions.apply(5, CommandEntry(2, 1, 1, b"y")).status is ApplyStatus.EXPIRED
+    assert sessions.apply(6, CommandEntry(1, 1, 1, b"x")).response == b"1"
     assert machine.applied == [b"x"]
 
 
@@ -65,9 +65,9 @@ def test_machine_that_raises_answers_for_itself() -> None:
 
     outcome = sessions.apply(4, CommandEntry(3, 1, 1, b"boom"))
 
-    assert outcome == (Verdict.FAILED, b"RuntimeError: poison at 4")
+    assert outcome == (ApplyStatus.FAILED, b"RuntimeError: poison at 4")
     assert sessions.apply(5, CommandEntry(3, 1, 1, b"boom")) == outcome
-    assert sessions.apply(6, CommandEntry(3, 2, 1, b"fine")).verdict is Verdict.APPLIED
+    assert sessions.apply(6, CommandEntry(3, 2, 1, b"fine")).status is ApplyStatus.APPLIED
     assert machine.applied == [b"fine"]
 
 
@@ -107,8 +107,8 @@ def test_dump_is_of_the_moment_that_it_was_asked_for() -> None:
     copy, copied = table()
     copy.restore(encode())
     assert copied.applied == applied
-    assert copy.apply(3, CommandEntry(1, 1, 1, b"one")) == Outcome(Verdict.APPLIED, b"1")
-    assert copy.apply(4, CommandEntry(4, 1, 1, b"x")).verdict is Verdict.EXPIRED
+    assert copy.apply(3, CommandEntry(1, 1, 1, b"one")) == ApplyResult(ApplyStatus.APPLIED, b"1")
+    assert copy.apply(4, CommandEntry(4, 1, 1, b"x")).status is ApplyStatus.EXPIRED
 
 
 def test_unreadable_state_is_a_storage_failure() -> None:

@@ -10,34 +10,34 @@ LEADER = Member("n0", "10.0.0.1", 2377, "disk0")
 CONTACT = Member("n0", "10.0.0.1", 2377, "")
 
 
-def _roster(*members: Member) -> Voters:
-    roster = Voters(ME, contacts=())
-    roster.restore([ME, *members], (), ())
-    return roster
+def _voters(*members: Member) -> Voters:
+    voters = Voters(ME, contacts=())
+    voters.restore([ME, *members], (), ())
+    return voters
 
 
 def test_whoever_knows_no_disk_of_a_voter_says_nothing_new_of_it() -> None:
     """It was heard under the name from then on, and its acknowledgements counted no more."""
-    roster = _roster(LEADER)
+    voters = _voters(LEADER)
 
-    assert not roster.introduce(CONTACT)
-    assert roster.heard["n0"] == LEADER
-    assert roster.is_heard_as_voter("n0")
+    assert not voters.accept_leader_hint(CONTACT)
+    assert voters.peers["n0"] == LEADER
+    assert voters.is_voting_peer("n0")
 
 
 def test_leader_that_is_unknown_is_heard_but_has_no_vote() -> None:
-    roster = _roster()
+    voters = _voters()
 
-    assert roster.introduce(CONTACT)
-    assert not roster.introduce(CONTACT)
-    assert roster.heard["n0"] == CONTACT
-    assert not roster.is_heard_as_voter("n0")
+    assert voters.accept_leader_hint(CONTACT)
+    assert not voters.accept_leader_hint(CONTACT)
+    assert voters.peers["n0"] == CONTACT
+    assert not voters.is_voting_peer("n0")
 
 
 def test_leader_with_a_newer_disk_is_heard_but_has_no_vote() -> None:
-    roster = _roster(LEADER)
+    voters = _voters(LEADER)
     renewed = Member("n0", "10.0.0.1", 2377, "disk1")
 
-    assert roster.introduce(renewed)
-    assert roster.heard["n0"] == renewed
-    assert not roster.is_heard_as_voter("n0")
+    assert voters.accept_leader_hint(renewed)
+    assert voters.peers["n0"] == renewed
+    assert not voters.is_voting_peer("n0")

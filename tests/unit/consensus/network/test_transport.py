@@ -24,7 +24,7 @@ from cluster.consensus.messages import (
     decode_untrusted,
     encode,
 )
-from cluster.consensus.network.connections import GREETING_S
+from cluster.consensus.network.connections import HANDSHAKE_TIMEOUT_S
 from cluster.consensus.network.identity import ROLE_MANAGER_OU
 from cluster.consensus.node import RaftNode
 from tests.unit.consensus.certificates import Authority, client_context
@@ -54,7 +54,7 @@ class Caller:
                 return decode_untrusted(bodies[0])
         return None
 
-    async def is_cut_off(self) -> bool:
+    async def is_closed(self) -> bool:
         try:
             return await self.reader.read() == b""
         except ConnectionError:
@@ -122,7 +122,7 @@ async def test_certificate_of_no_manager_of_ours_is_cut_off(
         caller = await call(cluster, certificate=wrong)
         caller.send(hello(cluster))
 
-        assert await caller.is_cut_off()
+        assert await caller.is_closed()
         assert Counter(node(cluster).stats().mesh.refused) - before == {"CERTIFICATE": 1}
         await caller.close()
 
@@ -146,7 +146,7 @@ async def test_hello_that_is_not_in_order_is_refused(
         caller.send(msgspec.structs.replace(hello(cluster), **changes))
 
         assert await caller.answer() == Refused(reason)
-        assert await caller.is_cut_off()
+        assert await caller.is_closed()
         await caller.close()
 
 
@@ -173,7 +173,7 @@ async def test_newest_session_wins(tmp_path: Path) -> None:
         second.send(hello(cluster, epoch=(1000, 2)))
         assert isinstance(await second.answer(), Welcome)
 
-        assert await first.is_cut_off()
+        assert await first.is_closed()
         await second.close()
 
 
@@ -189,20 +189,20 @@ async def test_newest_session_wins(tmp_path: Path) -> None:
 )
 @pytest.mark.parametrize("is_greeted", [False, True])
 async def test_junk_is_counted_and_cut_off(
-    tmp_path: Path, junk: bytes, *, is_greeted: bool, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, junk: bytes, *, is_established: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING)
     async with running(tmp_path, 2) as (cluster, _):
         await cluster.stop("n1")
         caller = await call(cluster, certificate=cluster.certificates["n1"])
-        if is_greeted:
+        if is_established:
             caller.send(hello(cluster))
             assert isinstance(await caller.answer(), Welcome)
             junk = junk if junk != encode(NewerTerm(9)) else encode(hello(cluster))
 
         caller.writer.write(junk)
 
-        assert await caller.is_cut_off()
+        assert await caller.is_closed()
         assert node(cluster).stats().mesh.malformed == 1
         assert not caplog.records
         await caller.close()
@@ -211,24 +211,24 @@ async def test_junk_is_counted_and_cut_off(
 async def test_silent_connection_is_cut_off(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert GREETING_S > 1
-    monkeypatch.setattr("cluster.consensus.network.connections.GREETING_S", 0.05)
+    assert HANDSHAKE_TIMEOUT_S > 1
+    monkeypatch.setattr("cluster.consensus.network.connections.HANDSHAKE_TIMEOUT_S", 0.05)
     async with running(tmp_path, 2) as (cluster, _):
         caller = await call(cluster, certificate=cluster.certificates["n1"])
 
-        assert await caller.is_cut_off()
+        assert await caller.is_closed()
         await caller.close()
 
 
 async def test_too_many_silent_connections_are_cut_off(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.consensus.network.transport._GREETINGS_MAX", 2)
+    monkeypatch.setattr("cluster.consensus.network.transport._HANDSHAKES_MAX", 2)
     async with running(tmp_path, 1) as (cluster, _):
         certificate = cluster.authority.issue("n1")
         callers = [await call(cluster, certificate=certificate) for _ in range(3)]
 
-        assert await callers[2].is_cut_off()
+        assert await callers[2].is_closed()
         for caller in callers:
             await caller.close()
 

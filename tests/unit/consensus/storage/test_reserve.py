@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from cluster.consensus.errors import StorageError
-from cluster.consensus.storage.encrypted_files import open_padded_file, seal_file
+from cluster.consensus.storage.encrypted_files import decrypt_padded_file, encrypt_file
 from cluster.consensus.storage.headers import FileKind
 from cluster.consensus.storage.reserve import ReservedDirectory
 from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore
-from cluster.consensus.storage.wal import FOUNDER_LOG, Identity, Wal, found
+from cluster.consensus.storage.wal import BOOTSTRAP_LOG, Identity, Wal, create_log
 from tests.e2e import lab
 from tests.prerequisites import LOOP_DEVICES, NAMESPACES, require
 
@@ -47,8 +47,10 @@ def exhaust(disk: Path) -> None:
 
 
 def test_writes_snapshots_and_restarts_succeed_on_a_full_disk(disk: Path) -> None:
-    entries, snapshot = list(FOUNDER_LOG), None
-    found(ReservedDirectory(disk / "raft"), identity=IDENTITY, entries=FOUNDER_LOG, data_key=KEY)
+    entries, snapshot = list(BOOTSTRAP_LOG), None
+    create_log(
+        ReservedDirectory(disk / "raft"), identity=IDENTITY, entries=BOOTSTRAP_LOG, data_key=KEY
+    )
     for size_bytes in (10, 400_000, 900_000, 1000, 10, 800_000, 10):
         directory = ReservedDirectory(disk / "raft")
         wal = Wal(directory, data_key=KEY)
@@ -69,19 +71,22 @@ def test_writes_snapshots_and_restarts_succeed_on_a_full_disk(disk: Path) -> Non
 
 
 def test_file_left_by_a_crash_leaks_nothing_into_the_log(tmp_path: Path) -> None:
-    found(ReservedDirectory(tmp_path), identity=IDENTITY, entries=FOUNDER_LOG, data_key=KEY)
+    create_log(ReservedDirectory(tmp_path), identity=IDENTITY, entries=BOOTSTRAP_LOG, data_key=KEY)
     (tmp_path / "log.new").write_bytes(os.urandom(1_500_000))
     for _ in range(3):
         wal = Wal(ReservedDirectory(tmp_path), data_key=KEY)
         wal.close()
-        assert wal.entries == list(FOUNDER_LOG)
+        assert wal.entries == list(BOOTSTRAP_LOG)
 
 
 def test_padded_snapshot_opens_when_its_tag_ends_in_zero() -> None:
-    sealed = b""
-    while not sealed.endswith(b"\0"):
-        sealed = seal_file(FileKind.SNAPSHOT, KEY, b"state")
+    ciphertext = b""
+    while not ciphertext.endswith(b"\0"):
+        ciphertext = encrypt_file(FileKind.SNAPSHOT, KEY, b"state")
     for padding in (0, 1, 5000):
-        assert open_padded_file(FileKind.SNAPSHOT, KEY, "file", sealed + bytes(padding)) == b"state"
+        assert (
+            decrypt_padded_file(FileKind.SNAPSHOT, KEY, "file", ciphertext + bytes(padding))
+            == b"state"
+        )
     with pytest.raises(StorageError):
-        open_padded_file(FileKind.SNAPSHOT, KEY, "file", sealed + b"\1\0")
+        decrypt_padded_file(FileKind.SNAPSHOT, KEY, "file", ciphertext + b"\1\0")

@@ -25,7 +25,7 @@ from cluster.consensus.storage import files, reserve
 from cluster.consensus.storage.files import DiskDirectory
 from cluster.consensus.storage.reserve import ReservedDirectory
 from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore
-from cluster.consensus.storage.wal import FOUNDER_LOG, Wal, found
+from cluster.consensus.storage.wal import BOOTSTRAP_LOG, Wal, create_log
 from cluster.linux import syscalls
 from cluster.linux.file_tree import remove_tree
 from tests.unit.consensus.storage.test_reserve import IDENTITY, KEY
@@ -45,7 +45,7 @@ class Recorder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.acknowledged = FOUNDER_LOG[-1]
+        self.acknowledged = BOOTSTRAP_LOG[-1]
         self.crashes: set[Crash] = set()
         self._descriptors: dict[int, int] = {}  # by inode; they also prevent its reuse
         self._cleanup = ExitStack()
@@ -97,11 +97,11 @@ class Recorder:
 @pytest.fixture
 def recorder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Recorder:
     monkeypatch.setattr(reserve, "LOG_RESERVE_BYTES_MAX", FILE_BYTES_MAX)
-    monkeypatch.setattr("cluster.consensus.storage.wal._ROOM_BYTES", 64)
+    monkeypatch.setattr("cluster.consensus.storage.wal._ZERO_FILL_BYTES", 64)
     directory = ReservedDirectory(tmp_path / "raft")
     store = SnapshotStore(directory, data_key=KEY, chunk_bytes=1)
-    store.publish(store.write(Snapshot(FOUNDER_LOG[1], FOUNDER_LOG[0], (), b"")))
-    found(directory, identity=IDENTITY, entries=FOUNDER_LOG, data_key=KEY)
+    store.publish(store.write(Snapshot(BOOTSTRAP_LOG[1], BOOTSTRAP_LOG[0], (), b"")))
+    create_log(directory, identity=IDENTITY, entries=BOOTSTRAP_LOG, data_key=KEY)
     return Recorder(tmp_path / "raft")
 
 

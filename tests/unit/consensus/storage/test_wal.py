@@ -11,17 +11,17 @@ from cluster.consensus.errors import SafetyViolationError, StorageError
 from cluster.consensus.members import Member
 from cluster.consensus.storage import wal as wal_module
 from cluster.consensus.storage.files import Directory, DiskDirectory
-from cluster.consensus.storage.wal import FILE_NAME, FOUNDER_LOG, JOINER_LOG, Identity, Wal
+from cluster.consensus.storage.wal import BOOTSTRAP_LOG, FILE_NAME, JOINER_LOG, Identity, Wal
 from tests.sim.raft_disk import PowerCut, SimDirectory
 
 KEY = bytes(range(32))
 
 
 def new_log(directory: Directory) -> Wal:
-    wal_module.found(
+    wal_module.create_log(
         directory,
         identity=Identity("n0", "c", "d", 0, ()),
-        entries=FOUNDER_LOG,
+        entries=BOOTSTRAP_LOG,
         data_key=KEY,
     )
     return Wal(directory, data_key=KEY)
@@ -51,7 +51,7 @@ def test_round_trip_on_a_real_disk(tmp_path: Path) -> None:
 
     again = Wal(directory, data_key=KEY)
 
-    assert again.entries == [*FOUNDER_LOG, (b"three", 3, 1), (b"other", 4, 2)]
+    assert again.entries == [*BOOTSTRAP_LOG, (b"three", 3, 1), (b"other", 4, 2)]
     assert (again.term, again.voted_for, again.commit_index) == (2, "n1", 3)
     assert again.identity.boots == 2
     assert (tmp_path / "raft").stat().st_mode & 0o777 == 0o700
@@ -225,7 +225,7 @@ def test_commit_index_rides_along(disk: SimDirectory) -> None:
 
 def test_joiner_keeps_its_contacts(disk: SimDirectory) -> None:
     contact = Member("n1", "host", 2377)
-    wal_module.found(
+    wal_module.create_log(
         disk,
         identity=Identity("n2", "c", "d", 0, (contact,)),
         entries=JOINER_LOG,
