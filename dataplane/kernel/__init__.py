@@ -1,33 +1,34 @@
-"""The kernel driver: namespaces, bridges, VXLAN devices and nftables match the plan.
+"""The kernel driver, which implements a plan with namespaces, bridges, VXLAN and nftables.
 
 Modules:
-    counters: Reads traffic counters and the balancers' backends from the kernel, for people who
-        watch.
-    deferred_flows: Tracked connections to delete later, when there is time (pure).
-    driver: The kernel driver: makes this node's namespaces, devices and rules match a plan.
-    encryption: Performing the operations on this node's end of the encrypted tunnels: the sealed
-        namespace.
-    executor: Performs operations, each with the module for its kind of object.
-    features: Detects optional features of this kernel by trying each rule form.
-    firewalls: Finds other firewalls that drop forwarded packets, and names the command that mends
+    counters: Reads traffic counters and installed load-balancer backends from the kernel, for
+        monitoring.
+    deferred_flows: A queue of conntrack flushes that run in the background after a plan is applied
+        (pure).
+    driver: The driver that configures this node's namespaces, devices and rules to match a plan.
+    encryption: Manages the node's WireGuard device and the isolated network namespace that contains
         it.
+    executor: Executes the operations from `dataplane.diff` by dispatching each to the responsible
+        module.
+    features: Detects optional kernel features by submitting test rules to nftables as a dry run.
+    firewalls: Detects host firewalls that drop forwarded packets, and suggests a command to allow
+        them.
     forwarding: Enables IPv4 forwarding for tasks without turning the host into a router.
-    listeners: Lists the ports that processes listen on in a network namespace.
-    names: Names and numbers by which the kernel driver knows what is its own (pure).
+    listeners: Lists the listening ports in a network namespace.
+    names: The names and numbers that identify the kernel objects that hivewire owns (pure).
     netlink: Netlink sockets, and codecs for the netlink families that the driver uses.
-    netns: Network namespaces: making, pinning, entering and forgetting them.
-    networks: Performing the operations on networks: a namespace with a bridge and a tunnel device
-        each.
-    node: Performing the operations on the node itself: gateway, ingress tunnel, ports, routing.
-    observe: Reads this node's current state back from the kernel.
-    pmtu: Measures how long the datagrams may be that this node's tunnels send to each other node.
-    preflight: Checks this machine for what the kernel driver needs, and names each remedy.
-    resets: Ends the connections to backends that can no longer close them, in the current
-        namespace.
+    netns: Creates, pins, enters and deletes network namespaces.
+    networks: Manages overlay networks, each of which is a namespace with a bridge and a VXLAN
+        device.
+    node: Manages the node's gateway device, its ingress VXLAN device and their routes.
+    observe: Reads the node's current network state from the kernel.
+    pmtu: Measures the path MTU from this node to each other node.
+    preflight: Checks that this host meets the kernel driver's requirements, and suggests remedies.
+    resets: Resets connections to backends that can no longer close them, in the current namespace.
     rules: Renders and applies nftables rules.
-    sandboxes: Performing the operations on sandboxes: a namespace per task with its interfaces.
+    sandboxes: Manages sandboxes: one network namespace per task, with its interfaces.
     tables: Sizes and reads the kernel's conntrack table and IPv4 neighbor (ARP) table.
-    tailscale: Finds Tailscale's anti-spoofing rule where it drops a cluster's own packets.
-    uplink: Reads the machine's own devices: addresses, routes, and their MTU.
-    watch: Watches the kernel's notifications for changes that other programs make to our state.
+    tailscale: Detects when Tailscale's anti-spoofing rule drops the cluster's own packets.
+    uplink: Reads the addresses, routes and MTUs of the host's own network interfaces.
+    watch: Detects changes that other programs make to hivewire's network configuration (drift).
 """

@@ -1,7 +1,7 @@
-"""Reads traffic counters and the balancers' backends from the kernel, for people who watch.
+"""Reads traffic counters and installed load-balancer backends from the kernel, for monitoring.
 
-Reading happens in a worker thread and changes nothing. A namespace that is removed meanwhile is
-left out.
+Reads run in a worker thread and have no side effects. A namespace that is removed during a read is
+omitted from the result.
 
 Source: proc_net(5), linux/netfilter/nf_tables.h.
 """
@@ -30,20 +30,25 @@ _DEVICES = Path("/proc/thread-self/net/dev")
 
 @dataclass(frozen=True, slots=True)
 class KernelMeter:
-    """See `dataplane.driver.Meter`, and `KernelDriver` for the fields."""
+    """The kernel implementation of `dataplane.driver.Meter`, which reads traffic counters."""
 
     run_directory: Path
+    """The driver's run directory, below which the network namespaces are pinned."""
     node: Path | None
+    """Path of the node's network namespace, or None if it is this process's namespace."""
     plan: NodePlan
-    """Says which namespaces there are."""
+    """The current plan, which lists the sandboxes and networks to read."""
 
     async def counters(self) -> Counters:
-        """See `Meter.counters`."""
+        """Return the current traffic counters of the node and of each sandbox."""
         read = partial(_read_counters, self.run_directory / names.NETNS_DIRECTORY, self.plan)
         return await asyncio.to_thread(run_in_namespace, self.node, read)
 
     async def backends(self, targets: Collection[str]) -> dict[str, set[frozenset[str]]]:
-        """See `Meter.backends`."""
+        """Return the backend addresses installed in nftables for each VIP or published port.
+
+        See `Meter.backends` for the shape of the result.
+        """
         read = partial(
             _read_backends, self.run_directory / names.NETNS_DIRECTORY, self.plan, targets
         )
@@ -97,13 +102,16 @@ def _read_sandbox(networks: Sequence[Network]) -> NamespaceCounters:
 
 
 def _port_of(key: bytes) -> str:
-    """Return the target for a key `inet_proto . inet_service`: each part is padded to 4 bytes."""
+    """Convert an nftables set key to a published port's name, such as `tcp/80`.
+
+    The key has the type `inet_proto . inet_service`, with each part padded to 4 bytes.
+    """
     protocol = Protocol.TCP if key[0] == socket.IPPROTO_TCP else Protocol.UDP
     return port_target(protocol, int.from_bytes(key[4:6]))
 
 
 def _read_sets(target_of: Callable[[bytes], str]) -> tuple[dict[str, int], dict[str, int]]:
-    """Return the balanced and the refused connections by target."""
+    """Return the numbers of load-balanced and of refused connections, by VIP or published port."""
     with Channel(NETLINK_NETFILTER) as channel:
         balanced, refused = (
             {target: e.packets for e in _elements(channel, name) if (target := target_of(e.key))}
@@ -113,7 +121,7 @@ def _read_sets(target_of: Callable[[bytes], str]) -> tuple[dict[str, int], dict[
 
 
 def _read_chain(chain: str) -> frozenset[str]:
-    """Return the addresses that a chain translates to (see `nft.Target.rules`)."""
+    """Return the backend addresses in a chain's DNAT rules (see `nft.Target.rules`)."""
     with Channel(NETLINK_NETFILTER) as channel:
         rules = channel.dump(dumps.list_chain_rules(names.TABLE, chain))
         maps, constants = dumps.read_operands(rules)

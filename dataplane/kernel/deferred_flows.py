@@ -1,8 +1,9 @@
-"""Tracked connections to delete later, when there is time (pure).
+"""A queue of conntrack flushes that run in the background after a plan is applied (pure).
 
-To forget, the kernel looks at all connections of the machine, once for each flow. So a change does
-not wait for it, where each sandbox may have been connected to what went away, or may have asked for
-what was not there yet. The latter come first: somebody is waiting for an answer.
+Each flush makes the kernel scan the host's whole conntrack table, and one change can require a
+flush in every sandbox. Applying a plan therefore does not wait for two kinds of flush: connections
+to removed endpoints, and UDP flows that began before their service had a backend. The latter have
+priority, because a client is waiting for a reply.
 """
 
 from __future__ import annotations
@@ -16,12 +17,16 @@ DEFERRED_MAX = 4096
 
 
 class DeferredFlows:
-    """Flows to be forgotten later, oldest first; of more than `DEFERRED_MAX` the oldest is not."""
+    """A FIFO queue of pending conntrack flushes.
+
+    If more than `DEFERRED_MAX` flows are pending, the oldest are discarded and counted in
+    `dropped`.
+    """
 
     def __init__(self) -> None:
         self._flows: dict[tuple[str, Flow], None] = {}
         self._unbalanced: dict[str | None, FlushUnbalanced] = {}
-        """At most one for each sandbox."""
+        """Pending flushes of UDP flows without a backend, merged into one per sandbox."""
         self.dropped = 0
 
     def __len__(self) -> int:
@@ -30,9 +35,10 @@ class DeferredFlows:
     def add(
         self, operations: Iterable[FlushRemovedBackends | FlushUnbalanced], state: NodeState
     ) -> None:
-        """Owe these, and nothing more that is wrong where a node holds `state`.
+        """Queue flush operations, and discard the queued ones that `state` makes obsolete.
 
-        An address may have been given to another endpoint meanwhile: its connections stay.
+        A flush is obsolete if its sandbox no longer exists, or if the backend's address has been
+        reassigned to another endpoint, whose connections must be kept.
         """
         for operation in operations:
             if isinstance(operation, FlushRemovedBackends):
@@ -60,7 +66,11 @@ class DeferredFlows:
         self._unbalanced[name] = FlushUnbalanced(name, vips, ports)
 
     def take(self) -> FlushRemovedBackends | FlushUnbalanced | None:
-        """Return what to forget next, of endpoints that are gone a single flow; None: nothing."""
+        """Remove and return the next flush, or None if the queue is empty.
+
+        Flushes of UDP flows without a backend come first. The others are returned one flow at a
+        time.
+        """
         if self._unbalanced:
             return self._unbalanced.pop(next(iter(self._unbalanced)))
         if not self._flows:

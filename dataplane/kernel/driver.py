@@ -1,12 +1,12 @@
-"""The kernel driver: makes this node's namespaces, devices and rules match a plan.
+"""The driver that configures this node's namespaces, devices and rules to match a plan.
 
-The node is the network namespace that the process runs in, or, for an ordinary user, another one.
-`apply` compares what the plan wants
-with what the last application left (after a start or a failure: with what the kernel says) and
-performs the difference in a worker thread, so that the event loop goes on.
+The node is the daemon's own network namespace or, in rootless mode, a separate one. `apply`
+compares the desired state with the last applied state, or with the state read from the kernel after
+a restart or a failure. It executes the resulting operations in a worker thread, so the event loop
+is not blocked.
 
-Invariants: nothing of the traffic depends on this process being there; only things that carry our
-names are removed; one application runs at a time.
+Invariants: traffic does not depend on the daemon running. Only objects with hivewire's names are
+removed. At most one plan is being applied at any time.
 """
 
 from __future__ import annotations
@@ -55,19 +55,25 @@ logger = logging.getLogger(__name__)
 _VXLAN_OVERHEAD_BYTES = 50
 _ERRORS_SHOWN_MAX = 3
 SETTLE_S = 0.2
-"""Between the first notice of a change by others and its repair: most come in bursts."""
+"""Delay between detecting an external change and repairing it. Such changes usually come in bursts.
+"""
 REPAIRS_PER_MINUTE_MAX = 20
 _ALL = KernelFeatures()
 _Deferred = FlushRemovedBackends | FlushUnbalanced
 
 
 class KernelDriver:
-    """Drives the kernel; see `dataplane.driver.Driver`. `run` has to run beside it.
+    """The kernel implementation of `dataplane.driver.Driver`.
 
-    run_directory: where namespaces are pinned (below `netns`); must survive the process, and so
-    must the mount namespace it is in. node: the namespace that is the node; None: the process's.
-    keepalive_s: see `seal.Surroundings`. kernel: what of the kernel may be used, if it has it.
-    on_new_key: called when `tunnel_key` is another than before.
+    The caller must keep `run` running concurrently with calls to `apply`.
+
+    Args:
+        run_directory: Directory under which network namespaces are pinned. It and its mount
+            namespace must outlive the daemon.
+        node: Path of the node's network namespace, or None to use this process's namespace.
+        keepalive_s: WireGuard keepalive interval, or 0 to disable keepalives.
+        kernel: The optional kernel features that the driver may use if they are available.
+        on_new_key: Called whenever `tunnel_key` changes.
     """
 
     def __init__(
@@ -87,25 +93,29 @@ class KernelDriver:
         self._underlay_config = encryption.UnderlayConfig(open_socket, keepalive_s)
         self._usable = kernel
         self._lock = asyncio.Lock()
-        # An application that was cancelled goes on in its thread: the next one waits for it.
+        # A cancelled `apply` keeps running in its thread. This lock makes the next one wait for it.
         self._running = threading.Lock()
         self._executor: Executor | None = None
         self._state: NodeState | None = None
-        """What the node holds; None: not known."""
+        """The node's current state, or None if it must be read from the kernel."""
         self._stats = DriverStats()
         self._deferred = DeferredFlows()
         self._unchecked: list[str] = []
         """Sandboxes in which the previous daemon may not have completed its deferred cleanup."""
         self._is_due = asyncio.Event()
         self._plan: NodePlan | None = None
-        """What was applied last, as a whole."""
+        """The latest plan, or None if it was not applied completely."""
         self._watch: DriftWatcher | None = None
-        """None: nobody hears what others change."""
+        """The watcher for external changes, or None while they are not being monitored."""
         self._tunnel_key: bytes | None = None
-        """None: not looked at yet."""
+        """The cached WireGuard public key, or None if it has not been read yet."""
 
     async def apply(self, plan: NodePlan) -> ApplyResult:
-        """See `Driver.apply`."""
+        """Configure the kernel to match `plan`, and return the parts that could not be applied.
+
+        Raises:
+            DriverError: If the node-wide configuration failed. It may be partially applied.
+        """
         async with self._lock:
             try:
                 return await self._apply_in_thread(plan)
@@ -113,19 +123,20 @@ class KernelDriver:
                 self._is_due.set()
 
     async def run(self) -> None:
-        """Do what is not to wait for a plan; for ever.
+        """Run the driver's background tasks until cancelled.
 
-        Connections that have become wrong are forgotten after changes, without hurry. What others
-        change of this node's network is repaired at once.
+        One task flushes stale conntrack entries at a limited rate. The other repairs changes that
+        other programs make to the node's network configuration.
         """
         async with asyncio.TaskGroup() as group:
             group.create_task(self._flush_deferred())
             group.create_task(self._watch_for_drift())
 
     async def _flush_deferred(self) -> None:
-        """Forget one flow after the other.
+        """Execute the deferred conntrack flushes one at a time, until cancelled.
 
-        Each takes as long as looking at all connections of the machine; it rests that long.
+        Each flush scans the host's whole conntrack table. To limit CPU use, it is followed by a
+        pause as long as the flush took.
         """
         while True:
             await self._is_due.wait()
@@ -136,12 +147,14 @@ class KernelDriver:
             await asyncio.sleep(took_s)
 
     async def _watch_for_drift(self) -> None:
-        """Repair what others change, as soon as the kernel tells of it."""
+        """Repair external changes to the network as soon as the kernel reports them."""
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         try:
             watch = self._on_node(lambda: DriftWatcher(self._directory))
         except OSError as error:
-            logger.warning("changes by others are only noticed within minutes: error=%s", error)
+            logger.warning(
+                "failed to watch for network changes; repairs may take minutes: error=%s", error
+            )
             return
         with contextlib.closing(watch):
             self._watch = watch
@@ -157,13 +170,13 @@ class KernelDriver:
             await watch.wait()
             await asyncio.sleep(SETTLE_S)
             if len(repairs) == REPAIRS_PER_MINUTE_MAX:
-                # Some program insists: it is not to be fought with all of a processor's time.
+                # Another program keeps undoing the repairs. Limit their rate to save CPU time.
                 await asyncio.sleep(repairs[0] + 60 - clock())
             if await self._repair(watch):
                 repairs.append(clock())
 
     async def _repair(self, watch: DriftWatcher) -> bool:
-        """Apply the last plan again if others have changed something; return whether they have."""
+        """Reapply the last plan if an external change was detected, and return whether one was."""
         async with self._lock:
             drift, plan = self._on_node(lambda: self._read_drift(watch)), self._plan
             if not drift or plan is None or plan.underlay is None:
@@ -171,17 +184,20 @@ class KernelDriver:
             try:
                 await self._apply_in_thread(plan, drift)
             except DriverError as error:
-                logger.warning("not repaired, will retry: error=%s", error)
+                logger.warning("failed to repair network configuration, retrying: error=%s", error)
         return True
 
     @property
     def has_reachable_ports(self) -> bool:
-        """See `Driver.has_reachable_ports`."""
+        """Whether clients can reach published ports directly, which is false in rootless mode."""
         return self._node is None
 
     @property
     def tunnel_key(self) -> bytes:
-        """See `Driver.tunnel_key`; that of an earlier daemon holds until a plan says otherwise."""
+        """This node's 32-byte WireGuard public key, or empty if it has no WireGuard device.
+
+        A key created by a previous daemon is reported until a plan removes the device.
+        """
         if self._tunnel_key is None:
             self._tunnel_key = self._read_tunnel_key()
         return self._tunnel_key
@@ -190,21 +206,28 @@ class KernelDriver:
         try:
             return encryption.public_key(self._directory)
         except OSError as error:
-            logger.warning("cannot read the key of the encrypted tunnels: error=%s", error)
+            logger.warning("failed to read the WireGuard public key: error=%s", error)
             return b""
 
     async def tunnels(self, now: float) -> TunnelStats | None:
-        """See `Driver.tunnels`."""
+        """Return the status of the WireGuard tunnels, or None if encryption is not in use.
+
+        Args:
+            now: Current Unix time in seconds.
+
+        Raises:
+            OSError: If the kernel or the WireGuard sidecar does not respond.
+        """
         return await asyncio.to_thread(encryption.read_tunnels, self._directory, now)
 
     async def probe_tunnels(self) -> None:
-        """See `Driver.probe_tunnels`."""
+        """Send a packet through each WireGuard tunnel, so that `tunnels` shows whether it works."""
         plan = self._plan
         if plan is not None and plan.encryption is not None:
             await asyncio.to_thread(encryption.probe_peers, self._directory, plan.encryption.peers)
 
     async def measure_paths(self) -> PathMtus | None:
-        """See `Driver.measure_paths`."""
+        """Probe the path MTU to each peer. Return None if there is no plan or the probe fails."""
         plan = self._plan
         if plan is None or plan.underlay is None:
             return None
@@ -212,27 +235,43 @@ class KernelDriver:
         try:
             longest = await asyncio.to_thread(pmtu.measure, plan.underlay, plan.peers, desired)
         except OSError as error:
-            logger.warning("cannot measure the ways to other nodes: error=%s", error)
+            logger.warning("path MTU probe failed: error=%s", error)
             return None
         return PathMtus(desired, longest)
 
     def sandbox_path(self, sandbox_id: str) -> Path:
-        """See `Driver.sandbox_path`."""
+        """Return the path of the sandbox's network namespace, for use with setns(2)."""
         return names.sandbox_path(self._directory, sandbox_id)
 
     def run_in_sandbox(self, sandbox_id: str, call: Callable[[], T]) -> T:
-        """See `Driver.run_in_sandbox`."""
+        """Run `call` in the sandbox's network namespace and return its result. This blocks.
+
+        Raises:
+            OSError: If the sandbox does not exist.
+        """
         return run_in_namespace(self.sandbox_path(sandbox_id), call)
 
     def open_ports(self, sandbox_id: str | None) -> AbstractSet[tuple[str, int]]:
-        """See `Driver.open_ports`; the resolver's own port does not count."""
+        """Return the listening (protocol, port) pairs of a sandbox or of the node.
+
+        The port of a sandbox's embedded DNS resolver is omitted.
+
+        Args:
+            sandbox_id: The sandbox to inspect, or None for the node's own namespace.
+
+        Raises:
+            OSError: If the sandbox does not exist or its sockets cannot be listed.
+        """
         if sandbox_id is None:
             return open_ports(None)
         found = open_ports(self.sandbox_path(sandbox_id))
         return {port for port in found if port[1] != names.RESOLVER_LISTENER[1]}
 
     async def close(self) -> None:
-        """See `Driver.close`. Waits for a cancelled application: the next driver would not."""
+        """Discard the cached state, leaving the node's networking in place.
+
+        This waits for a cancelled `apply` to finish, so that it cannot race with a new driver.
+        """
         async with self._lock:
             await asyncio.to_thread(self._drop_state)
 
@@ -241,12 +280,12 @@ class KernelDriver:
             self._state = None
 
     async def invalidate(self) -> None:
-        """See `Driver.invalidate`."""
+        """Make the next `apply` read the state from the kernel and repair any external changes."""
         async with self._lock:
             self._state = None
 
     def stats(self) -> DriverStats:
-        """See `Driver.stats`."""
+        """Return the driver's counters of applied plans, operations, failures and flushes."""
         forgotten = 0 if self._executor is None else self._executor.forgotten
         return replace(self._stats, forgotten=forgotten, dropped=self._deferred.dropped)
 
@@ -276,7 +315,7 @@ class KernelDriver:
             reachable = desired
             if found is None:
                 found, corrected, unreadable = self._observe(executor, desired)
-                # What cannot be looked at is left as it is: a task may be running in there.
+                # Leave unreadable sandboxes untouched, because tasks may still be running in them.
                 kept = {s: v for s, v in desired.sandboxes.items() if s not in unreadable}
                 reachable = replace(desired, sandboxes=kept)
             if not self._stats.applications:
@@ -288,7 +327,9 @@ class KernelDriver:
             failures.sandboxes.update(unreadable)
             if is_observed and plan == self._plan and (todo or corrected):
                 repaired = ", ".join(dict.fromkeys((*map(subject, todo), *corrected)))
-                logger.warning("others changed this node's network, repaired: %s", repaired)
+                logger.warning(
+                    "repaired external changes to the network configuration: objects=%s", repaired
+                )
             if any(isinstance(operation, SetEncryption | RemoveEncryption) for operation in todo):
                 self._tunnel_key = self._read_tunnel_key()
             self._plan = None if failures else plan
@@ -323,7 +364,7 @@ class KernelDriver:
         desired: NodeState,
         corrected: list[str],
     ) -> OperationFailures:
-        """Perform operations, with forwarding enabled only while the filter is installed.
+        """Execute operations, enabling IP forwarding only while the packet filter is installed.
 
         The names of the sysctls that had to be enabled are appended to `corrected`.
         """
@@ -343,14 +384,14 @@ class KernelDriver:
             raise DriverError(f"failed to configure IP forwarding: {error}") from error
 
     def _flush_one(self) -> float:
-        """Forget the flow that was deferred first; return the seconds that took."""
+        """Execute the next deferred conntrack flush, and return its duration in seconds."""
         with self._running:
             started = time.perf_counter()
             operation = self._deferred.take()
             if operation is None:
                 self._check_inherited_sandbox()
             elif failures := self._prepare().execute([operation]):
-                logger.warning("connections not forgotten: %s", failures)
+                logger.warning("failed to flush conntrack entries: error=%s", failures)
             return time.perf_counter() - started
 
     def _check_inherited_sandbox(self) -> None:
@@ -374,7 +415,9 @@ class KernelDriver:
         if self._executor is None:
             nft = find_nft()
             if nft is None:
-                raise DriverError("neither libnftables.so.1 nor the nft command is installed")
+                raise DriverError(
+                    "nftables is not installed: install the libnftables1 or nftables package"
+                )
             self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
             kernel = detect_features(nft, self._usable)
             self._executor = Executor(self._directory, nft, kernel, self._underlay_config)
@@ -386,10 +429,12 @@ class KernelDriver:
         try:
             return observe(self._directory, desired, executor.kernel)
         except OSError as error:
-            raise DriverError(f"cannot read the state of the network: {error}") from error
+            raise DriverError(
+                f"failed to read the node's network configuration: {error}"
+            ) from error
 
     def _read_drift(self, watch: DriftWatcher) -> Drift:
-        """Return what others have changed; the MTU of the underlay's device is part of it."""
+        """Return the pending external changes, including underlay MTU and forwarding changes."""
         drift = watch.read_drift()
         base = None if self._state is None else self._state.base
         if drift.has_foreign_links and base is not None:
@@ -401,7 +446,7 @@ class KernelDriver:
         return drift
 
     def _uplink_mtu(self, plan: NodePlan) -> int:
-        """Return what fits the underlay's device after encapsulation."""
+        """Return the MTU for uplinks and the ingress device, reusing the last value if valid."""
         if plan.underlay is None:
             return OVERLAY_MTU
         base = None if self._state is None else self._state.base
@@ -411,24 +456,24 @@ class KernelDriver:
 
 
 class _HostThread:
-    """A thread that stays in the process's own namespace, where the other nodes are."""
+    """A thread that stays in the host's network namespace to open underlay sockets there."""
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "outside")
-        self._thread.submit(int)  # started here and now, it begins in this namespace
+        self._thread.submit(int)  # start the thread now, so it inherits this namespace
 
     def open_udp_socket(self, port: int) -> socket.socket:
         return self._thread.submit(encryption.open_udp_socket, port).result()
 
 
 def _vxlan_mtu(address: Address) -> int:
-    """Return what fits the device with this address after encapsulation."""
+    """Return the VXLAN MTU for the interface that has `address`, capped at `OVERLAY_MTU`."""
     mtu = device_mtu(address)
     return OVERLAY_MTU if mtu is None else min(OVERLAY_MTU, mtu - _VXLAN_OVERHEAD_BYTES)
 
 
 def _apply_result(failures: OperationFailures, desired: NodeState) -> ApplyResult:
-    """Say whom the failures concern: those of a network all sandboxes that are in it."""
+    """Convert failures to an `ApplyResult`. A network's failure applies to all of its sandboxes."""
     if failures.encryption:
         for name, network in desired.networks.items():
             if network.segment is not None and is_wireguard_address(network.segment.tunnel):
@@ -437,7 +482,7 @@ def _apply_result(failures: OperationFailures, desired: NodeState) -> ApplyResul
     for name, sandbox in desired.sandboxes.items():
         for interface in sandbox.interfaces.values():
             if isinstance(interface, Port) and interface.network in failures.networks:
-                # Ahead of what then went wrong with the sandbox itself.
+                # The network's error is the root cause, so it replaces the sandbox's own error.
                 broken[name] = failures.networks[interface.network]
     used = {
         interface.network

@@ -1,12 +1,13 @@
-"""Performing the operations on this node's end of the encrypted tunnels: the sealed namespace.
+"""Manages the node's WireGuard device and the isolated network namespace that contains it.
 
-In it are a WireGuard device and nothing else, so what encrypted networks send has no other way out,
-nor has anything else a way in: no firewall rule, key or running program has to be right for that.
-The device's own UDP socket is in the node's namespace, where the device was made; those of the
-networks' VXLAN devices are in here (`networks`).
+The WireGuard device is the only link in that namespace, and the VXLAN devices of encrypted networks
+have their UDP sockets there (see `networks`). Their traffic therefore cannot enter or leave
+unencrypted, even if a firewall rule is missing, a key is wrong or the daemon is down. The WireGuard
+device's own UDP socket stays in the node's namespace, where the device was created.
 
-Where the kernel has no WireGuard, a process speaks it (`dataplane.wireguard`), and the device is a
-TUN. The private key is made here, or there, and kept nowhere: a node that boots has a new one.
+If the kernel lacks WireGuard, the WireGuard sidecar (`dataplane.wireguard`) implements the protocol
+on a TUN device. In both cases the private key is never written to disk, so a node has a new key
+after each reboot.
 
 Source: wg(8), linux/if_tun.h.
 """
@@ -55,12 +56,14 @@ SocketFactory = Callable[[int], socket.socket]
 
 @dataclass(frozen=True, slots=True)
 class UnderlayConfig:
-    """How this node's tunnels reach the others'."""
+    """Settings for how this node's WireGuard traffic reaches the other nodes."""
 
     open_udp_socket: SocketFactory | None = None
-    """`open_udp_socket`, from where other nodes are reached; None: the node's own namespace is there."""
+    """Opens WireGuard's UDP socket in the host's namespace, in rootless mode. None if other nodes
+    are reachable from the node's own namespace.
+    """
     keepalive_s: int = 0
-    """How often each tunnel says something: address translation lets answers in; 0: never."""
+    """Interval of the keepalive packets that keep NAT mappings open, or 0 to disable them."""
 
 
 DEFAULT_UNDERLAY = UnderlayConfig()
@@ -72,25 +75,26 @@ _TUNSETIFF = 0x400454CA
 _IFF_TUN, _IFF_NO_PI = 0x0001, 0x1000
 _REQUEST = struct.Struct("16sH22x")
 _QUEUE_LENGTH = 2000
-"""Packets that wait for the speaker at most: with the usual 500, TCP loses thousands a second."""
+"""Transmit queue length in packets. With the TUN default of 500, the sidecar causes heavy TCP loss.
+"""
 _DISCARD_PORT = 9
-"""Nobody listens there (RFC 863), and the other's firewall drops it."""
+"""The discard port (RFC 863). The peer's firewall drops packets sent to it."""
 _UNKNOWN_KIND = (errno.EOPNOTSUPP, errno.ENODEV)
-"""What kernels say that have no such device."""
+"""Error numbers with which a kernel reports that it does not support a device type."""
 
 
 def can_encrypt() -> bool:
-    """Return whether this machine can be made an end of encrypted tunnels."""
+    """Return whether this host supports encrypted networks, through kernel WireGuard or TUN."""
     return _check_in_new_namespace(lambda: _can_create_wireguard() or _can_create_tun())
 
 
 def has_wireguard() -> bool:
-    """Return whether the kernel encrypts; elsewhere the speaker does, if `can_encrypt`."""
+    """Return whether the kernel supports WireGuard devices."""
     return _check_in_new_namespace(_can_create_wireguard)
 
 
 def _check_in_new_namespace(check: Callable[[], bool]) -> bool:
-    """Return the result of a check in a namespace that ends with it."""
+    """Run `check` in a temporary network namespace. Return False if none can be created."""
     with tempfile.TemporaryDirectory(prefix="hivewire-seal-") as directory:
         path = Path(directory, "namespace")
         try:
@@ -121,10 +125,14 @@ def _can_create_tun() -> bool:
 
 
 def open_udp_socket(port: int) -> socket.socket:
-    """Return the socket that a speaker reaches the others by."""
+    """Return a UDP socket bound to `port` on all addresses, for use by the WireGuard sidecar.
+
+    Raises:
+        OSError: If the port cannot be bound.
+    """
     udp_socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     try:
-        udp_socket.bind(("0.0.0.0", port))  # noqa: S104  (as the kernel's: identity is the key)
+        udp_socket.bind(("0.0.0.0", port))  # noqa: S104 - peers are authenticated by key
     except OSError:
         udp_socket.close()
         raise
@@ -137,10 +145,17 @@ def set_encryption(
     nft: Nft,
     underlay_config: UnderlayConfig = DEFAULT_UNDERLAY,
 ) -> None:
-    """Perform `SetEncryption`.
+    """Create or update the WireGuard namespace with its device, peers and firewall rules.
+
+    Args:
+        directory: Directory in which network namespaces are pinned.
+        operation: The previous and the desired WireGuard configuration.
+        nft: Runner for nftables commands.
+        underlay_config: Socket and keepalive settings.
 
     Raises:
-        OSError: this machine has neither WireGuard nor TUN devices, or the port is taken.
+        OSError: If the host supports neither WireGuard nor TUN devices, or the UDP port is in use.
+        NftError: If the firewall rules are rejected.
     """
     path, after = wireguard_path(directory), operation.after
     ensure_namespace(path, SYSCTLS, lambda: nft.run(encryption_rules.full(after)))
@@ -155,7 +170,7 @@ def set_encryption(
 
 
 def remove_encryption(directory: Path) -> None:
-    """Perform `RemoveSeal`."""
+    """Stop the WireGuard sidecar, if any, and delete the WireGuard device and its namespace."""
     path = wireguard_path(directory)
     stop_sidecar(directory)
     if is_namespace(path):
@@ -164,13 +179,13 @@ def remove_encryption(directory: Path) -> None:
 
 
 def stop_sidecar(directory: Path) -> None:
-    """Stop the WireGuard process, if one runs. Its device and private key are lost."""
+    """Stop the WireGuard sidecar if it is running. Its TUN device and private key are lost."""
     if (sidecar := WireGuardClient.find(directory.parent)) is not None:
         sidecar.stop()
 
 
 def public_key(directory: Path) -> bytes:
-    """Return the public key of this node's end; empty: it has none."""
+    """Return this node's WireGuard public key, or empty bytes if it has no WireGuard device."""
     path = wireguard_path(directory)
     if not is_namespace(path):
         return b""
@@ -185,10 +200,14 @@ def public_key(directory: Path) -> bytes:
 
 
 def read_tunnels(directory: Path, now: float) -> TunnelStats | None:
-    """Return how the tunnels are; None: this node has none. `now`: Unix time.
+    """Return the status of the WireGuard tunnels, or None if this node has no WireGuard device.
+
+    Args:
+        directory: Directory in which network namespaces are pinned.
+        now: Current Unix time in seconds.
 
     Raises:
-        OSError: whoever encrypts does not answer.
+        OSError: If the kernel or the WireGuard sidecar does not respond.
     """
     path = wireguard_path(directory)
     if not is_namespace(path):
@@ -206,7 +225,7 @@ def read_tunnels(directory: Path, now: float) -> TunnelStats | None:
 
 
 def probe_peers(directory: Path, peers: Iterable[EncryptedPeer]) -> None:
-    """Send an empty datagram to each peer: without fresh keys, that begins a handshake."""
+    """Send an empty datagram to each peer, which starts a handshake if the session has expired."""
     path = wireguard_path(directory)
     if not is_namespace(path):
         return
@@ -223,7 +242,7 @@ def _tunnel(peer: PeerState, now: float) -> Tunnel:
 
 
 def _kind(path: Path) -> str:
-    """Return what the device is; empty: there is none."""
+    """Return the WireGuard device's link type (`wireguard` or `tun`), or "" if it is missing."""
 
     def read() -> str:
         with Channel() as channel:
@@ -234,8 +253,9 @@ def _kind(path: Path) -> str:
 
 
 def _create_device(directory: Path, state: EncryptionState, underlay_config: UnderlayConfig) -> str:
-    """Make the device, with a new key, and return its kind."""
-    if underlay_config.open_udp_socket is not None:  # the kernel's would have its socket in here
+    """Create the WireGuard device with a new private key, and return its link type."""
+    # A kernel device would bind its UDP socket in the node's namespace, not in the host's.
+    if underlay_config.open_udp_socket is not None:
         _start_sidecar(directory, state, underlay_config.open_udp_socket)
         return "tun"
     path = wireguard_path(directory)
@@ -262,7 +282,7 @@ def _generate_key() -> None:
 
 
 def _start_sidecar(directory: Path, state: EncryptionState, open_socket: SocketFactory) -> None:
-    stop_sidecar(directory)  # its device is gone
+    stop_sidecar(directory)  # a sidecar that is still running has lost its device
     tunnel = run_in_namespace(wireguard_path(directory), _open_tun)
     try:
         with open_socket(state.port) as udp_socket:
@@ -309,7 +329,7 @@ def _configure_kernel(path: Path, operation: SetEncryption, keepalive_s: int) ->
 def _configure_sidecar(directory: Path, state: EncryptionState, keepalive_s: int) -> None:
     sidecar = WireGuardClient.find(directory.parent)
     if sidecar is None:
-        raise OSError(errno.ECONNREFUSED, "the process that encrypts has ended")
+        raise OSError(errno.ECONNREFUSED, "the WireGuard sidecar is not running")
     try:
         sidecar.set_peers(
             [
@@ -325,7 +345,7 @@ def _configure_sidecar(directory: Path, state: EncryptionState, keepalive_s: int
 
 
 def _set_default_route(state: EncryptionState) -> None:
-    """Let the namespace's packets go to the device, and nowhere else."""
+    """Bring up the WireGuard device, assign its address and add a default route through it."""
     device = socket.if_nametoindex(WIREGUARD_DEVICE)
     with Channel() as channel:
         channel.request(
@@ -356,5 +376,5 @@ def _read_device() -> Sequence[Received]:
 def _family(channel: Channel) -> int:
     family = wireguard.read_family(channel.dump(wireguard.list_families()))
     if family is None:
-        raise NetlinkError(errno.ENODEV, "the kernel has no WireGuard")
+        raise NetlinkError(errno.ENODEV, "the kernel does not support WireGuard")
     return family

@@ -1,4 +1,4 @@
-"""Performs operations, each with the module for its kind of object."""
+"""Executes the operations from `dataplane.diff` by dispatching each to the responsible module."""
 
 from __future__ import annotations
 
@@ -28,53 +28,57 @@ _OnNetwork = (
 _OnSandbox = diff.CreateSandbox | diff.Attach | diff.Detach | diff.RemoveSandboxes
 _GONE = (errno.ENOENT,)
 _UNSUPPORTED = (errno.EINVAL, errno.EOPNOTSUPP)
-"""What kernels say that list connections by a filter, but delete none by it."""
+"""Error numbers from kernels that can list conntrack entries by filter but not delete by filter."""
 _TRACKED = Path("/proc/sys/net/netfilter/nf_conntrack_count")
-"""Connections of the namespace of whoever reads it."""
+"""File with the number of conntrack entries in the reading thread's network namespace."""
 SUBJECTS: dict[type[diff.Operation], str] = {
     diff.CreateBase: "gateway and ingress devices",
     diff.RemoveBase: "gateway and ingress devices",
     diff.AddPeers: "routes to other nodes",
     diff.DropPeers: "routes to other nodes",
-    diff.SetEncryption: "encrypted tunnels",
-    diff.RemoveEncryption: "encrypted tunnels",
+    diff.SetEncryption: "WireGuard device",
+    diff.RemoveEncryption: "WireGuard device",
     diff.CreateNetwork: "bridge",
-    diff.SetSegment: "tunnel",
+    diff.SetSegment: "VXLAN device",
     diff.RemoveNetwork: "bridge",
-    diff.AddRemotes: "entries for other nodes",
-    diff.DropRemotes: "entries for other nodes",
+    diff.AddRemotes: "remote endpoint entries",
+    diff.DropRemotes: "remote endpoint entries",
     diff.CreateSandbox: "namespace",
     diff.Attach: "interface",
     diff.Detach: "interface",
-    diff.RemoveSandboxes: "old sandboxes",
-    diff.SetServices: "firewall rules",
-    diff.SetRules: "the node's firewall rules",
-    diff.FlushFlows: "tracked connections",
-    diff.FlushRemovedBackends: "tracked connections",
-    diff.FlushUnbalanced: "tracked connections",
+    diff.RemoveSandboxes: "obsolete sandboxes",
+    diff.SetServices: "load-balancing rules",
+    diff.SetRules: "node firewall rules",
+    diff.FlushFlows: "conntrack entries",
+    diff.FlushRemovedBackends: "conntrack entries",
+    diff.FlushUnbalanced: "conntrack entries",
 }
 _EXPECTED_ERRORS = (OSError, NftError, ValueError)
-"""What the kernel and the libraries say when they can't; anything else is a bug."""
+"""Exceptions with which the kernel or nftables rejects an operation. Any other indicates a bug."""
 
 
 @dataclass(slots=True)
 class OperationFailures:
-    """What went wrong, by whom it concerns; the first error of each place."""
+    """Error messages of failed operations, grouped by the affected object.
+
+    Only the first error of each network and of each sandbox is kept.
+    """
 
     node: list[str] = field(default_factory=list[str])
     networks: dict[str, str] = field(default_factory=dict[str, str])
     sandboxes: dict[str, str] = field(default_factory=dict[str, str])
     leftovers: list[str] = field(default_factory=list[str])
     encryption: str = ""
-    """Why encrypted networks have no way to other nodes; empty: they have one."""
+    """The error from configuring WireGuard, which affects all encrypted networks. Empty on success.
+    """
 
     def __len__(self) -> int:
         concerned = len(self.networks) + len(self.sandboxes) + len(self.leftovers)
         return len(self.node) + concerned + bool(self.encryption)
 
     def add(self, operation: diff.Operation, error: Exception) -> None:
-        """Take note of an operation that failed."""
-        text = f"{subject(operation)}: {error}"
+        """Record the error of a failed operation under the object that it affects."""
+        text = f"failed to update {subject(operation)}: {error}"
         match operation:
             case diff.RemoveSandboxes() | diff.RemoveEncryption():
                 self.leftovers.append(text)
@@ -107,14 +111,18 @@ class OperationFailures:
         )
 
     def concerns(self, operation: diff.Operation) -> bool:
-        """Return whether an operation is about a sandbox that is in trouble already."""
+        """Return whether the operation targets a sandbox for which an earlier operation failed."""
         return getattr(operation, "sandbox", None) in self.sandboxes
 
 
 class Executor:
-    """Performs operations on this node.
+    """Executes data-plane operations against this node's kernel.
 
-    directory: where namespaces are pinned. kernel: what it is able to do.
+    Args:
+        directory: Directory in which network namespaces are pinned.
+        nft: Runner for nftables commands.
+        kernel: The optional kernel features that are available.
+        underlay_config: WireGuard socket and keepalive settings.
     """
 
     def __init__(
@@ -130,17 +138,17 @@ class Executor:
         self._rules = RuleWriter(directory, nft, kernel)
         self.kernel = kernel
         self.forgotten = 0
-        """Flows that the kernel was asked to forget, of whatever kind."""
+        """Number of conntrack flush requests of any kind that were sent to the kernel."""
 
     def execute(self, operations: Iterable[diff.Operation]) -> OperationFailures:
-        """Perform all operations and return what went wrong.
+        """Execute the operations in order and return their failures.
 
-        One that fails doesn't keep the others from being tried, but for those on the same sandbox:
-        a single VNI that is taken must not stop all services of the node.
+        A failure skips only the later operations on the same sandbox. For example, a single VNI
+        conflict must not stop all services on the node.
         """
         failures = OperationFailures()
         for is_services, group in groupby(operations, _is_services):
-            # Lazily: an operation is looked at when those before it have been performed.
+            # A generator, so that each check sees the failures of the preceding operations.
             todo = (operation for operation in group if not failures.concerns(operation))
             if is_services:
                 self._set_services(todo, failures)
@@ -153,12 +161,13 @@ class Executor:
         return failures
 
     def invalidate_tables(self, namespaces: Iterable[Path | None]) -> None:
-        """Let firewall tables no longer say what they hold: others have changed them.
+        """Mark nftables tables as externally modified, so that the next `apply` rewrites them.
 
-        places: their namespaces, None for the node's own.
+        Args:
+            namespaces: Paths of the namespaces that contain the tables. None is the node's own.
         """
         for path in namespaces:
-            # One that is gone, or has no table any more, needs nothing.
+            # Nothing needs to be done if the namespace or its table no longer exists.
             with contextlib.suppress(OSError, NftError):
                 run_in_namespace(path, self._rules.clear_generation)
 
@@ -203,7 +212,7 @@ class Executor:
             case diff.FlushUnbalanced():
                 self._flush_unbalanced(operation)
             case diff.SetServices():
-                raise AssertionError("services are set several at a time")
+                raise AssertionError("SetServices operations must be executed in batches")
             case _:
                 self._on_sandbox(operation)
 
@@ -254,7 +263,8 @@ class Executor:
     def _flush(self, operation: diff.FlushFlows) -> None:
         def flush() -> None:
             with Channel(NETLINK_NETFILTER) as channel:
-                # To forget, the kernel looks at every connection of the machine, for each flow.
+                # Each flush scans the host's whole conntrack table, so skip those that cannot
+                # match.
                 flows = [f for f in operation.flows if f.protocol is not Protocol.UDP]
                 datagrams = [f for f in operation.flows if f.protocol is Protocol.UDP]
                 if datagrams and not _is_without_datagrams(channel):
@@ -292,7 +302,7 @@ def _flush_flow(channel: Channel, flow: diff.Flow) -> None:
 
 
 def _is_without_datagrams(channel: Channel) -> bool:
-    """Tell whether the rules of the channel's namespace say that they never balanced any."""
+    """Return whether the rules in the channel's namespace have never load-balanced a UDP flow."""
     dump = channel.dump(dumps.list_elements(names.TABLE, nft.DATAGRAMS))
     return dumps.is_known_empty(dump)
 
@@ -302,7 +312,7 @@ def _is_services(operation: diff.Operation) -> bool:
 
 
 def subject(operation: diff.Operation) -> str:
-    """Return what an operation makes or changes, and where, for a message."""
+    """Describe an operation's target for use in messages, such as `bridge (network ID)`."""
     name = SUBJECTS[type(operation)]
     for kind in ("network", "sandbox"):
         identifier = getattr(operation, kind, None)

@@ -1,7 +1,7 @@
-"""Detects optional features of this kernel by trying each rule form.
+"""Detects optional kernel features by submitting test rules to nftables as a dry run.
 
-A kernel may refuse a rule in a user namespace that it takes from root, so all of this is asked
-where the driver works.
+A kernel may accept a rule from root but reject it in a user namespace, so detection must run in the
+same context as the driver.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ _ALL = KernelFeatures()
 _SYSCTLS = Path("/proc/sys/net/netfilter")
 _TCP_TIMEOUT = "nf_conntrack_tcp_timeout_"
 _NFT_NAMES = {"max_retrans": "retrans", "unacknowledged": "unack"}
-"""Those that nft has other names for than sysctl."""
+"""The nftables names of the TCP states whose sysctl names differ."""
 
 
 def detect_features(nft: Nft, usable: KernelFeatures = _ALL) -> KernelFeatures:
-    """Return what this kernel has of what it may lack; usable: what of that may be used."""
+    """Return the optional features that this kernel supports and that `usable` permits."""
     has_timeouts = usable.has_timeouts and _is_supported(nft, ingress_rules.timeouts_probe())
-    timeouts_s = _timeouts()  # there, now that the probe has had the module loaded
+    timeouts_s = _timeouts()  # the probe above has loaded the conntrack module
     has_timeouts = has_timeouts and _is_supported(nft, ingress_rules.timeouts_probe(timeouts_s))
     return KernelFeatures(
         has_egress_hook=usable.has_egress_hook
@@ -33,7 +33,7 @@ def detect_features(nft: Nft, usable: KernelFeatures = _ALL) -> KernelFeatures:
 
 
 def _timeouts() -> tuple[tuple[str, int], ...]:
-    """Return the TCP time-outs of this node's connections, by nft's names of the states."""
+    """Return the node's conntrack TCP timeouts as sorted (nftables state name, seconds) pairs."""
     found: dict[str, int] = {}
     for path in _SYSCTLS.glob(f"{_TCP_TIMEOUT}*"):
         state = path.name.removeprefix(_TCP_TIMEOUT)

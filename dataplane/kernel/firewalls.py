@@ -1,9 +1,10 @@
-"""Finds other firewalls that drop forwarded packets, and names the command that mends it.
+"""Detects host firewalls that drop forwarded packets, and suggests a command to allow them.
 
-A packet must be accepted by every base chain of a hook, so ours cannot overrule the others, and
-their tables are not ours to change: the operator is told the command. A rule of theirs that names
-our tunnel says that this was done. From outside, the commands accept only published ports (DNAT)
-and replies, so that the other firewall remains a second barrier behind `filter_rules`.
+A packet must be accepted by every base chain of a netfilter hook, so hivewire's rules cannot
+override another firewall. hivewire does not modify other programs' tables; it reports a command for
+the operator to run. A table with a rule that mentions the ingress VXLAN device counts as fixed.
+From outside, the suggested rules accept only published ports (DNAT) and replies, so the other
+firewall remains a second barrier behind `filter_rules`.
 
 Source: iptables(8) with its variants -nft and -legacy, ufw(8), firewall-cmd(1).
 """
@@ -35,25 +36,28 @@ _NFT_MATCHES = (
     f"oifgroup {INSIDE_GROUP} ct status dnat",
 )
 TAILSCALE_CHAIN = "ts-input"
-"""Rules for our tunnel in this chain concern input only; see `tailscale`."""
+"""Tailscale's input chain. Its rules do not affect forwarding; see the `tailscale` module."""
 _FIREWALLD_TABLE = "firewalld"
 _CHAINS = {"DOCKER-USER": "Docker", "ufw-user-forward": "ufw"}
-"""Whose a table is that has such a chain. Docker's first: its chain comes before the others."""
+"""The program that owns a table, by a chain that identifies it. Docker is listed first because its
+chain is evaluated first.
+"""
 _LEGACY = "iptables-legacy"
 _LEGACY_TABLES = Path("/proc/thread-self/net/ip_tables_names")
 _LEGACY_TIMEOUT_S = 5.0
 
 
 def find_conflicts() -> list[str]:
-    """Return who drops what this node forwards, with the command that mends it, a sentence each.
+    """Return one message for each firewall that drops the packets that this node forwards.
 
-    Asked in the calling thread's network namespace; nobody, where the kernel does not tell.
+    Each message includes a command that fixes the problem. The rules are read in the calling
+    thread's network namespace. If they cannot be read, the list is empty.
     """
     try:
         with Channel(NETLINK_NETFILTER) as channel:
             chains = dumps.read_all_chains(channel.dump(dumps.list_chains()))
             blocking = [chain for chain in chains if _is_blocking(chain)]
-            # A machine may have many thousand rules: they are read only where it matters.
+            # A host may have thousands of rules, so read them only if a chain could block traffic.
             rules = channel.dump(dumps.list_rules()) if blocking else []
     except OSError:
         return []
@@ -67,7 +71,11 @@ def find_conflicts() -> list[str]:
 
 
 def legacy_conflicts(rules: str) -> list[str]:
-    """Return the same of the tables that `iptables-legacy -S` prints as `rules`."""
+    """Return a message with a fix if the legacy iptables rules drop forwarded packets.
+
+    Args:
+        rules: Output of `iptables-legacy -S`.
+    """
     others = (line for line in rules.splitlines() if TAILSCALE_CHAIN not in line)
     if "-P FORWARD DROP" not in rules or any(INGRESS_DEVICE in line for line in others):
         return []
@@ -76,7 +84,7 @@ def legacy_conflicts(rules: str) -> list[str]:
 
 
 def _is_blocking(chain: Chain) -> bool:
-    # firewalld's policy is to accept, and its last rule rejects.
+    # firewalld's chain has an accept policy, but its last rule rejects.
     is_dropping = chain.is_drop or chain.table == _FIREWALLD_TABLE
     return chain.is_forward and is_dropping and chain.table != TABLE
 
@@ -104,7 +112,7 @@ def _describe_iptables(command: str, chains: Collection[str]) -> str:
     else:
         do = f"{command} -I {chain} $m -j ACCEPT"
     reload = "; ufw reload" if owner == "ufw" else ""
-    # Through `sh`, because zsh would not split $m into words.
+    # Use `sh` explicitly, because zsh would not split $m into words.
     matches = " ".join(f'"{match}"' for match in _IPTABLES_MATCHES)
     remedy = f"sh -c 'for m in {matches}; do {do}; done{reload}'"
     return _finding(owner or f"the FORWARD policy of {command}", remedy)
@@ -112,13 +120,16 @@ def _describe_iptables(command: str, chains: Collection[str]) -> str:
 
 def _finding(owner: str, remedy: str) -> str:
     return (
-        f"{owner} drops what this node forwards: published ports and the tasks' way out may not "
-        f"work. As root: {remedy}"
+        f"{owner} drops forwarded packets, so published ports and outbound connections from "
+        f"tasks may fail. As root: {remedy}"
     )
 
 
 def legacy_rules() -> str:
-    """Return what `iptables-legacy` has, without making it load its tables."""
+    """Return the output of `iptables-legacy -S`, or "" if the legacy filter table is not in use.
+
+    The command is skipped in that case, because running it would load the table.
+    """
     try:
         if "filter" not in _LEGACY_TABLES.read_text().split() or shutil.which(_LEGACY) is None:
             return ""

@@ -24,9 +24,9 @@ from dataplane.state import HostForwarding
 _INTERFACES = Path("/proc/sys/net/ipv4/conf")
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _ALL = "all"
-"""Alias of `net.ipv4.ip_forward`."""
+"""Name of the pseudo-interface whose forwarding setting is an alias of `net.ipv4.ip_forward`."""
 _DEFAULT = "default"
-"""The setting that new interfaces inherit."""
+"""Name of the pseudo-interface whose settings new interfaces inherit."""
 
 
 def host_settings(run_directory: Path) -> HostForwarding:

@@ -1,7 +1,7 @@
-"""Lists the ports that processes listen on in a network namespace.
+"""Lists the listening ports in a network namespace.
 
-The kernel's socket diagnostics list the sockets of one state only. (/proc/net/tcp costs the kernel
-a walk through all connections of the machine, in whatever namespace it is read.)
+This uses sock_diag, which can filter sockets by state. Reading /proc/net/tcp would make the kernel
+walk all connections on the host, regardless of the namespace.
 
 Source: sock_diag(7), linux/inet_diag.h.
 """
@@ -21,32 +21,40 @@ from dataplane.kernel.netns import run_in_namespace
 
 _SOCK_DIAG_BY_FAMILY = 20
 _REQUEST = struct.Struct("=BBBxI48x")
-"""Family, protocol, extensions, states; the address is of no interest."""
+"""Layout of `inet_diag_req_v2`: family, protocol, extensions and states. The socket ID is unused.
+"""
 _RESPONSE = struct.Struct("=BBBB2s62xI")
-"""Family, state, timer, retransmissions, port (network byte order); the socket's inode."""
+"""Layout of `inet_diag_msg`: family, state, timer, retransmissions, port (big-endian) and inode."""
 _TCP_CLOSE, _TCP_LISTEN = 7, 10
 _KINDS = (("tcp", IPPROTO_TCP, _TCP_LISTEN), ("udp", IPPROTO_UDP, _TCP_CLOSE))
-"""(protocol, number, state); a datagram socket that is not connected counts as closed."""
+"""The (protocol name, protocol number, socket state) triples to query. The kernel reports
+unconnected UDP sockets as closed.
+"""
 
 
 def open_ports(namespace: Path | None) -> set[tuple[str, int]]:
-    """Return (protocol, port) of every listening TCP and unconnected UDP socket.
+    """Return the (protocol, port) pairs of all listening TCP and unconnected UDP sockets.
 
-    namespace: None is the node's own.
+    Args:
+        namespace: Path of the network namespace, or None for the caller's own.
 
     Raises:
-        OSError: the namespace is gone, or the kernel cannot tell (modules tcp_diag, udp_diag).
+        OSError: If the namespace does not exist, or the kernel lacks tcp_diag or udp_diag.
     """
     return set(run_in_namespace(namespace, _own_open_ports))
 
 
 def listening_programs() -> dict[tuple[str, int], str]:
-    """Return who listens on the node's own ports (protocol, number), but for this process.
+    """Return the name of the program that listens on each of the node's ports.
 
-    Empty: this process may not know, or it is the kernel (a tunnel). Looks at all processes.
+    This scans all processes in /proc. The current process's ports are omitted.
+
+    Returns:
+        Program names by (protocol, port). A name is empty if the socket belongs to the kernel (as
+        for a tunnel) or to a process that the caller may not inspect.
 
     Raises:
-        OSError: the kernel cannot tell (modules tcp_diag, udp_diag).
+        OSError: If the kernel lacks the tcp_diag or udp_diag module.
     """
     ports = run_in_namespace(None, _own_open_ports)
     programs = _programs(set(ports.values()))
@@ -59,11 +67,11 @@ def listening_programs() -> dict[tuple[str, int], str]:
 
 
 def _programs(inodes: set[int]) -> dict[int, tuple[str, str]]:
-    """Return the process and the name of the program that has each socket."""
+    """Return the PID and the command name of the process that owns each socket, by socket inode."""
     links = {f"socket:[{inode}]": inode for inode in inodes}
     found: dict[int, tuple[str, str]] = {}
     for process in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):  # it has ended, or is another user's
+        with contextlib.suppress(OSError):  # the process exited or belongs to another user
             for descriptor in (process / "fd").iterdir():
                 inode = links.get(str(descriptor.readlink()))
                 if inode is not None:
@@ -72,7 +80,7 @@ def _programs(inodes: set[int]) -> dict[int, tuple[str, str]]:
 
 
 def _own_open_ports() -> dict[tuple[str, int], int]:
-    """Return the ports with the inodes of their sockets."""
+    """Return the socket inode for each listening (protocol, port) in the current namespace."""
     found: dict[tuple[str, int], int] = {}
     with Channel(NETLINK_SOCK_DIAG) as channel:
         for protocol, number, state in _KINDS:
@@ -84,11 +92,15 @@ def _own_open_ports() -> dict[tuple[str, int], int]:
 
 
 def read_ports(dump: Iterable[Received]) -> dict[int, int]:
-    """Return the local ports of the sockets in a dump, with a socket's inode."""
+    """Parse a sock_diag dump into a mapping from local port to socket inode.
+
+    Raises:
+        MalformedNetlinkError: If a message is truncated.
+    """
     ports: dict[int, int] = {}
     for received in dump:
         if len(received.body) < _RESPONSE.size:
-            raise MalformedNetlinkError("socket shorter than its header")
+            raise MalformedNetlinkError("truncated sock_diag message")
         *_, port, inode = _RESPONSE.unpack_from(received.body)
         ports[int.from_bytes(port, "big")] = inode
     return ports

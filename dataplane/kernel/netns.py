@@ -1,11 +1,11 @@
-"""Network namespaces: making, pinning, entering and forgetting them.
+"""Creates, pins, enters and deletes network namespaces.
 
-A namespace is named by the path of a bind mount of its nsfs file, so that it outlives the process
-that made it. Work inside one is done by a short-lived thread that calls `setns(2)`: a namespace
-is a property of a thread, forking would cost 20 ms, and sockets keep the namespace that they were
-opened in and may be used from any thread afterwards.
+A namespace is pinned by bind-mounting its nsfs file, so that it outlives the process that created
+it, and is identified by the path of that mount. Code runs inside a namespace on a short-lived
+thread that calls `setns(2)`, which is much cheaper than forking. A socket stays in the namespace in
+which it was opened, and can then be used from any thread.
 
-Invariant: no thread that survives a call of this module has changed its namespace.
+Invariant: no thread that outlives a call into this module has changed its namespace.
 
 Source: namespaces(7), setns(2), network_namespaces(7).
 """
@@ -29,16 +29,16 @@ _OWN = "/proc/thread-self/ns/net"
 
 
 def create_namespace(path: Path) -> None:
-    """Make a new network namespace and pin it at `path`, a file that must not exist yet.
+    """Create a network namespace and pin it at `path`, which must not exist yet.
 
     Raises:
-        OSError: it could not be made or pinned; nothing is left behind.
+        OSError: If the namespace cannot be created or pinned. Nothing is left behind.
     """
     path.touch(mode=0o600, exist_ok=False)
 
     def create() -> None:
         _check(_libc().unshare(CLONE_NEWNET), "unshare", path)
-        # The file of the new namespace stays referenced by the mount after this thread ends.
+        # The bind mount keeps the namespace alive after this thread exits.
         _mount_bind(_OWN, path)
 
     try:
@@ -51,12 +51,17 @@ def create_namespace(path: Path) -> None:
 def ensure_namespace(
     path: Path, sysctls: Iterable[tuple[str, str]], initialize: Callable[[], object]
 ) -> None:
-    """Make the namespace at `path` unless it is there, and set `sysctls` and call `initialize` in it.
+    """Create a network namespace if it does not exist, and configure it.
 
-    May run again over what an interrupted run left.
+    It is safe to call this again after an interrupted call.
+
+    Args:
+        path: Path at which the namespace is pinned.
+        sysctls: The (name, value) pairs to set inside the namespace.
+        initialize: Called inside the namespace after the sysctls are set. Must be idempotent.
 
     Raises:
-        OSError: it could not be made or entered, or `initialize` has failed.
+        OSError: If the namespace cannot be created, entered or configured.
     """
     if not is_namespace(path):
         delete_namespace(path)
@@ -71,15 +76,18 @@ def ensure_namespace(
 
 
 def delete_namespace(path: Path) -> None:
-    """Unpin the namespace at `path`, if it is pinned; it ends with its last process and socket."""
+    """Unpin the namespace at `path`, if there is one.
+
+    The kernel destroys the namespace once no process or socket uses it.
+    """
     libc = _libc()
-    # EINVAL says that it is a plain file: its creator was killed between touch and mount.
+    # Ignore errors. The path is a plain file (EINVAL) if its creator was killed before mounting.
     libc.umount2(os.fsencode(path), _MNT_DETACH)
     path.unlink(missing_ok=True)
 
 
 def is_namespace(path: Path) -> bool:
-    """Return whether a namespace is pinned at `path` (and not just an empty file left there)."""
+    """Return whether a namespace is pinned at `path`, as opposed to a leftover empty file."""
     try:
         return path.stat().st_dev == Path(_OWN).stat().st_dev
     except FileNotFoundError:
@@ -87,13 +95,13 @@ def is_namespace(path: Path) -> bool:
 
 
 def run_in_namespace(path: Path | None, function: Callable[[], T]) -> T:
-    """Return `function()`, run in the network namespace pinned at `path`.
+    """Run `function` in the network namespace pinned at `path`, and return its result.
 
-    The caller waits. What the function opens (sockets, netlink) stays in that namespace; what it
-    raises is raised here. None runs it where the process is, without a thread.
+    This blocks, and exceptions propagate to the caller. Sockets that the function opens stay in
+    that namespace. If `path` is None, the function runs directly in the calling thread.
 
     Raises:
-        OSError: the namespace cannot be entered.
+        OSError: If the namespace cannot be entered.
     """
     if path is None:
         return function()
@@ -108,9 +116,18 @@ def run_in_namespace(path: Path | None, function: Callable[[], T]) -> T:
 def run_in_each(
     paths: Iterable[Path], function: Callable[[Path], None], threads_max: int
 ) -> dict[Path, Exception]:
-    """Run `function(path)` in each namespace, several at a time; return the errors by path.
+    """Run a function in several network namespaces concurrently, and wait for all calls.
 
-    For work that mostly waits in the kernel: a firewall change waits for a grace period.
+    This suits work that mostly waits in the kernel, such as an nftables commit, which waits for an
+    RCU grace period.
+
+    Args:
+        paths: Paths of the namespaces.
+        function: Called inside each namespace with that namespace's path.
+        threads_max: Maximum number of concurrent threads.
+
+    Returns:
+        The exception of each failed call, by path.
     """
     errors: dict[Path, Exception] = {}
 
@@ -118,7 +135,7 @@ def run_in_each(
         try:
             _enter(path)
             function(path)
-        except Exception as error:  # noqa: BLE001  (handed to the caller, who waits for it)
+        except Exception as error:  # noqa: BLE001 - returned to the caller
             errors[path] = error
 
     todo = list(paths)
@@ -135,19 +152,28 @@ def run_in_each(
 
 
 def open_socket_in(path: Path | None, family: int, kind: int, protocol: int = 0) -> socket.socket:
-    """Return a new socket that belongs to the network namespace pinned at `path`."""
+    """Open a socket in the network namespace pinned at `path`, or in the current one if None.
+
+    `family`, `kind` and `protocol` are passed to `socket.socket`.
+    """
     return run_in_namespace(path, lambda: socket.socket(family, kind, protocol))
 
 
 def open_namespace(path: Path) -> int:
-    """Return a file descriptor of the namespace at `path`; the caller closes it."""
+    """Open the namespace at `path` and return its file descriptor, which the caller must close."""
     return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
 
 
 def write_sysctl(name: str, value: str) -> bool:
-    """Set a `net.` sysctl of the calling thread's namespace; False when it does not exist.
+    """Set a network sysctl in the calling thread's namespace.
 
-    name: with slashes (`net/ipv4/ip_forward`), as interface names may contain dots.
+    Args:
+        name: Path below /proc/sys, such as `net/ipv4/ip_forward`. It uses slashes because interface
+            names may contain dots.
+        value: The value to set.
+
+    Returns:
+        False if the sysctl does not exist, otherwise True.
     """
     path = Path("/proc/sys") / name
     try:
@@ -159,7 +185,7 @@ def write_sysctl(name: str, value: str) -> bool:
 
 
 def correct_sysctls(settings: Iterable[tuple[str, str]]) -> list[str]:
-    """Set `net.` sysctls of the calling thread's namespace; return those that were not so."""
+    """Set network sysctls in the calling thread's namespace, and return the names that changed."""
     wrong: list[str] = []
     for name, value in settings:
         path = Path("/proc/sys") / name
@@ -183,9 +209,13 @@ def _mount_bind(source: str, target: Path) -> None:
 
 
 def run_in_thread(function: Callable[[], T]) -> T:
-    """Return `function()`, run in a thread that ends with it: it may change what is the thread's.
+    """Run `function` in a new thread, wait for it, and return its result.
 
-    The thread begins in the caller's namespace; what the function raises is raised here.
+    The thread starts in the caller's network namespace and exits afterward, so the function may
+    change per-thread state such as the namespace.
+
+    Raises:
+        BaseException: Any exception that `function` raises.
     """
     results: list[T] = []
     errors: list[BaseException] = []
@@ -193,7 +223,7 @@ def run_in_thread(function: Callable[[], T]) -> T:
     def body() -> None:
         try:
             results.append(function())
-        except BaseException as error:  # noqa: BLE001  (handed to the caller, who waits for it)
+        except BaseException as error:  # noqa: BLE001 - re-raised in the calling thread
             errors.append(error)
 
     thread = threading.Thread(target=body, name="netns", daemon=True)

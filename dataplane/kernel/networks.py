@@ -1,9 +1,12 @@
-"""Performing the operations on networks: a namespace with a bridge and a tunnel device each.
+"""Manages overlay networks, each of which is a namespace with a bridge and a VXLAN device.
 
-The tunnel device is made by a request in the node's namespace, which its UDP socket then stays
-in, but directly inside the network's: under a name of ours, since kernels before 6.15 refuse a name
-that a device of the node has, and is renamed there. Every function may run again over what an
-interrupted run left.
+The request that creates a VXLAN device is sent from the node's namespace (or the WireGuard
+namespace, if the network is encrypted), where its UDP socket stays. The device itself is created
+directly in the network's namespace. It starts with a temporary name, because kernels before 6.15
+reject a name that is in use in the requesting namespace.
+
+Every function is safe to call again after an interrupted call. `directory` is the directory in
+which namespaces are pinned.
 """
 
 from __future__ import annotations
@@ -37,10 +40,10 @@ from dataplane.state import Segment
 
 _VNI_RETRY_S = 0.02
 _VNI_RETRIES = 100
-"""A namespace that lost its last pin gives its VNIs back when the kernel gets round to it."""
+"""Attempts to claim a VNI. The kernel frees the VNIs of a deleted namespace asynchronously."""
 SYSCTLS = (
     ("net/ipv6/conf/default/disable_ipv6", "1"),
-    # Only there with br_netfilter loaded, and then on in every new namespace.
+    # These exist only if br_netfilter is loaded, and then default to 1 in every new namespace.
     ("net/bridge/bridge-nf-call-iptables", "0"),
     ("net/bridge/bridge-nf-call-ip6tables", "0"),
     ("net/bridge/bridge-nf-call-arptables", "0"),
@@ -48,7 +51,7 @@ SYSCTLS = (
 
 
 def create_network(directory: Path, network: str) -> None:
-    """Perform `MakeNetwork`."""
+    """Create an overlay network's namespace and bridge, if they do not exist."""
 
     def create_bridge() -> None:
         with Channel() as channel:
@@ -58,10 +61,10 @@ def create_network(directory: Path, network: str) -> None:
 
 
 def set_segment(directory: Path, operation: SetSegment) -> None:
-    """Perform `SetSegment`.
+    """Create or replace an overlay network's VXLAN device and attach it to the network's bridge.
 
     Raises:
-        NetlinkError: EEXIST says that another device on this node has the VNI and port.
+        NetlinkError: With EEXIST if another device on this node uses the same VNI and UDP port.
     """
     path = network_path(directory, operation.network)
     temporary = f"{TEMPORARY_TUNNEL_PREFIX}{operation.segment.vni}"
@@ -94,7 +97,7 @@ def _create_tunnel(path: Path, name: str, segment: Segment) -> None:
             proxy=True,
             namespace=namespace,
         )
-        # An encrypted network has its UDP socket where the only way out is WireGuard.
+        # An encrypted network's UDP socket is in the namespace whose only link is WireGuard.
         socket_namespace = (
             wireguard_path(path.parent) if is_wireguard_address(segment.tunnel) else None
         )
@@ -119,13 +122,13 @@ def _create_tunnel(path: Path, name: str, segment: Segment) -> None:
 
 
 def _has_foreign_device(channel: Channel, segment: Segment) -> bool:
-    """Return whether a device that is not ours, and so stays, is in the way."""
+    """Return whether another program's VXLAN device already uses this VNI and UDP port."""
     links = dumps.read_links(channel.dump(rt.list_links()))
     return any(link.vni == segment.vni and link.port == segment.port for link in links)
 
 
 def add_remotes(directory: Path, operation: AddRemotes) -> None:
-    """Perform `AddRemotes`."""
+    """Add FDB and ARP entries for an overlay network's endpoints on other nodes."""
 
     def add() -> None:
         tunnel = socket.if_nametoindex(NETWORK_TUNNEL)
@@ -139,7 +142,7 @@ def add_remotes(directory: Path, operation: AddRemotes) -> None:
 
 
 def drop_remotes(directory: Path, operation: DropRemotes) -> None:
-    """Perform `DropRemotes`."""
+    """Delete the FDB and ARP entries of an overlay network's endpoints on other nodes."""
 
     def drop() -> None:
         tunnel = socket.if_nametoindex(NETWORK_TUNNEL)
@@ -154,10 +157,10 @@ def drop_remotes(directory: Path, operation: DropRemotes) -> None:
 
 
 def remove_network(directory: Path, network: str) -> None:
-    """Perform `RemoveNetwork`."""
+    """Delete an overlay network's VXLAN device, bridge and namespace."""
     path = network_path(directory, network)
     if is_namespace(path):
-        # By name, not with the namespace: the VNI is free when this returns.
+        # Delete the links explicitly. Namespace teardown would free the VNI only later.
         def clear() -> None:
             with Channel() as channel:
                 channel.request(

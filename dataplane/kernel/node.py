@@ -1,7 +1,7 @@
-"""Performing the operations on the node itself: gateway, ingress tunnel, ports, routing.
+"""Manages the node's gateway device, its ingress VXLAN device and their routes.
 
-All of it is in the namespace that the daemon runs in. Every function may run again over what an
-interrupted run left.
+All functions act on the calling thread's network namespace, which must be the node's. Every
+function is safe to call again after an interrupted call.
 """
 
 from __future__ import annotations
@@ -48,9 +48,9 @@ from dataplane.state import Base
 
 SYSCTLS = (
     *((f"net/ipv6/conf/{device}/disable_ipv6", "1") for device in (GATEWAY_DEVICE, INGRESS_DEVICE)),
-    # A client on the node may ask 127.0.0.1; the reply comes in by this device.
+    # Local clients may connect to a published port on 127.0.0.1; replies arrive on this device.
     (f"net/ipv4/conf/{INGRESS_DEVICE}/route_localnet", "1"),
-    # Reverse path filtering must see the mark to find the way back.
+    # Reverse path filtering needs the firewall mark to find the return route.
     (f"net/ipv4/conf/{INGRESS_DEVICE}/src_valid_mark", "1"),
 )
 _DEFAULT_ROUTE = IPv4Network("0.0.0.0/0")
@@ -59,11 +59,19 @@ _GONE = (errno.ENODEV, errno.ENOENT, errno.ESRCH, errno.EADDRNOTAVAIL)
 
 
 def create_base(directory: Path, base: Base, *, has_egress_hook: bool) -> None:
-    """Perform `MakeBase`; keeps devices that are as wanted, with what they carry."""
+    """Create the gateway device, the ingress VXLAN device and their routes.
+
+    Devices that are already configured correctly are kept, so their traffic is not interrupted.
+
+    Args:
+        directory: Directory in which network namespaces are pinned.
+        base: The desired node-wide settings.
+        has_egress_hook: Whether the kernel supports the netfilter egress hook.
+    """
     with Channel() as channel:
         links = {link.name: link for link in dumps.read_links(channel.dump(rt.list_links()))}
         if GATEWAY_DEVICE not in links:
-            # A bridge without ports: every kernel that we can run on has that.
+            # An empty bridge serves as a dummy device, because every supported kernel has bridges.
             channel.request(rt.create_bridge(GATEWAY_DEVICE, mtu=base.mtu))
         tunnel = links.get(INGRESS_DEVICE)
         if tunnel is not None and not is_ingress_device(tunnel, base):
@@ -77,20 +85,20 @@ def create_base(directory: Path, base: Base, *, has_egress_hook: bool) -> None:
         _set_addresses(channel, gateway, device, base)
         _remove_throw_routes(channel, keep=gateway_subnet(base.index, base.pool))
         channel.request(rt.set_link(gateway, mtu=base.mtu), rt.set_link(device))
-        # Next hop of replies: the egress hook sends them on to the entry node's own.
+        # Replies use a placeholder next hop. The egress hook redirects them to the entry node.
         via = return_address(base.pool)
         channel.request(rt.set_neighbor(device, via, RETURN_MAC))
         channel.request(*_return_routes(device, base, ROUTE_TABLE, via))
         _route_to_proxy(channel, base)
-        if has_egress_hook:  # else a rule for each peer leads to a table of its own
+        if has_egress_hook:  # otherwise, `add_peers` adds a rule and a table per peer
             channel.request(_return_rule(rt.create_rule), ignore=_ALREADY)
 
 
 def _route_to_proxy(channel: Channel, base: Base) -> None:
-    """Let what replicas answer the edge's clients come to the node itself."""
+    """Route replies to the HTTPS proxy locally, although they are addressed to its clients."""
     channel.request(
         rt.set_local_route(socket.if_nametoindex("lo"), table=PROXY_ROUTE_TABLE),
-        # Reverse path filtering looks here, too: sandboxes are where they always are.
+        # Reverse path filtering also uses this table, so sandboxes must keep their normal routes.
         rt.set_throw_route(base.pool, table=PROXY_ROUTE_TABLE),
     )
     rule = rt.create_rule(
@@ -100,16 +108,17 @@ def _route_to_proxy(channel: Channel, base: Base) -> None:
 
 
 def prepare_for_proxy() -> None:
-    """Let packets that pass through the node not be taken for the edge's own.
+    """Disable TCP early demux, so that forwarded packets are not matched to HTTPS proxy sockets.
 
-    With early demultiplexing the kernel finds a packet's socket before it is routed: it would keep
-    those of a client whose address and port are the same as of a socket of the edge.
+    With early demux, the kernel looks up a packet's socket before routing it. The proxy binds
+    sockets to its clients' addresses, so a client's forwarded packets could match one and not be
+    forwarded.
     """
     write_sysctl("net/ipv4/tcp_early_demux", "0")
 
 
 def is_ingress_device(link: dumps.Link, base: Base) -> bool:
-    """Return whether the device is the ingress tunnel that `base` asks for."""
+    """Return whether `link` is an ingress VXLAN device with the settings that `base` requires."""
     return (
         link.kind == "vxlan"
         and link.vni == INGRESS_VNI
@@ -122,7 +131,7 @@ def is_ingress_device(link: dumps.Link, base: Base) -> bool:
 
 
 def remove_base(nft: Nft) -> None:
-    """Perform `RemoveBase`."""
+    """Delete the node's nftables tables, routing rules, gateway device and ingress VXLAN device."""
     nft.run(ingress_rules.remove())
     with Channel() as channel:
         rules = dumps.read_rules(channel.dump(rt.list_rules()))
@@ -142,7 +151,10 @@ def remove_base(nft: Nft) -> None:
 
 
 def _remove_throw_routes(channel: Channel, keep: IPv4Network | None = None) -> None:
-    """Remove the routes that hang on no device, and so don't go with one."""
+    """Delete hivewire's `throw` routes, except those for the subnet `keep`.
+
+    They have no interface, so the kernel does not remove them when a device is deleted.
+    """
     routes = dumps.read_routes(channel.dump(rt.list_routes()))
     stale = [
         rt.remove_route(route.destination, table=route.table)
@@ -170,7 +182,7 @@ def _create_ingress_device(directory: Path, base: Base) -> None:
             group=INSIDE_GROUP,
             namespace=node,
         )
-        # Where it is made, its UDP socket stays: with the encrypted tunnels, if it is to use them.
+        # The UDP socket stays in the namespace of the request: the WireGuard one, if encrypted.
         socket_namespace = wireguard_path(directory) if base.is_encrypted else None
         with run_in_namespace(socket_namespace, Channel) as channel:
             channel.request(request)
@@ -194,7 +206,7 @@ def _set_addresses(channel: Channel, gateway: int, device: int, base: Base) -> N
 
 
 def _return_routes(device: int, base: Base, table: int, via: Address) -> Iterable[Message]:
-    # What the entry node sent for a sandbox here carries the mark, too.
+    # Packets from the entry node to a local sandbox are also marked, and must not be sent back.
     yield rt.set_throw_route(gateway_subnet(base.index, base.pool), table=table)
     yield rt.set_route(_DEFAULT_ROUTE, index=device, via=via, table=table)
 
@@ -207,7 +219,7 @@ def _return_rule(build: Callable[..., Message], peer: int | None = None) -> Mess
 
 
 def add_peers(operation: AddPeers, *, has_egress_hook: bool) -> None:
-    """Perform `AddPeers`."""
+    """Add the routes, FDB entries and ARP entries that reach other nodes over the ingress VXLAN."""
     device, base = socket.if_nametoindex(INGRESS_DEVICE), operation.base
     messages: list[Message] = []
     rules: list[Message] = []
@@ -226,9 +238,9 @@ def add_peers(operation: AddPeers, *, has_egress_hook: bool) -> None:
 
 
 def drop_peers(operation: DropPeers) -> None:
-    """Perform `DropPeers`."""
+    """Reset the connections to removed nodes, and delete their routes, FDB and ARP entries."""
     device, pool = socket.if_nametoindex(INGRESS_DEVICE), operation.base.pool
-    # First, so that the remaining routes make the next attempt repeat an interrupted cleanup.
+    # Reset first. If this is interrupted, the remaining routes cause the operation to be retried.
     resets.reset_subnets([gateway_subnet(peer.index, pool) for peer in operation.peers])
     messages: list[Message] = []
     for peer in operation.peers:

@@ -1,9 +1,9 @@
-"""Reads this node's current state back from the kernel.
+"""Reads the node's current network state from the kernel.
 
-Driven once after a start, and whenever an application of a plan failed. Found things that are
-half made, or not as our own code makes them, are reported as different from anything that can be
-wanted (`_BROKEN`), so that the difference repairs or removes them. Cables whose other end is in no
-known sandbox are removed on sight: their addresses may be wanted elsewhere.
+The driver does this after a restart, a failed apply or an external change. An incomplete or
+misconfigured object is reported as a sentinel (`_BROKEN`) that never equals a desired value, so the
+diff repairs or removes it. Orphaned veth devices, whose peers are in no known sandbox, are deleted
+immediately, because their addresses may be needed elsewhere.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ _BROKEN_ENCRYPTION = EncryptionState(_UNSPECIFIED, 0, 0, 0, frozenset(), frozens
 
 @dataclass(frozen=True, slots=True)
 class _View:
-    """One namespace's dumps."""
+    """A snapshot of the devices, routes, neighbors and nftables chains in one network namespace."""
 
     links: dict[str, dumps.Link]
     addresses: list[dumps.LinkAddress]
@@ -69,22 +69,23 @@ class _View:
     rules: list[dumps.RoutingRule]
     neighbors: list[dumps.NeighborEntry]
     permanent: frozenset[tuple[int, Address | None, str]]
-    """Device, address and MAC of the neighbours that were made, not found."""
+    """The (interface index, IP address, MAC address) triples of the permanent ARP entries."""
     forwarding: list[dumps.NeighborEntry]
     located: frozenset[tuple[int, str]]
-    """Device and MAC of the same."""
+    """The (interface index, MAC address) pairs of the FDB entries."""
     chains: list[tuple[int, str]]
     corrected: list[str]
-    """Settings that were not as we make them, and are now: that interrupts nothing."""
+    """Names of the sysctls that had wrong values and were reset, which does not interrupt traffic.
+    """
 
     def has_generation(self, digest: str) -> bool:
-        """Return whether our IPv4 table holds what has this digest."""
+        """Return whether hivewire's IPv4 nftables table is marked with the given content digest."""
         return (int(socket.AF_INET), nft.generation_chain(digest)) in self.chains
 
 
 @dataclass(frozen=True, slots=True)
 class _Views:
-    """All namespaces; None where a file is no namespace."""
+    """Snapshots of the node, network and sandbox namespaces. None marks an invalid pin file."""
 
     node: _View
     networks: dict[str, _View | None]
@@ -94,14 +95,20 @@ class _Views:
 def observe(
     directory: Path, desired: NodeState, kernel: KernelFeatures
 ) -> tuple[NodeState, list[str], dict[str, str]]:
-    """Return what the node holds, what was put right on sight, and what cannot be looked at.
+    """Read the node's state from the kernel, deleting orphaned veths and correcting sysctls.
 
-    wanted: tables are compared by digest with what is wanted; others are "unknown". The second are
-    stray cables, removed, and sysctls; the third sandboxes with the reason, which are not in the
-    state.
+    Args:
+        directory: Directory in which network namespaces are pinned.
+        desired: The desired state. An nftables table is reported as unknown unless its digest
+            matches this state.
+        kernel: The optional kernel features that are available.
+
+    Returns:
+        The observed state, the names of the devices and sysctls that were corrected, and an error
+        message for each unreadable sandbox. Unreadable sandboxes are omitted from the state.
 
     Raises:
-        OSError: the node itself, or a network, cannot be looked at.
+        OSError: If the namespace of the node or of a network cannot be read.
     """
     services = {s.services for s in desired.sandboxes.values() if s.services is not None}
     digests = {found: vip_rules.render(found).digest for found in services}
@@ -117,7 +124,7 @@ def observe(
     )
     base = desired.base
     if base is not None and base.is_encrypted and wireguard is None:
-        base = None  # the ingress device's socket is in a namespace that nobody knows any more
+        base = None  # the ingress device's UDP socket is in a deleted WireGuard namespace
     state = NodeState(
         base=_base(node, base, has_egress_hook=kernel.has_egress_hook),
         peers=_peers(node, desired.base, has_egress_hook=kernel.has_egress_hook),
@@ -141,7 +148,7 @@ def observe(
         has_egress = not kernel.has_egress_hook or any(f == _NFPROTO_NETDEV for f, _ in node.chains)
         if node.has_generation(digest) and has_egress:
             state = replace(state, rules=rules)
-    # Whose cables those are that go to an unreadable sandbox cannot be told.
+    # The veths of an unreadable sandbox are indistinguishable from orphaned ones.
     strays = [] if unreadable else _remove_strays(directory, views)
     all_views = (node, wireguard, *networks.values(), *sandboxes.values())
     corrected = [name for view in all_views if view is not None for name in view.corrected]
@@ -184,9 +191,13 @@ def _read_view(path: Path | None, sysctls: Sysctls) -> _View:
 def _read_views(
     directory: Path, prefix: str, sysctls: Sysctls, may_fail: Collection[str] | None = None
 ) -> tuple[dict[str, _View | None], dict[str, str]]:
-    """Return the views by name, and why those in `may_fail` cannot be looked at.
+    """Read every pinned namespace whose file name starts with `prefix`.
 
-    Others count as no namespace, so that they are removed. may_fail: None: errors are raised.
+    If `may_fail` is None, errors are raised. Otherwise, an unreadable namespace is reported as an
+    error if it is in `may_fail`, and as None if not, so that it gets removed.
+
+    Returns:
+        The snapshots and the error messages, both by network or sandbox ID.
     """
     views: dict[str, _View | None] = {}
     unreadable: dict[str, str] = {}
@@ -198,7 +209,7 @@ def _read_views(
             if may_fail is None:
                 raise
             if name in may_fail:
-                unreadable[name] = f"cannot be looked at: {error}"
+                unreadable[name] = f"failed to inspect the sandbox's network namespace: {error}"
             else:
                 views[name] = None
     return views, unreadable
@@ -275,7 +286,7 @@ def _network(view: _View | None, *, has_wireguard: bool) -> NetworkState:
     if bridge is None or tunnel is None or tunnel.kind != "vxlan":
         return NetworkState(None)
     if is_wireguard_address(tunnel.tunnel) and not has_wireguard:
-        return NetworkState(None)  # its socket is in a namespace that nobody knows any more
+        return NetworkState(None)  # its UDP socket is in a deleted WireGuard namespace
     segment = Segment(tunnel.vni, tunnel.mtu, tunnel.tunnel, tunnel.port)
     if tunnel.master != bridge.index or not tunnel.is_up:
         segment = replace(segment, mtu=0)
@@ -368,7 +379,7 @@ def _is_connected(view: _View, far: str, near: dumps.Link) -> bool:
 
 
 def _node_sysctls() -> Sysctls:
-    """Return the settings of the node and of its ends of uplinks."""
+    """Return the required sysctls of the node's devices, including its end of each uplink."""
     ports = [name for _, name in socket.if_nameindex() if names.is_port_name(name)]
     return (*NODE_SYSCTLS, *(setting for port in ports for setting in uplink_sysctls(port)))
 

@@ -1,14 +1,16 @@
-"""Measures how long the datagrams may be that this node's tunnels send to each other node.
+"""Measures the path MTU from this node to each other node.
 
-An echo request (ping) goes to the other's end of the ingress VXLAN, whose kernel answers. Usual
-tunnels let routers cut their datagrams; these are put together here, so that routers must not.
-The first one goes through this node's own tunnel: firewalls here then know the answers.
+The probes are ICMP echo requests to the peer's address on the ingress VXLAN, which the peer's
+kernel answers. The VXLAN device allows fragmentation, so this module encapsulates the probes itself
+and sets the Don't Fragment bit. One small request first goes through the real VXLAN device, so that
+a stateful local firewall accepts the replies.
 
-An encrypted ingress network takes nothing that is clear. There the request goes to the other
-machine itself.
+An encrypted ingress network does not accept plaintext VXLAN. In that case the probes are ordinary
+pings to the peer's host.
 
-Driven by `measure`, which blocks for `_ROUND_S` twice at most, for each `PEERS_MAX` peers.
-Source: RFC 7348 (VXLAN), RFC 792 (echo), RFC 4821 (probing with packets that may not be cut).
+`measure` blocks for at most two rounds of `_ROUND_S` per `PEERS_MAX` peers.
+
+Source: RFC 7348 (VXLAN), RFC 792 (ICMP echo), RFC 4821 (packetization layer path MTU discovery).
 """
 
 from __future__ import annotations
@@ -25,33 +27,46 @@ from dataplane.addressing import INGRESS_VNI, ingress_address, ingress_mac
 from dataplane.plan import Peer, Underlay
 
 SIZES = (1500, 1492, 1480, 1460, 1450, 1440, 1420, 1400, 1380, 1340, 1280, 1200, 1000, 576, 128)
-"""Bytes of a datagram with its IP header: what links, tunnels and clouds are known to carry."""
+"""Probe sizes in bytes, including the IP header: common MTUs of links, tunnels and cloud networks.
+"""
 _ROUND_S = 1.0
 _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE = 10, 3
-"""linux/in.h: routers may not cut it, and what this node believes of the path does not count."""
+"""Socket option and value from linux/in.h that set Don't Fragment and ignore the cached path MTU.
+"""
 _ECHO_REQUEST, _ECHO_REPLY = 8, 0
 _ECHO = struct.Struct("!BBHHH")
-"""Type, code, checksum, identifier, sequence number; here the latter is the datagram's size."""
+"""ICMP echo header: type, code, checksum, identifier and sequence number. The sequence number
+carries the probe's size.
+"""
 _IP = struct.Struct("!BBHHHBBH4s4s")
 _VXLAN = struct.Struct("!II6s6sH")
-"""Flags, VNI, then the Ethernet header."""
+"""The VXLAN header (flags and VNI), followed by the inner Ethernet header."""
 _VXLAN_FLAGS, _ETHERTYPE_IPV4 = 0x08000000, 0x0800
 _OUTER_BYTES = 20 + 8 + _VXLAN.size
 _HEADERS_BYTES = _OUTER_BYTES + _IP.size + _ECHO.size
 
 
 PEERS_MAX = 100
-"""That are asked at once: each gets a full datagram, and one of every size where that is lost."""
+"""Maximum number of peers probed at once. Each gets one full-size probe, and a probe of every size
+if that one is lost.
+"""
 
 
 def measure(underlay: Underlay, peers: Sequence[Peer], size_max: int) -> dict[int, int]:
-    """Return the size of the longest datagram that each peer answered, by index; 0: none.
+    """Probe the path MTU to each peer. This blocks for several seconds if probes are lost.
 
-    Where the ingress network is encrypted, those that answer none are left out: pings may be
-    blocked. size_max: the longest that this node's tunnels send.
+    Args:
+        underlay: This node's address and VXLAN settings.
+        peers: The nodes to probe.
+        size_max: Size in bytes of the largest packet that this node's tunnels send.
+
+    Returns:
+        The size of the largest answered probe by node index, or 0 if none was answered. If the
+        ingress network is encrypted, unresponsive peers are omitted instead, because a firewall may
+        be blocking only ICMP.
 
     Raises:
-        OSError: this process may not ask, or the node has no tunnels.
+        OSError: If the process may not open ICMP sockets, or the ingress device does not exist.
     """
     found: dict[int, int] = {}
     for start in range(0, len(peers), PEERS_MAX):
@@ -64,13 +79,13 @@ def measure(underlay: Underlay, peers: Sequence[Peer], size_max: int) -> dict[in
 
 
 def _ping(peers: Sequence[Peer], size_max: int) -> dict[int, int]:
-    """Return the same of echo requests to the peers' machines."""
+    """Ping the peers' hosts directly, and return the largest answered size by node index."""
     targets = {str(peer.address): peer for peer in peers}
     longest = dict.fromkeys((peer.index for peer in peers), 0)
     identifier = os.getpid() & 0xFFFF
     with _open_icmp_socket() as echoes:
         echoes.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE)
-        if echoes.type is socket.SOCK_DGRAM:  # the kernel writes its own
+        if echoes.type is socket.SOCK_DGRAM:  # the kernel overwrites the identifier
             identifier = echoes.getsockname()[1]
         for sizes in ((size_max,), (size_max, *(size for size in SIZES if size < size_max))):
             for address, peer in targets.items():
@@ -83,12 +98,12 @@ def _ping(peers: Sequence[Peer], size_max: int) -> dict[int, int]:
 
 
 def _open_icmp_socket() -> socket.socket:
-    """Return a socket for echo requests, as ordinary users may have it, or only root."""
+    """Open an unprivileged ICMP socket if permitted, or else a raw socket, which requires root."""
     try:
         sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM, socket.IPPROTO_ICMP)
     except PermissionError:  # sysctl net.ipv4.ping_group_range
         return socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP)
-    sock.bind(("0.0.0.0", 0))  # noqa: S104  (gives it an identifier)
+    sock.bind(("0.0.0.0", 0))  # noqa: S104 - assigns the echo identifier
     return sock
 
 
@@ -123,7 +138,7 @@ def _collect(
     longest: dict[int, int],
     size_max: int,
 ) -> None:
-    """Note the answers, until all are there or the time is over."""
+    """Record echo replies in `longest` until every peer answers `size_max` or the round ends."""
     until = time.monotonic() + _ROUND_S
     while min(longest.values(), default=size_max) < size_max:
         readable, _, _ = select.select([echoes], [], [], max(0.0, until - time.monotonic()))
@@ -140,7 +155,7 @@ def _collect(
 
 
 def _send(through: socket.socket, data: bytes, address: tuple[str, int]) -> None:
-    """Send; what the machine cannot send is as good as lost on the way."""
+    """Send a probe. A local send error is treated as packet loss."""
     try:
         through.sendto(data, address)
     except OSError:
@@ -148,14 +163,14 @@ def _send(through: socket.socket, data: bytes, address: tuple[str, int]) -> None
 
 
 def _echo(identifier: int, size: int, headers_bytes: int = _HEADERS_BYTES) -> bytes:
-    """Return a request that makes a datagram of `size` bytes; headers: those of a tunnel, too."""
+    """Build an ICMP echo request, padded so that the packet with its headers has `size` bytes."""
     data = bytes(size - headers_bytes)
     unchecked = _ECHO.pack(_ECHO_REQUEST, 0, 0, identifier, size)
     return _ECHO.pack(_ECHO_REQUEST, 0, _checksum(unchecked), identifier, size) + data
 
 
 def _encapsulate(underlay: Underlay, index: int, message: bytes) -> bytes:
-    """Return what this node's tunnel would send for an ICMP message to node `index`."""
+    """Wrap an ICMP message in the IP, Ethernet and VXLAN headers for delivery to node `index`."""
     source = ingress_address(underlay.index, underlay.pool)
     target = ingress_address(index, underlay.pool)
     ethernet = (_mac(index), _mac(underlay.index), _ETHERTYPE_IPV4)
@@ -172,7 +187,7 @@ def _ip_header(source: IPv4Address, target: IPv4Address, size: int) -> bytes:
 
 
 def _checksum(data: bytes) -> int:
-    """Return the internet checksum (RFC 1071) of an even number of bytes; zeros add nothing."""
+    """Return the Internet checksum (RFC 1071) of even-length data. Zero padding has no effect."""
     total = sum(int.from_bytes(data[i : i + 2], "big") for i in range(0, len(data), 2))
     while total >> 16:
         total = (total & 0xFFFF) + (total >> 16)

@@ -1,4 +1,4 @@
-"""Ends the connections to backends that can no longer close them, in the current namespace.
+"""Resets connections to backends that can no longer close them, in the current namespace.
 
 Deleting a conntrack entry makes the client's next packet reach another backend or a reject rule,
 which responds with a reset. A client that only reads sends no such packet. So if its socket is in
@@ -31,26 +31,36 @@ from dataplane.kernel.netlink.conntrack import Connection
 
 _SOCK_DIAG_BY_FAMILY, _SOCK_DESTROY = 20, 21
 _SOCKET_ID = struct.Struct("!BB6xHH16s16s4x")
-"""`inet_diag_req_v2` without its final field, the socket's cookie."""
+"""Layout of `inet_diag_req_v2` without its final field, the socket's cookie."""
 _ANY_COOKIE = b"\xff" * 8
 _STATE, _COOKIE = 1, slice(44, 52)
-"""Positions in `inet_diag_msg`."""
+"""Offsets of the socket state and the socket cookie in `inet_diag_msg`."""
 _RECEIVING_STATES = (1, 4, 5)
-"""ESTABLISHED, FIN_WAIT1 and FIN_WAIT2: the peer has not closed the connection."""
+"""The TCP states in which the peer has not closed its side: ESTABLISHED, FIN_WAIT1 and FIN_WAIT2.
+"""
 _TCP_HEADER = struct.Struct("!HH8xH2xH2x")
-"""Ports, data offset with flags, and checksum."""
+"""A TCP header in which only the ports, the data offset with the flags, and the checksum are set.
+"""
 _OFFSET_AND_ACK = 0x5010
 
 
 def reset_flows(flows: Iterable[Flow]) -> None:
-    """End a sandbox's connections to the backends of `flows`. Raises OSError."""
+    """Reset the current namespace's connections to the backends of `flows`.
+
+    Raises:
+        OSError: If conntrack entries cannot be listed or deleted.
+    """
     with Channel(NETLINK_NETFILTER) as channel:
         for flow in flows:
             _reset(channel, channel.dump(conntrack.list_entries(flow)))
 
 
 def reset_subnets(subnets: Collection[IPv4Network]) -> None:
-    """End the node's connections into the given gateway subnets (each a /24). Raises OSError."""
+    """Reset the current namespace's connections to backends in the given /24 gateway subnets.
+
+    Raises:
+        OSError: If conntrack entries cannot be listed or deleted.
+    """
     prefixes = tuple(subnet.network_address.packed[:3] for subnet in subnets)
     with Channel(NETLINK_NETFILTER) as channel:
         entries = [
@@ -63,7 +73,11 @@ def reset_subnets(subnets: Collection[IPv4Network]) -> None:
 
 
 def tracked_backends(vips: Collection[Address]) -> set[Address]:
-    """Return the backends of a sandbox's connections to `vips`. Raises OSError."""
+    """Return the backend addresses of the current namespace's tracked connections to `vips`.
+
+    Raises:
+        OSError: If conntrack entries cannot be listed.
+    """
     with Channel(NETLINK_NETFILTER) as channel:
         connections = map(conntrack.read_connection, channel.dump(conntrack.list_all()))
     return {it.backend for it in connections if it.destination in vips} - {REJECT_ADDRESS}

@@ -1,7 +1,8 @@
-"""Performing the operations on sandboxes: a namespace per task with its interfaces.
+"""Manages sandboxes: one network namespace per task, with its interfaces.
 
-A cable is made in one request on its far side (the network's bridge, or the node), with the other
-end already inside the sandbox. Every function may run again over what an interrupted run left.
+Each veth pair is created with a single request from its outer end (the network's bridge or the
+node), which places the peer directly in the sandbox. Every function is safe to call again after an
+interrupted call. `directory` is the directory in which namespaces are pinned.
 """
 
 from __future__ import annotations
@@ -49,18 +50,18 @@ SYSCTLS = (
 
 
 def uplink_sysctls(far: str) -> tuple[tuple[str, str], ...]:
-    """Return the settings of the node's end of an uplink."""
+    """Return the (sysctl, value) pairs for `far`, the node's end of a sandbox's uplink."""
     return (
         (f"net/ipv6/conf/{far}/disable_ipv6", "1"),
-        # A client on the node may ask 127.0.0.1; the reply comes in by this device.
+        # Local clients may connect to a published port on 127.0.0.1; replies arrive on this device.
         (f"net/ipv4/conf/{far}/route_localnet", "1"),
-        # Strict (RFC 3704): a task sends from its own address only.
+        # Strict reverse path filtering (RFC 3704) stops a task from spoofing its source address.
         (f"net/ipv4/conf/{far}/rp_filter", "1"),
     )
 
 
 def create_sandbox(directory: Path, sandbox: str) -> None:
-    """Perform `MakeSandbox`."""
+    """Create a sandbox's network namespace, if necessary, and bring up its loopback interface."""
 
     def enable_loopback() -> None:
         with Channel() as channel:
@@ -70,7 +71,7 @@ def create_sandbox(directory: Path, sandbox: str) -> None:
 
 
 def attach(directory: Path, operation: Attach) -> None:
-    """Perform `Attach`."""
+    """Create or replace a sandbox interface, connected to an overlay network or to the node."""
     path = sandbox_path(directory, operation.sandbox)
     name = interface_name(operation.number)
     _remove_interface(path, name)
@@ -100,13 +101,13 @@ def _connect_port(far: str, name: str, port: Port, namespace: int) -> None:
                 peer_namespace=namespace,
             )
         )
-        # Static: the bridge may remember the MAC from when its sandbox was on another node.
+        # Add a static FDB entry, because the bridge may have learned this MAC from another node.
         channel.request(rt.set_port_entry(socket.if_nametoindex(far), port.mac))
 
 
 def _connect_uplink(far: str, name: str, uplink: Uplink, namespace: int) -> None:
-    # Routed, not bridged: a bridge would let sandboxes speak with each other past the node's
-    # rules, and with br_netfilter (Docker loads it) translate addresses without routing.
+    # Uplinks are routed. A bridge would let sandboxes reach each other past the node's firewall
+    # and, with br_netfilter (which Docker loads), would apply NAT without routing.
     mac = endpoint_mac(uplink.address)
     with Channel() as channel:
         channel.request(
@@ -145,7 +146,7 @@ def _configure(name: str, interface: Port | Uplink) -> None:
 
 
 def detach(directory: Path, operation: Detach) -> None:
-    """Perform `Detach`."""
+    """Delete one interface of a sandbox, if it exists."""
     path = sandbox_path(directory, operation.sandbox)
     _remove_interface(path, interface_name(operation.number))
 
@@ -159,19 +160,19 @@ def _remove_interface(path: Path, name: str) -> None:
 
 
 def remove_sandboxes(directory: Path, operation: RemoveSandboxes) -> None:
-    """Perform `RemoveSandboxes`.
+    """Delete the sandboxes' veth pairs and unpin their network namespaces.
 
-    Their cables are removed by name, all of one namespace at once: a process may linger in a
-    sandbox, and its address has to be free all the same.
+    The veth pairs are deleted explicitly, in one batch per outer namespace. A lingering process may
+    keep a sandbox's namespace alive, but its addresses must be released anyway.
 
     Raises:
-        OSError: of the first that could not be forgotten; all were tried.
+        OSError: The first error from unpinning a namespace, after all have been tried.
     """
     far: set[str] = set()
     for sandbox in operation.sandboxes:
         path = sandbox_path(directory, sandbox)
         if is_namespace(path):
-            # One that cannot be entered has no cables that are known by name.
+            # If the namespace cannot be entered, the names of its veth pairs are unknown.
             with contextlib.suppress(OSError):
                 links = run_in_namespace(path, socket.if_nameindex)
                 far |= {port_name(sandbox, number) for number in range(len(links))}

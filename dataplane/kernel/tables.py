@@ -1,6 +1,6 @@
 """Sizes and reads the kernel's conntrack table and IPv4 neighbor (ARP) table.
 
-Both limits are set for the whole machine, and only root in the initial network namespace may change
+Both limits are set for the whole host, and only root in the initial network namespace may change
 them. The conntrack limit applies to each namespace separately. The neighbor limit applies to all
 namespaces together, and its default of 1,024 is reached by 26 tasks that each call 40 replicas.
 
@@ -24,29 +24,32 @@ _CONNTRACK_COUNT = "net.netfilter.nf_conntrack_count"
 _SYSCTLS = Path("/proc/sys")
 
 NEIGHBORS = 65_536
-"""Room for each of a node's 250 tasks to talk to 250 peers."""
+"""Neighbor table limit, large enough for each of a node's 250 tasks to talk to 250 peers."""
 CONNECTIONS_PER_CPU, CONNECTIONS_MIN, CONNECTIONS_MAX = 32_768, 131_072, 1_048_576
 _CONNECTIONS_PER_BUCKET = 4
-"""The kernel drops a new connection if its hash chain is too long."""
+"""Conntrack entries per hash bucket. The kernel drops new connections if a chain gets too long."""
 
 _RTM_GETNEIGHTBL = 66
 _NDTMSG = struct.Struct("=Bxxx")
 _NDTA_THRESH2, _NDTA_THRESH3, _NDTA_CONFIG, _NDTA_STATS = 3, 4, 5, 7
 _ENTRIES = struct.Struct("=4xI")
-"""`ndtc_entries` in struct ndt_config."""
+"""Layout that extracts `ndtc_entries` from `struct ndt_config`."""
 _FORCED_GC_RUNS = struct.Struct("=72xQ")
-"""`ndts_forced_gc_runs` in struct ndt_stats."""
+"""Layout that extracts `ndts_forced_gc_runs` from `struct ndt_stats`."""
 
 
 def raise_limits(cpus: int, sysctls: Path = _SYSCTLS) -> dict[str, int]:
-    """Raise the limits that are too low for a node, and return the new values by sysctl name.
+    """Raise the conntrack and neighbor table limits that are too low for a node.
 
-    No limit is lowered. One that this process may not write is skipped, as in a container or
-    without root. The conntrack module must already be loaded.
+    No limit is lowered. A sysctl that this process may not write, as in a container or in rootless
+    mode, is skipped. The conntrack module must already be loaded.
 
     Args:
-        cpus: Number of CPUs of the machine.
+        cpus: Number of CPUs on the host.
         sysctls: Mount point of the sysctls.
+
+    Returns:
+        The new value of each sysctl that was raised, by name.
     """
     connections = min(max(cpus * CONNECTIONS_PER_CPU, CONNECTIONS_MIN), CONNECTIONS_MAX)
     desired = {
@@ -70,7 +73,7 @@ def raise_limits(cpus: int, sysctls: Path = _SYSCTLS) -> dict[str, int]:
 
 
 def conntrack_usage() -> tuple[int, int]:
-    """Return the entries and the limit of the calling thread's network namespace.
+    """Return the conntrack table's (entry count, limit) for the calling thread's namespace.
 
     Raises:
         OSError: If the conntrack module is not loaded.
@@ -79,9 +82,10 @@ def conntrack_usage() -> tuple[int, int]:
 
 
 def neighbor_usage() -> tuple[int, int]:
-    """Return an upper bound of the entries that count toward the limit, and the limit.
+    """Return the IPv4 neighbor (ARP) table's (entry count, limit).
 
-    Netlink is used because the sysctls exist only in the initial network namespace.
+    The count is an upper bound on the entries to which the limit applies. Netlink is used because
+    the sysctls exist only in the initial network namespace.
 
     Raises:
         OSError: If the kernel does not report the table.

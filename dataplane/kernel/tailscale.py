@@ -1,8 +1,8 @@
-"""Finds Tailscale's anti-spoofing rule where it drops a cluster's own packets.
+"""Detects when Tailscale's anti-spoofing rule drops the cluster's own packets.
 
 Tailscale drops input from 100.64.0.0/10 unless it arrives on `tailscale0`. `swarm init` avoids that
-range on a machine that already runs Tailscale, but the default gateway pool lies within it. As in
-`firewalls`, the operator is told the remedy, and the other program's tables are not changed.
+range on a host that already runs Tailscale, but the default gateway pool lies within it. As in
+`firewalls`, hivewire reports a remedy and does not modify the other program's tables.
 
 Source: Tailscale's util/linuxfw, in its iptables and nftables modes.
 """
@@ -26,9 +26,9 @@ _OUR_DEVICES = (INGRESS_DEVICE, f"{PORT_PREFIX}+", "lo")
 
 
 def find_conflicts(pool: IPv4Network) -> list[str]:
-    """Return a sentence with the remedy for each rule that drops packets from the gateway pool.
+    """Return a message with a remedy for each Tailscale rule that drops gateway pool traffic.
 
-    Reads all rules of the calling thread's network namespace, which can be slow.
+    This reads all firewall rules in the calling thread's network namespace, which can be slow.
     """
     if not pool.overlaps(SHARED_SPACE):
         return []
@@ -42,7 +42,12 @@ def find_conflicts(pool: IPv4Network) -> list[str]:
 
 
 def legacy_conflicts(rules: str, pool: IPv4Network) -> list[str]:
-    """Return the same for the output of `iptables-legacy -S` (pure)."""
+    """Return a message with a remedy if Tailscale's legacy iptables rule drops pool traffic (pure).
+
+    Args:
+        rules: Output of `iptables-legacy -S`.
+        pool: The cluster's gateway pool.
+    """
     before, found, _ = rules.partition(_IPTABLES_RULE)
     if not found or f"-A {TAILSCALE_CHAIN} -s {pool} -i {INGRESS_DEVICE} " in before:
         return []
@@ -50,7 +55,7 @@ def legacy_conflicts(rules: str, pool: IPv4Network) -> list[str]:
 
 
 def _blocking_chains(rules: Iterable[FilterRule]) -> Iterator[Chain]:
-    """Yield the chains in which no rule for our tunnel precedes Tailscale's rule."""
+    """Yield the chains where Tailscale's drop rule precedes any rule for the ingress device."""
     checked: set[Chain] = set()
     for rule in rules:
         if rule.chain in checked:
@@ -68,11 +73,12 @@ def _blocking_chains(rules: Iterable[FilterRule]) -> Iterator[Chain]:
 
 def _explain(chain: Chain, pool: IPv4Network) -> str:
     location = f"{chain.family_name} {chain.table} {chain.name}"
-    # iptables cannot read a table of its own any more once `nft` has changed it.
+    # Use iptables for its own table, because it cannot read the table after `nft` has changed it.
     if location == f"ip filter {TAILSCALE_CHAIN}":
         return _finding(location, pool, _iptables_remedy("iptables", pool))
     commands = (
-        f"nft 'insert rule {location} iifname \"{device.replace('+', '*')}\" ip saddr {pool} return'"
+        f'nft \'insert rule {location} iifname "{device.replace("+", "*")}" '
+        f"ip saddr {pool} return'"
         for device in _OUR_DEVICES
     )
     return _finding(location, pool, " && ".join(commands))
@@ -86,8 +92,10 @@ def _iptables_remedy(command: str, pool: IPv4Network) -> str:
 
 def _finding(location: str, pool: IPv4Network, remedy: str) -> str:
     return (
-        f'Tailscale\'s rule `iifname != "{_DEVICE}" ip saddr {SHARED_SPACE} drop` in chain {location} '
-        f"drops packets from the cluster's gateway pool {pool}: this node cannot reach published "
-        "ports, and tasks cannot reach this node. Give this machine the Tailscale node attribute "
-        f"disable-linux-cgnat-drop-rule, or, until tailscaled restarts, as root: {remedy}"
+        f'Tailscale\'s rule `iifname != "{_DEVICE}" ip saddr {SHARED_SPACE} drop` in chain '
+        f"{location} drops packets from the cluster's gateway pool {pool}: this node cannot "
+        "reach "
+        "published ports, and tasks cannot reach this node. Set the Tailscale node attribute "
+        "disable-linux-cgnat-drop-rule for this host. For a workaround that lasts until "
+        f"tailscaled restarts, run as root: {remedy}"
     )

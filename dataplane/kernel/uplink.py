@@ -1,4 +1,4 @@
-"""Reads the machine's own devices: addresses, routes, and their MTU."""
+"""Reads the addresses, routes and MTUs of the host's own network interfaces."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import NETLINK_ROUTE, Channel
 
 _RTMGRP_IPV4_IFADDR = 0x10
-"""Notifications of IPv4 addresses that come and go (rtnetlink(7))."""
+"""Netlink multicast group for IPv4 address changes (see rtnetlink(7))."""
 _NOTIFICATION_BYTES_MAX = 1 << 16
 _LOOPBACK = "lo"
 _PREFIX_LENGTH_MIN = 8
@@ -24,10 +24,12 @@ _OWN_DEVICES = (GATEWAY_DEVICE, INGRESS_DEVICE)
 
 
 def own_addresses() -> dict[str, tuple[str, ...]]:
-    """Return the IPv4 addresses of every device that has one, primary ones first; not of our own.
+    """Return the host's IPv4 addresses by interface name, with primary addresses first.
+
+    The gateway and ingress devices that hivewire creates are omitted.
 
     Raises:
-        OSError: the kernel does not tell.
+        OSError: If the netlink query fails.
     """
     links, addresses = _read()
     names = {link.index: link.name for link in links}
@@ -38,10 +40,12 @@ def own_addresses() -> dict[str, tuple[str, ...]]:
 
 
 def own_networks() -> tuple[IPv4Network, ...]:
-    """Return the networks that this machine has addresses in or routes to, but for our own.
+    """Return the IPv4 networks that the host is attached to or has routes to.
+
+    Default routes, multicast routes, and routes through loopback or hivewire's devices are omitted.
 
     Raises:
-        OSError: the kernel does not tell.
+        OSError: If the netlink query fails.
     """
     with Channel() as channel:
         links = dumps.read_links(channel.dump(rt.list_links()))
@@ -51,17 +55,17 @@ def own_networks() -> tuple[IPv4Network, ...]:
         for link in links
         if link.name not in (_LOOPBACK, *_OWN_DEVICES) and not is_port_name(link.name)
     }
-    # Wider ones (VPNs have 0.0.0.0/1 and 128.0.0.0/1) lead to the rest of the world.
+    # Shorter prefixes act as default routes; VPNs use 0.0.0.0/1 and 128.0.0.0/1.
     found = (r.destination for r in routes if r.index in others)
     kept = (n for n in found if n.prefixlen >= _PREFIX_LENGTH_MIN and not n.is_multicast)
     return tuple(collapse_addresses(kept))
 
 
 async def address_changes() -> AsyncGenerator[None]:
-    """Yield at once, and whenever a device's IPv4 addresses have changed.
+    """Yield once immediately, and then whenever an interface gains or loses an IPv4 address.
 
     Raises:
-        OSError: the kernel does not tell.
+        OSError: If the netlink subscription fails.
     """
     kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
     with socket.socket(socket.AF_NETLINK, kind, NETLINK_ROUTE) as notifications:
@@ -72,17 +76,18 @@ async def address_changes() -> AsyncGenerator[None]:
             try:
                 await loop.sock_recv(notifications, _NOTIFICATION_BYTES_MAX)
             except OSError as error:
-                if error.errno != errno.ENOBUFS:  # there were more than it could keep: look
+                if error.errno != errno.ENOBUFS:  # lost notifications count as a change
                     raise
 
 
 def device_mtu(address: Address) -> int | None:
-    """Return the MTU of the device that has `address`; None: there is no device.
+    """Return the MTU of the host interface that has `address`.
 
-    Behind address translation no device has: then it is the least of all that have others.
+    If no interface has it, as behind NAT, return the smallest MTU of all interfaces with an IPv4
+    address, or None if there are none.
 
     Raises:
-        OSError: the kernel does not tell.
+        OSError: If the netlink query fails.
     """
     links, addresses = _read()
     mtus = {link.index: link.mtu for link in links if link.name not in (_LOOPBACK, *_OWN_DEVICES)}

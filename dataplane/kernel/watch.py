@@ -1,10 +1,10 @@
-"""Watches the kernel's notifications for changes that other programs make to our state.
+"""Detects changes that other programs make to hivewire's network configuration (drift).
 
-Two sockets, one for routing and one for firewalls, are in the node's namespace. They hear the
-namespaces of networks and sandboxes, too, once that has a number for each (`follow`). A change of a
-firewall names its author, so the kernel keeps our own from us. One of routing does not always
-(links: since Linux 6.2; forwarding entries: never), so what is heard of that while a plan is
-applied is taken for our own (`skip`).
+Two netlink sockets in the node's namespace receive routing and nftables notifications. They also
+cover each network and sandbox namespace once it has a namespace ID (`follow`). An nftables
+notification identifies its sender, so a socket filter drops those that this process caused. Routing
+notifications do not always identify the sender (links do since Linux 6.2, FDB entries never), so
+all that arrive while a plan is being applied are attributed to the driver (`skip`).
 
 Source: netlink(7), NETLINK_LISTEN_ALL_NSID; linux/net_namespace.h; linux/filter.h.
 """
@@ -31,57 +31,64 @@ from dataplane.kernel.netns import is_namespace, open_namespace
 _SOL_NETLINK = 270
 _ADD_MEMBERSHIP, _LISTEN_ALL_NSID = 1, 8
 _ROUTING_GROUPS = (1, 3, 5, 7, 8, 24)
-"""RTNLGRP_LINK, _NEIGH, _IPV4_IFADDR, _IPV4_ROUTE, _IPV4_RULE and _IPV4_NETCONF."""
+"""The netlink multicast groups RTNLGRP_LINK, _NEIGH, _IPV4_IFADDR, _IPV4_ROUTE, _IPV4_RULE and
+_IPV4_NETCONF.
+"""
 _FIREWALL_GROUPS = (7,)
-"""NFNLGRP_NFTABLES."""
+"""The netlink multicast group NFNLGRP_NFTABLES."""
 _RECEIVE_BYTES = 1 << 16
 _NUMBER = struct.Struct("=i")
 _OWN_PORT = 1 << 30
-"""Added to the process's id: the port that equals it is left to libnftables, whose it tells."""
+"""Offset added to the PID to form the watcher's netlink port ID. The plain PID is left to
+libnftables, so that it identifies this process's own changes.
+"""
 _SO_ATTACH_FILTER = 26
 _INSTRUCTION = struct.Struct("=HBBI")
 _LOAD_WORD, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
 _SENDER_OFFSET = 12
-"""Of nlmsg_pid in a message."""
+"""Byte offset of `nlmsg_pid` in a netlink message header."""
 
 
 @dataclass(slots=True)
 class Drift:
-    """What others have changed."""
+    """A summary of the changes that other programs made to the node's network configuration."""
 
     is_routing: bool = False
     tables: set[Path | None] = field(default_factory=set[Path | None])
-    """Namespaces whose firewall table is not as it was written; None: the node's."""
+    """Paths of the namespaces whose nftables table was modified. None is the node's own namespace.
+    """
     has_foreign_links: bool = False
-    """Devices that are not ours have changed: no damage, but the underlay may carry less now."""
+    """Whether a non-hivewire device changed. This is not drift, but the underlay MTU may be
+    different.
+    """
 
     def __bool__(self) -> bool:
         return self.is_routing or bool(self.tables)
 
 
 class DriftWatcher:
-    """Hears changes in the calling thread's namespace, and in those pinned in `directory`."""
+    """Watches the calling thread's namespace, and those pinned in `directory`, for changes."""
 
     def __init__(self, directory: Path) -> None:
-        """Begin to hear.
+        """Subscribe to routing and nftables notifications.
 
         Raises:
-            OSError: the kernel refuses.
+            OSError: If the netlink sockets cannot be opened.
         """
         self._directory = directory
         self._namespaces: dict[int, Path] = {}
-        """By the number that the node's namespace knows each by."""
+        """Paths of the watched namespaces, by their namespace ID (nsid) in the node's namespace."""
         self._routing = _open(NETLINK_ROUTE, _ROUTING_GROUPS)
         self._firewall = _open(NETLINK_NETFILTER, _FIREWALL_GROUPS)
         _ignore_sender(self._firewall, os.getpid())
 
     def close(self) -> None:
-        """Hear no more."""
+        """Close the netlink sockets and stop watching."""
         self._routing.close()
         self._firewall.close()
 
     async def wait(self) -> None:
-        """Return once there is something to look at."""
+        """Wait until a notification is available for `read_drift`."""
         loop = asyncio.get_running_loop()
         is_readable = asyncio.Event()
         for listener in (self._routing, self._firewall):
@@ -93,26 +100,28 @@ class DriftWatcher:
                 loop.remove_reader(listener)
 
     def follow(self) -> None:
-        """Hear all namespaces that are pinned now, and none that are gone."""
+        """Start watching newly pinned namespaces, and stop watching those that were deleted."""
         known = set(self._namespaces.values())
         found = {path for path in self._directory.iterdir() if is_namespace(path)}
         self._namespaces = {n: path for n, path in self._namespaces.items() if path in found}
         for path in found - known:
-            # What cannot be entered has nothing of ours in it.
+            # A namespace that cannot be entered contains no hivewire objects.
             with contextlib.suppress(OSError):
                 self._namespaces[_nsid_of(path)] = path
 
     def skip(self, *, is_nft_in_process: bool) -> None:
-        """Forget what was heard until now, for it was this driver's doing.
+        """Discard the pending notifications, which the driver's own changes caused.
 
-        has_author: of firewalls nothing was heard that this process did itself.
+        Args:
+            is_nft_in_process: Whether nftables commands run in this process. If so, their
+                notifications are already filtered out, and the pending nftables ones are kept.
         """
         for listener in (self._routing,) if is_nft_in_process else (self._routing, self._firewall):
             for _ in _receive(listener):
                 pass
 
     def read_drift(self) -> Drift:
-        """Return what others have changed since the last look."""
+        """Consume the pending notifications, and return a summary of the external changes."""
         drift = Drift()
         for number, received in _receive(self._routing):
             if received is None:
@@ -133,7 +142,7 @@ class DriftWatcher:
 
 
 def _nsid_of(path: Path) -> int:
-    """Return the number that the node's namespace knows another by; it gets one if need be."""
+    """Return the namespace ID (nsid) for `path`, assigning one first if necessary."""
     descriptor = open_namespace(path)
     try:
         with Channel() as channel:
@@ -158,12 +167,15 @@ def _open(family: int, groups: tuple[int, ...]) -> socket.socket:
 
 
 def _ignore_sender(listener: socket.socket, port: int) -> None:
-    """Let the kernel drop the messages of one author: a large table would be thousands."""
+    """Attach a BPF filter that drops the notifications caused by one netlink port ID.
+
+    Writing a large nftables table would otherwise produce thousands of notifications.
+    """
     program = b"".join(
         _INSTRUCTION.pack(*instruction)
         for instruction in (
             (_LOAD_WORD, 0, 0, _SENDER_OFFSET),
-            (_JUMP_IF_EQUAL, 0, 1, socket.htonl(port)),  # a filter loads in network byte order
+            (_JUMP_IF_EQUAL, 0, 1, socket.htonl(port)),  # BPF loads in network byte order
             (_RETURN, 0, 0, 0),
             (_RETURN, 0, 0, 0xFFFFFFFF),
         )
@@ -176,16 +188,17 @@ def _ignore_sender(listener: socket.socket, port: int) -> None:
 
 
 def _receive(listener: socket.socket) -> Iterator[tuple[int | None, Received | None]]:
-    """Yield what waits: the number of its namespace (None: the node's) and the message.
+    """Yield a (namespace ID, message) pair for each pending notification.
 
-    No message says that some were lost.
+    The ID is None for the node's own namespace. A message of None means that notifications were
+    lost.
     """
     while True:
         try:
             data, ancillary, _, _ = listener.recvmsg(_RECEIVE_BYTES, socket.CMSG_SPACE(4))
         except OSError as error:
             if error.errno != errno.ENOBUFS:
-                return  # nothing more, or it was closed
+                return  # no more messages, or the socket was closed
             yield None, None
             continue
         numbers = [

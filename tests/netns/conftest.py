@@ -1,6 +1,6 @@
-"""Who may run these tests, and a lab for each.
+"""Prerequisites and fixtures for the network namespace tests.
 
-As root they run as they are; without root in a user namespace that `test_rootless` makes.
+Root runs the tests directly. For other users, `test_rootless` runs them in a user namespace.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from tests.prerequisites import KERNEL_NETWORKING, TUN, Prerequisite, requires
 _ALL_USERS = ["0", "0", "4294967295"]
 _IS_ROOT = Path("/proc/self/uid_map").read_text().split() == _ALL_USERS
 collect_ignore = ["test_egress.py"] if _IS_ROOT else []
-"""pasta gives up root's rights: `test_rootless` runs it in a user namespace."""
+"""pasta drops root privileges, so `test_rootless` runs its test in a user namespace instead."""
 ON_ANY_KERNEL = pytest.mark.parametrize(
-    "three", [(), ("bare-kernel",)], indirect=True, ids=["able", "bare"]
+    "three", [(), ("bare-kernel",)], indirect=True, ids=["full", "minimal"]
 )
-"""For tests of what is done in another way where the kernel lacks something."""
+"""Runs a test both with and without the optional kernel features, to cover the fallback paths."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -40,14 +40,14 @@ NEEDS_TUNNELS = requires(
 
 @pytest.fixture
 def short_path() -> Generator[Path]:
-    """Return a directory with room for the names of unix sockets, which are short."""
+    """Yield a directory whose path is short enough for Unix socket addresses."""
     with tempfile.TemporaryDirectory(prefix="hw-") as directory:
         yield Path(directory)
 
 
 @pytest.fixture
 async def three(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncGenerator[Lab]:
-    """Return three nodes and a client; a parameter: options of the nodes (`ON_ANY_KERNEL`)."""
+    """Yield a lab with three nodes and a client. An indirect parameter sets the nodes' options."""
     async with lab(tmp_path, options=getattr(request, "param", ())) as made:
         yield made
     shutil.rmtree(tmp_path)

@@ -1,6 +1,6 @@
-"""Two nodes with a sealed namespace each: WireGuard's tunnel device is all that is in there.
+"""Two nodes, each with an inner namespace whose only link is a WireGuard tunnel device.
 
-Node I has 198.18.0.I on a cable to the other, and 10.255.0.I inside.
+Node N has the address 198.18.0.N on a veth pair to the other node, and 10.255.0.N in the tunnel.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from tests.netns.lab import disable_offload
 
 PORT = 51900
 TUNNEL_MTU = 1440
-"""Of the tunnel: 1500 without the headers of IP, UDP and WireGuard."""
+"""1500 bytes minus the IP, UDP and WireGuard headers."""
 _TUNSETIFF = 0x400454CA
 _IFF_TUN_NO_PI = 0x1001
 
 
 @dataclass(frozen=True, slots=True)
 class WireGuardNode:
-    """One of the two nodes."""
+    """A test node with an outer (underlay) and an inner (WireGuard) network namespace."""
 
     directory: Path
-    """Its run directory."""
+    """The node's run directory."""
     number: int
 
     @property
@@ -55,7 +55,7 @@ class WireGuardNode:
         return IPv4Address("10.255.0.0") + self.number
 
     def open_tunnel(self) -> int:
-        """Return a new TUN device of the sealed namespace; it goes with its last descriptor."""
+        """Create a TUN device in the inner namespace, and return the descriptor that owns it."""
 
         def create() -> int:
             tunnel = os.open("/dev/net/tun", os.O_RDWR | os.O_CLOEXEC)
@@ -67,7 +67,7 @@ class WireGuardNode:
         return tunnel
 
     def initialize(self, device: str) -> None:
-        """Let all traffic of the sealed namespace go to a tunnel device in it."""
+        """Configure `device` as the default route of the inner namespace."""
 
         def configure() -> None:
             index = socket.if_nametoindex(device)
@@ -82,13 +82,13 @@ class WireGuardNode:
         netns.run_in_namespace(self.inner, configure)
 
     def open_udp_socket(self, port: int = PORT) -> socket.socket:
-        """Return a UDP socket that reaches the other node."""
+        """Return a UDP socket in the outer namespace, from which the other node is reachable."""
         udp_socket = netns.open_socket_in(self.outside, socket.AF_INET, socket.SOCK_DGRAM)
         udp_socket.bind(("0.0.0.0", port))
         return udp_socket
 
     def start_sidecar(self) -> WireGuardClient:
-        """Start a speaker, and keep nothing of what it was given."""
+        """Start a WireGuard sidecar, and close this process's copies of its descriptors."""
         tunnel = self.open_tunnel()
         try:
             with self.open_udp_socket() as udp_socket:
@@ -97,13 +97,13 @@ class WireGuardNode:
             os.close(tunnel)
 
     def as_peer(self, key: bytes) -> WireGuardPeer:
-        """Return what the other node's speaker is to know of this one's."""
+        """Return this node's peer configuration, for use by the other node's sidecar."""
         return WireGuardPeer(key, self.inside, (self.address, PORT))
 
 
 @contextlib.contextmanager
 def two_wireguard_nodes(directory: Path) -> Generator[tuple[WireGuardNode, WireGuardNode]]:
-    """Make the nodes; in the end, stop their speakers and remove everything."""
+    """Yield two connected nodes. On exit, stop their sidecars and delete their namespaces."""
     first, second = nodes = WireGuardNode(directory / "1", 1), WireGuardNode(directory / "2", 2)
     try:
         for node in nodes:

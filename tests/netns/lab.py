@@ -1,8 +1,8 @@
-"""Nodes as network namespaces on a bridge, a client beside them, and servers in sandboxes.
+"""A test lab of nodes and a client, each in a network namespace on a shared bridge.
 
-Node I has 198.18.0.I on the underlay bridge, the client has 198.18.0.100. Each node's driver is a
-process of its own (`tests.netns.node`), so that it can be killed; servers and clients are sockets
-of the test process, opened inside the namespaces.
+Node N has the address 198.18.0.N, and the client has 198.18.0.100. Each node's driver runs in its
+own process (`tests.netns.node`), so that it can be killed. Servers and clients are sockets that the
+test process opens inside the namespaces.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _IFREQ_BYTES = 40
 
 @dataclass
 class Node:
-    """A node process and the namespace it drives."""
+    """A driver process and the network namespace that it configures."""
 
     namespace: Path
     directory: Path
@@ -74,7 +74,7 @@ class Node:
         return answer
 
     async def apply(self, plan: NodePlan) -> int:
-        """Apply a plan, all of it, and return how many operations that took."""
+        """Apply a plan, assert that nothing failed, and return the number of operations."""
         answer = await self.request(encode_plan(plan))
         assert not answer.broken, answer.broken
         assert not answer.leftovers, answer.leftovers
@@ -83,7 +83,7 @@ class Node:
         return made
 
     async def kill(self) -> None:
-        """Kill the driver, with no time to clean up."""
+        """Kill the driver process with SIGKILL, so that it cannot clean up."""
         process, self.process = self.process, None
         if process is not None:
             if process.returncode is None:
@@ -93,14 +93,14 @@ class Node:
 
 @dataclass
 class Lab:
-    """Nodes, the client and the servers."""
+    """The nodes, the client namespace and the running servers of one test."""
 
     directory: Path
     nodes: dict[int, Node] = field(default_factory=dict[int, Node])
     servers: dict[str, list[Callable[[], None]]] = field(
         default_factory=dict[str, list[Callable[[], None]]]
     )
-    """How to close the servers of a replica."""
+    """Functions that close each replica's servers, by replica name."""
 
     @property
     def client(self) -> Path:
@@ -110,11 +110,11 @@ class Lab:
         return self.nodes[replica.node].directory / "netns" / f"t-{replica.name}"
 
     async def apply(self, world: World) -> dict[int, int]:
-        """Apply the world on every node; return the operations of each."""
+        """Apply each node's plan for `world`, and return the number of operations by node."""
         return {number: await node.apply(world.plan(number)) for number, node in self.nodes.items()}
 
     async def serve(self, *replicas: Replica) -> None:
-        """Start a TCP and a UDP server in each sandbox; both answer `NAME CLIENT-ADDRESS`."""
+        """Start a TCP and a UDP server in each sandbox. Both reply with `NAME CLIENT-ADDRESS`."""
         for replica in replicas:
             self.servers[replica.name] = [
                 await serve_tcp(self, replica),
@@ -122,7 +122,7 @@ class Lab:
             ]
 
     def stop(self, *names: str) -> None:
-        """Close the servers of replicas."""
+        """Close the servers of the named replicas."""
         for name in names:
             for close in self.servers.pop(name):
                 close()
@@ -135,9 +135,9 @@ async def lab(
     options: tuple[str, ...] = (),
     link_mtus: Mapping[int, int] | None = None,
 ) -> AsyncGenerator[Lab]:
-    """Make the underlay and the nodes' processes; in the end, remove everything.
+    """Create the underlay network and start the node processes. Remove everything on exit.
 
-    link_mtus: of nodes whose link carries less than 1500 bytes.
+    `link_mtus` gives the MTU, by node number, of each link that should carry less than 1500 bytes.
     """
     made = Lab(directory)
     bridge = directory / "underlay"
@@ -159,7 +159,7 @@ async def lab(
             await node.kill()
             if (node.directory / "netns").exists():
                 for path in (node.directory / "netns").iterdir():
-                    if not path.is_dir():  # what a test has put in the way
+                    if not path.is_dir():  # a test may have created a directory to cause a failure
                         netns.delete_namespace(path)
         for path in [node.namespace for node in made.nodes.values()]:
             netns.delete_namespace(path)
@@ -190,9 +190,9 @@ def _join(bridge: Path, path: Path, number: int, mtu: int) -> None:
             )
 
     def configure() -> None:
-        for value in ("1", "0"):  # only a change resets the settings inherited from the machine
+        for value in ("1", "0"):  # only a change resets the settings inherited from the host
             netns.write_sysctl("net/ipv4/ip_forward", value)
-        # As strict as a distribution may be.
+        # Use strict reverse path filtering, as some distributions do.
         netns.write_sysctl("net/ipv4/conf/all/rp_filter", "1")
         netns.write_sysctl("net/ipv4/conf/default/rp_filter", "1")
         index = socket.if_nametoindex("eth0")
@@ -210,7 +210,7 @@ def _join(bridge: Path, path: Path, number: int, mtu: int) -> None:
 
 
 def disable_offload(device: str) -> None:
-    """Let the kernel hand the device packets of its MTU, not bundles that pass any link."""
+    """Disable TSO and GSO on a device, so that its MTU is enforced as on a physical link."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
         for command in (_ETHTOOL_SET_TSO, _ETHTOOL_SET_GSO):
             value = array.array("I", [command, 0])
@@ -262,7 +262,7 @@ async def serve_udp(made: Lab, replica: Replica) -> Callable[[], None]:
 async def connection(
     place: Path, address: IPv4Address, port: int
 ) -> AsyncGenerator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-    """Connect from a namespace; closed by reset, so that no client port stays in TIME_WAIT."""
+    """Open a TCP connection from the namespace `place`, and close it on exit."""
     client = netns.open_socket_in(place, socket.AF_INET, socket.SOCK_STREAM)
     client.setblocking(False)
     loop = asyncio.get_running_loop()
@@ -282,14 +282,14 @@ async def connection(
 
 
 async def tcp_request(place: Path, address: IPv4Address, port: int) -> tuple[str, str]:
-    """Connect once and return who answered and what client address it saw."""
+    """Connect once, and return the replica's name and the client address that it saw."""
     async with connection(place, address, port) as (reader, _), asyncio.timeout(_TIMEOUT_S):
         name, host = (await reader.readline()).decode().split()
     return name, host
 
 
 def udp_client(place: Path, address: IPv4Address, port: int, source: int = 0) -> socket.socket:
-    """Return a connected datagram socket; source: its port."""
+    """Return a connected UDP socket in the namespace `place`, bound to the port `source`."""
     client = netns.open_socket_in(place, socket.AF_INET, socket.SOCK_DGRAM)
     client.setblocking(False)
     client.bind(("0.0.0.0", source))
@@ -298,7 +298,7 @@ def udp_client(place: Path, address: IPv4Address, port: int, source: int = 0) ->
 
 
 async def udp_exchange(client: socket.socket) -> tuple[str, str]:
-    """Send one datagram and return who answered and what client address it saw."""
+    """Send one datagram, and return the replica's name and the client address that it saw."""
     loop = asyncio.get_running_loop()
     async with asyncio.timeout(_TIMEOUT_S):
         await loop.sock_sendall(client, b"?")
@@ -309,7 +309,7 @@ async def udp_exchange(client: socket.socket) -> tuple[str, str]:
 async def udp_request(
     place: Path, address: IPv4Address, port: int, source: int = 0
 ) -> tuple[str, str]:
-    """Send one datagram from a new socket and return the same."""
+    """Run `udp_exchange` on a new socket."""
     with udp_client(place, address, port, source) as client:
         return await udp_exchange(client)
 
@@ -317,7 +317,7 @@ async def udp_request(
 async def udp_count(
     place: Path, address: IPv4Address, port: int, times: int
 ) -> tuple[dict[str, int], set[str]]:
-    """Ask from several ports, none of them twice: each is a new flow."""
+    """Like `count`, for UDP. Each request has a different source port, so that it is a new flow."""
     answers = [await udp_request(place, address, port, 20000 + n) for n in range(times)]
     return dict(collections.Counter(name for name, _ in answers)), {host for _, host in answers}
 
@@ -328,21 +328,21 @@ Requester = Callable[[Path, IPv4Address, int], Awaitable[tuple[str, str]]]
 async def count(
     request: Requester, place: Path, address: IPv4Address, port: int, times: int
 ) -> tuple[dict[str, int], set[str]]:
-    """Ask several times, one after the other: how often each answered, clients they saw."""
+    """Send sequential requests. Return the replies per replica and the client addresses seen."""
     answers = [await request(place, address, port) for _ in range(times)]
     return dict(collections.Counter(name for name, _ in answers)), {host for _, host in answers}
 
 
 @dataclass
 class Load:
-    """Clients that connect one time after the other, and what became of it."""
+    """A load generator that opens connections in a loop and records the results."""
 
     answers: collections.Counter[str] = field(default_factory=collections.Counter[str])
     errors: list[str] = field(default_factory=list[str])
     is_over: bool = False
 
     async def run(self, place: Path, address: IPv4Address, port: int) -> None:
-        """Connect until it is over."""
+        """Open one connection after another until `is_over` is set."""
         while not self.is_over:
             try:
                 name, _ = await tcp_request(place, address, port)
@@ -352,7 +352,7 @@ class Load:
                 self.answers[name] += 1
 
     async def wait_until_answers(self, more: int) -> None:
-        """Wait until so many more connections succeeded."""
+        """Wait until `more` additional connections have succeeded."""
         goal = self.answers.total() + more
         async with asyncio.timeout(20):
             while self.answers.total() < goal:
@@ -363,7 +363,7 @@ class Load:
 async def load(
     place: Path, address: IPv4Address, port: int, clients: int = 4
 ) -> AsyncGenerator[Load]:
-    """Keep connecting from a namespace while the body runs."""
+    """Generate connections from the namespace `place` for the duration of the context."""
     made = Load()
     async with asyncio.TaskGroup() as group:
         for _ in range(clients):
@@ -375,10 +375,10 @@ async def load(
 
 
 async def ping(place: Path, address: IPv4Address, timeout_s: float = _TIMEOUT_S) -> None:
-    """Wait for the answer to one ICMP echo request.
+    """Send one ICMP echo request and wait for the reply.
 
     Raises:
-        TimeoutError: there is none.
+        TimeoutError: If no reply arrives.
     """
     with netns.open_socket_in(place, socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as raw:
         raw.setblocking(False)

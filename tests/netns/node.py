@@ -1,6 +1,6 @@
-"""One node of the lab: enters its namespace, applies the plans that it reads from standard input.
+"""A lab node process, which enters its namespace and applies the plans read from standard input.
 
-usage: python -m tests.netns.node NAMESPACE RUN_DIRECTORY [bare-kernel]
+Usage: python -m tests.netns.node NAMESPACE RUN_DIRECTORY [bare-kernel]
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ async def serve(run_directory: Path, options: list[str]) -> None:
 
 
 async def answer(driver: KernelDriver) -> None:
-    """Apply plans until there are no more."""
+    """Handle one request per input line until end of file: a plan, `invalidate` or `status`."""
     while line := await asyncio.to_thread(sys.stdin.buffer.readline):
         reply = NodeReply()
         try:
             if line == b"invalidate\n":
                 await driver.invalidate()
-            elif line != b"look\n":
+            elif line != b"status\n":
                 outcome = await driver.apply(decode_plan(line))
                 reply.broken, reply.leftovers = dict(outcome.broken), outcome.leftovers
         except DriverError as error:

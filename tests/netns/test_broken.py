@@ -1,4 +1,4 @@
-"""A sandbox that cannot be made hinders no other: the same promises of both drivers."""
+"""Tests that a failed sandbox does not affect the others, with the memory and kernel drivers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def mount_bind(source: str, target: Path) -> None:
 
 
 class Subject(Protocol):
-    """A driver with a machine that can be broken."""
+    """A driver under test, with a way to inject sandbox failures."""
 
     async def apply(self, plan: NodePlan) -> ApplyResult: ...
 
@@ -39,12 +39,12 @@ class Subject(Protocol):
     def repair(self, name: str) -> None: ...
 
     async def answers(self, replica: Replica) -> bool:
-        """Return whether `replica`, and the virtual address, lead to a sandbox that is there."""
+        """Return whether the replica's sandbox exists and the VIP has a reachable backend."""
         ...
 
 
 class Memory:
-    """The memory driver."""
+    """Adapter for the in-memory driver."""
 
     def __init__(self) -> None:
         self.driver = MemoryDriver()
@@ -53,7 +53,7 @@ class Memory:
         return await self.driver.apply(plan)
 
     def break_sandbox(self, name: str) -> None:
-        self.driver.obstacles[name] = "there is something in the way"
+        self.driver.obstacles[name] = "injected failure"
 
     def repair(self, name: str) -> None:
         del self.driver.obstacles[name]
@@ -64,7 +64,7 @@ class Memory:
 
 
 class Kernel:
-    """The kernel driver: a directory in the place of the namespace's file is in the way."""
+    """Adapter for the kernel driver. A directory at a sandbox's pin path causes the failure."""
 
     def __init__(self, made: Lab) -> None:
         self.lab = made
@@ -106,7 +106,7 @@ async def subject(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncGenera
         yield Kernel(made)
 
 
-async def test_what_can_be_applied_is_applied(subject: Subject) -> None:
+async def test_other_sandboxes_are_applied_when_one_fails(subject: Subject) -> None:
     world = replace(BOTH, backends=WEB[1:])
     subject.break_sandbox("a")
     outcome = await subject.apply(world.plan(1))
@@ -116,7 +116,7 @@ async def test_what_can_be_applied_is_applied(subject: Subject) -> None:
     assert await subject.answers(WEB[1])
 
 
-async def test_applying_again_tries_again(subject: Subject) -> None:
+async def test_failed_sandbox_is_retried_by_next_apply(subject: Subject) -> None:
     plan = replace(BOTH, backends=WEB[:1]).plan(1)
     subject.break_sandbox("a")
     for _ in range(2):
@@ -126,7 +126,7 @@ async def test_applying_again_tries_again(subject: Subject) -> None:
     assert await subject.answers(WEB[0])
 
 
-async def test_the_rest_can_change_meanwhile(subject: Subject) -> None:
+async def test_plan_changes_apply_while_a_sandbox_is_broken(subject: Subject) -> None:
     subject.break_sandbox("a")
     await subject.apply(replace(BOTH, backends=WEB[1:]).plan(1))
     world = replace(ALL, backends=(LATE,))
@@ -134,17 +134,17 @@ async def test_the_rest_can_change_meanwhile(subject: Subject) -> None:
     assert await subject.answers(LATE)
 
 
-async def test_a_sandbox_that_cannot_be_entered_is_left_alone_until_it_goes(three: Lab) -> None:
+async def test_unreadable_sandbox_is_kept_until_removed_from_plan(three: Lab) -> None:
     node = three.nodes[1]
     place = node.directory / "netns" / "t-a"
     place.parent.mkdir(parents=True)
     place.touch()
-    # A namespace, but of another kind.
+    # Pin a namespace of the wrong type, so that setns fails.
     await asyncio.to_thread(mount_bind, "/proc/self/ns/uts", place)
     kernel = Kernel(three)
     outcome = await kernel.apply(replace(BOTH, backends=WEB[1:]).plan(1))
     assert outcome.broken.keys() == {"a"}
-    assert "cannot be looked at" in outcome.broken["a"]
+    assert "failed to inspect the sandbox's network namespace" in outcome.broken["a"]
     assert place.exists()
     assert await kernel.answers(WEB[1])
 
@@ -152,7 +152,7 @@ async def test_a_sandbox_that_cannot_be_entered_is_left_alone_until_it_goes(thre
     assert not place.exists()
 
 
-async def test_a_broken_sandbox_that_is_not_wanted_is_not_broken(subject: Subject) -> None:
+async def test_broken_sandbox_is_not_reported_after_removal_from_plan(subject: Subject) -> None:
     subject.break_sandbox("a")
     await subject.apply(BOTH.plan(1))
     outcome = await subject.apply(replace(BOTH, replicas=WEB[1:], backends=WEB[1:]).plan(1))

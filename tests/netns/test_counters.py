@@ -1,4 +1,4 @@
-"""Counters and backends, as the real kernel reports them."""
+"""Tests of reading traffic counters and installed backends from the kernel."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def test_connections_are_counted_once_and_across_changes(three: Lab) -> No
     assert not (await meter(three, 2).counters()).node.balanced
 
 
-async def test_backends_are_those_of_the_kernel_not_of_the_plan(three: Lab) -> None:
+async def test_backends_are_read_from_kernel_not_from_plan(three: Lab) -> None:
     for backends in (WEB, WEB[1:], ()):
         await three.apply(replace(WORLD, backends=backends))
         assert await meter(three).backends([BY_VIP, BY_TCP]) == {

@@ -1,4 +1,4 @@
-"""`hivewire doctor` on a machine where no daemon runs."""
+"""Tests of `hivewire doctor` on a host without a running daemon."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cluster.node.doctor.host_checks import check_without_daemon
 from cluster.node.storage.state_file import FILE_NAME
 
 
-def test_a_machine_that_has_joined_misses_its_daemon(tmp_path: Path) -> None:
+def test_doctor_reports_error_when_joined_host_has_no_daemon(tmp_path: Path) -> None:
     def findings() -> dict[str, Severity]:
         return {finding.check: finding.verdict for finding in check_without_daemon(tmp_path)}
 
@@ -23,7 +23,7 @@ def test_a_machine_that_has_joined_misses_its_daemon(tmp_path: Path) -> None:
     assert findings()["cluster"] is Severity.ERROR
 
 
-def test_the_command_does_without_a_daemon(tmp_path: Path) -> None:
+def test_doctor_command_runs_without_daemon(tmp_path: Path) -> None:
     asked = CliRunner().invoke(main, ["-H", f"unix://{tmp_path}/none", "doctor"])
     assert "all required features are available" in asked.output
     assert asked.exit_code == int("\ntrouble" in asked.output)

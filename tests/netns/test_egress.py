@@ -1,4 +1,4 @@
-"""A node without root: its tasks' way to the machine's network lives on when pasta ends."""
+"""Tests that a rootless node regains outbound connectivity after pasta exits."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def wait_until_open(node: Path) -> None:
 async def lose_and_regain(node: Path) -> None:
     async with asyncio.TaskGroup() as group:
         keeping = group.create_task(egress.keep(node))
-        await asyncio.sleep(0)  # it has seen that the way is open
+        await asyncio.sleep(0)  # let the task observe that egress works
         kill_pasta(node)
         while egress.is_open(node):
             await asyncio.sleep(0.01)
@@ -51,7 +51,7 @@ async def lose_and_regain(node: Path) -> None:
         keeping.cancel()
 
 
-def test_pasta_that_ends_is_replaced(tmp_path: Path) -> None:
+def test_pasta_is_restarted_after_exit(tmp_path: Path) -> None:
     host, node = tmp_path / "machine", tmp_path / "node"
     for path in (host, node):
         create_namespace(path)

@@ -1,4 +1,4 @@
-"""Encrypted networks: nothing of them leaves in clear, and nothing that is clear comes in."""
+"""Tests that encrypted networks neither send nor accept plaintext traffic."""
 
 from __future__ import annotations
 
@@ -49,13 +49,13 @@ _UDP = 17
 
 @pytest.fixture
 async def three(short_path: Path) -> AsyncGenerator[Lab]:
-    """Return three nodes and a client, as the fixture of that name does for other tests."""
+    """Yield a three-node lab in a directory that is short enough for the sidecar's socket path."""
     async with make_lab(short_path) as made:
         yield made
 
 
 async def enable_encryption(lab: Lab, world: World = WORLD) -> World:
-    """Apply a world twice: once for the keys, then with them."""
+    """Apply `world` once to generate the nodes' keys, and again to distribute them."""
     await lab.apply(world)
     known = replace(world, keys=tuple(node.tunnel_key for node in lab.nodes.values()))
     assert len(set(known.keys or ())) == len(lab.nodes)
@@ -65,12 +65,12 @@ async def enable_encryption(lab: Lab, world: World = WORLD) -> World:
 
 @dataclass
 class Wire:
-    """What passes the bridge that all nodes are on."""
+    """A packet capture on the underlay bridge."""
 
     listener: socket.socket
 
     def frames(self) -> Iterator[bytes]:
-        """Yield what has passed since the last call."""
+        """Yield the frames captured since the last call."""
         while True:
             try:
                 yield self.listener.recv(65536)
@@ -78,7 +78,7 @@ class Wire:
                 return
 
     def ports(self) -> set[int]:
-        """Return the UDP ports that were sent to; a secret in clear fails the test."""
+        """Return the captured UDP destination ports, asserting that the secret never appears."""
         found: set[int] = set()
         for frame in self.frames():
             assert SECRET not in frame
@@ -112,7 +112,7 @@ async def test_only_encrypted_packets_are_on_the_wire(three: Lab) -> None:
         assert seen.ports() == {WIREGUARD_PORT}
 
 
-async def test_virtual_addresses_and_large_transfers_work(three: Lab) -> None:
+async def test_vip_and_large_transfers_work_when_encrypted(three: Lab) -> None:
     await enable_encryption(three)
     await three.serve(*WEB)
     names = {(await tcp_request(three.sandbox(WEB[0]), VIP, TCP_PORT))[0] for _ in range(4)}
@@ -148,7 +148,7 @@ async def test_published_ports_are_served_through_the_tunnels(three: Lab) -> Non
     assert set((await three.apply(known)).values()) == {0}
 
 
-async def test_the_ingress_network_is_encrypted_and_clear_again(three: Lab) -> None:
+async def test_ingress_encryption_can_be_enabled_and_disabled(three: Lab) -> None:
     await three.apply(World(3, WEB, WEB))
     await three.serve(*WEB)
     for world in (await enable_encryption(three, WITH_INGRESS), World(3, WEB, WEB)):
@@ -164,13 +164,13 @@ def unix_time() -> float:
 
 
 def tunnels(lab: Lab, number: int) -> dict[bytes, Tunnel]:
-    """Return a node's tunnels by the other's key."""
+    """Return a node's WireGuard tunnels by the peer's public key."""
     found = read_tunnels(lab.nodes[number].directory / "netns", unix_time())
     assert found is not None
     return {tunnel.key: tunnel for tunnel in found.tunnels}
 
 
-async def test_a_node_whose_port_is_blocked_is_seen(three: Lab) -> None:
+async def test_tunnel_has_no_handshake_when_peer_port_is_blocked(three: Lab) -> None:
     assert read_tunnels(three.nodes[1].directory / "netns", unix_time()) is None
     hook = "type filter hook input priority 0"
     rules = f"table ip t {{ chain c {{ {hook}; udp dport {WIREGUARD_PORT} drop; }}; }}"
@@ -188,7 +188,7 @@ async def test_a_node_whose_port_is_blocked_is_seen(three: Lab) -> None:
         assert found[keys[3]].sent_bytes > found[keys[3]].received_bytes == 0
 
 
-async def test_the_sealed_namespace_has_one_way_out(three: Lab) -> None:
+async def test_wireguard_namespace_has_no_other_link(three: Lab) -> None:
     await enable_encryption(three)
 
     def links() -> set[str]:
@@ -200,7 +200,7 @@ async def test_the_sealed_namespace_has_one_way_out(three: Lab) -> None:
         assert netns.run_in_namespace(place, links) == {"lo", WIREGUARD_DEVICE}
 
 
-async def test_without_a_key_nothing_leaves(three: Lab) -> None:
+async def test_nothing_is_sent_without_peer_key(three: Lab) -> None:
     await three.apply(WORLD)
     with wire(three) as seen:
         with pytest.raises(TimeoutError):
@@ -209,7 +209,7 @@ async def test_without_a_key_nothing_leaves(three: Lab) -> None:
 
 
 async def is_delivered(lab: Lab, place: Path, payload: bytes) -> bool:
-    """Return whether a datagram for the victim's task arrives that is sent from `place`."""
+    """Return whether a forged VXLAN packet from the namespace `place` reaches the victim task."""
     victim = WEB[1]
     with netns.open_socket_in(lab.sandbox(victim), socket.AF_INET, socket.SOCK_DGRAM) as listener:
         listener.bind(("0.0.0.0", PORT))
@@ -220,7 +220,7 @@ async def is_delivered(lab: Lab, place: Path, payload: bytes) -> bool:
             try:
                 send(place, frame, target, VXLAN_PORT)
             except OSError:
-                continue  # no way there from here
+                continue  # no route from this namespace
         try:
             async with asyncio.timeout(0.5):
                 loop = asyncio.get_running_loop()
@@ -229,8 +229,8 @@ async def is_delivered(lab: Lab, place: Path, payload: bytes) -> bool:
             return False
 
 
-async def test_clear_frames_do_not_get_in(three: Lab) -> None:
-    """CVE-2023-28840, 28841 and 28842 of Swarm's encrypted networks."""
+async def test_plaintext_frames_are_not_delivered(three: Lab) -> None:
+    """Covers CVE-2023-28840, CVE-2023-28841 and CVE-2023-28842 in Swarm's encrypted networks."""
     await enable_encryption(three)
     for node in three.nodes.values():
         assert not await is_delivered(three, node.namespace, b"forged")
@@ -250,7 +250,7 @@ async def test_encrypted_network_stays_closed_after_a_firewall_flush(three: Lab)
     )
 
 
-async def test_a_node_sends_to_networks_that_it_is_in_only(three: Lab) -> None:
+async def test_frames_from_non_member_node_are_dropped(three: Lab) -> None:
     await enable_encryption(three)
 
     def place(number: int) -> Path:
@@ -260,7 +260,7 @@ async def test_a_node_sends_to_networks_that_it_is_in_only(three: Lab) -> None:
     assert not await is_delivered(three, place(3), b"no member")
 
 
-async def test_traffic_goes_on_without_the_daemon(three: Lab) -> None:
+async def test_encrypted_traffic_continues_without_daemon(three: Lab) -> None:
     known = await enable_encryption(three)
     await three.serve(*WEB)
     async with load(three.sandbox(WEB[0]), WEB[1].address, TCP_PORT) as steady:
@@ -275,7 +275,7 @@ async def test_traffic_goes_on_without_the_daemon(three: Lab) -> None:
     assert known.keys == tuple(node.tunnel_key for node in three.nodes.values())
 
 
-async def test_nothing_is_left_of_the_last_encrypted_network(three: Lab) -> None:
+async def test_wireguard_is_removed_with_last_encrypted_network(three: Lab) -> None:
     await enable_encryption(three)
     await three.apply(World(3))
     for node in three.nodes.values():

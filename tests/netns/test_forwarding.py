@@ -53,7 +53,7 @@ class Source(Flag):
     """Origins of connections. No task here shares a network with the `web` tasks."""
 
     NODE = auto()
-    """Node 1 itself: the TLS proxy, port-forward and the DNS forwarder."""
+    """Node 1 itself: the HTTPS proxy, port-forward and the DNS forwarder."""
     LAN_HOST = auto()
     OTHER_NODE = auto()
     """Node 2, which sends everything but LAN traffic through the ingress tunnel."""
@@ -91,7 +91,7 @@ DESTINATIONS = {
         REMOTE_WEB.gateway_address, UNPUBLISHED, Source.OTHER_NODE, REMOTE_WEB
     ),
     "node's gateway address": Destination(GATEWAY, PORT, LOCAL, "node1"),
-    "TLS proxy": Destination(INGRESS, PROXY_PORT, LOCAL | Source.OTHER_NODE, "node1"),
+    "HTTPS proxy": Destination(INGRESS, PROXY_PORT, LOCAL | Source.OTHER_NODE, "node1"),
     "node's ingress address": Destination(INGRESS, PORT, LOCAL, "node1"),
     "node's other network": Destination(PRIVATE_HOST, PORT, LOCAL, "private"),
     "LAN": Destination(underlay(CLIENT), PORT, EVERYONE, "client"),
@@ -257,9 +257,9 @@ def check_transit(site: Lab, *, is_routed: bool) -> None:
 async def set_ip_forward(site: Lab, value: int) -> None:
     """Change the global switch as another program would, and wait for the driver to follow."""
     node, deadline = site.nodes[1], time.monotonic() + TIMEOUT_S
-    before = (await node.request(b"look\n")).operations
+    before = (await node.request(b"status\n")).operations
     sysctl(node.namespace, "ip_forward", value)
-    while (await node.request(b"look\n")).operations == before:
+    while (await node.request(b"status\n")).operations == before:
         assert time.monotonic() < deadline
         await asyncio.sleep(0.02)
 

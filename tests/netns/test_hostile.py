@@ -1,4 +1,4 @@
-"""What a task or a stranger makes by hand does not arrive; what is sent as it should be does."""
+"""Tests that packets forged by a task or an external host are dropped, and valid ones delivered."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def datagram(source: IPv4Address, target: IPv4Address, payload: bytes, port: int
 
 
 def encapsulate(vni: int, mac: str, packet: bytes) -> bytes:
-    """Return what a node sends to another for `packet` in a network (RFC 7348)."""
+    """Wrap an IP packet in Ethernet and VXLAN headers (RFC 7348)."""
     frame = mac_bytes(mac) + mac_bytes("02:00:00:00:00:99") + b"\x08\x00" + packet
     return struct.pack("!II", 0x08000000, vni << 8) + frame
 
@@ -73,7 +73,7 @@ def from_an_external_host(made: Lab) -> None:
 
 
 @pytest.mark.parametrize("attack", [from_a_task, from_an_external_host])
-async def test_packets_in_tunnels_come_from_nodes(
+async def test_vxlan_packets_are_accepted_only_from_nodes(
     three: Lab, attack: Callable[[Lab], None]
 ) -> None:
     await three.apply(WORLD)
@@ -86,8 +86,8 @@ async def test_packets_in_tunnels_come_from_nodes(
         assert await asyncio.get_running_loop().sock_recv(bound, 100) == b"honest"
 
 
-async def test_a_task_sends_from_its_own_address_only(three: Lab) -> None:
-    for scope in ("all", "default"):  # the lab is strict, many machines are not
+async def test_task_cannot_spoof_source_address(three: Lab) -> None:
+    for scope in ("all", "default"):  # the lab enables rp_filter, but many hosts do not
         setting = f"net/ipv4/conf/{scope}/rp_filter"
         netns.run_in_namespace(three.nodes[1].namespace, partial(netns.write_sysctl, setting, "0"))
     await three.apply(WORLD)

@@ -1,4 +1,4 @@
-"""An edge on each entry node: replicas everywhere see the client's own address."""
+"""Tests that the HTTPS proxy preserves the client's address for replicas on any node."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ NODES = TproxyConfig(frozenset(map(underlay, (1, 2, 3))), GATEWAY_POOL)
 
 @contextlib.contextmanager
 def https_proxy(namespace: Path) -> Generator[ProxyClient]:
-    """Run an edge on a node."""
+    """Run an HTTPS proxy in a node's namespace for the duration of the context."""
 
     def start(directory: Path) -> tuple[ProxyClient, socket.socket]:
         prepare_for_proxy()
         return ProxyClient.start(directory), socket.create_server(("0.0.0.0", HTTPS))
 
-    # The path of a unix socket is short, and that of `tmp_path` may be long.
+    # `tmp_path` may exceed the length limit of a Unix socket path.
     with tempfile.TemporaryDirectory() as name:
         running, listener = netns.run_in_namespace(namespace, lambda: start(Path(name)))
         try:
@@ -49,7 +49,7 @@ def https_proxy(namespace: Path) -> Generator[ProxyClient]:
 
 
 async def request(place: Path, entry: IPv4Address) -> tuple[str, str]:
-    """Return who answers a TLS client, and what address it saw."""
+    """Connect over TLS, and return the replica's name and the client address that it saw."""
     client = netns.open_socket_in(place, socket.AF_INET, socket.SOCK_STREAM)
     client.setblocking(False)
     async with asyncio.timeout(5):
@@ -63,7 +63,7 @@ async def request(place: Path, entry: IPv4Address) -> tuple[str, str]:
     return name, seen
 
 
-async def test_replicas_see_clients_through_the_edge(three: Lab) -> None:
+async def test_replicas_see_client_address_through_proxy(three: Lab) -> None:
     await three.apply(World(3, WEB, WEB))
     await three.serve(*WEB)
     with contextlib.ExitStack() as stack:
@@ -72,10 +72,10 @@ async def test_replicas_see_clients_through_the_edge(three: Lab) -> None:
         for node in (1, 2):
             answers = Counter([await request(three.client, underlay(node)) for _ in range(30)])
             assert answers == {(replica.name, "198.18.0.100"): 10 for replica in WEB}
-            # A node and a sandbox are served, too, with an address of the entry node.
+            # Nodes and sandboxes can also connect. Replicas then see an address of the entry node.
             for place in (three.nodes[3].namespace, three.sandbox(WEB[0])):
                 names = {(await request(place, underlay(node)))[0] for _ in range(3)}
                 assert names == {"a", "b", "c"}
-            # The kernel's own path works beside it.
+            # Published ports that the kernel load-balances keep working alongside the proxy.
             passed = await count(tcp_request, three.client, underlay(node), PUBLISHED, 9)
             assert passed == ({"a": 3, "b": 3, "c": 3}, {"198.18.0.100"})

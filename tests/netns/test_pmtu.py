@@ -1,4 +1,4 @@
-"""How long a datagram may be between two nodes, measured."""
+"""Tests of path MTU probing between nodes."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ def firewall(place: Path, rules: str) -> None:
     netns.run_in_namespace(place, lambda: LibraryNft().run(f"table inet t {{ {rules}; }}"))
 
 
-async def test_paths_of_several_lengths(tmp_path: Path) -> None:
+async def test_probe_detects_reduced_mtu_and_blocked_path(tmp_path: Path) -> None:
     async with lab(tmp_path) as made:
         await made.apply(World(3))
         assert paths(made, 1) == {2: 1500, 3: 1500}
         hook = "type filter hook input priority 0; policy"
-        # A router that carries less, and tells nobody.
+        # Simulate an MTU black hole: large packets are dropped without an ICMP error.
         firewall(
             made.nodes[2].namespace,
             f"chain c {{ {hook} accept; udp dport 4789 meta length > 1430 drop; }}",
         )
         firewall(made.nodes[3].namespace, f"chain c {{ {hook} accept; udp dport 4789 drop; }}")
-        # As strict as a firewall may be: it lets in what belongs to something.
+        # A strict stateful firewall that accepts only VXLAN and established connections.
         firewall(
             made.nodes[1].namespace,
             f"chain c {{ {hook} drop; ct state established accept; udp dport 4789 accept; }}",
@@ -45,7 +45,7 @@ async def test_paths_of_several_lengths(tmp_path: Path) -> None:
         assert paths(made, 1) == {2: 1420, 3: 0}
 
 
-async def test_paths_where_the_ingress_network_is_encrypted(tmp_path: Path) -> None:
+async def test_probe_pings_hosts_when_ingress_is_encrypted(tmp_path: Path) -> None:
     world = replace(WORLD, keys=(), is_ingress_encrypted=True)
     async with lab(tmp_path, link_mtus={2: 1400}) as made:
         await made.apply(world)

@@ -1,4 +1,4 @@
-"""Namespaces, sysctls, nftables and the preflight, one by one."""
+"""Tests of the driver's building blocks: namespaces, sysctls, netlink, nftables and host checks."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from dataplane.kernel.rules.nftables import CommandNft, LibraryNft, Nft, NftErro
 
 @pytest.fixture
 def place(tmp_path: Path) -> Generator[Path]:
-    """Return a new namespace."""
+    """Yield the path of a new network namespace."""
     path = tmp_path / "place"
     netns.create_namespace(path)
     yield path
@@ -40,7 +40,7 @@ def own_namespace() -> int:
     return Path("/proc/thread-self/ns/net").stat().st_ino
 
 
-def test_work_is_done_inside_and_the_caller_stays_outside(place: Path) -> None:
+def test_run_in_namespace_does_not_move_the_caller(place: Path) -> None:
     outside = own_namespace()
     inside = netns.run_in_namespace(place, own_namespace)
 
@@ -49,19 +49,19 @@ def test_work_is_done_inside_and_the_caller_stays_outside(place: Path) -> None:
     assert own_namespace() == outside
 
 
-def test_what_the_work_raises_is_raised_here(place: Path) -> None:
+def test_exceptions_propagate_from_namespace_thread(place: Path) -> None:
     with pytest.raises(ZeroDivisionError):
         netns.run_in_namespace(place, lambda: 1 // 0)
     errors = netns.run_in_each([place], lambda path: path.rmdir(), threads_max=1)
     assert [type(error) for error in errors.values()] == [NotADirectoryError]
 
 
-def test_sockets_stay_where_they_were_opened(place: Path) -> None:
+def test_socket_stays_in_its_namespace(place: Path) -> None:
     with (
         netns.open_socket_in(place, socket.AF_INET, socket.SOCK_DGRAM) as inside,
         pytest.raises(OSError, match="unreachable"),
     ):
-        # Nothing is up there, not even loopback.
+        # No interface is up in that namespace, not even loopback.
         inside.connect(("198.18.0.1", 9))
 
 
@@ -77,14 +77,14 @@ def test_missing_namespace_is_an_error_and_leaves_nothing(tmp_path: Path) -> Non
     assert list(tmp_path.iterdir()) == []
 
 
-def test_sysctls_are_the_namespaces_own(place: Path) -> None:
+def test_write_sysctl_applies_inside_namespace(place: Path) -> None:
     assert netns.run_in_namespace(place, lambda: netns.write_sysctl("net/ipv4/ip_forward", "1"))
     assert not netns.run_in_namespace(place, lambda: netns.write_sysctl("net/ipv4/none", "1"))
     read = Path("/proc/sys/net/ipv4/ip_forward").read_text
     assert netns.run_in_namespace(place, read) == "1\n"
 
 
-def test_first_refusal_of_a_batch_is_raised_and_the_rest_is_done(place: Path) -> None:
+def test_netlink_batch_raises_first_error_and_runs_the_rest(place: Path) -> None:
     def create() -> list[str]:
         with Channel() as channel, pytest.raises(NetlinkError, match="File exists"):
             channel.request(create_bridge("one"), create_bridge("one"), create_bridge("two"))
@@ -112,7 +112,7 @@ def test_nft_commands_are_one_transaction(place: Path, kind: type[Nft]) -> None:
     assert netns.run_in_namespace(place, chains) == [(socket.AF_INET, "a")]
 
 
-def test_this_machine_has_what_it_takes() -> None:
+def test_preflight_passes_on_this_host() -> None:
     assert preflight.missing() == []
 
 
@@ -129,10 +129,8 @@ OTHERS = {
 }
 
 
-@pytest.mark.parametrize("who", OTHERS)
-def test_firewalls_that_drop_what_we_forward_are_named_until_they_know_us(
-    place: Path, firewall: str
-) -> None:
+@pytest.mark.parametrize("firewall", OTHERS)
+def test_blocking_firewall_is_reported_until_ingress_is_allowed(place: Path, firewall: str) -> None:
     table, forward, chain = OTHERS[firewall]
 
     def run(commands: str) -> list[str]:
@@ -152,7 +150,7 @@ def test_firewalls_that_drop_what_we_forward_are_named_until_they_know_us(
     assert netns.run_in_namespace(place, lambda: run(accept_rule)) == []
 
 
-def test_the_way_past_a_plain_firewall_is_a_command_that_works(place: Path) -> None:
+def test_suggested_nft_command_resolves_the_conflict(place: Path) -> None:
     def repair() -> list[str]:
         drop = FORWARD.format(name="fw", policy="drop")
         LibraryNft().run(f"table inet mine {{ {drop}\n }}\n")
@@ -164,12 +162,12 @@ def test_the_way_past_a_plain_firewall_is_a_command_that_works(place: Path) -> N
     assert netns.run_in_namespace(place, repair) == []
 
 
-def test_no_mount_is_left() -> None:
+def test_preflight_leaves_no_mount() -> None:
     listed = subprocess.run(["cat", "/proc/self/mounts"], capture_output=True, check=True)
     assert b"hivewire-preflight" not in listed.stdout
 
 
-def test_all_addresses_of_a_device_are_its_own(place: Path) -> None:
+def test_own_addresses_include_secondary_addresses(place: Path) -> None:
     def add() -> dict[str, tuple[str, ...]]:
         with Channel() as channel:
             channel.request(create_bridge("own", mtu=1234))
@@ -180,7 +178,7 @@ def test_all_addresses_of_a_device_are_its_own(place: Path) -> None:
             for address in ("198.18.9.1", "198.18.9.2", "192.0.2.1"):
                 channel.request(set_address(link.index, IPv4Address(address), 24))
         assert uplink.device_mtu(IPv4Address("198.18.9.2")) == 1234
-        assert uplink.device_mtu(IPv4Address("203.0.113.9")) == 1234  # one that is translated
+        assert uplink.device_mtu(IPv4Address("203.0.113.9")) == 1234  # an address behind NAT
         return uplink.own_addresses()
 
     assert netns.run_in_namespace(place, add)["own"][0] == "198.18.9.1"
@@ -189,7 +187,7 @@ def test_all_addresses_of_a_device_are_its_own(place: Path) -> None:
     }  # fmt: skip
 
 
-def test_nft_commands_run_however_many_files_are_open(place: Path) -> None:
+def test_nft_commands_run_with_over_1024_open_files(place: Path) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 4096), hard))
     with ExitStack() as stack, Path("/dev/null").open() as first:
@@ -201,7 +199,7 @@ def test_nft_commands_run_however_many_files_are_open(place: Path) -> None:
         os.fstat(first.fileno())
 
 
-def test_open_ports_are_those_that_are_listened_on(place: Path) -> None:
+def test_open_ports_lists_only_listening_sockets(place: Path) -> None:
     def open_some() -> list[socket.socket]:
         with Channel() as channel:
             channel.request(set_link(1))
@@ -217,7 +215,7 @@ def test_open_ports_are_those_that_are_listened_on(place: Path) -> None:
         assert open_ports(place) == {("tcp", 80), ("udp", 53)}
 
 
-def test_a_machines_networks_are_those_of_its_devices_and_routes(place: Path) -> None:
+def test_own_networks_include_addresses_and_routes(place: Path) -> None:
     def use() -> tuple[IPv4Network, ...]:
         with Channel() as channel:
             channel.request(create_bridge("own"), create_bridge("hw-gw"))
@@ -236,7 +234,7 @@ def test_a_machines_networks_are_those_of_its_devices_and_routes(place: Path) ->
     assert found == (IPv4Network("100.100.100.100/32"), IPv4Network("198.18.9.0/24"))
 
 
-def test_who_listens_on_the_nodes_own_ports_is_known_by_name() -> None:
+def test_listening_programs_names_other_processes() -> None:
     program = "import socket; s = socket.create_server(('127.0.0.1', 0)); "
     program += "print(s.getsockname()[1], flush=True); input()"
     with (

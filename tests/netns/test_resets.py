@@ -84,7 +84,7 @@ async def test_new_daemon_completes_an_interrupted_cleanup(three: Lab) -> None:
             await asyncio.wait_for(reader.read(1), TIMEOUT_S)
 
 
-async def test_suspicion_leaves_open_connections_and_udp_flows_alone(three: Lab) -> None:
+async def test_connections_and_udp_flows_survive_when_node_is_suspected(three: Lab) -> None:
     await three.apply(HEALTHY)
     await three.serve(SURVIVOR, VICTIM)
     for place, address, tcp_port, udp_port in (

@@ -1,4 +1,4 @@
-"""The kernel driver inside a user namespace: what an unprivileged local cluster does."""
+"""Runs the kernel driver's tests in a user namespace, as a rootless local cluster would use it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.prerequisites import (
 )
 
 HERE = Path(__file__).parent
-SMOKE = "virtual_address or every_node or kill_under_load or empty_plan or pasta"
+SMOKE = "vip_balances or vip_and_large or every_node or kill_under_load or empty_plan or pasta"
 _TIMEOUT_S = 600
 
 

@@ -1,4 +1,4 @@
-"""What reaches whom, with what client address, and how evenly."""
+"""Tests of reachability, client address preservation and even load balancing."""
 
 from __future__ import annotations
 
@@ -35,19 +35,19 @@ async def test_sandboxes_of_a_network_reach_each_other_across_nodes(three: Lab) 
             assert answer == (there.name, str(here.address))
 
 
-async def test_virtual_address_balances_exactly_and_keeps_the_client(three: Lab) -> None:
+async def test_vip_balances_evenly_and_preserves_client_address(three: Lab) -> None:
     await three.apply(WORLD)
     await three.serve(*WEB)
     place = three.sandbox(OTHER)
 
     assert await count(tcp_request, place, VIP, TCP_PORT, 90) == (EVEN, {str(OTHER.address)})
     assert await udp_count(place, VIP, UDP_PORT, 90) == (EVEN, {str(OTHER.address)})
-    # A service may reach itself by its own address.
+    # A replica can reach its own service through the VIP.
     hairpin = await count(tcp_request, three.sandbox(WEB[0]), VIP, TCP_PORT, 9)
     assert hairpin == ({"a": 3, "b": 3, "c": 3}, {str(WEB[0].address)})
 
 
-async def test_every_node_is_an_entry_and_the_client_address_arrives(three: Lab) -> None:
+async def test_published_port_preserves_client_address_on_every_node(three: Lab) -> None:
     await three.apply(WORLD)
     await three.serve(*WEB)
 
@@ -57,7 +57,7 @@ async def test_every_node_is_an_entry_and_the_client_address_arrives(three: Lab)
         assert await udp_count(three.client, entry, PUBLISHED, 90) == (EVEN, client)
 
 
-async def test_nodes_and_sandboxes_are_clients_of_published_ports_too(three: Lab) -> None:
+async def test_published_ports_are_reachable_from_nodes_and_sandboxes(three: Lab) -> None:
     await three.apply(WORLD)
     await three.serve(*WEB)
 
@@ -71,7 +71,7 @@ async def test_nodes_and_sandboxes_are_clients_of_published_ports_too(three: Lab
             assert answers == {"a": 1, "b": 1, "c": 1}, (replica, entry)
 
 
-async def test_clients_on_nodes_are_seen_with_their_nodes_address(three: Lab) -> None:
+async def test_replicas_see_node_address_for_clients_on_nodes(three: Lab) -> None:
     await three.apply(WORLD)
     await three.serve(*WEB)
     here, backends = underlay(1), {replica.name: replica for replica in WEB}
@@ -79,12 +79,12 @@ async def test_clients_on_nodes_are_seen_with_their_nodes_address(three: Lab) ->
     for entry in (LOCALHOST, underlay(1), underlay(2), underlay(3)):
         for _ in range(3):
             name, client = await tcp_request(three.nodes[1].namespace, entry, PUBLISHED)
-            # One that came back to its own node must answer by the node that it was sent to.
+            # A connection that returns to the client's own node is translated to the entry node.
             is_back = backends[name].node == 1 and entry != LOCALHOST
             assert client == str(entry if is_back else here)
 
 
-async def test_a_cluster_may_have_another_gateway_pool(three: Lab) -> None:
+async def test_ingress_works_with_custom_gateway_pool(three: Lab) -> None:
     world = replace(WORLD, pool=IPv4Network("10.224.0.0/12"))
     await three.apply(world)
     await three.serve(*WEB)
@@ -95,7 +95,7 @@ async def test_a_cluster_may_have_another_gateway_pool(three: Lab) -> None:
     assert await three.apply(world) == {1: 0, 2: 0, 3: 0}
 
 
-async def test_one_client_port_through_two_entries_to_one_backend(three: Lab) -> None:
+async def test_same_client_port_reaches_one_backend_through_two_entry_nodes(three: Lab) -> None:
     await three.apply(replace(WORLD, backends=WEB[1:2]))
     await three.serve(*WEB)
     clients: list[socket.socket] = []
@@ -120,7 +120,7 @@ async def _hello(client: socket.socket, node: int) -> str:
     return text
 
 
-async def test_service_without_backends_refuses_at_once(three: Lab) -> None:
+async def test_service_without_backends_refuses_immediately(three: Lab) -> None:
     await three.apply(replace(WORLD, backends=()))
     place = three.sandbox(OTHER)
 
@@ -136,7 +136,7 @@ async def test_service_without_backends_refuses_at_once(three: Lab) -> None:
             await udp_count(three.client, entry, PUBLISHED, 1)
 
 
-async def test_replica_that_does_not_listen_refuses(three: Lab) -> None:
+async def test_connection_is_refused_when_replica_does_not_listen(three: Lab) -> None:
     closed = ((Protocol.TCP, PUBLISHED, 1), (Protocol.UDP, PUBLISHED, 1))
     await three.apply(replace(WORLD, ports=closed))
 
@@ -148,7 +148,7 @@ async def test_replica_that_does_not_listen_refuses(three: Lab) -> None:
             await udp_count(three.client, entry, PUBLISHED, 1)
 
 
-async def test_a_connection_that_a_replica_does_not_answer_is_tried_with_another(
+async def test_connection_is_retried_on_another_replica_when_unanswered(
     three: Lab,
 ) -> None:
     await three.apply(WORLD)
@@ -157,7 +157,7 @@ async def test_a_connection_that_a_replica_does_not_answer_is_tried_with_another
     command = ["nft", mute]
     netns.run_in_namespace(
         three.sandbox(WEB[1]), lambda: subprocess.run(command, check=True)
-    )  # "b" keeps its place in the rotation, as one that hangs or is just cut off
+    )  # "b" stays in the rotation, like a replica that hangs or is partitioned
     for entry in three.nodes:
         answers = await asyncio.gather(*(_hello_with_retries(three.client, entry) for _ in WEB))
         assert {answer.split()[0] for answer in answers} == {"a", "c"}, entry
@@ -168,7 +168,7 @@ async def _hello_with_retries(place: Path, node: int) -> str:
     client.setblocking(False)
     loop = asyncio.get_running_loop()
     with client:
-        async with asyncio.timeout(20):  # two repetitions of a SYN, or three, take 3 or 7 s
+        async with asyncio.timeout(20):  # two or three SYN retransmissions take 3 or 7 s
             await loop.sock_connect(client, (str(underlay(node)), PUBLISHED))
             return (await loop.sock_recv(client, 100)).decode()
 
@@ -197,7 +197,7 @@ SECOND_VIP = IPv4Address("198.19.1.200")
 
 
 def second_network(world: World, *members: Replica) -> NodePlan:
-    """Return node 1's plan with `members` and replica a in a network of their own, too."""
+    """Return node 1's plan with `members` and replica `a` also attached to a second network."""
     plan = world.plan(1)
     subnet = IPv4Network("198.19.1.0/24")
     backend = subnet.network_address + WEB[0].number
@@ -228,10 +228,10 @@ def second_network(world: World, *members: Replica) -> NodePlan:
     )
 
 
-async def test_gateway_addresses_are_no_network_between_sandboxes(three: Lab) -> None:
+async def test_sandboxes_cannot_reach_each_other_by_gateway_address(three: Lab) -> None:
     await three.apply(WORLD)
     await three.serve(*WEB)
-    neighbor = Replica("neighbour", 1, 22)
+    neighbor = Replica("neighbor", 1, 22)
     await three.apply(replace(WORLD, replicas=(*WORLD.replicas, neighbor)))
     await three.serve(neighbor)
 
@@ -240,7 +240,7 @@ async def test_gateway_addresses_are_no_network_between_sandboxes(three: Lab) ->
             await ping(three.sandbox(OTHER), there.gateway_address, timeout_s=0.5)
 
 
-async def test_sandboxes_reach_the_outside_under_the_nodes_address(three: Lab) -> None:
+async def test_outbound_connections_are_masqueraded_as_the_node(three: Lab) -> None:
     await three.apply(WORLD)
     with netns.open_socket_in(three.client, socket.AF_INET, socket.SOCK_STREAM) as outside:
         outside.bind(("198.18.0.100", 7000))
@@ -267,7 +267,7 @@ async def test_large_transfers_pass_through_overlay_and_ingress(three: Lab) -> N
             assert await reader.readexactly(len(line)) == line
 
 
-async def test_large_transfers_pass_to_and_from_a_node_with_a_smaller_link(tmp_path: Path) -> None:
+async def test_large_transfers_pass_when_one_node_has_smaller_mtu(tmp_path: Path) -> None:
     async with lab(tmp_path, link_mtus={2: 1400}) as made:
         await made.apply(replace(WORLD, backends=WEB[1:2]))
         await made.serve(*WEB)
@@ -285,7 +285,7 @@ async def test_large_transfers_pass_to_and_from_a_node_with_a_smaller_link(tmp_p
                     assert await reader.readexactly(len(line)) == line
 
 
-async def test_connections_to_published_ports_have_the_time_outs_of_the_node(
+async def test_published_ports_use_the_nodes_conntrack_timeouts(
     tmp_path: Path,
 ) -> None:
     async with lab(tmp_path) as made:
@@ -303,7 +303,7 @@ async def test_connections_to_published_ports_have_the_time_outs_of_the_node(
     assert 590 <= int(entry.split()[4]) <= 600
 
 
-async def test_ingress_with_what_every_kernel_has(tmp_path: Path) -> None:
+async def test_ingress_works_on_minimal_kernel(tmp_path: Path) -> None:
     async with lab(tmp_path, options=("bare-kernel",)) as made:
         await made.apply(WORLD)
         await made.serve(*WEB)

@@ -1,4 +1,4 @@
-"""The benchmark for two real hosts, between two namespaces: that it runs, not what it says."""
+"""Smoke test of the two-host benchmark between two namespaces. It does not check throughput."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = [requires(program("iperf3")), NEEDS_TUNNELS]
 COMMAND = (sys.executable, "-m", "bench.two_hosts")
 
 
-def test_figures_of_all_three_ways(short_path: Path) -> None:
+def test_benchmark_reports_link_overlay_and_encrypted_rates(short_path: Path) -> None:
     with (
         two_wireguard_nodes(short_path) as (one, two),
         subprocess.Popen(
@@ -27,7 +27,7 @@ def test_figures_of_all_three_ways(short_path: Path) -> None:
             assert serving.stdout is not None
             assert serving.stdout.readline().startswith("serves at port")
             asking = (*COMMAND, "ask", str(one.address), "--rounds", "1", "--seconds", "1")
-            for _ in range(2):  # the first one has left nothing behind
+            for _ in range(2):  # the second run shows that the first one cleaned up
                 asked = subprocess.run(
                     inside(two.outside, *asking), capture_output=True, text=True, check=True
                 )

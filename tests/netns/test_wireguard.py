@@ -1,4 +1,4 @@
-"""The speaker's process: real sockets, real tunnel devices, a daemon that comes and goes."""
+"""Tests of the WireGuard sidecar with real sockets and TUN devices, across daemon restarts."""
 
 from __future__ import annotations
 
@@ -51,10 +51,10 @@ def poll_for(sidecar: WireGuardClient, seconds: float) -> None:
         time.sleep(0.02)
 
 
-def test_speakers_carry_packets_and_outlive_who_started_them(nodes: Nodes) -> None:
+def test_sidecars_forward_packets_after_client_disconnects(nodes: Nodes) -> None:
     first, second = join(nodes)
     with inner_socket(nodes[0]) as here, inner_socket(nodes[1]) as there:
-        for size in (0, 1, 15, 16, 1411, 1412, 4000):  # the last one in fragments
+        for size in (0, 1, 15, 16, 1411, 1412, 4000):  # the last size is fragmented
             here.sendto(bytes(size), (str(nodes[1].inside), PORT))
             assert there.recv(5000) == bytes(size)
             there.sendto(bytes(size), (str(nodes[0].inside), PORT))
@@ -75,7 +75,7 @@ def test_speakers_carry_packets_and_outlive_who_started_them(nodes: Nodes) -> No
     second.close()
 
 
-def test_a_stream_arrives_whole_while_requests_are_answered(nodes: Nodes) -> None:
+def test_stream_is_complete_while_control_requests_are_served(nodes: Nodes) -> None:
     sidecars = join(nodes)
     total = 30_000_000
     with (
@@ -106,15 +106,15 @@ def test_a_stream_arrives_whole_while_requests_are_answered(nodes: Nodes) -> Non
         sidecar.close()
 
 
-def test_a_stopped_speaker_leaves_everything_free(nodes: Nodes) -> None:
+def test_stopped_sidecar_releases_device_and_port(nodes: Nodes) -> None:
     one, _ = nodes
-    for _ in range(3):  # the device's name and the port are free each time
+    for _ in range(3):  # each start needs the same device name and port
         sidecar = one.start_sidecar()
         sidecar.stop()
     assert WireGuardClient.find(one.directory) is None
 
 
-def test_several_clients_are_served_and_the_oldest_makes_room(nodes: Nodes) -> None:
+def test_oldest_control_connection_is_closed_at_the_limit(nodes: Nodes) -> None:
     one, _ = nodes
     sidecars = [one.start_sidecar()]
     for _ in range(CONNECTIONS_MAX):
@@ -128,13 +128,13 @@ def test_several_clients_are_served_and_the_oldest_makes_room(nodes: Nodes) -> N
         sidecar.close()
 
 
-def test_a_speaker_that_cannot_start_says_so(nodes: Nodes) -> None:
+def test_start_raises_when_sidecar_fails(nodes: Nodes) -> None:
     one, _ = nodes
     with (one.directory / "no-socket").open("wb") as file, pytest.raises(OSError, match="see "):
         WireGuardClient.start(one.directory, file.fileno(), file.fileno())
 
 
-def test_a_speaker_ends_with_its_tunnel_device(nodes: Nodes) -> None:
+def test_sidecar_exits_when_tun_device_is_deleted(nodes: Nodes) -> None:
     one, _ = nodes
     sidecar = one.start_sidecar()
 
@@ -150,7 +150,7 @@ def test_a_speaker_ends_with_its_tunnel_device(nodes: Nodes) -> None:
     assert "failed to read from the TUN device" in (one.directory / "speaker.log").read_text()
 
 
-def test_a_speaker_that_nobody_can_find_ends(nodes: Nodes) -> None:
+def test_sidecar_exits_when_control_socket_is_deleted(nodes: Nodes) -> None:
     one, _ = nodes
     sidecar = one.start_sidecar()
     (one.directory / SOCKET).unlink()

@@ -1,4 +1,4 @@
-"""Plans as JSON lines, for the node processes of the lab."""
+"""The JSON lines protocol between the tests and the lab's node processes."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ from dataplane.plan import NodePlan
 
 _BASE64 = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
 _PLAN = TypeAdapter(tuple[NodePlan], config=_BASE64)
-"""msgspec cannot tell two kinds of address apart."""
+"""Uses pydantic, because msgspec cannot decode a union of IPv4 and IPv6 addresses."""
 
 
 class NodeReply(msgspec.Struct):
-    """What a node process says about one application."""
+    """A node process's reply to one request."""
 
     error: str = ""
     broken: dict[str, str] = {}
     leftovers: tuple[str, ...] = ()
     operations: int = 0
-    """All operations since the process started."""
+    """Total number of operations since the process started."""
     forgotten: int = 0
-    """Flows that the kernel was asked to forget by then."""
+    """Total number of conntrack flush requests since the process started."""
     ms: float = 0.0
     tunnel_key: bytes = b""
 
 
 def encode_plan(plan: NodePlan) -> bytes:
-    """Return the plan as one line."""
+    """Encode a plan as one line of JSON."""
     return _PLAN.dump_json((plan,)) + b"\n"
 
 
 def decode_plan(line: bytes) -> NodePlan:
-    """Return the plan in one line."""
+    """Decode a plan from one line of JSON."""
     return _PLAN.validate_json(line)[0]

@@ -1,4 +1,4 @@
-"""A cluster as the tests of drivers see it, and the plan of each node that follows."""
+"""A model of a small cluster for driver tests, from which each node's plan is derived."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ def underlay(number: int) -> IPv4Address:
 
 @dataclass(frozen=True)
 class Replica:
-    """A sandbox with a server in it."""
+    """A task with its own sandbox on one node."""
 
     name: str
     node: int
     number: int
-    """Its addresses end in this."""
+    """The last octet of the replica's addresses."""
 
     @property
     def address(self) -> IPv4Address:
@@ -54,7 +54,7 @@ class Replica:
 
     @property
     def gateway_address(self) -> IPv4Address:
-        """In the usual gateway pool."""
+        """The replica's gateway address in the default gateway pool."""
         return self.gateway_address_in(GATEWAY_POOL)
 
     def gateway_address_in(self, pool: IPv4Network) -> IPv4Address:
@@ -63,13 +63,13 @@ class Replica:
 
 @dataclass(frozen=True)
 class World:
-    """What exists in the cluster; each node's plan follows from it."""
+    """A cluster with one overlay network and one service."""
 
     nodes: int
     replicas: tuple[Replica, ...] = ()
-    """All sandboxes."""
+    """All tasks in the cluster."""
     backends: tuple[Replica, ...] = ()
-    """Those that the service balances over."""
+    """The replicas that receive the service's traffic."""
     ports: tuple[tuple[Protocol, int, int], ...] = (
         (Protocol.TCP, PUBLISHED, TCP_PORT),
         (Protocol.UDP, PUBLISHED, UDP_PORT),
@@ -77,11 +77,13 @@ class World:
     vxlan_port: int = 4789
     pool: IPv4Network = GATEWAY_POOL
     keys: tuple[bytes, ...] | None = None
-    """Of the nodes' encrypted tunnels, in order, empty: not known; None: the network is clear."""
+    """The nodes' WireGuard public keys in node order, empty if not yet known. None disables
+    encryption.
+    """
     is_ingress_encrypted: bool = False
 
     def plan(self, node: int) -> NodePlan:
-        """Return what node number `node` has to forward."""
+        """Return the plan for the node with the given number."""
         here = [replica for replica in self.replicas if replica.node == node]
         network = Network(
             id=NETWORK,

@@ -1,12 +1,12 @@
 """Netlink sockets, and codecs for the netlink families that the driver uses.
 
 Modules:
-    channel: A netlink socket: batches of requests with their errors, and dumps.
-    codec: Netlink messages and attributes to bytes and back (pure).
-    conntrack: Deletes tracked connections, so that their next packet is balanced anew (pure).
-    dumps: Parses the kernel's netlink dumps into values (pure).
-    events: Tells which of the kernel's notifications concern our own rules and devices (pure).
-    rtnetlink: Requests to the kernel's routing netlink: links, addresses, routes, rules, neighbours
+    channel: A synchronous netlink socket for batched requests and dumps.
+    codec: Encodes and decodes netlink messages and attributes (pure).
+    conntrack: Builds netlink requests that list and delete conntrack entries, and parses entries
         (pure).
-    wireguard: Requests to the kernel's WireGuard by generic netlink, and its answers (pure).
+    dumps: Parses rtnetlink and nftables dumps, and builds the nftables dump requests (pure).
+    events: Determines whether a netlink notification affects hivewire's rules or devices (pure).
+    rtnetlink: Builds rtnetlink requests for links, addresses, routes, rules and neighbors (pure).
+    wireguard: Builds and parses generic netlink messages that configure kernel WireGuard (pure).
 """

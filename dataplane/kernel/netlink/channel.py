@@ -1,7 +1,7 @@
-"""A netlink socket: batches of requests with their errors, and dumps.
+"""A synchronous netlink socket for batched requests and dumps.
 
-Driven synchronously: the kernel answers within the system call, so `recv` never waits for anybody.
-The socket belongs to the namespace of the thread that made it.
+The kernel handles each request during the `send` call, so `recv` does not block in practice. A
+socket belongs to the network namespace of the thread that created it.
 """
 
 from __future__ import annotations
@@ -34,14 +34,15 @@ _NETLINK_CAP_ACK = 10
 _RECEIVE_BYTES = 1 << 18
 _BUFFER_BYTES = 4 << 20
 _BATCH_MESSAGES = 256
-"""Acknowledgements of a batch wait in the receive buffer: each is ~36 bytes and ~800 of memory."""
+"""Maximum requests per batch. Each pending acknowledgment takes about 800 bytes of receive buffer.
+"""
 _TIMEOUT_S = 10.0
 _DUMP_RETRIES = 5
 _NLM_F_DUMP_INTR = 0x10
 
 
 class NetlinkError(OSError):
-    """The kernel refused a request; `errno` says why."""
+    """The kernel rejected a netlink request. `errno` holds the reason."""
 
 
 class Channel:
@@ -69,22 +70,26 @@ class Channel:
         self._socket.close()
 
     def request(self, *messages: Message, ignore: Iterable[int] = ()) -> None:
-        """Perform the requests, in order; all are tried.
+        """Send the requests in order and wait for their acknowledgments.
 
-        ignore: error numbers that mean that a request had nothing to do.
+        A failed request does not stop the rest of its batch (`_BATCH_MESSAGES` requests).
+
+        Args:
+            *messages: The requests to send.
+            ignore: Error numbers to treat as success, such as ENOENT for a deletion.
 
         Raises:
-            NetlinkError: the first error.
+            NetlinkError: For the first request that failed.
         """
         ignored = frozenset(ignore)
         for start in range(0, len(messages), _BATCH_MESSAGES):
             self._batch(messages[start : start + _BATCH_MESSAGES], ignored)
 
     def query(self, message: Message) -> Received:
-        """Return the kernel's one answer to `message`.
+        """Send a request that has exactly one response, and return that response.
 
         Raises:
-            NetlinkError: it refuses.
+            NetlinkError: If the kernel rejects the request.
         """
         self._sequence += 1
         self._socket.send(pack_message(message, self._sequence, NLM_F_REQUEST))
@@ -97,9 +102,16 @@ class Channel:
                 return received
 
     def dump(self, message: Message, *, must_exist: bool = False) -> list[Received]:
-        """Return what the kernel lists for `message`; lists again when it changed meanwhile.
+        """Send a dump request and return all response messages.
 
-        must_exist: ENOENT is an error; else it is an empty list.
+        The dump is repeated, up to `_DUMP_RETRIES` times, if a concurrent change interrupts it.
+
+        Args:
+            message: The dump request.
+            must_exist: Whether to raise on ENOENT instead of returning an empty list.
+
+        Raises:
+            NetlinkError: If the kernel rejects the request.
         """
         for _ in range(_DUMP_RETRIES):
             found, is_interrupted = self._dump(message, must_exist=must_exist)

@@ -1,7 +1,6 @@
-"""Netlink messages and attributes to bytes and back (pure).
+"""Encodes and decodes netlink messages and attributes (pure).
 
-Everything is in the byte order of the machine, as the kernel speaks it. Parsing trusts the
-kernel's lengths no further than the bytes reach.
+All values are in host byte order. Every length field is checked against the available data.
 
 Source: netlink(7), linux/netlink.h.
 """
@@ -29,103 +28,116 @@ _INT = struct.Struct("=i")
 
 
 class MalformedNetlinkError(Exception):
-    """Bytes that are no netlink message."""
+    """The data is not a valid netlink message."""
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """One netlink message, less what a socket fills in (sequence number)."""
+    """An outgoing netlink message, without the sequence number that the socket assigns."""
 
     type: int
     flags: int
-    """Without NLM_F_REQUEST and NLM_F_ACK, which the socket adds."""
+    """Header flags other than NLM_F_REQUEST and NLM_F_ACK, which the socket adds."""
     body: bytes
-    """Family header and attributes."""
+    """The payload: the family-specific header followed by attributes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """One netlink message from the kernel."""
+    """A netlink message received from the kernel."""
 
     type: int
     flags: int
     sequence: int
     body: bytes
     port: int = 0
-    """Of whoever asked for the change that a notification tells of; 0: the kernel itself."""
+    """For a notification, the netlink port ID of the process that caused it, or 0 for the kernel.
+    """
 
     def error(self) -> int:
-        """Return the error number that an NLMSG_ERROR carries, 0 for an acknowledgement."""
+        """Return the errno in an NLMSG_ERROR message, or 0 if it is an acknowledgment.
+
+        Raises:
+            MalformedNetlinkError: If the message is truncated.
+        """
         if len(self.body) < _INT.size:
-            raise MalformedNetlinkError("error message without an error number")
+            raise MalformedNetlinkError("truncated netlink error message")
         (code,) = _INT.unpack_from(self.body)
         return -int(code)
 
 
 def pack_message(message: Message, sequence: int, flags: int) -> bytes:
-    """Return the bytes of `message`; flags: to add to its own."""
+    """Encode a netlink message with its header and padding.
+
+    Args:
+        message: The message to encode.
+        sequence: Sequence number for the header.
+        flags: Header flags to set in addition to the message's own.
+    """
     size = _HEADER.size + len(message.body)
     header = _HEADER.pack(size, message.type, message.flags | flags, sequence, 0)
     return header + message.body + b"\0" * (-size % 4)
 
 
 def unpack_messages(data: bytes) -> Iterator[Received]:
-    """Yield the messages of one datagram.
+    """Yield the netlink messages in one received datagram.
 
     Raises:
-        MalformedNetlinkError: a length doesn't fit the bytes.
+        MalformedNetlinkError: If a header is truncated or a length is out of bounds.
     """
     offset = 0
     while offset < len(data):
         if len(data) - offset < _HEADER.size:
-            raise MalformedNetlinkError("truncated message header")
+            raise MalformedNetlinkError("truncated netlink message header")
         size, kind, flags, sequence, port = _HEADER.unpack_from(data, offset)
         if size < _HEADER.size or offset + size > len(data):
-            raise MalformedNetlinkError(f"message length {size} exceeds the datagram")
+            raise MalformedNetlinkError(f"invalid netlink message length {size}: out of bounds")
         yield Received(kind, flags, sequence, data[offset + _HEADER.size : offset + size], port)
         offset += size + (-size % 4)
 
 
 def attribute(kind: int, value: bytes) -> bytes:
-    """Return one attribute with its padding."""
+    """Encode a netlink attribute of type `kind`, padded to a multiple of 4 bytes."""
     size = _ATTRIBUTE.size + len(value)
     return _ATTRIBUTE.pack(size, kind) + value + b"\0" * (-size % 4)
 
 
 def attribute_u8(kind: int, value: int) -> bytes:
-    """Return an attribute that holds a byte."""
+    """Encode a netlink attribute with an unsigned 8-bit value."""
     return attribute(kind, struct.pack("=B", value))
 
 
 def attribute_u32(kind: int, value: int) -> bytes:
-    """Return an attribute that holds a 32-bit number."""
+    """Encode a netlink attribute with an unsigned 32-bit value in host byte order."""
     return attribute(kind, struct.pack("=I", value))
 
 
 def attribute_text(kind: int, value: str) -> bytes:
-    """Return an attribute that holds a NUL-terminated string."""
+    """Encode a netlink attribute with a NUL-terminated string."""
     return attribute(kind, value.encode() + b"\0")
 
 
 def nested(kind: int, *attributes: bytes) -> bytes:
-    """Return an attribute that holds attributes."""
+    """Encode a netlink attribute that contains other, already encoded attributes."""
     return attribute(kind | NLA_F_NESTED, b"".join(attributes))
 
 
 def unpack_attributes(data: bytes) -> dict[int, bytes]:
-    """Return the attributes in `data` by type, flags taken off; of repeated ones the last.
+    """Decode netlink attributes into a mapping from type to payload.
+
+    Flag bits are removed from the types. If a type occurs more than once, the last value is used.
 
     Raises:
-        MalformedNetlinkError: a length doesn't fit the bytes.
+        MalformedNetlinkError: If an attribute length is out of bounds.
     """
     return dict(_attributes(data))
 
 
 def unpack_list(data: bytes) -> Iterator[bytes]:
-    """Yield the attributes in `data` that are a list: all of one type.
+    """Yield the payload of each attribute in a netlink list, ignoring the attribute types.
 
     Raises:
-        MalformedNetlinkError: a length doesn't fit the bytes.
+        MalformedNetlinkError: If an attribute length is out of bounds.
     """
     return (value for _, value in _attributes(data))
 
@@ -135,16 +147,16 @@ def _attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
     while offset + _ATTRIBUTE.size <= len(data):
         size, kind = _ATTRIBUTE.unpack_from(data, offset)
         if size < _ATTRIBUTE.size or offset + size > len(data):
-            raise MalformedNetlinkError(f"attribute length {size} exceeds its message")
+            raise MalformedNetlinkError(f"invalid netlink attribute length {size}: out of bounds")
         yield kind & _NLA_TYPE_MASK, data[offset + _ATTRIBUTE.size : offset + size]
         offset += size + (-size % 4)
 
 
 def text(value: bytes) -> str:
-    """Return the string in an attribute."""
+    """Decode an attribute payload as a NUL-terminated string."""
     return value.partition(b"\0")[0].decode(errors="replace")
 
 
 def number(value: bytes) -> int:
-    """Return the number of one, two, four or eight bytes in an attribute."""
+    """Decode an attribute payload as an unsigned integer in host byte order."""
     return int.from_bytes(value, "little" if struct.pack("=H", 1)[0] else "big")

@@ -1,8 +1,9 @@
-"""Deletes tracked connections, so that their next packet is balanced anew (pure).
+"""Builds netlink requests that list and delete conntrack entries, and parses entries (pure).
 
-One request per flow names the fields that must match (`CTA_FILTER`, Linux 6.12). Older kernels
-refuse it rather than forget everything; they list by that filter (Linux 5.8), and then each entry
-is deleted by its own tuple and number.
+Once an entry is deleted, the connection's next packet is load-balanced again. Since Linux 6.12, a
+single request deletes all entries that match a filter (`CTA_FILTER`). Older kernels reject that
+request instead of flushing the whole table. There, the entries are listed with the same filter
+(Linux 5.8) and deleted individually by tuple and ID.
 
 Source: linux/netfilter/nfnetlink_conntrack.h, net/netfilter/nf_conntrack_netlink.c.
 """
@@ -39,7 +40,7 @@ _HEADER = struct.pack("=BBH", AF_INET, 0, 0)
 _NUMBERS = {Protocol.TCP: 6, Protocol.UDP: 17}
 _CTA_PROTOINFO, _CTA_PROTOINFO_TCP, _CTA_PROTOINFO_TCP_STATE = 4, 1, 1
 _OPEN_TCP_STATES = (b"\x03", b"\x04", b"\x05")
-"""ESTABLISHED, FIN_WAIT and CLOSE_WAIT."""
+"""The conntrack TCP states ESTABLISHED, FIN_WAIT and CLOSE_WAIT."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,13 +58,13 @@ class Connection:
 
 
 def flush(flow: Flow) -> Message:
-    """Delete the entries of `flow` from the connection table; it is no error to find none."""
-    # With version 0 the kernel reads no family, and then no addresses.
+    """Build a request that deletes all conntrack entries matching `flow`, if there are any."""
+    # With header version 0, the kernel ignores the address family and thus the addresses.
     return Message(_DELETE, 0, struct.pack("=BBH", AF_INET, 1, 0) + _filter(flow))
 
 
 def list_entries(flow: Flow) -> Message:
-    """List the entries of `flow` (a dump)."""
+    """Build a dump request for the conntrack entries that match `flow`."""
     return Message(_LIST, 0, _HEADER + _filter(flow))
 
 
@@ -87,7 +88,7 @@ def _filter(flow: Flow) -> bytes:
 
 
 def list_datagrams() -> Message:
-    """List the entries of all UDP flows (a dump)."""
+    """Build a dump request for all IPv4 UDP conntrack entries."""
     protocol = nested(_CTA_TUPLE_PROTO, attribute_u8(_CTA_PROTO_NUM, _NUMBERS[Protocol.UDP]))
     flags = attribute_u32(_CTA_FILTER_REPLY_FLAGS, _MATCH_PROTO_NUM)
     return Message(
@@ -96,19 +97,19 @@ def list_datagrams() -> Message:
 
 
 def list_all() -> Message:
-    """List all IPv4 entries (a dump)."""
+    """Build a dump request for all IPv4 conntrack entries."""
     return Message(_LIST, 0, _HEADER)
 
 
 def is_unbalanced(entry: Received, operation: FlushUnbalanced) -> bool:
-    """Return whether a UDP flow to one of these addresses or ports leads to no backend."""
+    """Return whether a UDP entry targets the operation's VIPs or ports but has no backend."""
     flow = read_connection(entry)
     is_selected = flow.destination in operation.vips or flow.destination_port in operation.ports
     return is_selected and flow.backend in {flow.destination, REJECT_ADDRESS}
 
 
 def read_connection(entry: Received) -> Connection:
-    """Decode a listed entry."""
+    """Parse one entry of a conntrack dump."""
     found = unpack_attributes(entry.body[len(_HEADER) :])
     original, reply = (_read_tuple(found[kind]) for kind in (_CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY))
     tcp = unpack_attributes(found.get(_CTA_PROTOINFO, b"")).get(_CTA_PROTOINFO_TCP, b"")
@@ -117,7 +118,7 @@ def read_connection(entry: Received) -> Connection:
 
 
 def _read_tuple(value: bytes) -> tuple[Address, int, Address, int]:
-    """Return source, source port, destination and destination port."""
+    """Parse a conntrack tuple into (source, source port, destination, destination port)."""
     parts = unpack_attributes(value)
     addresses, ports = (unpack_attributes(parts[it]) for it in (_CTA_TUPLE_IP, _CTA_TUPLE_PROTO))
     return (
@@ -129,9 +130,12 @@ def _read_tuple(value: bytes) -> tuple[Address, int, Address, int]:
 
 
 def delete(entry: Received) -> Message:
-    """Delete an entry that was listed; ENOENT when it is gone, or another has its tuple."""
+    """Build a request that deletes one entry returned by a conntrack dump.
+
+    The request fails with ENOENT if the entry has expired or a newer entry has the same tuple.
+    """
     found = unpack_attributes(entry.body[len(_HEADER) :])
-    # With its zone, which is in the tuple where it is the original direction's.
+    # A zone that applies only to the original direction is encoded inside the tuple.
     parts = [nested(_CTA_TUPLE_ORIG, found[_CTA_TUPLE_ORIG])]
     parts += [attribute(kind, found[kind]) for kind in (_CTA_ID, _CTA_ZONE) if kind in found]
     return Message(_DELETE, 0, _HEADER + b"".join(parts))

@@ -1,4 +1,4 @@
-"""Parses the kernel's netlink dumps into values (pure).
+"""Parses rtnetlink and nftables dumps, and builds the nftables dump requests (pure).
 
 Source: rtnetlink(7), linux/rtnetlink.h, linux/netfilter/nf_tables.h.
 """
@@ -38,7 +38,7 @@ _NFTA_SET_ELEM_LIST_TABLE, _NFTA_SET_ELEM_LIST_SET, _NFTA_SET_ELEM_LIST_ELEMENTS
 _NF_INET_FORWARD = 2
 _NF_DROP = 0
 FAMILY_NAMES = {1: "inet", 2: "ip"}
-"""NFPROTO_INET and NFPROTO_IPV4, the families of tables that IPv4 packets go through."""
+"""Names of the nftables families that process IPv4 packets (NFPROTO_INET and NFPROTO_IPV4)."""
 _ADDRESS_BYTES = 4
 _IFINFO = struct.Struct("=BxHiII")
 _IFADDR = struct.Struct("=BBBBI")
@@ -49,19 +49,19 @@ _NFGENMSG = struct.Struct("=BxH")
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """One network device."""
+    """A network interface, as reported by rtnetlink."""
 
     index: int
     name: str
     is_up: bool
     kind: str
-    """`veth`, `bridge`, `vxlan`; empty for hardware."""
+    """The link type, such as `veth`, `bridge` or `vxlan`. Empty for a physical device."""
     mac: str
     mtu: int
     master: int
-    """Index of its bridge, 0 for none."""
+    """Interface index of the bridge that the link is attached to, or 0 if there is none."""
     peer: int
-    """Index of the other end of a cable, in that end's namespace; 0 for none."""
+    """Interface index of the veth peer in the peer's namespace, or 0 if there is none."""
     group: int = 0
     vni: int = 0
     tunnel: Address = IPv4Address(0)
@@ -70,7 +70,7 @@ class Link:
 
 @dataclass(frozen=True, slots=True)
 class LinkAddress:
-    """One IPv4 address of a link."""
+    """An IPv4 address assigned to the network interface with the given index."""
 
     index: int
     address: Address
@@ -79,7 +79,7 @@ class LinkAddress:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """One IPv4 route."""
+    """An IPv4 route, as reported by rtnetlink."""
 
     table: int
     destination: IPv4Network
@@ -89,7 +89,7 @@ class Route:
 
 @dataclass(frozen=True, slots=True)
 class RoutingRule:
-    """One IPv4 routing rule."""
+    """An IPv4 policy routing rule that selects a table by firewall mark (see ip-rule(8))."""
 
     priority: int
     mark: int
@@ -99,25 +99,29 @@ class RoutingRule:
 
 @dataclass(frozen=True, slots=True)
 class Chain:
-    """One chain of nftables."""
+    """An nftables chain, identified by address family, table and name."""
 
     family: int
     table: str
     name: str
     is_forward: bool = False
-    """IPv4 packets that are forwarded go through it."""
+    """Whether this is a base chain on the forward hook that processes IPv4 packets."""
     is_drop: bool = False
-    """By default."""
+    """Whether the chain's default policy is `drop`."""
 
     @property
     def family_name(self) -> str:
-        """What nft(8) calls its family."""
+        """The name of the chain's address family in nft(8) syntax, such as `inet`."""
         return FAMILY_NAMES.get(self.family, str(self.family))
 
 
 @dataclass(frozen=True, slots=True)
 class NeighborEntry:
-    """A neighbour (`address` is its own) or a forwarding entry (`address` is the tunnel's)."""
+    """An entry in the neighbor (ARP) table or in a forwarding database (FDB).
+
+    For a neighbor entry, `address` is the neighbor's IP address. For an FDB entry, it is the
+    address of the remote VXLAN endpoint, if any.
+    """
 
     index: int
     state: int
@@ -130,33 +134,33 @@ class FilterRule:
     """The comparisons and the verdict of one nftables rule."""
 
     chain: Chain
-    """Only its family, table and name are set."""
+    """The chain that contains the rule. Only its family, table and name are set."""
     equal: frozenset[bytes]
     """Constants that the rule compares with `==`, without trailing zero bytes."""
     unequal: frozenset[bytes]
-    """Likewise for `!=`."""
+    """Constants that the rule compares with `!=`, without trailing zero bytes."""
     is_drop: bool
 
 
 @dataclass(frozen=True, slots=True)
 class SetElement:
-    """One element of a set or map of nftables."""
+    """An element of an nftables set or map."""
 
     key: bytes
     value: bytes
-    """Empty in a set."""
+    """The mapped value, or empty if the element belongs to a set."""
     packets: int
-    """0 where it has no counter."""
+    """The element's packet counter, or 0 if it has none."""
 
 
 def read_links(dump: Iterable[Received]) -> list[Link]:
-    """Return the links of a dump of `rtnetlink.list_links`, or of notifications."""
+    """Parse the network interfaces in a `rtnetlink.list_links` dump or in link notifications."""
     kinds = (rt.RTM_NEWLINK, rt.RTM_DELLINK)
     return [_link(received.body) for received in dump if received.type in kinds]
 
 
 def read_addresses(dump: Iterable[Received]) -> list[LinkAddress]:
-    """Return the addresses of a dump of `rtnetlink.list_addresses`."""
+    """Parse the IPv4 addresses in a `rtnetlink.list_addresses` dump."""
     found: list[LinkAddress] = []
     for received in dump:
         (_, prefix_length, _, _, index), attributes = _split(_IFADDR, received.body)
@@ -167,7 +171,7 @@ def read_addresses(dump: Iterable[Received]) -> list[LinkAddress]:
 
 
 def read_routes(dump: Iterable[Received]) -> list[Route]:
-    """Return the routes of a dump of `rtnetlink.list_routes`."""
+    """Parse the IPv4 routes in a `rtnetlink.list_routes` dump."""
     found: list[Route] = []
     for received in dump:
         (_, prefix_length, _, _, short_table, *_), attributes = _split(_RTMSG, received.body)
@@ -185,7 +189,7 @@ def read_routes(dump: Iterable[Received]) -> list[Route]:
 
 
 def read_rules(dump: Iterable[Received]) -> list[RoutingRule]:
-    """Return the rules of a dump of `rtnetlink.list_rules`."""
+    """Parse the policy routing rules in a `rtnetlink.list_rules` dump."""
     found: list[RoutingRule] = []
     for received in dump:
         _, attributes = _split(_RTMSG, received.body)
@@ -195,7 +199,7 @@ def read_rules(dump: Iterable[Received]) -> list[RoutingRule]:
 
 
 def read_entries(dump: Iterable[Received]) -> list[NeighborEntry]:
-    """Return the entries of a dump of `rtnetlink.list_neighbors`."""
+    """Parse the neighbor or FDB entries in a `rtnetlink.list_neighbors` dump."""
     found: list[NeighborEntry] = []
     for received in dump:
         (_, _, index, state, _, _), attributes = _split(_NDMSG, received.body)
@@ -205,12 +209,12 @@ def read_entries(dump: Iterable[Received]) -> list[NeighborEntry]:
 
 
 def list_chains() -> Message:
-    """List the chains of all tables of nftables (a dump)."""
+    """Build a dump request for the chains of all nftables tables."""
     return Message(_NFT_GETCHAIN, 0, bytes(4))
 
 
 def read_chains(dump: Iterable[Received], table: str) -> list[tuple[int, str]]:
-    """Return address family and name of the chains of the tables of this name."""
+    """Return (address family, chain name) for each dumped chain in a table named `table`."""
     found: list[tuple[int, str]] = []
     for received in dump:
         (family, _), attributes = _split(_NFGENMSG, received.body)
@@ -220,20 +224,20 @@ def read_chains(dump: Iterable[Received], table: str) -> list[tuple[int, str]]:
 
 
 def list_elements(table: str, name: str) -> Message:
-    """List the elements of a set of an IPv4 table of nftables (a dump)."""
+    """Build a dump request for the elements of a set or map in an IPv4 nftables table."""
     named = attribute_text(_NFTA_SET_ELEM_LIST_TABLE, table)
     named += attribute_text(_NFTA_SET_ELEM_LIST_SET, name)
     return Message(_NFT_GETSETELEM, 0, bytes([rt.AF_INET, 0, 0, 0]) + named)
 
 
 def is_known_empty(dump: Iterable[Received]) -> bool:
-    """Return whether there is such a set (`list_elements`), without elements."""
+    """Return whether a `list_elements` dump shows that the set exists and is empty."""
     found = [_split(_NFGENMSG, received.body)[1] for received in dump]
     return bool(found) and not any(each.get(_NFTA_SET_ELEM_LIST_ELEMENTS) for each in found)
 
 
 def read_elements(dump: Iterable[Received]) -> list[SetElement]:
-    """Return the elements of a dump of `list_elements`."""
+    """Parse the set or map elements in a `list_elements` dump."""
     return [
         SetElement(
             _inner(element, _NFTA_SET_ELEM_KEY, _NFTA_DATA_VALUE),
@@ -247,13 +251,18 @@ def read_elements(dump: Iterable[Received]) -> list[SetElement]:
 
 
 def list_chain_rules(table: str, chain: str) -> Message:
-    """List the rules of one chain of an IPv4 table of nftables (a dump)."""
+    """Build a dump request for the rules of one chain in an IPv4 nftables table."""
     named = attribute_text(_NFTA_RULE_TABLE, table) + attribute_text(_NFTA_RULE_CHAIN, chain)
     return Message(_NFT_GETRULE, 0, bytes([rt.AF_INET, 0, 0, 0]) + named)
 
 
 def read_operands(dump: Iterable[Received]) -> tuple[list[str], list[bytes]]:
-    """Return the names of the maps that rules look up, and the 4-byte constants that they load."""
+    """Extract the operands of the nftables rules in a dump.
+
+    Returns:
+        The names of the maps that the rules look up, and the 4-byte constants (IPv4 addresses) that
+        they load.
+    """
     maps, constants = list[str](), list[bytes]()
     for expression in _listed(dump, _NFTA_RULE_EXPRESSIONS):
         name, data = text(_inner(expression, _NFTA_EXPR_NAME)), _inner(expression, _NFTA_EXPR_DATA)
@@ -265,7 +274,7 @@ def read_operands(dump: Iterable[Received]) -> tuple[list[str], list[bytes]]:
 
 
 def read_all_chains(dump: Iterable[Received]) -> list[Chain]:
-    """Return the chains of all tables of a dump of `list_chains`."""
+    """Parse the chains of all tables in a `list_chains` dump, with their hooks and policies."""
     found: list[Chain] = []
     for received in dump:
         (family, _), attributes = _split(_NFGENMSG, received.body)
@@ -285,16 +294,19 @@ def read_all_chains(dump: Iterable[Received]) -> list[Chain]:
 
 
 def list_rules() -> Message:
-    """List the rules of all tables of nftables (a dump)."""
+    """Build a dump request for the rules of all nftables tables."""
     return Message(_NFT_GETRULE, 0, bytes(4))
 
 
 def tables_mentioning(
     dump: Iterable[Received], word: str, *, ignored_chain: str = ""
 ) -> set[tuple[int, str]]:
-    """Return address family and name of the tables with a rule that has `word` in it.
+    """Return (address family, table name) for each table with a rule that contains `word`.
 
-    Rules in a chain named `ignored_chain` do not count.
+    Args:
+        dump: The response to `list_rules`.
+        word: Text to search for in the encoded rules, such as an interface name.
+        ignored_chain: Name of a chain whose rules are skipped.
     """
     found: set[tuple[int, str]] = set()
     for received in dump:
@@ -306,7 +318,7 @@ def tables_mentioning(
 
 
 def read_filter_rules(dump: Iterable[Received]) -> list[FilterRule]:
-    """Return the rules that see IPv4 packets in a dump of `list_rules`, in order."""
+    """Parse the nftables rules that apply to IPv4 packets from a `list_rules` dump, in order."""
     found: list[FilterRule] = []
     for received in dump:
         (family, _), attributes = _split(_NFGENMSG, received.body)
@@ -353,18 +365,18 @@ def _link(body: bytes) -> Link:
 
 def _split(header: struct.Struct, body: bytes) -> tuple[tuple[int, ...], dict[int, bytes]]:
     if len(body) < header.size:
-        raise MalformedNetlinkError("message shorter than its family's header")
+        raise MalformedNetlinkError("truncated netlink message: the family header is incomplete")
     return header.unpack_from(body), unpack_attributes(body[header.size :])
 
 
 def _listed(dump: Iterable[Received], kind: int) -> Iterator[bytes]:
-    """Yield the items of one list attribute of all messages of nftables."""
+    """Yield the items of the list attribute `kind` from every message in an nftables dump."""
     for received in dump:
         yield from unpack_list(_split(_NFGENMSG, received.body)[1].get(kind, b""))
 
 
 def _inner(data: bytes, *path: int) -> bytes:
-    """Return a nested attribute; empty if it is missing."""
+    """Return the payload of the nested attribute at `path`, or empty bytes if it is missing."""
     for kind in path:
         data = unpack_attributes(data).get(kind, b"")
     return data

@@ -1,4 +1,4 @@
-"""Tells which of the kernel's notifications concern our own rules and devices (pure).
+"""Determines whether a netlink notification affects hivewire's rules or devices (pure).
 
 Source: rtnetlink(7), linux/rtnetlink.h, linux/netconf.h, linux/netfilter/nf_tables.h.
 """
@@ -16,18 +16,18 @@ from dataplane.kernel.netlink.codec import Received, number, text, unpack_attrib
 _NFNL_SUBSYS_NFTABLES = 10
 _NFGENMSG_BYTES = 4
 _NFTA_TABLE = 1
-"""Of tables, chains, rules, sets and their elements alike: the table's name."""
+"""Attribute type of the table name. It is the same for tables, chains, rules, sets and elements."""
 _RTM_NEWNETCONF = 80
 _NETCONFMSG_BYTES = 4
 _NETCONFA_IFINDEX, _NETCONFA_FORWARDING = 1, 2
 _NETCONFA_IFINDEX_ALL = struct.pack("=i", -1)
 
 DeviceNames = Callable[[int], str]
-"""Index of a device of the node -> its name; empty: it is gone."""
+"""A function that returns the name for an interface index, or "" if the interface is gone."""
 
 
 def is_firewall_change(received: Received) -> bool:
-    """Return whether our table, or something in it, was changed; by whom is not asked."""
+    """Return whether a notification reports any change to hivewire's nftables table."""
     if received.type >> 8 != _NFNL_SUBSYS_NFTABLES:
         return False
     attributes = unpack_attributes(received.body[_NFGENMSG_BYTES:])
@@ -35,9 +35,12 @@ def is_firewall_change(received: Received) -> bool:
 
 
 def is_routing_change(received: Received, names: DeviceNames | None) -> bool:
-    """Return whether something that we made was removed, changed or put down.
+    """Return whether a notification reports a change to hivewire's devices, routes or neighbors.
 
-    names: on the node itself, which has devices of others; None: in a namespace of ours.
+    Args:
+        received: An rtnetlink notification.
+        names: Resolves interface indexes in the node's namespace, which also contains other
+            programs' devices. None for a namespace in which hivewire owns everything.
     """
     match received.type:
         case rt.RTM_NEWLINK | rt.RTM_DELLINK:
@@ -58,7 +61,7 @@ def is_routing_change(received: Received, names: DeviceNames | None) -> bool:
 
 
 def is_foreign_link(received: Received, names: DeviceNames) -> bool:
-    """Return whether a device of the node that is not ours is other than it was, its MTU maybe."""
+    """Return whether a notification reports a change to a device that hivewire does not own."""
     if received.type != rt.RTM_NEWLINK:
         return False
     (link,) = dumps.read_links([received])
@@ -68,10 +71,10 @@ def is_foreign_link(received: Received, names: DeviceNames) -> bool:
 def _is_entry_change(received: Received, names: DeviceNames | None) -> bool:
     (entry,) = dumps.read_entries([received])
     if received.body[0] == rt.AF_BRIDGE:
-        # What a bridge learns comes and goes by itself.
+        # Ignore the entries that a bridge learns and expires automatically.
         is_static = bool(entry.state & (rt.NUD_PERMANENT | rt.NUD_NOARP))
     else:
-        is_static = received.port != 0  # not by the kernel's own resolution
+        is_static = received.port != 0  # port 0 is the kernel's own ARP resolution
     return is_static and _is_on_ours(entry.index, names)
 
 

@@ -1,7 +1,8 @@
-"""Requests to the kernel's routing netlink: links, addresses, routes, rules, neighbours (pure).
+"""Builds rtnetlink requests for links, addresses, routes, rules and neighbors (pure).
 
-Each function returns one `Message`; what they ask for is idempotent where the kernel lets it be
-(`NLM_F_REPLACE`), so that a reconciliation may ask again.
+Each builder returns one `Message`. Requests are idempotent where the kernel supports it
+(`NLM_F_REPLACE`), so that reconciliation can repeat them. An `index` argument is an interface
+index.
 
 Source: rtnetlink(7), linux/rtnetlink.h, linux/if_link.h, linux/neighbour.h, linux/fib_rules.h.
 """
@@ -73,12 +74,18 @@ _SET = NLM_F_CREATE | NLM_F_REPLACE
 
 
 def mac_bytes(mac: str) -> bytes:
-    """Return the six bytes of a MAC."""
+    """Convert a colon-separated MAC address to its six bytes."""
     return bytes.fromhex(mac.replace(":", ""))
 
 
 def create_bridge(name: str, *, mtu: int | None = None, mac: str | None = None) -> Message:
-    """Make a bridge, up, without spanning tree; its MTU is that of its ports unless given."""
+    """Build a request that creates a bridge without STP and brings it up.
+
+    Args:
+        name: Interface name.
+        mtu: MTU in bytes, or None to follow the bridge's ports.
+        mac: MAC address, or None to let the kernel choose one.
+    """
     data = nested(
         IFLA_INFO_DATA,
         attribute_u32(_IFLA_BR_FORWARD_DELAY, 0),
@@ -99,10 +106,19 @@ def create_vxlan(
     group: int | None = None,
     namespace: int | None = None,
 ) -> Message:
-    """Make a VXLAN device, up, that learns nothing.
+    """Build a request that creates a VXLAN device with MAC learning disabled.
 
-    proxy: answer ARP from its neighbour entries. group: for the firewall. namespace: descriptor
-    of the namespace to put it in, still down; its UDP socket stays where the request is made.
+    Args:
+        name: Interface name.
+        vni: VXLAN network identifier.
+        local: Source address of the outer packets.
+        port: UDP destination port.
+        mtu: MTU in bytes.
+        proxy: Whether the device answers ARP requests from its neighbor entries.
+        mac: MAC address, or None to let the kernel choose one.
+        group: Link group for firewall rules to match on.
+        namespace: File descriptor of the namespace in which to create the device. It then starts
+            down instead of up, and its UDP socket stays in the namespace of the request.
     """
     data = nested(
         IFLA_INFO_DATA,
@@ -116,7 +132,14 @@ def create_vxlan(
 
 
 def create_wireguard(name: str, *, mtu: int, namespace: int | None = None) -> Message:
-    """Make a WireGuard device; in another namespace it is still down, its UDP socket stays here."""
+    """Build a request that creates a WireGuard device.
+
+    Args:
+        name: Interface name.
+        mtu: MTU in bytes.
+        namespace: File descriptor of the namespace in which to create the device. It then starts
+            down instead of up, and its UDP socket stays in the namespace of the request.
+    """
     return _create_link(name, "wireguard", b"", mtu=mtu, namespace=namespace)
 
 
@@ -131,7 +154,20 @@ def create_veth(
     mac: str | None = None,
     group: int | None = None,
 ) -> Message:
-    """Make a cable: `name`, up, here (in the bridge `master`); its peer, still down, elsewhere."""
+    """Build a request that creates a veth pair whose peer is in another namespace.
+
+    The local end starts up, and the peer starts down.
+
+    Args:
+        name: Interface name of the local end.
+        mtu: MTU of both ends, in bytes.
+        peer_name: Interface name of the peer.
+        peer_mac: MAC address of the peer.
+        peer_namespace: File descriptor of the peer's network namespace.
+        master: Interface index of a bridge to attach the local end to.
+        mac: MAC address of the local end, or None to let the kernel choose one.
+        group: Link group of the local end.
+    """
     peer = _ifinfo() + b"".join(
         (
             attribute_text(IFLA_IFNAME, peer_name),
@@ -178,7 +214,15 @@ def set_link(
     mtu: int | None = None,
     queue_length: int | None = None,
 ) -> Message:
-    """Put a link up and give it what is given; name: of one that is down."""
+    """Build a request that brings a link up and sets the attributes that are not None.
+
+    Args:
+        index: Interface index.
+        name: New interface name. The link must be down to be renamed.
+        master: Interface index of a bridge to attach the link to.
+        mtu: MTU in bytes.
+        queue_length: Transmit queue length in packets.
+    """
     parts = [_ifinfo(index, up=True)]
     if queue_length is not None:
         parts.append(attribute_u32(_IFLA_TXQLEN, queue_length))
@@ -192,28 +236,31 @@ def set_link(
 
 
 def remove_link(name: str) -> Message:
-    """Remove a link, and with one end of a cable the other."""
+    """Build a request that deletes a link. Deleting one end of a veth pair deletes both."""
     return Message(RTM_DELLINK, 0, _ifinfo() + attribute_text(IFLA_IFNAME, name))
 
 
 def group_link(name: str, group: int) -> Message:
-    """Put a link in a group, to be removed with it."""
+    """Build a request that moves a link into a link group, for use with `remove_group`."""
     body = attribute_text(IFLA_IFNAME, name) + attribute_u32(IFLA_GROUP, group)
     return Message(RTM_NEWLINK, 0, _ifinfo() + body)
 
 
 def remove_group(group: int) -> Message:
-    """Remove all links of a group: that waits once, where removing each waits for each."""
+    """Build a request that deletes all links in a link group.
+
+    This is faster than deleting them individually, because the kernel synchronizes only once.
+    """
     return Message(RTM_DELLINK, 0, _ifinfo() + attribute_u32(IFLA_GROUP, group))
 
 
 def set_address(index: int, address: Address, prefix_length: int) -> Message:
-    """Give a link an address."""
+    """Build a request that assigns `address`/`prefix_length` to the interface `index`."""
     return Message(RTM_NEWADDR, _SET, _address(index, address, prefix_length))
 
 
 def remove_address(index: int, address: Address, prefix_length: int) -> Message:
-    """Take an address from a link."""
+    """Build a request that removes `address`/`prefix_length` from the interface `index`."""
     return Message(RTM_DELADDR, 0, _address(index, address, prefix_length))
 
 
@@ -230,9 +277,14 @@ def set_route(
     source: Address | None = None,
     table: int = RT_TABLE_MAIN,
 ) -> Message:
-    """Route a destination to a link.
+    """Build a request that adds or replaces an IPv4 route.
 
-    via: a next hop that needs no route of its own. source: what the node itself speaks from.
+    Args:
+        destination: Destination network.
+        index: Index of the outgoing interface.
+        via: Next hop. It is marked `onlink`, so it needs no route of its own.
+        source: Preferred source address for locally generated packets.
+        table: Routing table ID.
     """
     body = _route(destination, index, via, table)
     if source is not None:
@@ -241,21 +293,32 @@ def set_route(
 
 
 def set_local_route(index: int, *, table: int) -> Message:
-    """Let this node itself take every packet that `table` routes; index: of the loopback."""
+    """Build a request for a default route that delivers every packet to the local host.
+
+    Args:
+        index: Index of the loopback interface.
+        table: ID of the routing table to add the route to.
+    """
     anywhere = IPv4Network("0.0.0.0/0")
     header = _route_header(anywhere, table, kind=_RTN_LOCAL, scope=_RT_SCOPE_HOST)
     return Message(RTM_NEWROUTE, _SET, header + attribute_u32(RTA_OIF, index))
 
 
 def set_throw_route(destination: IPv4Network, *, table: int) -> Message:
-    """Let another table route a destination."""
+    """Build a request for a `throw` route, which passes the lookup to the next routing rule."""
     return Message(RTM_NEWROUTE, _SET, _route_header(destination, table, kind=_RTN_THROW))
 
 
 def remove_route(
     destination: IPv4Network, *, index: int = 0, table: int = RT_TABLE_MAIN
 ) -> Message:
-    """Remove a route of any kind; index: 0 for one to no link."""
+    """Build a request that deletes an IPv4 route of any type.
+
+    Args:
+        destination: Destination network.
+        index: Index of the outgoing interface, or 0 to match a route regardless of interface.
+        table: Routing table ID.
+    """
     body = _route_header(destination, table, kind=0, scope=_RT_SCOPE_NOWHERE)
     if index:
         body += attribute_u32(RTA_OIF, index)
@@ -286,12 +349,22 @@ def _route_header(
 
 
 def create_rule(*, mark: int, mask: int, table: int, priority: int) -> Message:
-    """Let packets with this mark be routed by `table`; EEXIST when that is so."""
+    """Build a request that adds a policy routing rule. It fails with EEXIST if the rule exists.
+
+    Args:
+        mark: Firewall mark to match.
+        mask: Bits of the mark to compare.
+        table: ID of the routing table to use for matching packets.
+        priority: Rule priority; lower values are evaluated first.
+    """
     return Message(RTM_NEWRULE, _CREATE, _rule(mark, mask, table, priority))
 
 
 def remove_rule(*, mark: int, mask: int, table: int, priority: int) -> Message:
-    """Undo `create_rule`."""
+    """Build a request that deletes a policy routing rule.
+
+    `mark`, `mask`, `table` and `priority` must equal the values passed to `create_rule`.
+    """
     return Message(RTM_DELRULE, 0, _rule(mark, mask, table, priority))
 
 
@@ -308,75 +381,85 @@ def _rule(mark: int, mask: int, table: int, priority: int) -> bytes:
 
 
 def set_neighbor(index: int, address: Address, mac: str) -> Message:
-    """Say for good what MAC an address has."""
+    """Build a request for a permanent ARP entry from `address` to `mac` on interface `index`."""
     header = _NDMSG.pack(AF_INET, 0, index, NUD_PERMANENT, 0, 0)
     body = attribute(NDA_DST, address.packed) + attribute(NDA_LLADDR, mac_bytes(mac))
     return Message(RTM_NEWNEIGH, _SET, header + body)
 
 
 def remove_neighbor(index: int, address: Address) -> Message:
-    """Undo `set_neighbor`."""
+    """Build a request that deletes the ARP entry for `address` on interface `index`."""
     header = _NDMSG.pack(AF_INET, 0, index, 0, 0, 0)
     return Message(RTM_DELNEIGH, 0, header + attribute(NDA_DST, address.packed))
 
 
 def set_tunnel_entry(index: int, mac: str, tunnel: Address) -> Message:
-    """Say which node a VXLAN device sends a MAC to."""
+    """Build a request for a permanent FDB entry on a VXLAN device.
+
+    Args:
+        index: Interface index of the VXLAN device.
+        mac: Destination MAC address of the inner frames.
+        tunnel: Address of the remote VXLAN endpoint that receives those frames.
+    """
     header = _NDMSG.pack(AF_BRIDGE, 0, index, NUD_PERMANENT, NTF_SELF, 0)
     body = attribute(NDA_LLADDR, mac_bytes(mac)) + attribute(NDA_DST, tunnel.packed)
     return Message(RTM_NEWNEIGH, _SET, header + body)
 
 
 def remove_tunnel_entry(index: int, mac: str) -> Message:
-    """Undo `set_tunnel_entry`."""
+    """Build a request that deletes the FDB entry for `mac` on the VXLAN device `index`."""
     header = _NDMSG.pack(AF_BRIDGE, 0, index, NUD_PERMANENT, NTF_SELF, 0)
     return Message(RTM_DELNEIGH, 0, header + attribute(NDA_LLADDR, mac_bytes(mac)))
 
 
 def set_port_entry(index: int, mac: str) -> Message:
-    """Say which port of its bridge a MAC is behind, whatever was learned before."""
+    """Build a request for a static FDB entry on a bridge port, replacing any learned entry."""
     header = _NDMSG.pack(AF_BRIDGE, 0, index, NUD_NOARP, NTF_MASTER, 0)
     return Message(RTM_NEWNEIGH, _SET, header + attribute(NDA_LLADDR, mac_bytes(mac)))
 
 
 def list_links() -> Message:
-    """List all links (a dump)."""
+    """Build a dump request for all network interfaces."""
     return Message(RTM_GETLINK, 0, _ifinfo())
 
 
 def list_addresses() -> Message:
-    """List all IPv4 addresses (a dump)."""
+    """Build a dump request for all IPv4 addresses."""
     return Message(RTM_GETADDR, 0, _IFADDR.pack(AF_INET, 0, 0, 0, 0))
 
 
 def list_routes() -> Message:
-    """List all IPv4 routes of all tables (a dump)."""
+    """Build a dump request for the IPv4 routes of all routing tables."""
     return Message(RTM_GETROUTE, 0, _RTMSG.pack(AF_INET, 0, 0, 0, 0, 0, 0, 0, 0))
 
 
 def list_rules() -> Message:
-    """List all IPv4 rules (a dump)."""
+    """Build a dump request for all IPv4 policy routing rules."""
     return Message(RTM_GETRULE, 0, _RTMSG.pack(AF_INET, 0, 0, 0, 0, 0, 0, 0, 0))
 
 
 def list_neighbors(family: int) -> Message:
-    """List neighbours (AF_INET) or forwarding entries (AF_BRIDGE) of all links (a dump)."""
+    """Build a dump request for all ARP entries (AF_INET) or all FDB entries (AF_BRIDGE)."""
     return Message(RTM_GETNEIGH, 0, _NDMSG.pack(family, 0, 0, 0, 0, 0))
 
 
 def assign_nsid(descriptor: int) -> Message:
-    """Give a namespace a number in the one that is asked; EEXIST when it has one."""
-    number = attribute(_NETNSA_NSID, struct.pack("=i", -1))  # any
+    """Build a request that assigns an ID (nsid) to the namespace with this file descriptor.
+
+    The ID is valid in the namespace of the request. It fails with EEXIST if one is already
+    assigned.
+    """
+    number = attribute(_NETNSA_NSID, struct.pack("=i", -1))  # let the kernel choose
     return Message(_RTM_NEWNSID, 0, _RTGENMSG + number + attribute_u32(_NETNSA_FD, descriptor))
 
 
 def get_nsid(descriptor: int) -> Message:
-    """Ask for a namespace's number (`read_nsid`)."""
+    """Build a request for the ID (nsid) of the namespace with this file descriptor."""
     return Message(_RTM_GETNSID, 0, _RTGENMSG + attribute_u32(_NETNSA_FD, descriptor))
 
 
 def read_nsid(answer: Received) -> int:
-    """Return the number in an answer; -1: it has none."""
+    """Return the namespace ID in the response to `get_nsid`, or -1 if none is assigned."""
     attributes = unpack_attributes(answer.body[len(_RTGENMSG) :])
     return int.from_bytes(attributes[_NETNSA_NSID], sys.byteorder, signed=True)
 

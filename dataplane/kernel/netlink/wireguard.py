@@ -1,6 +1,7 @@
-"""Requests to the kernel's WireGuard by generic netlink, and its answers (pure).
+"""Builds and parses generic netlink messages that configure kernel WireGuard (pure).
 
-The device itself is made by `rtnetlink`. Messages are sent in the namespace that it is in.
+The device itself is created through `rtnetlink`. Requests must be sent in the device's network
+namespace. In the builders, `family` is the ID from `read_family`, and `name` is the device's name.
 
 Source: linux/wireguard.h, linux/genetlink.h.
 """
@@ -39,20 +40,20 @@ _ALLOWED_FAMILY, _ALLOWED_ADDRESS, _ALLOWED_MASK = 1, 2, 3
 _AF_INET = 2
 _HEADER = struct.Struct("=BBxx")
 _TIME = struct.Struct("=qq")
-"""Seconds and nanoseconds (`__kernel_timespec`)."""
+"""Layout of `__kernel_timespec`: seconds and nanoseconds."""
 PEERS_MAX = 100
-"""Of one message: a longer one may not fit."""
+"""Maximum number of peers per request, to stay within the netlink size limit."""
 
 
 def list_families() -> Message:
-    """List the families of generic netlink (a dump)."""
+    """Build a dump request for all generic netlink families."""
     return Message(_GENL_ID_CTRL, 0, _HEADER.pack(_CTRL_CMD_GETFAMILY, 1))
 
 
 def read_family(dump: Iterable[Received]) -> int | None:
-    """Return WireGuard's number, the type of all other messages; None: it is not loaded.
+    """Return WireGuard's generic netlink family ID, or None if the module is not loaded.
 
-    Making the first device of its kind loads it.
+    Creating the first WireGuard device loads the module.
     """
     for received in dump:
         found = unpack_attributes(received.body[_HEADER.size :])
@@ -62,58 +63,73 @@ def read_family(dump: Iterable[Received]) -> int | None:
 
 
 def set_key(family: int, name: str, private_key: bytes) -> Message:
-    """Give a device its key."""
+    """Build a request that sets the `private_key` of the WireGuard device `name`.
+
+    `family` is WireGuard's generic netlink family ID.
+    """
     return _set_device(family, name, attribute(_DEVICE_PRIVATE_KEY, private_key))
 
 
 def set_port(family: int, name: str, port: int) -> Message:
-    """Give a device its UDP port."""
+    """Build a request that sets the UDP listen `port` of the WireGuard device `name`.
+
+    `family` is WireGuard's generic netlink family ID.
+    """
     return _set_device(family, name, attribute(_DEVICE_LISTEN_PORT, struct.pack("=H", port)))
 
 
 def remove_all_peers(family: int, name: str) -> Message:
-    """Forget all peers and their sessions."""
+    """Build a request that removes all peers and their sessions from a WireGuard device."""
     return _set_device(family, name, attribute_u32(_DEVICE_FLAGS, _DEVICE_F_REPLACE_PEERS))
 
 
 def set_peers(
     family: int, name: str, peers: Iterable[EncryptedPeer], port: int, keepalive_s: int = 0
 ) -> Message:
-    """Add peers, or change those that are there, whose sessions go on.
+    """Build a request that adds or updates WireGuard peers. Existing sessions are kept.
 
-    keepalive_s: how often something is sent to each, where there is nothing to say; 0: never.
-    Each is greeted at once: a keepalive that is switched on is sent.
+    Each peer is first configured with keepalives enabled, which triggers an immediate handshake.
+
+    Args:
+        family: WireGuard's generic netlink family ID.
+        name: Name of the WireGuard device.
+        peers: The peers to configure, at most `PEERS_MAX`.
+        port: UDP port on which every peer listens.
+        keepalive_s: Persistent keepalive interval, or 0 to disable keepalives.
     """
     packed = (_peer(peer, port, period_s) for peer in peers for period_s in (1, keepalive_s))
     return _set_device(family, name, nested(_DEVICE_PEERS, *packed))
 
 
 def remove_peers(family: int, name: str, keys: Iterable[bytes]) -> Message:
-    """Forget peers and their sessions."""
+    """Build a request that removes the peers with the given public `keys` from the device `name`.
+
+    `family` is WireGuard's generic netlink family ID.
+    """
     flag = attribute_u32(_PEER_FLAGS, _PEER_F_REMOVE)
     packed = (nested(0, attribute(_PEER_PUBLIC_KEY, key), flag) for key in keys)
     return _set_device(family, name, nested(_DEVICE_PEERS, *packed))
 
 
 def get_device(family: int, name: str) -> Message:
-    """Ask for a device with its peers (a dump)."""
+    """Build a dump request for a WireGuard device and its peers."""
     return Message(family, 0, _HEADER.pack(_WG_CMD_GET_DEVICE, 1) + _named(name))
 
 
 def read_public_key(dump: Iterable[Received]) -> bytes:
-    """Return a device's public key, which the kernel makes of the private one."""
+    """Return the public key in a `get_device` dump, or empty bytes if the device has no key."""
     first = next(iter(dump))
     return unpack_attributes(first.body[_HEADER.size :]).get(_DEVICE_PUBLIC_KEY, b"")
 
 
 def read_tunnels(dump: Iterable[Received]) -> Iterator[Tunnel]:
-    """Yield how the tunnel to each peer of a device is."""
+    """Yield the latest handshake time and the byte counters of each peer in a `get_device` dump."""
     for received in dump:
         peers = unpack_attributes(received.body[_HEADER.size :]).get(_DEVICE_PEERS, b"")
         for packed in unpack_list(peers):
             peer = unpack_attributes(packed)
             if _PEER_HANDSHAKE not in peer:
-                continue  # the rest of a peer that did not fit the message before
+                continue  # the continuation of a peer from the previous message
             seconds, nanoseconds = _TIME.unpack(peer[_PEER_HANDSHAKE])
             yield Tunnel(
                 key=peer[_PEER_PUBLIC_KEY],

@@ -1,7 +1,7 @@
-"""The firewall table of the sealed namespace: which node may send to which network (pure).
+"""Renders the WireGuard namespace's nftables table, which enforces network membership (pure).
 
-The encrypted tunnels prove which node a packet comes from, not what it may be a member of: without
-these rules a member of one encrypted network could send frames to another.
+WireGuard authenticates the sending node, but not its membership in an overlay network. Without
+these rules, a member of one encrypted network could inject frames into another.
 """
 
 from __future__ import annotations
@@ -12,18 +12,20 @@ from dataplane.state import EncryptionState
 
 TABLE_NAME = f"ip {TABLE}"
 _MEMBER = "ip saddr . @th,96,24"
-"""Source, and the VNI behind 8 bytes of UDP and 4 of VXLAN flags (RFC 7348)."""
+"""Expression for a packet's source address and VNI. The VNI follows the 8-byte UDP header and 4
+bytes of VXLAN flags (RFC 7348).
+"""
 
 
 def digest(encryption: EncryptionState) -> str:
-    """Return a short name for a seal, its peers included."""
+    """Return a digest of the WireGuard configuration, including its peers and firewall rules."""
     peers = sorted(f"{p.index} {p.address} {p.key.hex()}" for p in encryption.peers)
     own = f"{encryption.address} {encryption.port} {encryption.mtu}"
     return nft.digest("\n".join(_body(encryption)), (own, *peers))
 
 
 def full(encryption: EncryptionState) -> str:
-    """Return the commands that make the table so, whatever it was."""
+    """Return nftables commands that atomically replace the WireGuard namespace's table."""
     generation = nft.chain_block(nft.generation_chain(digest(encryption)), [])
     return nft.replace_table(TABLE_NAME, [*generation, *_body(encryption)])
 

@@ -39,10 +39,10 @@ SETS = {
     "ingress_targets": ("set", "type ipv4_addr . inet_proto . inet_service"),
     "link_local_clients": ("set", "type ipv4_addr"),
 }
-"""Keyword and type of the sets that `elements` fills."""
+"""The nftables keyword and type declaration of each set that `elements` fills, by set name."""
 
 _BRIDGES_MAX = 65_535
-# A connection to a sandbox that is gone is reset, not left to hang.
+# Reset connections to a sandbox that no longer exists, so that they do not hang.
 _REFUSE_UNASSIGNED = f'oifname "{GATEWAY_DEVICE}" goto refuse'
 _METADATA = "169.254.0.0/16, 100.100.100.200, 168.63.129.16, 192.0.0.192"
 """Link-local addresses, and the metadata services of Alibaba Cloud, Azure and Oracle Cloud."""
@@ -58,14 +58,14 @@ _INPUT = [
     "ct state new,invalid goto input_new",
 ]
 _OUTPUT = [
-    # A reply that turns round on the node is no reason to tell a sandbox of a shortcut.
+    # Hairpin traffic on the node must not cause ICMP redirects to be sent to a sandbox.
     f"{TO_INSIDE} icmp type redirect drop",
     _REFUSE_UNASSIGNED,
 ]
 
 
 def elements(rules: IngressRules) -> dict[str, frozenset[str]]:
-    """Return the elements of each of `SETS`."""
+    """Return the elements of each nftables set in `SETS`, by set name."""
     return {
         "ingress_targets": frozenset(" . ".join(map(str, t)) for t in rules.ingress_targets),
         "link_local_clients": frozenset(map(str, rules.link_local_clients)),
@@ -73,7 +73,11 @@ def elements(rules: IngressRules) -> dict[str, frozenset[str]]:
 
 
 def drop_forged_sources(base: Base) -> list[str]:
-    """Return prerouting rules; older kernels look up a source's route only in that hook."""
+    """Return the rules that drop packets with spoofed source addresses.
+
+    They belong in a prerouting chain, because older kernels support reverse path lookups only
+    there.
+    """
     return [
         # An uplink's strict `rp_filter` has no effect if `conf.all.rp_filter` is 2.
         f"{FROM_SANDBOX} fib saddr . iif oif missing drop",
@@ -83,7 +87,10 @@ def drop_forged_sources(base: Base) -> list[str]:
 
 
 def blocks(rules: IngressRules) -> list[str]:
-    """Return the filter's lines in the table body, which must follow `SETS` and the balancer."""
+    """Return the nftables definitions of the packet filter's chains, as lines of the table body.
+
+    They must follow the definitions of `SETS` and of the load balancer, which they refer to.
+    """
     pairs = f"type iface_index . iface_index; flags dynamic; size {_BRIDGES_MAX}"
     return [
         *nft.set_block("bridges", pairs, ()),
@@ -126,7 +133,7 @@ def _from_tunnel(base: Base) -> list[str]:
 
 
 def transit(rules: IngressRules) -> list[str]:
-    """Return the rules of the chain `transit`, which sees packets from outside to outside."""
+    """Return the rules of the `transit` chain, for traffic between the host's own interfaces."""
     host, base = rules.host_forwarding, rules.base
     default, exception = ("accept", "drop") if host.is_enabled else ("drop", "accept")
     return [

@@ -1,31 +1,32 @@
-"""The firewall tables of the node: published ports, and the way back through the entry node (pure).
+"""Renders the node's nftables tables, which implement the ingress routing mesh (pure).
 
-A client's connection to a published port is sent to a backend's gateway address, here or through
-the ingress VXLAN, with the client's address on it. The backend's node remembers in the connection
-mark which node it came in by (told by the Ethernet source), so that the reply leaves by the same
-tunnel: a routing rule sends marked packets to a next hop that stands for "the entry node", and
-the egress hook of the tunnel sends them on to that node's own. (Writing its MAC into the frame
-would do, too, but Linux 6.18.44 refuses that in user namespaces.) Source addresses are only
-translated, to the entry node's own, where the reply would not come back otherwise: loopback's,
-those of a node that the backend is on, and from a sandbox to one on the same node (it may be the
-same one).
+A connection to a published port is translated (DNAT) to a backend's gateway address, either locally
+or across the ingress VXLAN, and keeps the client's source address.
 
-The original direction of each such connection has a conntrack zone per entry node, since one
-client port may reach the same backend by two of them.
+Replies must return through the entry node. The backend's node identifies that node by the frame's
+source MAC address, and stores it in the connection mark. A routing rule sends marked packets to a
+placeholder next hop, and the VXLAN device's egress hook forwards them to the real entry node.
+(Rewriting the destination MAC would also work, but Linux 6.18.44 rejects that in user namespaces.)
+The original direction of each connection uses one conntrack zone per entry node, because the same
+client port may reach the same backend through two entry nodes.
 
-The edge (`dataplane.ingress`) speaks to replicas from its clients' addresses. The answers belong to
-its sockets here, though they are addressed to the clients: so such connections have a mark, by
-which what comes back is routed to the node itself. Clients that are nodes or sandboxes must be
-spared: a node drops what comes in from its own address.
+The source is translated (SNAT) to the entry node's address only if replies could not return
+otherwise: for loopback clients, for clients on the backend's own node, and between sandboxes on the
+same node, including a sandbox that reaches itself.
 
-Tunnels carry no proof of who sent a packet. So packets for one of our networks are taken from
-addresses of nodes only, and tasks, whose packets leave with their node's address, speak to no
-tunnel at all. `filter_rules` decides which connections are forwarded.
+The HTTPS proxy (`dataplane.ingress`) connects to replicas from its clients' addresses. Those
+connections are marked, so that replies are routed to the proxy's local sockets instead of to the
+client. The proxy must not do this for clients that are nodes or sandboxes, because a node drops
+incoming packets that have its own source address.
 
-A connection that a backend does not answer is balanced anew when its SYN is repeated, and does not
-keep its client's port bound to that backend (120 s, if the kernel has its way).
+VXLAN does not authenticate senders. Packets for hivewire's VNIs are therefore accepted only from
+node addresses. Tasks may not send to the VXLAN port at all, because their packets leave with the
+node's address. `filter_rules` decides which connections are forwarded.
 
-Source: nft(8); architecture, walk ii; linux/Documentation/networking/tproxy.rst.
+A short conntrack timeout for unanswered SYNs (the kernel's default is 120 s) lets a retransmitted
+SYN be load-balanced again, instead of staying bound to an unresponsive backend.
+
+Source: nft(8); linux/Documentation/networking/tproxy.rst.
 """
 
 from __future__ import annotations
@@ -65,9 +66,9 @@ TABLE_NAME = f"ip {TABLE}"
 EGRESS_TABLE_NAME = f"netdev {TABLE}"
 _BALANCER = nft.Balancer(TABLE_NAME, "ports", "inet_proto . inet_service", "rejected")
 _ZONE = 0x4000
-"""Conntrack zones: this plus the entry node's index."""
+"""Base of the conntrack zone IDs. The entry node's index is added to it."""
 _VNI = "@th,96,24"
-"""Behind 8 bytes of UDP and 4 of VXLAN flags (RFC 7348)."""
+"""Expression for the VNI, which follows the 8-byte UDP header and 4 bytes of flags (RFC 7348)."""
 _BALANCE = "fib daddr type local meta l4proto . th dport vmap @ports"
 
 _HOPS = "hops"
@@ -83,11 +84,13 @@ _SETS = {
 
 _TIMEOUT = "unanswered"
 _SYN_SENT_S = 2
-"""A client repeats its SYN after 1 s and 2 s more (RFC 6298): the second time it goes elsewhere."""
+"""Conntrack timeout for an unanswered SYN. Clients retransmit after 1 s and after another 2 s (RFC
+6298), so the second retransmission is load-balanced again.
+"""
 
 
 def _timeout_block(others: Sequence[tuple[str, int]] = ()) -> list[str]:
-    """Return the lines of the time-outs; others: see `KernelFeatures.timeouts_s`."""
+    """Return the conntrack timeout policy's definition. `others` is `KernelFeatures.timeouts_s`."""
     policy = {**dict(others), "syn_sent": _SYN_SENT_S}
     values = ", ".join(f"{state} : {seconds}" for state, seconds in policy.items())
     head = [f" ct timeout {_TIMEOUT} {{", "  protocol tcp", "  l3proto ip"]
@@ -99,34 +102,44 @@ EGRESS_HOOK_PROBE = (
     '  type filter hook egress device "lo" priority 0\n'
     "  fwd ip to meta mark map { 1 : 192.0.2.1 } device meta oif\n }\n}\n"
 )
-"""To be checked, not applied: passes where the kernel can forward at egress."""
+"""A ruleset for a dry run, which succeeds only if the kernel can forward from the egress hook."""
 
 
 def timeouts_probe(others: Sequence[tuple[str, int]] = ()) -> str:
-    """Return what passes where the kernel has time-outs of their own for connections."""
+    """Return a ruleset whose dry run succeeds only if the kernel has conntrack timeout policies.
+
+    Args:
+        others: The (TCP state, seconds) pairs to include in the policy.
+    """
     return "\n".join(["table ip hivewire_probe {", *_timeout_block(others), "}\n"])
 
 
 @dataclass(frozen=True, slots=True)
 class KernelFeatures:
-    """What a kernel may lack; `preflight` says what must be there."""
+    """Optional kernel features that the driver uses if available.
+
+    The required features are checked by `preflight`.
+    """
 
     has_egress_hook: bool = True
-    """NETFILTER_EGRESS, Linux 5.16."""
+    """Whether the netfilter egress hook is supported (CONFIG_NETFILTER_EGRESS, Linux 5.16)."""
     has_timeouts: bool = True
-    """NF_CONNTRACK_TIMEOUT."""
+    """Whether conntrack timeout policies are supported (CONFIG_NF_CONNTRACK_TIMEOUT)."""
     timeouts_s: tuple[tuple[str, int], ...] = ()
-    """The node's own TCP time-outs (sysctl), by nft's names of the states, to be kept but for one:
-    nft gives those that are not named values of its own. Sorted."""
+    """The node's conntrack TCP timeouts from sysctl, as sorted (nftables state name, seconds)
+    pairs.
+
+    The timeout policy repeats them, because nft would use its own defaults for omitted states.
+    """
 
 
 MINIMAL_FEATURES = KernelFeatures(has_egress_hook=False, has_timeouts=False)
-"""What every kernel has that will do."""
+"""The feature set of a kernel that meets only the minimum requirements."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rendered:
-    """What the node's tables hold for some rules."""
+    """The node's rules prepared for nftables: their load-balancing targets and content digest."""
 
     rules: IngressRules
     kernel: KernelFeatures
@@ -135,7 +148,7 @@ class Rendered:
 
 
 def render(rules: IngressRules, kernel: KernelFeatures) -> Rendered:
-    """Return what the node's tables hold for these rules."""
+    """Compute the load-balancing targets and the content digest of the node's nftables tables."""
     limits = {Protocol.TCP: f"ct timeout set {_TIMEOUT} "} if kernel.has_timeouts else {}
     targets = tuple(
         nft.Target(
@@ -155,14 +168,28 @@ def render(rules: IngressRules, kernel: KernelFeatures) -> Rendered:
 
 
 def full(rendered: Rendered, rotation: int, *, is_new: bool = False) -> str:
-    """Return the commands that make both tables so, whatever they were; is_new: never any."""
+    """Return nftables commands that atomically replace the node's tables.
+
+    Args:
+        rendered: The desired contents, from `render`.
+        rotation: Offset of the backend at which each round robin starts.
+        is_new: Whether the node has never load-balanced traffic, so it has no UDP flows to flush.
+    """
     generation = nft.chain_block(nft.generation_chain(rendered.digest), [])
     first = [*generation, *nft.datagrams_block(is_new=is_new)]
     return _tables(rendered.rules, rendered.kernel, rendered.targets, first, rotation)
 
 
 def build(rendered: Rendered, rotation: int, *, is_new: bool) -> tuple[str, ...]:
-    """Return the transactions that make both tables where there are none; is_new: nor ever were."""
+    """Return the nftables transactions that create the node's tables when they do not exist yet.
+
+    Large tables are split into several transactions.
+
+    Args:
+        rendered: The desired contents, from `render`.
+        rotation: Offset of the backend at which each round robin starts.
+        is_new: Whether the node has never load-balanced traffic, so it has no UDP flows to flush.
+    """
     if len(rendered.targets) <= nft.TARGETS_MAX:
         return (full(rendered, rotation, is_new=is_new),)
     first = nft.datagrams_block(is_new=is_new)
@@ -198,7 +225,13 @@ def _tables(
 
 
 def delta(before: Rendered, after: Rendered, rotation: int) -> tuple[str, ...]:
-    """Return the transactions that lead from one to the other; both have the same base."""
+    """Return the nftables transactions that update the node's tables incrementally.
+
+    Args:
+        before: The installed contents.
+        after: The desired contents, which must have the same `Base` as `before`.
+        rotation: Offset of the backend at which each rewritten round robin starts.
+    """
     commands = [f"delete chain {TABLE_NAME} {nft.generation_chain(before.digest)}"]
     if before.rules.vnis != after.rules.vnis:
         commands.extend(_rewritten("prerouting_raw", _raw(after.rules)))
@@ -216,7 +249,7 @@ def delta(before: Rendered, after: Rendered, rotation: int) -> tuple[str, ...]:
 
 
 def remove() -> str:
-    """Return the commands that remove both tables."""
+    """Return nftables commands that delete the node's `ip` and `netdev` tables, if they exist."""
     return nft.delete_table(TABLE_NAME) + nft.delete_table(EGRESS_TABLE_NAME)
 
 
@@ -235,7 +268,7 @@ def _hooks(rules: IngressRules, *, has_egress_hook: bool) -> list[str]:
             "type filter hook output priority -300",
         ),
         *nft.chain_block("prerouting_mark", _MARKING, "type filter hook prerouting priority -150"),
-        # What the node itself answers for a sandbox (reset, unreachable) goes back the same way.
+        # Resets and ICMP errors that the node sends for a sandbox also return via the entry node.
         *nft.chain_block(
             "output_mark",
             [f"ct mark {IS_MARKED} meta mark set ct mark", _FROM_A_CLIENT],
@@ -256,7 +289,7 @@ def _hooks(rules: IngressRules, *, has_egress_hook: bool) -> list[str]:
         ),
     ]
     if not has_egress_hook:
-        # The mark must not reach the routing of what the tunnel sends: that would loop.
+        # Clear the mark before encapsulation, or the outer VXLAN packet would be routed in a loop.
         rule = f"oifname {TUNNEL} meta mark {IS_MARKED} meta mark set 0"
         hook = "type filter hook postrouting priority -150"
         blocks.extend(nft.chain_block("postrouting_mark", [rule], hook))
@@ -269,14 +302,16 @@ _MARKING = [
     f"{FROM_INSIDE} ct mark {IS_MARKED} meta mark set ct mark",
     f"{FROM_INSIDE} ct direction reply ct mark {PROXY_MARK:#x} meta mark set ct mark",
 ]
-# Not by its name: that would be the number of a device that may be made anew (Linux 6.16).
+# Use `meta oif`. A device name would be stored as an index, which is stale once the device is
+# re-created (Linux 6.16).
 _TO_ENTRY_NODE = "fwd ip to meta mark map @hops device meta oif"
 _EGRESS = [
     f"ether daddr {RETURN_MAC} meta mark {IS_MARKED} {_TO_ENTRY_NODE}",
-    # It comes by again, with that node's MAC. Its mark must not reach the tunnel's own routing.
+    # The forwarded packet passes this hook again with the entry node's MAC. Clear its mark, so that
+    # the mark does not affect the routing of the outer VXLAN packet.
     f"meta mark {IS_MARKED} meta mark set 0",
 ]
-# nft knows the type of `proto-dst` only behind a match of one protocol.
+# nft can infer the type of `proto-dst` only after a match on a single protocol.
 _COUNTING = [
     f"meta l4proto {protocol} ct status dnat {TO_INSIDE} "
     f"add @{nft.BALANCED} {{ meta l4proto . ct original proto-dst counter }}"
@@ -299,7 +334,7 @@ def _raw(rules: IngressRules) -> list[str]:
     return [
         f"{FROM_INSIDE} ip daddr 127.0.0.0/8 drop",
         f"{FROM_SANDBOX} udp dport {port} drop",
-        # Others may use the port as well (Docker, Calico), with networks of their own.
+        # Match only hivewire's VNIs, because Docker or Calico may use the same UDP port.
         f"{FROM_OUTSIDE} udp dport {port} {_VNI} {{ {vnis} }} ip saddr != @senders drop",
         f"{FROM_OUTSIDE} udp dport {port} notrack",
         f"iifname {TUNNEL} ct original zone set ether saddr map @zones",

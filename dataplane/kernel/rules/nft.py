@@ -1,28 +1,28 @@
-"""Round-robin balancing as nftables text (pure).
+"""Renders round-robin load balancing as nftables commands (pure).
 
-A `Target` is one address (or port) that is balanced. It becomes a chain with the rule
-`dnat to numgen inc mod N map {0: ..., 1: ...}`, and an element of a verdict map that leads there;
-without backends it becomes an element of a set whose members are rejected. An empty chain named
-after a digest of everything says after a restart whether a table holds what it should.
+A `Target` is a VIP or a published port. It is rendered as a chain with the rule `dnat to numgen inc
+mod N map {0: ..., 1: ...}`, and a verdict map element that jumps to that chain. A target without
+backends is instead added to a set whose members are rejected. Each table also has an empty
+generation chain, named after a digest of the table's contents, which shows after a restart whether
+the table is up to date.
 
-The kernel commits a transaction without letting others run: thousands of targets at once hold up
-every process on that core for 0.1-0.3 s (measured), this daemon's event loop with them, and their
-parse tree takes tens of MB. So large changes, and large new tables, are several transactions: each
-target changes in one of them as a whole, and the chain that says that the table holds what it
-should is added by the last.
+The kernel commits a transaction without yielding the CPU. Thousands of targets in one transaction
+would stall every process on that core, including the daemon, and use tens of MB for parsing. Large
+changes and large new tables are therefore split into several transactions. Each target changes
+atomically within one of them, and the last one adds the generation chain.
 
-Invariant: `changes(before, after)` applied to a table rendered from `before` gives the table
-rendered from `after` (up to where the turn begins), in one transaction.
+Invariant: applying `changes(before, after)` to a table rendered from `before` yields the table
+rendered from `after`, apart from the backend at which each round robin starts.
 
-A packet that is on its way through a rule while that is replaced finds nothing in the rule's own
-map any more (seen with Linux 6.18: one of 20,000 connections at 80 changes a second, refused). So
-behind a rule that balances there is one that needs no map, and what rules look up elsewhere is in
-maps that have a name, of which a change touches only the elements that differ.
+A packet that traverses a rule while the rule is being replaced can find its anonymous map empty
+(seen on Linux 6.18). Each load-balancing rule is therefore followed by a fallback rule without a
+map. All other lookups use named maps, in which a change touches only the elements that differ.
 
-`numgen` starts over whenever its rule is rewritten, so each rewriting begins at another backend
-(`rotation`): otherwise a service that changes often would prefer its first ones.
+`numgen` restarts at zero whenever its rule is rewritten, so each rewrite starts at a different
+backend (`rotation`). Otherwise, a frequently changing service would favor its first backends.
 
-Source: nft(8). Syntax is kept to what nft 1.0.6 parses: a newline before each closing brace.
+Source: nft(8). The syntax is limited to that of nft 1.0.6, which needs a newline before each
+closing brace.
 """
 
 from __future__ import annotations
@@ -34,33 +34,40 @@ from dataclasses import dataclass
 from dataplane.kernel.names import GENERATION
 
 DATAGRAMS = "datagrams"
-"""The set that has an element once any datagram was balanced: most tables never balance one."""
+"""Name of the set that records whether a table has ever load-balanced UDP. Most tables never do,
+and their UDP conntrack flushes are skipped.
+"""
 NOTE_DATAGRAMS = f"meta l4proto udp add @{DATAGRAMS} {{ meta l4proto }}"
-"""A rule ahead of the one that balances: both see the first packet of each flow."""
+"""A rule that records UDP traffic in `DATAGRAMS`. It precedes the DNAT rule, and likewise sees only
+the first packet of each flow.
+"""
 BALANCED, REFUSED = "balanced", "refused"
-"""Sets that count new connections by target; only the first packet of each passes their rules.
+"""Names of the sets that count load-balanced and refused connections per target.
 
-Unlike counters in the targets' chains they outlast a change of backends, and a reader gets only the
-targets in use. The kernel limits each to 65,535 elements.
+Only the first packet of a connection is counted. Unlike counters in the targets' chains, the sets
+survive a change of backends and list only the targets in use. The kernel limits each set to 65,535
+elements.
 """
 TARGETS_MAX = 64
-"""That one transaction adds or changes: about 20 ms of the kernel's time."""
+"""Maximum number of targets that one transaction adds or changes (about 20 ms of kernel time)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """One thing that is balanced."""
+    """A load-balanced destination, either a VIP or a published port, with its backends."""
 
     chain: str
     key: str
-    """Its element in the map and in the set of rejected ones."""
+    """The target's key in the verdict map and in the set of rejected targets."""
     match: str
-    """Ahead of `dnat` in its rule; empty or ends with a space."""
+    """The expressions that precede `dnat` in the target's rules. Either empty or ending with a
+    space.
+    """
     backends: tuple[str, ...]
     may_be_datagrams: bool
 
     def rules(self, rotation: int) -> list[str]:
-        """Return the rules of its chain."""
+        """Return the DNAT rules of the target's chain, with the backends rotated by `rotation`."""
         count = len(self.backends)
         first = rotation % count
         rotated = (*self.backends[first:], *self.backends[:first])
@@ -73,25 +80,27 @@ class Target:
 
 @dataclass(frozen=True, slots=True)
 class Balancer:
-    """Where the targets of a table are kept."""
+    """The names of the nftables table, verdict map and reject set that make up a load balancer."""
 
     table: str
-    """Family and name."""
+    """The table's address family and name, such as `ip hivewire`."""
     map: str
     key_type: str
     rejected: str
-    """The set of the targets without backends."""
+    """Name of the set of targets that have no backends."""
 
 
 EXAMPLE = Target("example", "example", "", ("example", "another"), may_be_datagrams=True)
-"""Stands for all targets where the text of a table is digested."""
+"""A placeholder that stands in for the real targets when a table's text is hashed."""
 
 
 def digest(example: str, parts: Iterable[str]) -> str:
-    """Return a short name for what a table holds.
+    """Return a 24-digit hexadecimal digest that identifies a table's contents.
 
-    example: the table's text for `EXAMPLE`, so that a version that writes the same plan differently
-    rewrites tables. parts: what the text depends on besides.
+    Args:
+        example: The table's text, rendered with the `EXAMPLE` target. Hashing it makes a release
+            that renders the same plan differently rewrite the table.
+        parts: All other inputs on which the table's contents depend.
     """
     state = hashlib.sha256(example.encode())
     for part in parts:
@@ -100,39 +109,48 @@ def digest(example: str, parts: Iterable[str]) -> str:
 
 
 def generation_chain(name: str) -> str:
-    """Return the name of the chain that says that a table holds what `name` is the digest of."""
+    """Return the name of the marker chain that records the content digest `name` in a table."""
     return GENERATION + name
 
 
 def describe(targets: Iterable[Target]) -> Iterator[str]:
-    """Yield the lines that a digest of `targets` is made of."""
+    """Yield one `key=backends` line per target, as input for `digest`."""
     for target in targets:
         yield f"{target.key}={','.join(target.backends)}"
 
 
 def replace_table(table: str, body: Sequence[str]) -> str:
-    """Return the commands that make `table` consist of `body`, whatever it was."""
+    """Return nftables commands that create or replace `table` with the lines in `body`."""
     return "\n".join(
         (f"table {table} {{}}", f"delete table {table}", f"table {table} {{", *body, "}\n")
     )
 
 
 def delete_table(table: str) -> str:
-    """Return the commands that delete `table`, if it is there."""
+    """Return nftables commands that delete `table`, and succeed even if it does not exist."""
     return f"table {table} {{}}\ndelete table {table}\n"
 
 
 def set_block(name: str, kind: str, elements: Sequence[str], keyword: str = "set") -> list[str]:
-    """Return the lines of a set or map in a table's body.
+    """Return the lines that define a set or map inside an nftables table.
 
-    kind: `type ...` or `typeof ...`, and flags if any.
+    Args:
+        name: Name of the set or map.
+        kind: Its `type ...` or `typeof ...` declaration, followed by any flags.
+        elements: Its initial elements.
+        keyword: Either `set` or `map`.
     """
     filled = [f"  elements = {{ {', '.join(elements)} }}"] if elements else []
     return [f" {keyword} {name} {{", f"  {kind}", *filled, " }"]
 
 
 def datagrams_block(*, is_new: bool) -> list[str]:
-    """Return the lines of the set `DATAGRAMS`; is_new: nothing was balanced so far."""
+    """Return the lines that define the `DATAGRAMS` set.
+
+    Args:
+        is_new: Whether the namespace has never load-balanced traffic. If false, the set starts out
+            non-empty, because earlier UDP flows may still exist.
+    """
     elements = [] if is_new else ["  elements = { udp }"]
     return [
         f" set {DATAGRAMS} {{",
@@ -145,13 +163,25 @@ def datagrams_block(*, is_new: bool) -> list[str]:
 
 
 def chain_block(name: str, rules: Sequence[str], hook: str = "") -> list[str]:
-    """Return the lines of a chain in a table's body; hook: of a base chain."""
+    """Return the lines that define a chain inside an nftables table.
+
+    Args:
+        name: Name of the chain.
+        rules: The chain's rules, in order.
+        hook: The `type ... hook ...` declaration of a base chain, or "" for a regular chain.
+    """
     head = [f"  {hook};"] if hook else []
     return [f" chain {name} {{", *head, *(f"  {rule}" for rule in rules), " }"]
 
 
 def balancer_blocks(balancer: Balancer, targets: Sequence[Target], rotation: int) -> list[str]:
-    """Return the lines of all targets in a table's body."""
+    """Return the lines that define a load balancer's sets, chains and verdict map inside a table.
+
+    Args:
+        balancer: Names of the load balancer's nftables objects.
+        targets: The VIPs or published ports to load-balance.
+        rotation: Offset of the backend at which each round robin starts.
+    """
     served = [target for target in targets if target.backends]
     rejected = [target.key for target in targets if not target.backends]
     verdicts = [f"{target.key} : goto {target.chain}" for target in served]
@@ -166,7 +196,13 @@ def balancer_blocks(balancer: Balancer, targets: Sequence[Target], rotation: int
 
 
 def addition(balancer: Balancer, targets: Sequence[Target], rotation: int) -> list[str]:
-    """Return the commands that add new targets to a table that is there."""
+    """Return nftables commands that add new targets to an existing table.
+
+    Args:
+        balancer: Names of the load balancer's nftables objects.
+        targets: The targets to add, which must not be in the table yet.
+        rotation: Offset of the backend at which each round robin starts.
+    """
     served = [target for target in targets if target.backends]
     rejected = [target.key for target in targets if not target.backends]
     commands = [f"table {balancer.table} {{"] if served else []
@@ -184,9 +220,15 @@ def addition(balancer: Balancer, targets: Sequence[Target], rotation: int) -> li
 def changes(
     balancer: Balancer, before: Sequence[Target], after: Sequence[Target], rotation: int
 ) -> list[list[str]]:
-    """Return the commands that lead from `before` to `after`, a list for each target that changes.
+    """Return one list of nftables commands for each target that was added, changed or removed.
 
-    The others keep their turn.
+    Unchanged targets keep their round-robin position.
+
+    Args:
+        balancer: Names of the load balancer's nftables objects.
+        before: The installed targets.
+        after: The desired targets.
+        rotation: Offset of the backend at which each rewritten round robin starts.
     """
     old = {target.key: target for target in before}
     new = {target.key: target for target in after}
@@ -200,9 +242,13 @@ def changes(
 def transactions(
     first: Sequence[str], parts: Sequence[Sequence[str]], last: Sequence[str], parts_max: int
 ) -> tuple[str, ...]:
-    """Return transactions of at most `parts_max` parts each: one, if all fit into it.
+    """Group nftables commands into one or more transactions of bounded size.
 
-    first: commands ahead of the first part; last: after the last one.
+    Args:
+        first: Commands to put at the start of the first transaction.
+        parts: Lists of commands. A list is never split across transactions.
+        last: Commands to put at the end of the last transaction.
+        parts_max: Maximum number of parts per transaction.
     """
     groups = [parts[at : at + parts_max] for at in range(0, len(parts), parts_max)] or [[]]
     batches = [[command for part in group for command in part] for group in groups]
@@ -212,7 +258,13 @@ def transactions(
 
 
 def additions(balancer: Balancer, targets: Sequence[Target], rotation: int) -> list[list[str]]:
-    """Return `addition` in parts that each are enough for a transaction."""
+    """Return the commands of `addition`, split into lists for at most `TARGETS_MAX` targets each.
+
+    Args:
+        balancer: Names of the load balancer's nftables objects.
+        targets: The targets to add, which must not be in the table yet.
+        rotation: Offset of the backend at which each round robin starts.
+    """
     return [
         addition(balancer, targets[at : at + TARGETS_MAX], rotation)
         for at in range(0, len(targets), TARGETS_MAX)

@@ -1,12 +1,11 @@
-"""Running nftables commands: in this process through libnftables, else with the `nft` command.
+"""Runs nftables commands through libnftables or, if that is missing, the `nft` program.
 
-Everything is one transaction in the network namespace of the calling thread. The library is
-several times faster than the command (no fork, no dynamic linking) and its calls release the
-interpreter lock.
+Each call is one transaction in the calling thread's network namespace. The library is several times
+faster than the program, because it needs no fork or dynamic linking, and it releases the GIL.
 
-The library waits for the kernel with select(2), which ends the process when its socket's descriptor
-is 1024 or more. So each call has a thread of its own with a descriptor table of its own, which is
-empty but for the standard streams: the socket gets a low number however many files are open.
+The library waits for the kernel with select(2), and aborts the process if its socket's descriptor
+is 1024 or higher. Each call therefore runs in a new thread with a private descriptor table that
+contains only the standard streams, so the socket always gets a low number.
 
 Source: libnftables(3), select(2), close_range(2).
 """
@@ -25,40 +24,45 @@ _LIBRARY = "libnftables.so.1"
 _COMMAND_TIMEOUT_S = 30.0
 _MESSAGE_LENGTH_MAX = 500
 _SYS_CLOSE_RANGE = 436
-"""The same on all architectures; glibc has a function for it since 2.34 only."""
+"""System call number of close_range(2) on all architectures. glibc has no wrapper before 2.34."""
 _CLOSE_RANGE_UNSHARE = 2
 _FIRST_DESCRIPTOR, _LAST_DESCRIPTOR = 3, 0xFFFFFFFF
 
 
 class NftError(Exception):
-    """Commands were refused; none of them took effect."""
+    """An nftables transaction was rejected. None of its commands took effect."""
 
 
 class Nft(Protocol):
     """Runs nftables commands in the calling thread's network namespace."""
 
     is_in_process: bool
-    """Whether the kernel takes this process for the author of what it changes."""
+    """Whether commands run in this process, so that the kernel attributes the changes to its PID.
+    """
 
     def run(self, commands: str, *, is_check: bool = False) -> None:
-        """Apply the commands in one transaction; is_check: only see whether they would pass.
+        """Run nftables commands as one atomic transaction.
+
+        Args:
+            commands: The commands, in the syntax of `nft -f`.
+            is_check: Whether to only validate the commands (dry run).
 
         Raises:
-            NftError: they were refused.
+            NftError: If the transaction is rejected.
         """
         ...
 
 
 class LibraryNft:
-    """nftables through libnftables."""
+    """Runs nftables commands in this process through libnftables."""
 
     is_in_process = True
 
     def __init__(self) -> None:
-        """Load the library.
+        """Load libnftables.
 
         Raises:
-            OSError: it is not there.
+            OSError: If the library is not installed.
         """
         library = ctypes.CDLL(_LIBRARY)
         library.nft_ctx_new.restype = ctypes.c_void_p
@@ -73,13 +77,17 @@ class LibraryNft:
         self._library = library
 
     def run(self, commands: str, *, is_check: bool = False) -> None:
-        """See `Nft.run`."""
+        """Run `commands` as one nftables transaction, or only validate them if `is_check` is set.
+
+        Raises:
+            NftError: If the transaction is rejected.
+        """
         run_in_thread(lambda: self._run(commands, is_check=is_check))
 
     def _run(self, commands: str, *, is_check: bool) -> None:
         _take_own_descriptors()
         library = self._library
-        # The context's socket belongs to the namespace it was made in, so it isn't kept.
+        # A context's socket is tied to the namespace it was created in, so contexts are not reused.
         context = library.nft_ctx_new(0)
         try:
             library.nft_ctx_buffer_output(context)
@@ -93,12 +101,16 @@ class LibraryNft:
 
 
 class CommandNft:
-    """nftables through the `nft` command, for machines without the library."""
+    """Runs nftables commands with the `nft` program, on hosts without libnftables."""
 
     is_in_process = False
 
     def run(self, commands: str, *, is_check: bool = False) -> None:
-        """See `Nft.run`."""
+        """Run `commands` as one nftables transaction, or only validate them if `is_check` is set.
+
+        Raises:
+            NftError: If the transaction is rejected, or `nft` cannot be run or times out.
+        """
         arguments = ["nft", *(["-c"] if is_check else []), "-f", "-"]
         try:
             finished = subprocess.run(
@@ -110,13 +122,16 @@ class CommandNft:
                 check=False,
             )
         except (OSError, subprocess.TimeoutExpired) as error:
-            raise NftError(f"nft: {error}") from error
+            raise NftError(f"failed to run nft: {error}") from error
         if finished.returncode != 0:
             raise NftError(_shortened(finished.stderr))
 
 
 def _take_own_descriptors() -> None:
-    """Give the calling thread, which must end soon, an empty descriptor table of its own."""
+    """Give the calling thread a private file descriptor table with only the standard streams.
+
+    This cannot be undone, so the thread must be short-lived.
+    """
     first, last = ctypes.c_uint(_FIRST_DESCRIPTOR), ctypes.c_uint(_LAST_DESCRIPTOR)
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.syscall(_SYS_CLOSE_RANGE, first, last, ctypes.c_uint(_CLOSE_RANGE_UNSHARE)) != 0:
@@ -125,14 +140,17 @@ def _take_own_descriptors() -> None:
 
 
 def release_memory() -> None:
-    """Give back what large transactions allocated: their threads' arenas keep it otherwise."""
+    """Return freed heap memory to the operating system after a large nftables transaction.
+
+    Without this, the per-thread malloc arenas would retain it.
+    """
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is not None:  # glibc only
         trim(0)
 
 
 def find_nft() -> Nft | None:
-    """Return a way to run nftables commands, or None when the machine has none."""
+    """Return an nftables runner, preferring the library, or None if nftables is not installed."""
     try:
         return LibraryNft()
     except OSError:

@@ -1,9 +1,9 @@
-"""Writing firewall tables: the sandboxes' and the node's.
+"""Writes the nftables tables of the node and its sandboxes.
 
-A change is written as the difference, a new table as what it is built of, both in transactions of
-bounded size. Where that is refused (somebody flushed the table), or there is a table and what it
-holds is not known, everything is written in one transaction: then there is no moment without rules.
-Sandboxes on the same networks get the same text, computed once, and are written several at a time.
+Incremental updates and new tables are written in transactions of bounded size. If an update is
+rejected (for example, because another program flushed the table), or an existing table's contents
+are unknown, the table is replaced in a single transaction, so that it is never without rules.
+Sandboxes on the same networks share the rendered text, and are written concurrently.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from dataplane.plan import VirtualService
 from dataplane.state import IngressRules
 
 _LARGE_TARGETS = 64
-"""From so many on memory matters more than waiting."""
+"""Number of targets from which a table counts as large, and uses fewer threads to save memory."""
 _THREADS_MAX = 8
 _THREADS_MAX_LARGE = 2
 
@@ -32,16 +32,17 @@ _THREADS_MAX_LARGE = 2
 @dataclass(frozen=True, slots=True)
 class _TableUpdate:
     difference: tuple[str, ...]
-    """Transactions; none: what is there is not known, or nothing."""
+    """Transactions that update the table incrementally. Empty if the table is missing or unknown.
+    """
     build: tuple[str, ...]
-    """Transactions that make what is not there."""
+    """Transactions that create the table if it does not exist."""
     replace: Callable[[], str]
-    """Returns the one that makes it whatever is there."""
+    """A function that returns a single transaction to replace the table, whatever its contents."""
     is_large: bool
 
 
 class RuleWriter:
-    """Writes the tables, and remembers what it wrote to write differences."""
+    """Writes nftables tables, and caches their rendered contents for incremental updates."""
 
     def __init__(self, directory: Path, nft: Nft, kernel: KernelFeatures) -> None:
         self._directory = directory
@@ -49,11 +50,13 @@ class RuleWriter:
         self._kernel = kernel
         self._rotation = 0
         self._services: dict[int, vip_rules.Rendered] = {}
-        """By the id of the services, which the value keeps alive."""
+        """Rendered sandbox tables, keyed by the `id` of the services tuple, which the value keeps
+        alive.
+        """
         self._rules: ingress_rules.Rendered | None = None
 
     def set_services(self, operations: Sequence[SetServices]) -> dict[str, Exception]:
-        """Perform several `SetServices`; return the errors by sandbox."""
+        """Update several sandboxes' VIP rules concurrently. Return the errors by sandbox ID."""
         self._rotation += 1
         known: dict[tuple[int, int, bool], _TableUpdate] = {}
         todo: dict[Path, _TableUpdate] = {}
@@ -72,10 +75,10 @@ class RuleWriter:
         return {by_path[path]: error for path, error in errors.items()}
 
     def set_rules(self, operation: SetRules) -> None:
-        """Perform `SetRules`.
+        """Update the node's firewall rules and the load balancing of its published ports.
 
         Raises:
-            NftError: the rules were refused; the old ones are in effect.
+            NftError: If the new rules are rejected. The old rules stay in effect.
         """
         self._rotation += 1
         after, rotation = self._rendered_rules(operation.after), self._rotation
@@ -95,7 +98,7 @@ class RuleWriter:
             release_memory()
 
     def clear_generation(self) -> None:
-        """Remove what says which rules the table in this thread's namespace holds."""
+        """Delete the current namespace's digest marker chain, which forces a table rewrite."""
         with Channel(NETLINK_NETFILTER) as channel:
             chains = dumps.read_chains(channel.dump(dumps.list_chains()), TABLE)
         for _, name in chains:
@@ -107,7 +110,7 @@ class RuleWriter:
             try:
                 self._run(update.difference)
             except NftError:
-                pass  # Somebody changed the table: it is not what we think.
+                pass  # The table was modified externally, so replace it below.
             else:
                 return
         elif not _has_table():
@@ -147,6 +150,6 @@ class RuleWriter:
 
 
 def _has_table() -> bool:
-    """Return whether the calling thread's namespace has a table of ours, whatever it holds."""
+    """Return whether hivewire's nftables table exists in the calling thread's namespace."""
     with Channel(NETLINK_NETFILTER) as channel:
         return bool(dumps.read_chains(channel.dump(dumps.list_chains()), TABLE))

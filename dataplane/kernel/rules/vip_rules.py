@@ -1,11 +1,11 @@
-"""The firewall table of a sandbox: virtual addresses balanced where the connection starts (pure).
+"""Renders a sandbox's nftables table, which load-balances VIPs on the client side (pure).
 
-The rules sit in the output hook of the sandbox's own namespace, so a backend sees its client's
-address, replies need no way back through a balancer, and a service may call itself.
+The rules are in the output hook of the sandbox's own namespace. Backends therefore see the client's
+real address, replies need not pass through a load balancer, and a service can call itself.
 
-Port 53 is the task's own: one that is a name server binds 0.0.0.0:53, which a resolver there would
-take from it. /etc/resolv.conf cannot name another port, so a rule leads to the one where the
-resolver listens, as Docker does. So every sandbox has a table, with or without services.
+The embedded DNS resolver cannot listen on port 53, because a task that is a name server must be
+able to bind 0.0.0.0:53. /etc/resolv.conf cannot specify another port, so a DNAT rule redirects
+queries to the resolver's port, as in Docker. Every sandbox thus has a table, even without services.
 """
 
 from __future__ import annotations
@@ -52,16 +52,16 @@ _HOOKS = [
 
 @dataclass(frozen=True, slots=True)
 class Rendered:
-    """What a sandbox with some services balances."""
+    """A sandbox's services prepared for nftables: load-balancing targets and content digest."""
 
     services: tuple[VirtualService, ...]
     targets: tuple[nft.Target, ...]
     digest: str
-    """Name of what the table holds."""
+    """Digest of the table's contents, which names its generation chain."""
 
 
 def render(services: tuple[VirtualService, ...]) -> Rendered:
-    """Return what a sandbox with these services balances."""
+    """Compute the load-balancing targets and the content digest of a sandbox's nftables table."""
     targets = tuple(
         nft.Target(
             chain=vip_chain(str(service.vip)),
@@ -77,14 +77,30 @@ def render(services: tuple[VirtualService, ...]) -> Rendered:
 
 
 def full(rendered: Rendered, rotation: int, *, is_new: bool = False) -> str:
-    """Return the commands that make the table so, whatever it was; is_new: never any."""
+    """Return nftables commands that atomically replace a sandbox's table.
+
+    Args:
+        rendered: The desired contents, from `render`.
+        rotation: Offset of the backend at which each round robin starts.
+        is_new: Whether the sandbox has never load-balanced traffic, so it has no UDP flows to
+            flush.
+    """
     generation = nft.chain_block(nft.generation_chain(rendered.digest), [])
     first = [*generation, *nft.datagrams_block(is_new=is_new)]
     return _table(rendered.targets, first, rotation)
 
 
 def build(rendered: Rendered, rotation: int, *, is_new: bool) -> tuple[str, ...]:
-    """Return the transactions that make the table where there is none; is_new: nor ever was."""
+    """Return the nftables transactions that create a sandbox's table when it does not exist yet.
+
+    A large table is split into several transactions.
+
+    Args:
+        rendered: The desired contents, from `render`.
+        rotation: Offset of the backend at which each round robin starts.
+        is_new: Whether the sandbox has never load-balanced traffic, so it has no UDP flows to
+            flush.
+    """
     if len(rendered.targets) <= nft.TARGETS_MAX:
         return (full(rendered, rotation, is_new=is_new),)
     empty = _table((), nft.datagrams_block(is_new=is_new), rotation)
@@ -99,7 +115,13 @@ def _table(targets: Sequence[nft.Target], first: Sequence[str], rotation: int) -
 
 
 def delta(before: Rendered, after: Rendered, rotation: int) -> tuple[str, ...]:
-    """Return the transactions that lead from one to the other."""
+    """Return the nftables transactions that update a sandbox's table incrementally.
+
+    Args:
+        before: The installed contents.
+        after: The desired contents.
+        rotation: Offset of the backend at which each rewritten round robin starts.
+    """
     return nft.transactions(
         [f"delete chain {TABLE_NAME} {nft.generation_chain(before.digest)}"],
         nft.changes(_BALANCER, before.targets, after.targets, rotation),

@@ -1,4 +1,4 @@
-"""What is still to be forgotten of connections to endpoints that are gone."""
+"""Tests of the queue of deferred conntrack flushes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ WITHOUT_B = desired_state(replace(FULL, replicas=(A, CLIENT), backends=(A,)).pla
 FLOW = Flow(B.address)
 
 
-def test_flows_are_forgotten_one_by_one_and_once() -> None:
+def test_flushes_are_deduplicated_and_taken_in_order() -> None:
     queue = DeferredFlows()
     queue.add(
         [FlushRemovedBackends(A.name, (FLOW,)), FlushRemovedBackends(CLIENT.name, (FLOW,))],
@@ -29,7 +29,7 @@ def test_flows_are_forgotten_one_by_one_and_once() -> None:
     assert queue.take() is None
 
 
-def test_what_came_back_keeps_its_connections() -> None:
+def test_flush_is_cancelled_when_address_is_reused() -> None:
     queue = DeferredFlows()
     queue.add([FlushRemovedBackends(CLIENT.name, (FLOW,))], WITHOUT_B)
     queue.add([], STATE)
@@ -38,7 +38,7 @@ def test_what_came_back_keeps_its_connections() -> None:
     assert len(queue) == 0
 
 
-def test_nothing_is_forgotten_in_a_sandbox_that_is_gone() -> None:
+def test_flush_is_dropped_when_sandbox_is_gone() -> None:
     queue = DeferredFlows()
     queue.add(
         [FlushRemovedBackends("unknown", (FLOW,)), FlushRemovedBackends(CLIENT.name, (FLOW,))],
@@ -48,7 +48,7 @@ def test_nothing_is_forgotten_in_a_sandbox_that_is_gone() -> None:
     assert queue.take() == FlushRemovedBackends(CLIENT.name, (FLOW,))
 
 
-def test_whoever_waits_for_an_answer_comes_first_and_once() -> None:
+def test_unbalanced_flushes_are_merged_and_taken_first() -> None:
     queue, vip = DeferredFlows(), B.address
     early = FlushUnbalanced(CLIENT.name, vips=frozenset({vip}))
     queue.add([FlushRemovedBackends(A.name, (FLOW,)), early], WITHOUT_B)
@@ -60,7 +60,7 @@ def test_whoever_waits_for_an_answer_comes_first_and_once() -> None:
     assert queue.take() == FlushRemovedBackends(A.name, (FLOW,))
 
 
-def test_the_oldest_are_dropped_and_counted() -> None:
+def test_oldest_flushes_are_dropped_and_counted_when_queue_is_full() -> None:
     queue = DeferredFlows()
     flows = tuple(Flow(B.address + 256 + number) for number in range(DEFERRED_MAX + 2))
     queue.add([FlushRemovedBackends(CLIENT.name, flows)], WITHOUT_B)

@@ -1,4 +1,4 @@
-"""What is said of operations that failed, or that repaired something."""
+"""Tests of the descriptions of operations in error and repair messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What people are told who cannot run a node: the reason and the mend."""
+"""Tests of the causes and remedies that the host checks report."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from dataplane.kernel.preflight import explain_unshare_error
         ("user/max_user_namespaces", "0"),
     ],
 )
-def test_a_refused_user_namespace_is_explained(tmp_path: Path, name: str, value: str) -> None:
+def test_unshare_error_names_the_blocking_sysctl(tmp_path: Path, name: str, value: str) -> None:
     error = "unshare: write failed /proc/self/uid_map: Operation not permitted"
     assert error in explain_unshare_error(error, tmp_path)
 
@@ -29,7 +29,7 @@ def test_a_refused_user_namespace_is_explained(tmp_path: Path, name: str, value:
     assert f"sysctl -w {name.replace('/', '.')}=" in explain_unshare_error(error, tmp_path)
 
 
-def test_legacy_tables_that_drop() -> None:
+def test_legacy_drop_policy_is_reported_until_ingress_is_allowed() -> None:
     docker = "-P INPUT ACCEPT\n-P FORWARD DROP\n-N DOCKER-USER\n-A FORWARD -j DOCKER-USER\n"
     (finding,) = legacy_conflicts(docker)
 
@@ -39,7 +39,7 @@ def test_legacy_tables_that_drop() -> None:
     assert legacy_conflicts("-P FORWARD ACCEPT\n") == []
 
 
-def test_tailscales_legacy_rule_is_named_until_it_is_bypassed() -> None:
+def test_legacy_tailscale_rule_is_reported_until_bypassed() -> None:
     rule = "-A ts-input -s 100.64.0.0/10 ! -i tailscale0 -j DROP\n"
     bypass = "-A ts-input -s 100.64.0.0/12 -i vx-ing -j RETURN\n"
     (finding,) = tailscale.legacy_conflicts(rule + bypass, GATEWAY_POOL)

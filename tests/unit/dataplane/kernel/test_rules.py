@@ -1,6 +1,6 @@
-"""Firewall tables as text: golden files, and differences that end where a full table would.
+"""Tests of nftables rendering: golden files, and the equivalence of incremental and full updates.
 
-`REWRITE=1 pytest ...` writes the golden files; read the diff before committing it.
+`REWRITE=1 pytest ...` regenerates the golden files. Review the diff before committing it.
 """
 
 from __future__ import annotations
@@ -47,20 +47,20 @@ def rules(world: World, kernel: KernelFeatures = ALL_FEATURES) -> ingress_rules.
     return ingress_rules.render(found, kernel)
 
 
-def test_sandbox_table() -> None:
+def test_sandbox_table_matches_golden_file() -> None:
     check_golden("sandbox.nft", vip_rules.full(services(WORLD), 0))
 
 
-def test_sandbox_change() -> None:
+def test_sandbox_delta_matches_golden_file() -> None:
     before, after = services(WORLD), services(replace(WORLD, backends=WEB[:2]))
     check_golden("sandbox_change.nft", only(vip_rules.delta(before, after, 1)))
 
 
-def test_node_tables() -> None:
+def test_node_tables_match_golden_file() -> None:
     check_golden("node.nft", ingress_rules.full(rules(WORLD), 0))
 
 
-def test_node_tables_with_what_every_kernel_has() -> None:
+def test_node_tables_omit_optional_features_on_minimal_kernel() -> None:
     text = ingress_rules.full(rules(WORLD, MINIMAL_FEATURES), 0)
 
     assert "timeout" not in text
@@ -68,13 +68,13 @@ def test_node_tables_with_what_every_kernel_has() -> None:
     assert "chain postrouting_mark" in text
 
 
-def test_node_change() -> None:
+def test_node_delta_matches_golden_file() -> None:
     after = replace(WORLD, nodes=2, replicas=WEB[:2], backends=())
     text = only(ingress_rules.delta(rules(WORLD), rules(after), 1))
     check_golden("node_change.nft", text)
 
 
-def test_rewriting_begins_at_another_backend() -> None:
+def test_rotation_changes_the_first_backend() -> None:
     (target,) = services(WORLD).targets
 
     assert [re.findall(r"0 : (\S+),", target.rules(turn)[-2])[0] for turn in range(4)] == [
@@ -85,8 +85,8 @@ def test_rewriting_begins_at_another_backend() -> None:
     ]
 
 
-def test_a_packet_that_a_change_overtakes_needs_no_map_of_the_old_rules() -> None:
-    """The kernel has emptied it: a connection to a published port would be refused."""
+def test_every_balancing_rule_has_a_fallback_without_map() -> None:
+    """A packet can find the map empty during a rule update, and its connection would be refused."""
     for text in (vip_rules.full(services(WORLD), 0), ingress_rules.full(rules(WORLD), 0)):
         lines = text.splitlines()
         balancing = [number for number, line in enumerate(lines) if "map {" in line]
@@ -96,7 +96,7 @@ def test_a_packet_that_a_change_overtakes_needs_no_map_of_the_old_rules() -> Non
             assert lines[number + 1] == alone.removesuffix(":")
 
 
-def test_a_table_that_takes_the_place_of_another_may_have_balanced_datagrams() -> None:
+def test_replacement_table_assumes_existing_udp_flows() -> None:
     noted = "elements = { udp }"
     for kind, rendered in ((vip_rules, services(WORLD)), (ingress_rules, rules(WORLD))):
         assert noted not in only(kind.build(rendered, 0, is_new=True))
@@ -104,11 +104,11 @@ def test_a_table_that_takes_the_place_of_another_may_have_balanced_datagrams() -
         assert noted in kind.full(rendered, 0)
 
 
-def test_the_way_to_the_resolver_needs_no_services() -> None:
+def test_dns_redirect_is_rendered_without_services() -> None:
     assert "dport 53 dnat to 127.0.0.11:61053" in vip_rules.full(vip_rules.render(()), 0)
 
 
-def test_digest_tells_what_a_table_holds() -> None:
+def test_digest_differs_for_different_contents() -> None:
     everything = {
         rules(world, kernel).digest
         for kernel in (
@@ -130,14 +130,14 @@ def test_digest_tells_what_a_table_holds() -> None:
 
 @dataclass
 class Table:
-    """What a table of balanced targets holds after some commands."""
+    """A model of an nftables table's load-balancing chains, verdict map and reject set."""
 
     chains: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
     served: dict[str, str] = field(default_factory=dict[str, str])
     rejected: set[str] = field(default_factory=set[str])
 
     def run(self, commands: Sequence[str]) -> None:
-        """Run the commands; one that nft would refuse fails an assertion."""
+        """Apply the commands. A command that nft would reject fails an assertion."""
         for command in commands:
             verb, kind, rest = command.split(" ", 2)
             rest = rest.removeprefix(f"{BALANCER.table} ")
@@ -182,7 +182,7 @@ def targets(draw: st.DrawFn) -> tuple[nft.Target, ...]:
 
 
 @given(st.lists(targets(), max_size=5))
-def test_changes_end_where_a_full_table_would(steps: list[tuple[nft.Target, ...]]) -> None:
+def test_incremental_changes_equal_full_render(steps: list[tuple[nft.Target, ...]]) -> None:
     table = Table()
     before: tuple[nft.Target, ...] = ()
     for after in steps:
@@ -196,7 +196,7 @@ def test_changes_end_where_a_full_table_would(steps: list[tuple[nft.Target, ...]
         assert table.rejected == {target.key for target in before if not target.backends}
 
 
-def test_every_target_is_somewhere_in_the_text() -> None:
+def test_vip_without_backends_is_in_reject_set() -> None:
     text = vip_rules.full(services(replace(WORLD, backends=())), 0)
 
     assert f"elements = {{ {VIP} }}" in text

@@ -1,4 +1,4 @@
-"""Sizing of the kernel's tables, on a copy of the sysctls."""
+"""Tests of raising the conntrack and neighbor table limits, on a fake sysctl tree."""
 
 from __future__ import annotations
 

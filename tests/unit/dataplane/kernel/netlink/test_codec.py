@@ -1,4 +1,4 @@
-"""Netlink bytes: round trips, mutations, and requests as `ip` and `bridge` send them."""
+"""Tests of netlink encoding: round trips, malformed input, and parity with `ip` and `bridge`."""
 
 from __future__ import annotations
 
@@ -54,14 +54,14 @@ def test_attributes_round_trip(attributes: dict[int, bytes]) -> None:
 
 
 @given(st.binary(max_size=100))
-def test_any_bytes_are_messages_or_malformed(data: bytes) -> None:
+def test_unpack_raises_only_malformed_error_on_arbitrary_bytes(data: bytes) -> None:
     with contextlib.suppress(MalformedNetlinkError):
         for received in unpack_messages(data):
             received.error()
 
 
 @given(st.binary(max_size=100), st.sampled_from((rt.RTM_NEWLINK, rt.RTM_NEWADDR)))
-def test_any_body_is_read_or_malformed(body: bytes, kind: int) -> None:
+def test_parsers_raise_only_malformed_error_on_arbitrary_body(body: bytes, kind: int) -> None:
     dump = [Received(kind, 0, 1, body)]
     readers: tuple[Callable[[list[Received]], object], ...] = (
         dumps.read_links,
@@ -79,7 +79,7 @@ def test_any_body_is_read_or_malformed(body: bytes, kind: int) -> None:
             read(dump)
 
 
-def test_numbers_and_texts() -> None:
+def test_attribute_payloads_decode_to_numbers_and_strings() -> None:
     assert text(b"br0\0") == "br0"
     assert number(struct.pack("=I", 0x01020304)) == 0x01020304
     assert number(b"") == 0
@@ -89,7 +89,7 @@ def read_back(message: Message) -> Received:
     return Received(message.type, message.flags, 0, message.body)
 
 
-def test_vxlan_device_is_read_back_as_it_was_asked_for() -> None:
+def test_vxlan_request_round_trips() -> None:
     message = rt.create_vxlan(
         "vx0",
         vni=5001,
@@ -118,7 +118,7 @@ def test_vxlan_device_is_read_back_as_it_was_asked_for() -> None:
     )
 
 
-def test_cable_ends_are_in_their_places() -> None:
+def test_veth_request_sets_bridge_and_peer_namespace() -> None:
     message = rt.create_veth(
         "hv0",
         master=3,
@@ -135,7 +135,7 @@ def test_cable_ends_are_in_their_places() -> None:
     assert number(peer[rt.IFLA_NET_NS_FD]) == 9
 
 
-def test_addresses_routes_rules_and_entries_are_read_back() -> None:
+def test_address_route_rule_and_fdb_requests_round_trip() -> None:
     address = IPv4Address("198.19.0.11")
     assert dumps.read_addresses([read_back(rt.set_address(4, address, 24))]) == [
         dumps.LinkAddress(4, address, 24)
@@ -153,15 +153,15 @@ def test_addresses_routes_rules_and_entries_are_read_back() -> None:
     ]
 
 
-def test_removing_a_tunnel_entry_as_bridge_does() -> None:
-    # bridge fdb del 02:42:0a:00:00:01 dev vx0 self (ifindex 4), less the message header
+def test_fdb_delete_request_matches_bridge_command() -> None:
+    # bridge fdb del 02:42:0a:00:00:01 dev vx0 self (ifindex 4), without the message header
     message = rt.remove_tunnel_entry(4, "02:42:0a:00:00:01")
 
     assert message.type == rt.RTM_DELNEIGH
     assert message.body == bytes.fromhex("07000000 04000000 8000 02 00 0a00 0200 02420a000001 0000")
 
 
-def test_own_chains_are_told_from_others() -> None:
+def test_read_chains_ignores_other_tables() -> None:
     def chain(table: str, name: str) -> Received:
         body = struct.pack("=BBH", socket.AF_INET, 0, 0)
         return Received(0, 0, 1, body + attribute_text(1, table) + attribute_text(3, name))
@@ -170,7 +170,7 @@ def test_own_chains_are_told_from_others() -> None:
     assert dumps.read_chains(dump, "hivewire") == [(socket.AF_INET, "vips")]
 
 
-def test_a_set_is_empty_if_it_is_listed_without_elements() -> None:
+def test_set_is_known_empty_only_if_listed_without_elements() -> None:
     def listed(*more: bytes) -> Received:
         body = struct.pack("=BBH", socket.AF_INET, 0, 0)
         named = attribute_text(1, "hivewire") + attribute_text(2, "datagrams")
@@ -183,7 +183,7 @@ def test_a_set_is_empty_if_it_is_listed_without_elements() -> None:
     assert not dumps.is_known_empty([])  # there is no such set
 
 
-def test_forgetting_a_flow_names_every_field_that_must_match() -> None:
+def test_conntrack_flush_filters_on_every_flow_field() -> None:
     flow = Flow(IPv4Address("10.0.0.1"), IPv4Address("10.0.0.9"), Protocol.UDP, 53)
     message = conntrack.flush(flow)
     attributes = unpack_attributes(message.body[4:])

@@ -1,4 +1,4 @@
-"""Which notifications of the kernel concern us; they have the form of the requests."""
+"""Tests of notification filtering. Requests serve as test data, because they share the format."""
 
 from __future__ import annotations
 
@@ -35,21 +35,21 @@ def changes(index: int) -> list[Message]:
     ]
 
 
-def test_changes_concern_our_devices_only() -> None:
+def test_routing_change_is_reported_only_for_own_devices() -> None:
     assert all(is_routing_change(notification(message), names) for message in changes(2))
     assert not any(is_routing_change(notification(message), names) for message in changes(1))
-    # All that is in a namespace of ours is ours.
+    # In a network or sandbox namespace, hivewire owns every device.
     assert all(is_routing_change(notification(message), None) for message in changes(1))
 
 
-def test_what_comes_and_goes_by_itself_is_no_change() -> None:
+def test_arp_resolution_and_link_up_are_not_drift() -> None:
     resolved = notification(rt.set_neighbor(2, ADDRESS, MAC), port=0)
 
     assert not is_routing_change(resolved, names)
-    assert not is_routing_change(notification(rt.set_link(2)), None)  # it is up
+    assert not is_routing_change(notification(rt.set_link(2)), None)  # the link came up
 
 
-def test_only_our_routing_rule_counts() -> None:
+def test_rule_deletion_is_reported_only_for_own_priority() -> None:
     rule = rt.remove_rule(mark=1, mask=1, table=ROUTE_TABLE, priority=ROUTE_TABLE)
     other = rt.remove_rule(mark=1, mask=1, table=ROUTE_TABLE, priority=1)
 
@@ -57,7 +57,7 @@ def test_only_our_routing_rule_counts() -> None:
     assert not is_routing_change(notification(other), names)
 
 
-def test_only_our_firewall_table_counts() -> None:
+def test_firewall_change_is_reported_only_for_own_table() -> None:
     rule_is_gone = Received((10 << 8) | 8, 0, 1, bytes(4) + attribute_text(1, "hivewire"))
 
     assert is_firewall_change(rule_is_gone)

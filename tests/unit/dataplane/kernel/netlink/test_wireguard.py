@@ -1,4 +1,4 @@
-"""What the kernel's WireGuard answers, read."""
+"""Tests of parsing the netlink responses of kernel WireGuard."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ OWN, FIRST, SECOND = b"o" * 32, b"a" * 32, b"b" * 32
 
 
 def peer(key: bytes, seconds: int, received: int, sent: int) -> bytes:
-    """Return a peer as `get_peer` of the kernel's netlink.c packs it."""
+    """Encode a peer as `get_peer` does in the kernel's WireGuard netlink.c."""
     return nested(
         0,
         attribute(1, key),
@@ -27,7 +27,7 @@ def answer(*attributes: bytes) -> Received:
     return Received(0x20, 2, 1, b"\0\1\0\0" + b"".join(attributes))
 
 
-def test_peers_of_several_messages() -> None:
+def test_peers_are_parsed_across_several_messages() -> None:
     rest = nested(0, attribute(1, FIRST), nested(9))
     dump = [
         answer(attribute(4, OWN), nested(8, peer(FIRST, 1_700_000_000, 7 << 32, 5))),
@@ -40,5 +40,5 @@ def test_peers_of_several_messages() -> None:
     ]
 
 
-def test_a_device_without_peers() -> None:
+def test_read_tunnels_is_empty_without_peers() -> None:
     assert list(read_tunnels([answer(attribute(4, OWN))])) == []
