@@ -165,7 +165,7 @@ async def test_wrong_tokens_get_clear_words(world: World, manager: Manager, tmp_
     wrong_secret = token[:-25] + "1" * 25
     cases = {
         token[:-3]: f"invalid join token: truncated, {TOKEN_LENGTH - 3} of {TOKEN_LENGTH}",
-        "docker": "invalid join token: it does not begin with SWMTKN-1-",
+        "docker": "invalid join token: expected the prefix SWMTKN-1-",
         wrong_secret: "^A valid join token is necessary to join this cluster$",
         other: "^remote CA does not match fingerprint. Expected: [0-9a-f]{64}, got: .*another",
     }
@@ -275,7 +275,7 @@ async def test_a_foreign_ca_is_not_believed(world: World, manager: Manager) -> N
 async def test_another_clusters_certificate_is_not_believed(world: World, manager: Manager) -> None:
     """Even one that our own CA has signed."""
     other = world.certify(Role.MANAGER, cluster=ClusterId("o" * 25), node=manager.node)
-    with pytest.raises(ForbiddenError, match="is of cluster ooooo"):
+    with pytest.raises(ForbiddenError, match="belongs to cluster ooooo"):
         await open_session(other, manager.at)
     posing = Manager(world)
     posing.certified, posing.contexts = other, other.contexts()

@@ -204,7 +204,7 @@ async def test_repeated_join_cannot_change_the_role(tmp_path: Path) -> None:
     await rivalry.world.propose(PutCluster(rivalry.world.cluster))
     tokens, csr = rivalry.world.cluster.join_tokens, new_request().csr
     await rivalry.admission.join(JoinRequest(tokens.worker, csr, REGISTRATION), "192.0.2.9")
-    with pytest.raises(ConflictError, match="as worker"):
+    with pytest.raises(ConflictError, match="as a worker"):
         await rivalry.admission.join(JoinRequest(tokens.manager, csr, REGISTRATION), "192.0.2.9")
 
 

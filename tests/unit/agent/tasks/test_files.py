@@ -63,8 +63,8 @@ def test_templates_are_expanded() -> None:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        (b'{{secret "other"}}', "reads secret 'other', which the service does not have"),
-        (b'{{config "page"}}' * 100, "more than 32 MiB"),
+        (b'{{secret "other"}}', "refers to secret 'other', which the service does not have"),
+        (b'{{config "page"}}' * 100, "exceed 32 MiB"),
     ],
 )
 def test_invalid_templates_are_rejected(text: bytes, words: str) -> None:
