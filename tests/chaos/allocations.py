@@ -1,7 +1,9 @@
-"""A client that creates and removes services and networks, and checks what they are given.
+"""A client that creates and removes services and networks, and checks their allocations.
 
-Invariants: an object exists from its acknowledged creation until its removal, and not afterwards;
-it keeps what it was given; no two objects have one port, address, subnet or VNI at the same time.
+Invariants:
+- An object exists from its acknowledged creation until its removal, and not afterwards.
+- An object's allocations never change.
+- No two objects have the same port, address, subnet or VNI at the same time.
 """
 
 from __future__ import annotations
@@ -17,16 +19,16 @@ from deploy.demo.api import Api
 from tests.chaos.register import NO_ANSWER
 
 OBJECTS_MAX = 4
-"""Of one client."""
+"""Maximum number of objects per client."""
 PORTS = (0, 0, 9001, 9002)
-"""0: the cluster chooses. All clients compete for the others."""
+"""Published ports to request. With 0 the cluster chooses; all clients compete for the others."""
 
 Holdings = dict[str, list[str]]
-"""Path of an object in the API -> what it was given."""
+"""Allocated ports, addresses, subnets and VNIs by the API path of their object."""
 
 
 class Allocations:
-    """The client of one manager; for one thread."""
+    """A client of one manager. Not thread-safe."""
 
     def __init__(self, api: Api, manager: str, rng: Random) -> None:
         self._api = api
@@ -36,17 +38,17 @@ class Allocations:
         self._present: Holdings = {}
         self._removed: set[str] = set()
         self.acknowledged = 0
-        """Creations and removals."""
+        """Number of acknowledged creations and removals."""
 
     def step(self) -> None:
-        """Check, then create or remove one object. Raises AssertionError."""
+        """Assert the invariants, then create or remove one object."""
         with suppress(*NO_ANSWER):
             self.check()
             if len(self._present) < OBJECTS_MAX:
                 self._create()
             else:
                 path = next(iter(self._present))
-                del self._present[path]  # without an answer it may stay or go
+                del self._present[path]  # if the request fails, its effect is unknown
                 self._api.call("DELETE", path)
                 self._removed.add(path)
             self.acknowledged += 1
@@ -56,15 +58,15 @@ class Allocations:
         before, tasks, services = self._services(), self._tasks(), self._services()
         found = services | self._networks()
         _check_unique(found)
-        # What a service had before and after the tasks were listed, it had at that moment.
+        # A service that exists before and after the task listing also existed during it.
         _check_unique(tasks | {path: before[path] for path in before.keys() & services.keys()})
-        assert not (back := self._removed & found.keys()), f"removed, and back: {back}"
+        assert not (back := self._removed & found.keys()), f"removed objects reappeared: {back}"
         for path, given in self._present.items():
-            assert path in found, f"acknowledged, and lost: {path}"
-            assert given in ([], found[path]), f"{path} had {given}, and has {found[path]}"
+            assert path in found, f"acknowledged object was lost: {path}"
+            assert given in ([], found[path]), f"{path} changed from {given} to {found[path]}"
             self._present[path] = found[path]
         for path in found.keys() - self._present.keys():
-            if self._prefix in path:  # left by a call without an answer
+            if self._prefix in path:  # left over from a failed request
                 with suppress(*NO_ANSWER):
                     self._api.call("DELETE", path)
 
@@ -116,4 +118,4 @@ class Allocations:
 def _check_unique(holdings: Holdings) -> None:
     counts = Counter(itertools.chain(*holdings.values()))
     twice = [given for given, count in counts.items() if count > 1]
-    assert not twice, f"given twice: {twice} in {holdings}"
+    assert not twice, f"allocated twice: {twice} in {holdings}"

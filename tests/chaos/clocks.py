@@ -1,7 +1,8 @@
-"""Gives each daemon a wall clock of its own, which OpenSSL reads too. The machine's is never set.
+"""Gives each daemon a separate wall clock, which OpenSSL also uses. The host's is never changed.
 
-Time namespaces have no wall clock. With Debian 12's libfaketime (0.9.10), Python's `time.sleep`
-fails with EINVAL when monotonic clocks are left alone. So `clocks.c` is preloaded instead.
+Time namespaces do not cover the wall clock. With Debian 12's libfaketime (0.9.10), Python's
+`time.sleep` fails with EINVAL unless monotonic clocks are faked too. `clocks.c` is preloaded
+instead.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ _OFFSET = struct.Struct("q")
 
 @contextmanager
 def settable_clocks(layout: Layout, scratch: Path) -> Generator[None]:
-    """Let `set_clock` work on the daemons that start while the block runs."""
+    """Enable `set_clock` for the daemons that start during the block."""
     library, source = scratch / "clocks.so", Path(__file__).with_suffix(".c")
     subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
     for node in layout.nodes:
@@ -32,8 +33,8 @@ def settable_clocks(layout: Layout, scratch: Path) -> Generator[None]:
 
 
 def set_clock(layout: Layout, node: str, offset_s: int) -> None:
-    """Set a daemon's clock so far ahead of the machine's; negative: behind."""
-    with _file(layout, node).open("r+b") as file:  # the daemon has mapped it: never truncate
+    """Set a daemon's wall clock `offset_s` ahead of the host's, or behind it if negative."""
+    with _file(layout, node).open("r+b") as file:  # do not truncate: the daemon has mapped it
         file.write(_OFFSET.pack(offset_s))
 
 

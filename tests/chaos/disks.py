@@ -18,25 +18,27 @@ from tests.prerequisites import LOOP_DEVICES
 DISK_BYTES = 256 << 20
 _EXT4_IOC_SHUTDOWN = 0x8004587D
 _NO_LOG_FLUSH = struct.pack("I", 2)
-"""EXT4_GOING_FLAGS_NOLOGFLUSH: neither data nor journal are written any more (as xfstests do)."""
+"""EXT4_GOING_FLAGS_NOLOGFLUSH: shut down without flushing data or journal, as xfstests does."""
 
 
 @dataclass(frozen=True, slots=True)
 class Disk:
-    """An image, and where it is mounted."""
+    """A disk image and its mount point."""
 
     image: Path
     place: Path
 
     def lose_power(self) -> None:
-        """Lose all that was not flushed, and mount the rest. Its users must have ended."""
+        """Discard unflushed writes and remount the disk. All processes that use it must have
+        exited.
+        """
         directory = os.open(self.place, os.O_RDONLY)
         try:
             fcntl.ioctl(directory, _EXT4_IOC_SHUTDOWN, _NO_LOG_FLUSH)
         finally:
             os.close(directory)
         subprocess.run(["umount", "--lazy", self.place], check=True)
-        # Any mount namespace made meanwhile still holds the old file system: mount a copy.
+        # Mount a copy, because mount namespaces created since may still hold the old file system.
         copy = self.image.with_suffix(".copy")
         subprocess.run(["cp", "--sparse=always", self.image, copy], check=True)
         copy.replace(self.image)
@@ -45,7 +47,7 @@ class Disk:
 
 @contextmanager
 def own_disks(layout: Layout, scratch: Path) -> Generator[list[Disk]]:
-    """Mount a disk at each node's data root while the block runs, if loop devices work."""
+    """Mount a disk at each node's data root during the block, if loop devices are available."""
     nodes = layout.nodes if LOOP_DEVICES.is_met else ()
     disks = [Disk(scratch / f"{node.name}.ext4", layout.data_root(node)) for node in nodes]
     with ExitStack() as stack:

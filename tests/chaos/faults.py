@@ -1,4 +1,4 @@
-"""What can befall the nodes of a local cluster, as values; `Faults` brings it about and ends it."""
+"""Fault types for a local cluster, their random selection, and their injection."""
 
 from __future__ import annotations
 
@@ -23,9 +23,11 @@ from tests.chaos.disks import Disk
 from tests.e2e.lab import daemon_of, fill, supervisor_of
 
 _POWER_LOSS = 0.1
-"""Share of the rounds."""
+"""Probability that a round ends with a power loss."""
 _OFFSETS_S = (30, 3000, 2 * 86400, 400 * 86400)
-"""More than the heartbeats' grace; than any delay; than certificates are backdated; are valid."""
+"""Clock offsets that exceed, in order: the heartbeat grace period, every delay, the backdating of
+certificates, and their validity period.
+"""
 _PACKETS = {
     "all": "",
     "tcp": "ip protocol tcp",
@@ -33,46 +35,46 @@ _PACKETS = {
     "large": "ip length > 600",
     "a third": "numgen random mod 3 0",
 }
-"""What a cut drops -> its match in nftables."""
+"""The nftables match for each class of packets that a partition can drop."""
 
 
 @dataclass(frozen=True, slots=True)
 class Killed:
-    """The daemon is killed; it is started again at the end."""
+    """The daemon is killed, and restarted at the end of the round."""
 
     node: str
     tasks: bool
-    """The tasks too."""
+    """Whether the node's tasks are killed too."""
 
 
 @dataclass(frozen=True, slots=True)
 class Frozen:
-    """The daemon stands still (SIGSTOP)."""
+    """The daemon is suspended with SIGSTOP."""
 
     node: str
 
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """Packets from any node of `sources` to any of `targets` are dropped."""
+    """A network partition that drops packets from the `sources` nodes to the `targets` nodes."""
 
     sources: tuple[str, ...]
     targets: tuple[str, ...]
     both_ways: bool
     packets: str = "all"
-    """Which ones: a key of `_PACKETS`."""
+    """The class of packets to drop, as a key of `_PACKETS`."""
 
 
 @dataclass(frozen=True, slots=True)
 class DiskFull:
-    """The node's disk has no room left. Has no effect where nodes have no disks of their own."""
+    """The node's disk is full. Has no effect unless the nodes have separate disks."""
 
     node: str
 
 
 @dataclass(frozen=True, slots=True)
 class ClockSet:
-    """The daemon's wall clock jumps, and jumps back at the end."""
+    """The daemon's wall clock jumps, and is reset at the end of the round."""
 
     node: str
     offset_s: int
@@ -87,11 +89,11 @@ Fault = Killed | Frozen | Cut | DiskFull | ClockSet | PowerLoss
 
 
 def choose(rng: random.Random, managers: list[str], workers: list[str]) -> list[Fault]:
-    """Return the faults of one round: one to four at once, and sometimes a power loss on top."""
+    """Return one to four simultaneous faults for a round, sometimes with a power loss."""
     chosen: dict[object, Fault] = {}
     for _ in range(rng.choice((1, 2, 2, 3, 4))):
         fault = _choose_one(rng, managers, workers)
-        # A node dies or freezes once.
+        # A node is killed or suspended at most once per round.
         chosen.setdefault(fault.node if isinstance(fault, Killed | Frozen) else fault, fault)
     if rng.random() < _POWER_LOSS:
         return [*(f for f in chosen.values() if isinstance(f, DiskFull | ClockSet)), PowerLoss()]
@@ -114,7 +116,7 @@ def _choose_one(rng: random.Random, managers: list[str], workers: list[str]) -> 
 
 
 def _choose_cut(rng: random.Random, managers: list[str], workers: list[str]) -> Cut:
-    """Return a cut between a worker and the managers, or among managers, all nodes, or two."""
+    """Return a partition of one worker from the managers, or among managers, all nodes or a pair."""
     both_ways = rng.random() < 0.6
     packets = "all" if rng.random() < 0.5 else rng.choice(list(_PACKETS))
     if rng.random() < 0.2:
@@ -125,10 +127,10 @@ def _choose_cut(rng: random.Random, managers: list[str], workers: list[str]) -> 
 
 
 def bystanders(layout: Layout, faults: Sequence[Fault]) -> set[str]:
-    """Return the nodes whose tasks these faults are no reason to touch.
+    """Return the nodes whose tasks must not be affected by these faults.
 
-    A full disk, a clock that invalidates certificates, and a partial cut may or may not take a node
-    or a link out: a bystander is one in either case.
+    A full disk, a clock offset that invalidates certificates, and partial packet loss may or may
+    not disable a node or link. The result contains only nodes that are unaffected in every case.
     """
     cases: list[tuple[Killed | Frozen | Cut | None, ...]] = []
     for fault in faults:
@@ -150,7 +152,7 @@ def bystanders(layout: Layout, faults: Sequence[Fault]) -> set[str]:
 def _connected(layout: Layout, faults: Sequence[Fault | None]) -> set[str]:
     """Return the running nodes that reach all managers of every connected majority.
 
-    Where there is no such majority, and so nobody to decide anything: those that no fault concerns.
+    If there is no such majority, and therefore no leader, return the nodes that no fault involves.
     """
     stopped = {fault.node for fault in faults if isinstance(fault, Killed | Frozen)}
     cuts = [fault for fault in faults if isinstance(fault, Cut)]
@@ -176,14 +178,14 @@ def _connected(layout: Layout, faults: Sequence[Fault | None]) -> set[str]:
 
 
 class Faults:
-    """Brings faults about in a local cluster and ends them."""
+    """Injects faults into a local cluster and reverts them."""
 
     def __init__(self, layout: Layout, disks: Sequence[Disk]) -> None:
         self._layout = layout
         self._disks = disks
 
     def begin(self, faults: Sequence[Fault]) -> ExitStack:
-        """Bring them about; they last until the result is closed."""
+        """Inject the faults. They last until the returned stack is closed."""
         with ExitStack() as undo:
             if cuts := [fault for fault in faults if isinstance(fault, Cut)]:
                 self._set_cuts(cuts)
@@ -226,12 +228,12 @@ class Faults:
         kill_supervisor(self._layout)
         for disk in self._disks:
             disk.lose_power()
-        for node in self._layout.nodes:  # a machine has this in memory
+        for node in self._layout.nodes:  # On a real host, this directory is a tmpfs.
             shutil.rmtree(self._layout.data_root(node) / "run", ignore_errors=True)
         spawn_supervisor(self._layout)
 
     def _set_cuts(self, cuts: list[Cut]) -> None:
-        """Let the bridge that all nodes are on drop just what these cuts say."""
+        """Replace the drop rules of the nodes' bridge with the rules for these partitions."""
         rules = [
             f"ip saddr {_set(self._layout, source)} ip daddr {_set(self._layout, target)} "
             f"{_PACKETS[cut.packets]} drop"

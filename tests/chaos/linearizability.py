@@ -1,12 +1,12 @@
 """Checks that the history of one compare-and-set register is linearizable (pure).
 
-It is if each call can be given one moment between its start and its end, so that a plain variable
-would answer the same in that order. A write without an answer never ends: it may take effect at
-any later time, or not at all.
+A history is linearizable if each call can be assigned an instant between its start and its end,
+such that a plain variable would return the same results in that order. A write without a response
+has no end: it may take effect at any later time, or never.
 
 Source: Wing and Gong, "Testing and Verifying Concurrent Objects" (1993), with the just-in-time
-search of Lowe, "Testing for Linearizability" (2017): linear in the length of the history,
-exponential only in the number of concurrent calls.
+search of Lowe, "Testing for Linearizability" (2017). The search is linear in the length of the
+history, and exponential only in the number of concurrent calls.
 """
 
 from __future__ import annotations
@@ -44,23 +44,23 @@ Operation = Read | Write | Refused
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """An operation as its client saw it; times are seconds of one monotonic clock."""
+    """An operation as observed by its client. Times are in seconds on one monotonic clock."""
 
     operation: Operation
     started_at: float
     ended_at: float = math.inf
-    """Infinite: the outcome is unknown."""
+    """Infinity if the outcome is unknown."""
     manager: str = ""
 
 
 class _State(NamedTuple):
     value: str
     done: frozenset[int]
-    """Open calls that have taken effect already."""
+    """Indexes of the in-flight calls that have already taken effect."""
 
 
 def first_violation(history: Sequence[Call], initial: str) -> Call | None:
-    """Return the first call whose answer no order explains; None: the history is linearizable."""
+    """Return the first call whose result fits no order, or None if the history is linearizable."""
     starts = [(call.started_at, False, i) for i, call in enumerate(history)]
     ends = [(call.ended_at, True, i) for i, call in enumerate(history) if call.ended_at < math.inf]
     states = {_State(initial, frozenset())}
@@ -77,7 +77,7 @@ def first_violation(history: Sequence[Call], initial: str) -> Call | None:
 
 
 def apply(operation: Operation, value: str) -> str | None:
-    """Return the register's next value; None: the operation cannot happen while it has `value`."""
+    """Return the register's next value, or None if the operation is impossible with `value`."""
     match operation:
         case Read():
             return value if value == operation.value else None
@@ -90,7 +90,7 @@ def apply(operation: Operation, value: str) -> str | None:
 
 
 def _after(ending: int, states: set[_State], open_calls: Mapping[int, Operation]) -> set[_State]:
-    """Return the states in which the call `ending` has taken effect, after any other open ones."""
+    """Return the states in which call `ending` has taken effect, after any other in-flight calls."""
     found: set[_State] = set()
     seen, stack = set(states), list(states)
     while stack:

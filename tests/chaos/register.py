@@ -1,6 +1,7 @@
 """Clients that use a config's label as a compare-and-set register, and record their calls.
 
-The API compares versions. No value is written twice, so that is the same as comparing values.
+The API compares versions. That is equivalent to comparing values, because no value is written
+twice.
 """
 
 from __future__ import annotations
@@ -34,14 +35,14 @@ class Register:
         self._layout = layout
         self._numbers = itertools.count()
         self._last_read: dict[str, tuple[str, int]] = {}
-        """Manager -> value and version."""
+        """The value and version last read from each manager."""
         self.history: list[Call] = []
         self.padding_bytes = 0
-        """Added to each write."""
+        """Size of the padding that is added to each write."""
         api_of(layout, "m1").call("POST", "/configs/create", self._spec(INITIAL))
 
     def read(self, manager: str) -> None:
-        """Read at a manager. A read that fails says nothing, and is not recorded."""
+        """Read from a manager. A failed read carries no information and is not recorded."""
         started_at = time.monotonic()
         try:
             config = json.loads(api_of(self._layout, manager).call("GET", _PATH))
@@ -54,7 +55,7 @@ class Register:
         self._last_read[manager] = (value, config["Version"]["Index"])
 
     def write(self, manager: str) -> None:
-        """Replace what was last read at a manager, once; others may have been faster."""
+        """Try once to replace the value last read from a manager. A concurrent write may win."""
         if manager not in self._last_read:
             return
         expected, version = self._last_read.pop(manager)
@@ -80,7 +81,7 @@ class Register:
 
 
 def check_history(register: Register) -> None:
-    """Check that it is linearizable, and that it would not be with one stale read more."""
+    """Check that the history is linearizable, and that the checker detects an added stale read."""
     history, writes = register.history, register.acknowledged()
     if wrong := first_violation(history, INITIAL):
         near = [c for c in history if wrong.started_at - 2 < c.started_at < wrong.ended_at]

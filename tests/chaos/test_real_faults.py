@@ -58,17 +58,17 @@ WORKERS = int(os.environ.get("HIVEWIRE_WORKERS", "2"))
 REPLICAS = 4
 REPLICAS_MAX = watch.ANSWERS_KEPT // 2
 WATCHED_PER_S = 30
-"""Looks of all tasks of `watch` together: their own work must not overload the machine."""
+"""Total probe rate of all `watch` tasks, limited so that they do not overload the host."""
 FAULT_S = (1.0, 25.0)
 HEALED_S_MAX = 60.0 * max(1.0, (MANAGERS + WORKERS) / 8)
-"""All nodes share one machine: whatever changes, each has its work of it."""
+"""Recovery timeout. It grows with the cluster size, because all nodes share one host."""
 CALM_S = 2.0 if MINUTES else 1.0
 REQUEST_S = 0.5
-"""What begins later than so long before the next fault may meet it."""
+"""A request that starts within this time before the next fault may be affected by it."""
 READ_PAUSE_S, WRITE_PAUSE_S, ALLOCATE_PAUSE_S, REQUEST_PAUSE_S = 0.15, 0.4, 1.5, 0.1
 """Mean pauses of each client."""
 PADDING_BYTES = 32 * 1024
-"""Of writes while a disk is full: the log must grow into its reserved space."""
+"""Padding of writes while a disk is full, which makes the Raft log use its reserved space."""
 FIRST_ROUNDS: list[tuple[list[Fault], float]] = [
     (
         [
@@ -81,7 +81,7 @@ FIRST_ROUNDS: list[tuple[list[Fault], float]] = [
     ),
     ([DiskFull("m1"), PowerLoss()], 1.0),
 ]
-"""Every kind of fault, and for how many seconds. The first leader is m1."""
+"""Fixed rounds that cover every fault type, with durations in seconds. The first leader is m1."""
 
 pytestmark = [
     requires(LOCAL_CLUSTER, program("nft"), program("cc")),
@@ -90,23 +90,23 @@ pytestmark = [
 
 
 class Asked(NamedTuple):
-    """What a cluster was asked for."""
+    """The part of the cluster's desired state that the test changes."""
 
     replicas: int
     drained: str
-    """Host name of the node that is drained, empty for none."""
+    """Hostname of the drained node, or an empty string if there is none."""
 
 
 @dataclass
 class World:
-    """The cluster, and what was asked of it."""
+    """The cluster under test and its expected desired state."""
 
     layout: Layout
     faults: Faults
     seen: Path
-    """Where the tasks of `watch` write what they see."""
+    """Directory in which the `watch` tasks write their observations."""
     wanted: set[Asked]
-    """What was acknowledged; while something else is asked for, that too."""
+    """The acknowledged desired state, plus any requested state whose outcome is unknown."""
 
     def api(self, node: LocalNode | str) -> Api:
         name = node if isinstance(node, str) else node.name
@@ -117,7 +117,7 @@ class World:
         return [node for node in self.layout.nodes if node.is_manager]
 
     def tasks(self) -> dict[str, set[str]]:
-        """Return the ids of the tasks that run on each node, whatever its daemon thinks."""
+        """Return the IDs of the tasks on each node that have a live shim, bypassing the daemon."""
         return {
             node.name: {path.name for path in self.layout.tasks(node).iterdir() if shim_pid(path)}
             for node in self.layout.nodes
@@ -132,7 +132,8 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Generator[World]:
     seen.mkdir(mode=0o700)
     directory.mkdir(mode=0o700)
     planned = Layout(directory, MANAGERS, WORKERS)
-    planned.supervisor_log.touch()  # as if kept from an earlier cluster: other files may be there
+    # Mark the directory as a previous cluster's, so that it need not be empty.
+    planned.supervisor_log.touch()
     try:
         with (
             settable_clocks(planned, logs),
@@ -163,7 +164,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Generator[World]:
 
 
 def asked(api: Api) -> Asked:
-    """Return what the cluster says that it was asked for."""
+    """Return the desired state that the cluster reports."""
     service = json.loads(api.call("GET", "/services/web"))
     nodes = json.loads(api.call("GET", "/nodes"))
     drained = (n["Description"]["Hostname"] for n in nodes if n["Spec"]["Availability"] == "drain")
@@ -171,15 +172,15 @@ def asked(api: Api) -> Asked:
 
 
 def trouble(world: World) -> str:
-    """Return what is not as it should be, empty if all is."""
+    """Describe the first deviation from a converged cluster, or return an empty string."""
     if told := next(filter(None, (_trouble_told_by(world, m) for m in world.managers)), ""):
         return told
     replicas, drained = now = asked(world.api("m1"))
     if now not in world.wanted:
-        return f"{now} is asked for, acknowledged was {world.wanted}"
+        return f"desired state is {now}, expected one of {world.wanted}"
     update = json.loads(world.api("m1").call("GET", "/services/web")).get("UpdateStatus", {})
     if update.get("State") == "updating":
-        return f"the update has not ended: {update}"
+        return f"the update is still in progress: {update}"
     web = {task.id for task in world.api("m1").running("web")}
     watchers = {task.id for task in world.api("m1").running("watch")}
     places = len(world.layout.nodes) - bool(drained)
@@ -187,7 +188,7 @@ def trouble(world: World) -> str:
         return f"{len(web)} of {replicas} replicas, {len(watchers)} watchers"
     present = sorted(itertools.chain(*world.tasks().values()))
     if present != sorted(web | watchers):
-        return f"tasks {present}, wanted {sorted(web | watchers)}"
+        return f"tasks are {present}, expected {sorted(web | watchers)}"
     return next(filter(None, (_trouble_of(world, n, web) for n in world.layout.nodes)), "")
 
 
@@ -202,7 +203,7 @@ def _trouble_told_by(world: World, manager: LocalNode) -> str:
         return f"{manager.name} has managers {standing}"
     log = world.layout.log(manager).read_text().rpartition("control port open")[2]
     if "lost contact with the leader" in log.rpartition("contact with the leader restored")[2]:
-        return f"{manager.name} serves no nodes: the leader does not hear it"
+        return f"{manager.name} accepts no sessions: it has lost contact with the leader"
     return ""
 
 
@@ -210,22 +211,23 @@ def _trouble_of(world: World, node: LocalNode, web: set[str]) -> str:
     members = json.loads(world.api(node).call("GET", "/hivewire/gossip/members"))
     alive = {m["Name"] for m in members if m["State"] == "alive"}
     if alive != {n.name for n in world.layout.nodes}:
-        return f"{node.name} believes {sorted(alive)} alive"
+        return f"{node.name} considers only {sorted(alive)} alive"
     answered = {lab.answer_at(world.layout, node) for _ in range(2 * len(web))}
     if answered != web:
-        return f"{sorted(answered)} answer at {node.name}, wanted {sorted(web)}"
+        return f"{sorted(answered)} respond at {node.name}, expected {sorted(web)}"
     for task in world.tasks()[node.name] - web:
         seen = json.loads((world.seen / task).read_text())
         behind = {name.rpartition(".")[2] for name in seen["answers"]}
         if len(seen["addresses"]) != len(web) or behind != web:
-            return f"a task of {node.name} sees {seen}, wanted {sorted(web)}"
+            return f"a task on {node.name} sees {seen}, expected {sorted(web)}"
     return ""
 
 
 def act(world: World, rng: random.Random) -> str:
-    """Ask the cluster for something and return what; a cluster without a leader may refuse it.
+    """Request a random change, and return its description or an empty string if none was chosen.
 
-    What is acknowledged has to be so from then on; what is not may be so or not.
+    A cluster without a leader may reject the request. An acknowledged change must persist, whereas
+    an unacknowledged one may or may not take effect.
     """
     (now,) = world.wanted
     replicas, node = rng.randint(1, REPLICAS_MAX), rng.choice(world.layout.nodes).name
@@ -257,7 +259,7 @@ def act(world: World, rng: random.Random) -> str:
 
 
 def force(api: Api, number: int) -> None:
-    """Let all tasks of `web` be replaced, as `service update --force` does."""
+    """Replace all tasks of `web`, like `service update --force`."""
     template = json.loads(api.call("GET", "/services/web"))["Spec"]["TaskTemplate"]
     brisk = {"Parallelism": 2, "Monitor": 10**9}
     api.update(
@@ -265,7 +267,7 @@ def force(api: Api, number: int) -> None:
     )
 
 
-def test_a_clock_is_set_for_one_daemon_only(world: World) -> None:
+def test_clock_offset_affects_only_one_daemon(world: World) -> None:
     def days_ahead(node: str) -> int:
         told = json.loads(world.api(node).call("GET", "/info"))["SystemTime"]
         return round((datetime.fromisoformat(told) - datetime.now(UTC)).total_seconds() / 86400)
@@ -275,7 +277,7 @@ def test_a_clock_is_set_for_one_daemon_only(world: World) -> None:
     assert days_ahead("w1") == 0
 
 
-def test_everything_is_right_after_random_faults(world: World) -> None:
+def test_cluster_converges_after_random_faults(world: World) -> None:
     logger.warning("HIVEWIRE_SEED=%d", SEED)
     load, register = Load(world.layout), Register(world.layout)
     managers = [node.name for node in world.managers]
@@ -310,8 +312,10 @@ def test_everything_is_right_after_random_faults(world: World) -> None:
     changes = sum(client.acknowledged for client in allocations)
     assert changes
     assert not failed_in_calm(load, calms)
-    logger.info("%d creations and removals, none lost, nothing given twice", changes)
-    logger.info("%d of %d requests failed, none in calm", len(load.failures), load.count)
+    logger.info("%d creations and removals, none lost, no duplicate allocation", changes)
+    logger.info(
+        "%d of %d requests failed, none in fault-free periods", len(load.failures), load.count
+    )
     logger.info(
         "healed in %.1f s (median), %.1f at most", statistics.median(healed_s), max(healed_s)
     )
@@ -325,7 +329,9 @@ def repeat(step: Callable[[], None], pause_s: float, stopping: threading.Event) 
 
 
 def rounds(world: World) -> Generator[tuple[list[Fault], float, random.Random | None]]:
-    """Yield each round's faults, their seconds, and what chooses a change to ask for meanwhile."""
+    """Yield each round's faults, their duration in seconds, and the RNG for `request_change`, if
+    any.
+    """
     for faults, duration_s in FIRST_ROUNDS:
         yield faults, duration_s, None
     managers = [node.name for node in world.managers]
@@ -338,12 +344,14 @@ def rounds(world: World) -> Generator[tuple[list[Fault], float, random.Random | 
 def one_round(
     world: World, faults: list[Fault], duration_s: float, wishes: random.Random | None
 ) -> float:
-    """Inject faults, end them, and check the bystanders; return the seconds until all was right."""
+    """Inject and revert faults, check the unaffected nodes, and return the recovery time in
+    seconds.
+    """
     before = world.tasks()
     with world.faults.begin(faults):
         begun = time.monotonic()
         wish = act(world, wishes) if wishes else ""
-        logger.info("asked: %s", wish or "nothing")
+        logger.info("requested change: %s", wish or "nothing")
         time.sleep(max(0.0, begun + duration_s - time.monotonic()))
     ended = time.monotonic()
     while last := trouble_or_error(world):
@@ -360,9 +368,13 @@ def one_round(
 
 
 def calm(register: Register, managers: list[str]) -> tuple[float, float]:
-    """Inject nothing until every manager has taken a write; return from when until when."""
+    """Wait without faults until every manager has accepted a write.
+
+    Returns:
+        The start and end of the fault-free period, in monotonic seconds.
+    """
     since = time.monotonic()
-    time.sleep(CALM_S)  # what is measured here is time
+    time.sleep(CALM_S)  # gives the clients a minimum period without faults
     lab.wait_until(
         "every manager takes writes",
         lambda: {c.manager for c in register.acknowledged() if c.ended_at > since} == set(managers),
@@ -371,7 +383,7 @@ def calm(register: Register, managers: list[str]) -> tuple[float, float]:
 
 
 def trouble_or_error(world: World) -> str:
-    """Return `trouble`, or why it cannot be told."""
+    """Return the result of `find_problem`, or the error that prevented the check."""
     try:
         return trouble(world)
     except (*NO_ANSWER, ValueError) as error:
@@ -379,7 +391,7 @@ def trouble_or_error(world: World) -> str:
 
 
 def failed_in_calm(load: Load, calms: list[tuple[float, float]]) -> list[str]:
-    """Return the requests that failed though they had begun while nothing befell the cluster."""
+    """Return the failed requests that started during a fault-free period."""
     return [
         f"{begun - since:+.1f} s, {error}"
         for begun, error in load.failures

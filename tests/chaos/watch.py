@@ -1,8 +1,7 @@
-"""What a task sees of the service `web`, written to a file again and again.
+"""A task that repeatedly probes the service `web` and writes the results to a file.
 
-Run as a file: `python -I -S watch.py DIRECTORY PAUSE_S`. It writes a file with the task's id as its
-name that holds one JSON object: the addresses of `tasks.web`, and who answered at its virtual
-address of late.
+Usage: `python -I -S watch.py DIRECTORY PAUSE_S`. The file is named after the task's ID. It holds
+one JSON object with the addresses of `tasks.web` and the tasks that recently responded at the VIP.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ import urllib.request
 from pathlib import Path
 
 ANSWERS_KEPT = 16
-"""Twice as many as `web` has replicas at most: round-robin reaches each of them."""
+"""Twice the maximum number of replicas of `web`, so that round robin reaches each of them."""
 
 
 def _addresses() -> list[str]:

@@ -1,4 +1,4 @@
-"""A manager and a worker whose images come from a registry on loopback, for whoever asks."""
+"""Shared fixtures: a manager and a worker that pull images from a registry on loopback."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def layout(registry: Registry, tmp_path_factory: pytest.TempPathFactory) -> Gene
 
 @pytest.fixture
 def docker(layout: Layout, tmp_path: Path) -> Generator[Docker]:
-    """Return docker's command line on the manager; afterwards no services are left."""
+    """Yield a Docker CLI that is connected to the manager, and remove all services afterwards."""
     made = Docker(layout, 0, tmp_path)
     yield made
     if services := made("service", "ls", "-q").split():

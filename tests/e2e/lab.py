@@ -1,4 +1,4 @@
-"""A local cluster for the tests that need real daemons: one per test session and kind."""
+"""Helpers that start, query and disrupt a local cluster of real daemons."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ print(*(record for answer in response.answer for record in answer))
 def local_cluster(
     directory: Path, managers: int, workers: int, *, is_host_writable: bool = False
 ) -> Generator[Layout]:
-    """Run a local cluster while the block runs."""
+    """Run a local cluster during the block."""
     layout = start(
         directory,
         managers,
@@ -51,15 +51,21 @@ def local_cluster(
 
 
 def short_directory() -> Path:
-    """Return a new directory whose path is short enough for unix sockets; it does not exist yet."""
+    """Return an unused directory path that is short enough to contain Unix sockets."""
     return Path("/tmp") / f"hw-{uuid.uuid4().hex[:8]}"  # noqa: S108
 
 
 @contextmanager
 def mounted(place: Path, how: Sequence[str]) -> Generator[None]:
-    """Give a node a file system of its own while the block runs; how: arguments of mount(8)."""
+    """Mount a file system at a node's data root during the block.
+
+    Args:
+        place: The data root. Its parent directory is deleted afterwards.
+        how: Arguments of mount(8), without the mount point.
+    """
     place.mkdir(parents=True, mode=0o700)
-    (place.parent / "supervisor.log").touch()  # as if kept from an earlier cluster: it may go
+    # Mark the directory as a previous cluster's, so that a new cluster may use it.
+    (place.parent / "supervisor.log").touch()
     subprocess.run(["mount", *how, place], check=True)
     try:
         yield
@@ -69,7 +75,7 @@ def mounted(place: Path, how: Sequence[str]) -> Generator[None]:
 
 
 def fill(place: Path) -> Path:
-    """Take all the room that is left on a `mounted` file system; return the file that has it."""
+    """Use up the free space of a `mounted` file system, and return the file that occupies it."""
     assert place.is_mount()
     ballast = place / "ballast"
     with ballast.open("wb") as file:
@@ -85,15 +91,15 @@ def api_of(layout: Layout, name: str) -> Api:
 
 
 def managers(api: Api) -> set[str]:
-    """Return the names of those who vote, by one of them."""
+    """Return the hostnames of the managers, as reported by the given manager."""
     return {name for name, node in api.nodes().items() if node.manager}
 
 
 @contextmanager
 def asking(layout: Layout, name: str) -> Generator[None]:
-    """Ask the service at a node's published port all the while: no request may fail.
+    """Send requests to a node's published port during the block, and assert that none fails.
 
-    Begins with the first answer: tasks run before they listen, and until then the port refuses.
+    The block starts after the first response, because a task is running before it listens.
     """
     node = layout.node(name)
     wait_until("the service answers", lambda: fetch_whoami(layout, node, ""))
@@ -117,13 +123,13 @@ def asking(layout: Layout, name: str) -> Generator[None]:
 
 
 def leader(api: Api) -> str:
-    """Return the name of the leader as a node knows it, empty: of none."""
+    """Return the leader's hostname as reported by a manager, or an empty string if there is none."""
     nodes = api.nodes()
     return next((n for n, v in nodes.items() if v.manager and v.manager.leader), "")
 
 
 def states(api: Api) -> dict[str, str]:
-    """Return the state of each node by its host name; of several with one name any."""
+    """Return node states by hostname. If nodes share a hostname, an arbitrary one is used."""
     nodes = json.loads(api.call("GET", "/nodes"))
     return {n["Description"]["Hostname"]: n["Status"]["State"] for n in nodes}
 
@@ -134,12 +140,21 @@ def networks(api: Api) -> set[str]:
 
 
 def answer_at(layout: Layout, node: LocalNode) -> str:
-    """Return the id of the task that answers at a node's published port."""
+    """Return the ID of the task that responds at a node's published port."""
     return fetch_whoami(layout, node, "").task.rpartition(".")[2]
 
 
 def wait_until(what: str, condition: Callable[[], T], *, seconds: float = WAIT_S) -> T:
-    """Return the condition's first true result; errors of the cluster count as not yet."""
+    """Poll `condition` and return its first true result, retrying on cluster and OS errors.
+
+    Args:
+        what: Description of the condition, for the failure message.
+        condition: The function to poll.
+        seconds: Timeout.
+
+    Raises:
+        AssertionError: If the timeout expires.
+    """
     deadline = time.monotonic() + seconds
     last: Exception | None = None
     while time.monotonic() < deadline:
@@ -149,7 +164,7 @@ def wait_until(what: str, condition: Callable[[], T], *, seconds: float = WAIT_S
         except (ClusterError, OSError) as error:
             last = error
         time.sleep(0.05)
-    raise AssertionError(f"not in {seconds} s: {what} ({last})")
+    raise AssertionError(f"timed out after {seconds} s waiting until {what} (last error: {last})")
 
 
 def create_web(
@@ -162,7 +177,10 @@ def create_web(
     user: str = "",
     listens_late: bool = False,
 ) -> None:
-    """Create the demo's web service on a network, which is made if missing; port: 0 for none."""
+    """Create the demo's web service and wait until its replicas run.
+
+    The network is created if it does not exist. If `port` is 0, no port is published.
+    """
     networks = json.loads(api.call("GET", "/networks"))
     if not any(n["Name"] == network for n in networks):
         api.call("POST", "/networks/create", {"Name": network, "Driver": "overlay"})
@@ -170,7 +188,7 @@ def create_web(
         {"Protocol": p, "TargetPort": 80, "PublishedPort": port} for p in ("tcp", "udp") if port
     ]
     command = [sys.executable, "-I", "-S", whoami.__file__, "80"]
-    if listens_late:  # as on an overloaded machine
+    if listens_late:  # simulates an overloaded host
         command = ["sh", "-c", 'sleep 1; exec "$@"', "sh", *command]
     api.call(
         "POST",
@@ -192,7 +210,10 @@ def create_web(
 def broken_into(
     layout: Layout, name: str, module: str, network: str
 ) -> Generator[subprocess.Popen[bytes]]:
-    """Let a liar (`module`) take the place of a node's daemon, whose tasks go on."""
+    """Replace a node's daemon with the malicious program `module` during the block.
+
+    The node's tasks keep running, and its daemon is restarted afterwards.
+    """
     node = layout.node(name)
     daemon = daemon_of(layout, node)
     kinds = ("net",) if os.geteuid() == 0 else ("user", "net")
@@ -215,12 +236,12 @@ def broken_into(
 
 
 def namespaces() -> list[str]:
-    """Return how nsenter gets into the network of a process of a cluster."""
+    """Return the nsenter options that enter the network namespace of a cluster process."""
     return ["--net", "--preserve-credentials", *([] if os.geteuid() == 0 else ["--user"])]
 
 
 def resolve(layout: Layout, node: LocalNode, name: str) -> list[str]:
-    """Return the addresses of a name as a task of the node sees them."""
+    """Resolve a name from inside one of the node's tasks, and return its addresses."""
     tasks = [path.name for path in layout.tasks(node).iterdir()]
     pid = process_of(lambda line: b"whoami" in line, f".{tasks[0]}\0".encode())
     query = [sys.executable, "-c", ASK, name]
@@ -234,21 +255,23 @@ def resolve(layout: Layout, node: LocalNode, name: str) -> list[str]:
 
 
 def daemon_of(layout: Layout, node: LocalNode) -> int:
-    """Return the process that runs the node's daemon, as it is known outside the cluster."""
+    """Return the PID of a node's daemon in the test's PID namespace."""
     wanted = f"--data-root\0{layout.data_root(node)}\0".encode()
     return process_of(lambda command: wanted in command)
 
 
 def supervisor_of(layout: Layout) -> int:
-    """Return process 1 of the cluster's namespaces, likewise."""
+    """Return the PID of the cluster's supervisor (its process 1) in the test's PID namespace."""
     wanted = f"cluster.local.supervisor\0{layout.directory}\0".encode()
     return process_of(lambda line: line.endswith(wanted) and not line.startswith(b"unshare"))
 
 
 def process_of(is_wanted: Callable[[bytes], bool], environment: bytes = b"") -> int:
-    """Return the one process with such a command line (its arguments, each ended by a 0).
+    """Return the PID of the only process that matches.
 
-    environment: what its environment contains.
+    Args:
+        is_wanted: Predicate on the command line, in which each argument ends with a NUL byte.
+        environment: Bytes that the process's environment must contain.
     """
     found = [
         int(entry.parent.name)

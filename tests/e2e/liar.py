@@ -1,8 +1,8 @@
-"""`python -m tests.e2e.liar DATA_ROOT NETWORK`: what takes a worker's place when it is broken into.
+"""A compromised worker: `python -m tests.e2e.malicious_worker DATA_ROOT NETWORK`.
 
-It has all that the node has: its certificate and keys, its allocations. It goes on telling the
-truth of its own tasks, and lies besides, until it is killed. Run it in the namespace of the node,
-whose daemon must be dead.
+The program uses the node's certificate, keys and allocations. Until it is killed, it publishes
+both the genuine endpoint records of the node's tasks and forged ones. Run it in the node's network
+namespace while the node's daemon is stopped.
 """
 
 from __future__ import annotations
@@ -44,13 +44,13 @@ LATER = 10**9
 def lies(
     network: str, truth: dict[RecordKey, EndpointRecord]
 ) -> Iterator[tuple[str, EndpointRecord]]:
-    """Yield what it would like to be."""
+    """Yield the scope and content of each forged record, derived from the genuine records."""
     own = next(r for p, r in truth.items() if p.scope == network)
     offer = next(r for p, r in truth.items() if p.scope == INGRESS_SCOPE)
     own = replace(own, allocation=LATER, service_allocation=LATER)
     yield network, replace(own, task=TaskId("liar1"), address=IPv4Address("10.0.1.200"))
     yield network, replace(own, task=TaskId("liar2"), vip=IPv4Address("10.0.1.201"))
-    for last in range(2, 20):  # everybody's address, the gateway's and the virtual one too
+    for last in range(2, 20):  # includes other tasks, the gateway and the VIP
         yield network, replace(own, task=TaskId(f"l{last}"), address=IPv4Address(f"10.0.1.{last}"))
     for port in (STOLEN_PORT, offer.ports[0].published):
         ports = (RecordPort(Protocol.TCP, port, 7),)
@@ -58,7 +58,7 @@ def lies(
 
 
 async def lie(data_root: Path, network: str) -> None:
-    """Take the node's place in gossip until killed."""
+    """Impersonate the node in gossip until the process is killed."""
     record = state_file.load(data_root)
     state = StateFile(data_root / "worker").load()
     assert record is not None

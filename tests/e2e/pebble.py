@@ -1,4 +1,4 @@
-"""An ACME authority (Debian's pebble) in a local cluster; it finds every name at one node."""
+"""Runs the ACME test server Pebble in a local cluster, with every name resolving to one node."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ print(urllib.request.urlopen(sys.argv[1], context=context, timeout=5).read().dec
 
 @dataclass(frozen=True)
 class Pebble:
-    """The running authority."""
+    """A running Pebble server."""
 
     inside: list[str]
     certificate: Path
-    """Of who vouches for its directory."""
+    """The self-signed TLS certificate of the ACME directory."""
     log: Path
 
     def root(self) -> str:
-        """Return the certificate that it issues with (PEM): another at each start."""
+        """Return the root certificate of the issuing CA in PEM format. It changes at each start."""
         command = [*self.inside, sys.executable, "-c", _READ, _ROOT, str(self.certificate)]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
@@ -51,9 +51,14 @@ class Pebble:
 def running_pebble(
     layout: Layout, node: LocalNode, directory: Path, *, validation_s: int, tls_port: int = 443
 ) -> Generator[Pebble]:
-    """Run pebble while the block runs.
+    """Run Pebble during the block.
 
-    validation_s: what it takes its time for, at most. tls_port: where it looks for tls-alpn-01.
+    Args:
+        layout: The cluster in whose network Pebble runs.
+        node: The node to which all names resolve.
+        directory: Directory for Pebble's configuration, key and log.
+        validation_s: Maximum artificial delay before each validation.
+        tls_port: Port at which Pebble validates tls-alpn-01 challenges.
     """
     certificate, key = directory / "pebble.pem", directory / "pebble.key"
     subprocess.run([*_SELF_SIGNED, "-keyout", key, "-out", certificate], check=True)
@@ -67,14 +72,14 @@ def running_pebble(
     }
     (directory / "pebble.json").write_text(json.dumps({"pebble": settings}))
     inside = ["nsenter", f"--target={supervisor_of(layout)}", *namespaces()]
-    # Its own answers are off: it would take the ports of challenges.
+    # Disable the resolver's challenge servers, which would occupy the challenge ports.
     resolver = [
         *("pebble-challtestsrv", "-dns01", _RESOLVER, "-management", f"{UNDERLAY_GATEWAY}:8055"),
         *("-defaultIPv4", node.address, "-defaultIPv6", ""),
         *("-http01", "", "-https01", "", "-tlsalpn01", ""),
     ]
     authority = ["pebble", "-config", str(directory / "pebble.json"), "-dnsserver", _RESOLVER]
-    # It refuses some nonces on purpose: then requests are repeated, and cannot be counted.
+    # By default Pebble rejects some nonces, and the retries would distort request counts.
     environment = {
         **os.environ,
         "PEBBLE_VA_SLEEPTIME": str(validation_s),

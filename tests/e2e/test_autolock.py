@@ -1,4 +1,4 @@
-"""Managers that are locked after a restart: nothing on the disk opens them but the key."""
+"""With autolock, a restarted manager stays locked until it gets the unlock key."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def is_sealed(layout: Layout, name: str) -> bool:
     )
 
 
-def test_a_locked_manager_waits_for_the_key(layout: Layout, tmp_path: Path) -> None:
+def test_locked_manager_waits_for_unlock_key(layout: Layout, tmp_path: Path) -> None:
     first, second = (Docker(layout, number, tmp_path) for number in (0, 1))
     (old,) = KEY.findall(first("swarm", "update", "--autolock=true"))
     assert old in first("swarm", "unlock-key")
@@ -74,7 +74,7 @@ def test_a_locked_manager_waits_for_the_key(layout: Layout, tmp_path: Path) -> N
         assert "needs to be unlocked before it can be used" in second("node", "ls", code=1)
         assert "invalid key provided" in unlock(second, "SWMKEY-1-wrong")
         new = first("swarm", "unlock-key", "--rotate", "-q")
-        assert "invalid key provided" in unlock(second, new)  # it does not know that one yet
+        assert "invalid key provided" in unlock(second, new)  # m2 was locked before the rotation
         assert unlock(second, old) == ""
         wait_until("it manages", lambda: "m2" in managers(api_of(layout, "m2")))
     first("swarm", "update", "--autolock=false")
@@ -84,7 +84,7 @@ def test_a_locked_manager_waits_for_the_key(layout: Layout, tmp_path: Path) -> N
     wait_until("nobody is asked", lambda: len(managers(api_of(layout, "m2"))) == 3)
 
 
-def test_who_has_lost_the_key_can_leave(layout: Layout, tmp_path: Path) -> None:
+def test_locked_manager_can_leave_without_key(layout: Layout, tmp_path: Path) -> None:
     last = Docker(layout, 2, tmp_path)
     last("swarm", "update", "--autolock=true")
     wait_until("keys are sealed", lambda: is_sealed(layout, "m3"))

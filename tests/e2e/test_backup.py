@@ -1,4 +1,4 @@
-"""A cluster comes back from a file: on another machine, at another address, with its workers."""
+"""A backup is restored on another host with a different address, and the workers reconnect."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 
 
 def serves(layout: Layout, api: Api) -> bool:
-    """Tell whether the worker's published port leads to all tasks that run."""
+    """Return whether the worker's published port reaches exactly the running tasks."""
     running = {task.id for task in api.running("web")}
     asked = {answer_at(layout, layout.node("w1")) for _ in range(2 * REPLICAS)}
     return len(running) == REPLICAS and asked == running
 
 
-def test_the_only_manager_is_replaced_by_a_new_machine(tmp_path: Path) -> None:
+def test_only_manager_is_restored_on_another_host(tmp_path: Path) -> None:
     def hivewire(node: str, *arguments: str) -> str:
         done = subprocess.run(
             [sys.executable, "-m", "cluster.cli.main", "swarm", *arguments],

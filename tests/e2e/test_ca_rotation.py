@@ -1,4 +1,4 @@
-"""The root certificate is replaced under load: by a new one, then by one of the user's own."""
+"""The root CA is rotated under load, first to a generated CA and then to a user-supplied one."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.prerequisites import LOCAL_CLUSTER, requires
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 
 
-def test_all_nodes_get_certificates_of_the_new_root(tmp_path: Path) -> None:
+def test_ca_rotation_reissues_all_node_certificates(tmp_path: Path) -> None:
     with local_cluster(short_directory(), managers=3, workers=1) as layout:
         docker, api = Docker(layout, 0, tmp_path), api_of(layout, "m1")
         create_web(api, replicas=3, port=8080)
@@ -32,7 +32,7 @@ def test_all_nodes_get_certificates_of_the_new_root(tmp_path: Path) -> None:
         token = docker("swarm", "join-token", "-q", "worker")
 
         def is_done() -> bool:
-            """Tell whether each node trusts one root, which is not the first."""
+            """Return whether all nodes trust only the same new root."""
             roots = {
                 (layout.data_root(node) / "certificates/ca.crt").read_text()
                 for node in layout.nodes
@@ -40,7 +40,7 @@ def test_all_nodes_get_certificates_of_the_new_root(tmp_path: Path) -> None:
             return len(roots) == 1 and roots.pop().strip() not in {first, ""}
 
         def have_begun_anew() -> bool:
-            """Tell whether all nodes have let go of the first root: that ends what is written."""
+            """Return whether all nodes have dropped the first root, which is the last step."""
             over = "previous root CA is no longer trusted"
             return all(over in layout.log(node).read_text() for node in layout.nodes)
 
@@ -61,12 +61,13 @@ def test_all_nodes_get_certificates_of_the_new_root(tmp_path: Path) -> None:
             docker("swarm", "ca", "--rotate", "--detach", *own)
             text = docker("swarm", "ca", "--rotate", "--detach", code=1)
             assert "a node that is down is blocking it" in text
-            for name in ("m2", "m3"):  # whoever leads goes on with it
+            for name in ("m2", "m3"):  # any new leader must resume the rotation
                 send_request(layout.control_socket, ControlRequest(do="kill", node=name))
                 send_request(layout.control_socket, ControlRequest(do="start", node=name))
             send_request(layout.control_socket, ControlRequest(do="start", node="w1"))
             wanted = root.certificate.decode().strip()
-            # Not by `docker`, which must succeed: there is no leader until m2 or m3 is back.
+            # Poll the API, because `docker` would fail while m2 and m3 restart and no leader
+            # exists.
             wait_until("it is replaced", lambda: trusted() == wanted, seconds=60)
         wait_until("all manage", lambda: managers(api) == {"m1", "m2", "m3"})
         wait_until("all run", lambda: len(api.running("web")) == 3)

@@ -1,4 +1,4 @@
-"""Tasks as containers to docker's clients, and `docker run`, on a manager and a worker."""
+"""Container commands of Docker clients, for tasks and `docker run`, on a manager and a worker."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ NODES = ("manager", "worker")
 
 @pytest.fixture(scope="module")
 def layout(layout: Layout, tmp_path_factory: pytest.TempPathFactory) -> Layout:
-    """Return a cluster with the service web on both nodes, in the attachable network shop."""
+    """Return a cluster that runs the global service `web` on the attachable network `shop`."""
     docker = Docker(layout, 0, tmp_path_factory.mktemp("docker"))
     docker("network", "create", "--driver", "overlay", "--attachable", "shop")
     docker("network", "create", "--driver", "overlay", "inner")
@@ -39,7 +39,10 @@ def docker(request: pytest.FixtureRequest, layout: Layout, tmp_path: Path) -> Do
 
 
 def in_terminal(docker: Docker, typed: str, *arguments: str) -> tuple[int, str]:
-    """Return the exit code of a docker command in a terminal, and what it showed."""
+    """Run a Docker command in a pseudo-terminal, and return its exit code and output.
+
+    `typed` is entered as soon as a shell prompt appears.
+    """
     ours, theirs = pty.openpty()
     client = subprocess.Popen(
         ["docker", *arguments], env=docker.environment, stdin=theirs, stdout=theirs, stderr=theirs
@@ -49,7 +52,7 @@ def in_terminal(docker: Docker, typed: str, *arguments: str) -> tuple[int, str]:
     while True:
         try:
             shown += os.read(ours, 4096)
-        except OSError:  # the client has ended
+        except OSError:  # the client has exited
             break
         if typed and b"# " in shown:
             os.write(ours, typed.encode())
@@ -58,7 +61,7 @@ def in_terminal(docker: Docker, typed: str, *arguments: str) -> tuple[int, str]:
     return client.wait(), shown.decode()
 
 
-def test_a_task_is_a_container(docker: Docker) -> None:
+def test_container_commands_work_on_tasks(docker: Docker) -> None:
     wait_until("it is healthy", lambda: "(healthy)" in docker("ps"))
     container = docker("ps", "--quiet", "--filter", "name=web.")
     label = '{{index .Config.Labels "com.docker.swarm.service.name"}} {{.State.Health.Status}}'
@@ -72,7 +75,7 @@ def test_a_task_is_a_container(docker: Docker) -> None:
     assert (code, "/dev/pts/" in shown) == (5, True)
 
 
-def test_run(docker: Docker) -> None:
+def test_docker_run_starts_standalone_containers(docker: Docker) -> None:
     hostname = docker("run", "--rm", "--network", "shop", "alpine", "wget", "-qO-", "http://web")
     assert len(hostname.split()[-1]) == len("0123456789ab")
     typed = "wget -qO- http://web && exit 5\n"
@@ -92,7 +95,7 @@ def test_run(docker: Docker) -> None:
     assert docker("ps", "--all", "--quiet", "--filter", "is-task=false") == ""
 
 
-def test_the_engines_socket_in_a_task(docker: Docker) -> None:
+def test_container_can_use_mounted_docker_socket(docker: Docker) -> None:
     client = os.path.realpath(shutil.which("docker") or "")
     libraries = [f"--volume={os.path.realpath(it)}:{it}:ro" for it in libraries_of(client)]
     shown = docker("run", "--rm", "--volume", "/var/run/docker.sock:/var/run/docker.sock",
@@ -101,7 +104,7 @@ def test_the_engines_socket_in_a_task(docker: Docker) -> None:
     assert "web." in shown
 
 
-def test_dockers_sdk(docker: Docker) -> None:
+def test_sdk_runs_containers_and_exec_processes(docker: Docker) -> None:
     client = DockerClient(base_url=docker.environment["DOCKER_HOST"])
     assert client.containers.run("alpine", ["echo", "hello"], remove=True) == b"hello\n"
     box = client.containers.run("alpine", "sleep 100", detach=True, environment={"A": "b"})

@@ -1,6 +1,6 @@
-"""A manager works on a full disk. If it exhausts its reserve, it stops and nothing is lost.
+"""A manager keeps working on a full disk, and stops without data loss if its reserve runs out.
 
-Real processes; the first manager's state is on a small file system of its own, so it needs root.
+The first manager's data root is a small separate file system, so these tests need root.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def layout() -> Generator[Layout]:
         yield made
 
 
-def test_only_the_manager_stops_without_room_and_it_comes_back(layout: Layout) -> None:
+def test_manager_stops_and_recovers_when_disk_reserve_is_exhausted(layout: Layout) -> None:
     m1, m2 = (Api(layout.socket(layout.node(name))) for name in ("m1", "m2"))
     assert lab.leader(m1) == "m1"
     lab.create_web(m1, replicas=REPLICAS, port=8080)
@@ -74,7 +74,7 @@ def test_only_the_manager_stops_without_room_and_it_comes_back(layout: Layout) -
 
     check_that_the_node_goes_on(layout, m2, before)
 
-    # Nor does a daemon that starts meanwhile need room; its manager waits.
+    # The daemon also starts on a full disk. Its manager waits for free space.
     send_request(layout.control_socket, ControlRequest(do="kill", node="m1"))
     send_request(layout.control_socket, ControlRequest(do="start", node="m1"))
     assert "No space left on device" in lab.wait_until("it says why", trouble)
@@ -94,7 +94,7 @@ def test_only_the_manager_stops_without_room_and_it_comes_back(layout: Layout) -
 
 
 def check_that_the_node_goes_on(layout: Layout, other: Api, tasks: set[str]) -> None:
-    """Its tasks, their names and its ports are as before, and it is ready for more."""
+    """Check that m1 is still ready, and that its tasks, DNS and published port still work."""
     status = [sys.executable, "-m", "cluster.cli.main", "local", "status", "--dir"]
     shown = subprocess.run([*status, layout.directory], check=True, capture_output=True, text=True)
     assert "Warning: m1: the manager on this node has stopped" in shown.stderr

@@ -1,6 +1,6 @@
-"""The leader's disk stops answering: another manager leads, and no node goes down for it.
+"""When the leader's disk hangs, another manager takes over and no node is marked down.
 
-Real processes and a real file system that is frozen (fsfreeze(8)), so it needs root.
+The test freezes a real file system with fsfreeze(8), so it needs root.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ SENT_AWAY = "closing node sessions: error=failed to send the liveness report: th
 
 @contextmanager
 def frozen(place: Path) -> Generator[None]:
-    """Let no write to the file system end while the block runs."""
+    """Block all writes to a file system during the block."""
     subprocess.run(["fsfreeze", "--freeze", place], check=True)
     try:
         yield
@@ -46,7 +46,7 @@ def layout(tmp_path: Path) -> Generator[Layout]:
         yield made
 
 
-def test_a_leader_whose_disk_hangs_is_replaced_and_comes_back(layout: Layout) -> None:
+def test_leader_is_replaced_and_recovers_when_its_disk_hangs(layout: Layout) -> None:
     m1, m2 = (Api(layout.socket(layout.node(name))) for name in ("m1", "m2"))
     log = layout.log(layout.node("m1"))
     lab.create_web(m1, replicas=REPLICAS, port=8080)

@@ -1,4 +1,4 @@
-"""What an operator meets at night: nodes that leave, come back, or lose everything at once."""
+"""Recovery when nodes change address, leave, are removed, or all fail at once."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def all_run(api: Api) -> bool:
 
 
 def replace_address(layout: Layout, name: str, old: str, new: str) -> None:
-    """Give a node's machine another address, as DHCP may."""
+    """Change a node's IP address, as a DHCP server might."""
     pid = daemon_of(layout, layout.node(name))
     enter = ["nsenter", f"--target={pid}", "--net", "--preserve-credentials"]
     enter += [] if os.geteuid() == 0 else ["--user"]
@@ -59,7 +59,7 @@ def replace_address(layout: Layout, name: str, old: str, new: str) -> None:
         subprocess.run([*enter, *change], check=True)
 
 
-def test_a_node_whose_address_changes_is_reached_by_the_new_one(layout: Layout) -> None:
+def test_node_is_reachable_after_address_change(layout: Layout) -> None:
     api, entry = api_of(layout, "m1"), layout.node("m1")
     usual, other = layout.node("w1").address, "198.18.0.44"
 
@@ -76,7 +76,7 @@ def test_a_node_whose_address_changes_is_reached_by_the_new_one(layout: Layout) 
     assert all_run(api)
 
 
-def test_a_worker_with_tasks_leaves_and_comes_back(layout: Layout) -> None:
+def test_worker_with_tasks_leaves_and_rejoins(layout: Layout) -> None:
     api, worker = api_of(layout, "m1"), api_of(layout, "w1")
     token = json.loads(api.call("GET", "/swarm"))["JoinTokens"]["Worker"]
     worker.call("POST", "/swarm/leave")
@@ -95,10 +95,10 @@ def test_a_worker_with_tasks_leaves_and_comes_back(layout: Layout) -> None:
     wait_until("it is ready", lambda: ("w1", "ready") in states(api))
 
 
-def test_a_node_that_was_removed_by_force_stops_its_tasks(layout: Layout) -> None:
+def test_force_removed_node_stops_its_tasks(layout: Layout) -> None:
     api, worker = api_of(layout, "m1"), api_of(layout, "w1")
     token = json.loads(api.call("GET", "/swarm"))["JoinTokens"]["Worker"]
-    api.scale("web", 2 * REPLICAS)  # so that it has some
+    api.scale("web", 2 * REPLICAS)  # ensures that w1 gets tasks
     wait_until("it has tasks", lambda: list(layout.tasks(layout.node("w1")).iterdir()))
     nodes = json.loads(api.call("GET", "/nodes"))
     up = [n["ID"] for n in nodes
@@ -109,7 +109,7 @@ def test_a_node_that_was_removed_by_force_stops_its_tasks(layout: Layout) -> Non
 
 
 def check_that_it_knows(layout: Layout, worker: Api) -> None:
-    """Check that w1 knows that it was removed: its tasks are gone, and it says so."""
+    """Check that w1 has stopped its tasks and reports its removal."""
     wait_until("its tasks are stopped", lambda: not list(layout.tasks(layout.node("w1")).iterdir()))
     swarm = json.loads(worker.call("GET", "/info"))["Swarm"]
     assert swarm["LocalNodeState"] == "error"
@@ -133,12 +133,13 @@ def join_again(layout: Layout, api: Api, worker: Api, token: str) -> None:
     wait_until("as many run as before", lambda: all_run(api))
 
 
-def test_a_node_that_was_removed_while_it_was_off_is_told(layout: Layout) -> None:
+def test_node_detects_removal_that_happened_while_it_was_down(layout: Layout) -> None:
     api, worker = api_of(layout, "m1"), api_of(layout, "w1")
     token = json.loads(api.call("GET", "/swarm"))["JoinTokens"]["Worker"]
-    api.scale("web", 2 * REPLICAS)  # so that it has some
+    api.scale("web", 2 * REPLICAS)  # ensures that w1 gets tasks
     wait_until("it has tasks", lambda: list(layout.tasks(layout.node("w1")).iterdir()))
-    send_request(layout.control_socket, ControlRequest(do="kill", node="w1"))  # its tasks run on
+    # The node's tasks keep running.
+    send_request(layout.control_socket, ControlRequest(do="kill", node="w1"))
     wait_until("it is down", lambda: ("w1", "ready") not in states(api))
     nodes = json.loads(api.call("GET", "/nodes"))
     for node in nodes:
@@ -157,7 +158,7 @@ def test_a_node_that_was_removed_while_it_was_off_is_told(layout: Layout) -> Non
     join_again(layout, api, worker, token)
 
 
-def test_a_manager_that_leaves_is_down_and_no_member_of_raft(layout: Layout) -> None:
+def test_manager_that_leaves_is_down_and_removed_from_raft(layout: Layout) -> None:
     api, leaver = api_of(layout, "m1"), api_of(layout, "m3")
     token = json.loads(api.call("GET", "/swarm"))["JoinTokens"]["Manager"]
     leaver.call("POST", "/swarm/leave?force=1")
@@ -179,7 +180,7 @@ def test_a_manager_that_leaves_is_down_and_no_member_of_raft(layout: Layout) -> 
     wait_until("it manages again", lambda: standing() == [("down", False), ("ready", True)])
 
 
-def test_without_quorum_the_api_says_so(layout: Layout) -> None:
+def test_write_fails_without_quorum(layout: Layout) -> None:
     api = api_of(layout, "m1")
     for name in ("m2", "m3"):
         send_request(layout.control_socket, ControlRequest(do="kill", node=name))
@@ -190,7 +191,7 @@ def test_without_quorum_the_api_says_so(layout: Layout) -> None:
     wait_until("all tasks run", lambda: all_run(api))
 
 
-def test_everything_is_killed_at_once(layout: Layout) -> None:
+def test_cluster_recovers_when_all_daemons_and_tasks_are_killed(layout: Layout) -> None:
     for node in layout.nodes:
         send_request(layout.control_socket, ControlRequest(do="kill", node=node.name, tasks=True))
     for node in layout.nodes:

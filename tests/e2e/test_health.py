@@ -1,4 +1,4 @@
-"""A replica that is not well: no requests, a replacement, and its last words in `service ps`."""
+"""An unhealthy replica gets no requests and is replaced; `service ps` shows the check's output."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ pytestmark = [requires(LOCAL_CLUSTER, DOCKER), pytest.mark.timeout(180)]
 PORT = 8080
 RETRIES = 2
 REACTION_S = 1.0
-"""From the failed check until no node sends to the task; 0.1 s where nothing else runs."""
+"""Maximum time from the last failed health check until no node routes to the task."""
 SERVER = """
 import http.server, json, os, signal, socket, time
-signal.signal(signal.SIGTERM, signal.SIG_IGN)  # who still sends requests here is found out
+signal.signal(signal.SIGTERM, signal.SIG_IGN)  # keep serving, to expose late requests
 
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
@@ -62,7 +62,7 @@ def docker(layout: Layout, *arguments: str) -> str:
     return done.stdout
 
 
-def test_an_unhealthy_replica_gets_no_requests_and_is_replaced(layout: Layout) -> None:
+def test_unhealthy_replica_gets_no_requests_and_is_replaced(layout: Layout) -> None:
     docker(
         layout, "service", "create", "--detach", "--quiet", "--no-resolve-image", "--name=web",
         "--replicas=2", f"--publish={PORT}:80", f"--health-cmd={CHECK}", "--health-interval=300ms",

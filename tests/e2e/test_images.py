@@ -1,4 +1,4 @@
-"""Images through docker's own command line: a manager and a worker, and a registry on loopback."""
+"""Image commands of Docker clients, with a manager, a worker and a registry on loopback."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def image_of(docker: Docker, service: str) -> str:
     )
 
 
-def test_a_service_is_pinned_to_what_the_registry_has(
+def test_service_image_is_pinned_to_registry_digest(
     docker: Docker, layout: Layout, tmp_path: Path
 ) -> None:
     created = docker("service", "create", "--name", "web", "--replicas", "2", "--quiet", "nginx")
@@ -46,9 +46,7 @@ def test_a_service_is_pinned_to_what_the_registry_has(
     assert docker("images", "-q") == ""
 
 
-def test_private_images_run_with_the_password_of_who_logged_in(
-    docker: Docker, registry: Registry
-) -> None:
+def test_private_image_runs_only_with_registry_auth(docker: Docker, registry: Registry) -> None:
     image = f"{registry.address}/private/web:1"
     refused = docker("login", "-u", USER, "-p", "wrong", registry.address, code=1)
     assert "login to" in refused
@@ -67,7 +65,7 @@ def test_private_images_run_with_the_password_of_who_logged_in(
     assert "Downloaded" in docker("pull", image) or "up to date" in docker("pull", image)
 
 
-def test_an_image_from_pull_to_remove(docker: Docker) -> None:
+def test_image_is_pulled_tagged_and_removed(docker: Docker) -> None:
     pulled = docker("pull", "redis:7")
     assert "Status: Downloaded newer image for redis:7" in pulled
     assert docker("image", "inspect", "--format", "{{.Architecture}}", "redis:7")
@@ -80,7 +78,7 @@ def test_an_image_from_pull_to_remove(docker: Docker) -> None:
     assert "not supported" in docker("search", "redis", code=1)
 
 
-def test_dockers_sdk_reads_images(layout: Layout) -> None:
+def test_sdk_manages_images(layout: Layout) -> None:
     client = DockerClient(base_url=f"unix://{layout.socket(layout.nodes[0])}")
     image = client.images.pull("postgres", tag="16")
     assert image.tags == ["postgres:16"]

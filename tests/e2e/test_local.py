@@ -1,4 +1,4 @@
-"""Local clusters: what they leave behind, what survives a daemon, and junk at their ports."""
+"""Local clusters: load balancing, daemon restarts, malformed traffic and cleanup."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ BAD_PACKETS = 'hivewire_gossip_packets_bad_total{reason="malformed"}'
 def layout() -> Generator[Layout]:
     with local_cluster(short_directory(), managers=1, workers=1) as made:
         create_web(Api(made.socket(made.nodes[0])), replicas=4, port=PORT)
-        # Each test may be the first one: a running replica does not listen yet.
+        # Any test may run first, and a running replica may not be listening yet.
         for node in made.nodes:
             wait_until("all replicas answer", lambda node=node: has_all(made, node))  # type: ignore[misc]
         yield made
@@ -79,7 +79,7 @@ def has_all(layout: Layout, node: LocalNode) -> bool:
     return len({fetch(layout, node)["task"] for _ in range(4)}) == 4
 
 
-def test_every_node_balances_exactly(layout: Layout) -> None:
+def test_every_node_balances_connections_evenly(layout: Layout) -> None:
     for node in layout.nodes:
         wait_until("all replicas answer", lambda node=node: has_all(layout, node))  # type: ignore[misc]
         counts = Counter(fetch(layout, node)["task"] for _ in range(20))
@@ -93,7 +93,7 @@ def test_udp_reaches_the_replicas(layout: Layout) -> None:
             return str(json.loads(client.recv(4096))["task"])
 
     for node in layout.nodes:
-        # Another worker of the test run may not have waited for the service yet.
+        # With parallel pytest workers, no earlier test may have waited for the service.
         wait_until("all take datagrams", lambda node=node: len({echo(node) for _ in range(4)}) == 4)  # type: ignore[misc]
         assert len({echo(node) for _ in range(8)}) == 4
 
@@ -116,7 +116,7 @@ def test_published_port_answers_on_the_host(layout: Layout) -> None:
 
 
 def _tasks_of(layout: Layout) -> set[Path]:
-    """Return what all nodes keep of tasks."""
+    """Return the task directories of all nodes."""
     return {path for node in layout.nodes for path in layout.tasks(node).iterdir()}
 
 
@@ -148,8 +148,8 @@ def test_host_mode_port_answers_at_its_nodes_address(layout: Layout) -> None:
     wait_until("its task is gone", lambda: _tasks_of(layout) == before)
 
 
-def test_an_update_keeps_a_service_on_the_air(layout: Layout) -> None:
-    """Though its replicas take a while to listen."""
+def test_service_stays_available_during_update(layout: Layout) -> None:
+    """The replicas start to listen only after a delay."""
     api, port = Api(layout.socket(layout.nodes[0])), 8096
     slowly = f"sleep 0.5; exec {sys.executable} -I -S {whoami.__file__} 80"
     container = {"Image": "host", "Command": ["sh", "-c", slowly]}
@@ -176,15 +176,15 @@ def test_an_update_keeps_a_service_on_the_air(layout: Layout) -> None:
         spec["TaskTemplate"] = {"ContainerSpec": {**container, "Env": ["REV=2"]}}
         api.call("POST", f"/services/slow/update?version={version}", spec)
         deadline = time.monotonic() + WAIT_S
-        while len(ask_all() - old) < 2:  # each request that fails raises
+        while len(ask_all() - old) < 2:  # a failed request raises an exception
             assert time.monotonic() < deadline
     finally:
         api.call("DELETE", "/services/slow")
     wait_until("its tasks are gone", lambda: _tasks_of(layout) == before)
 
 
-def test_nodes_need_not_learn_where_the_others_are(layout: Layout) -> None:
-    """All namespaces of a machine together learn 1,024 neighbours: those of 33 nodes (arp(7))."""
+def test_neighbor_entries_between_nodes_are_permanent(layout: Layout) -> None:
+    """All namespaces share a limit of 1,024 dynamic entries (arp(7)), which 33 nodes exceed."""
     for node in layout.nodes:
         enter = ["nsenter", f"--target={daemon_of(layout, node)}", *namespaces()]
         show = [*enter, "ip", "neigh", "show", "dev", "eth0"]
@@ -201,7 +201,7 @@ def test_tasks_and_connections_survive_the_daemon(layout: Layout, name: str) -> 
     before = {t.id for t in api.running("web")}
     with connect(layout, node, PORT) as held:
         send_request(layout.control_socket, ControlRequest(do="kill", node=name))
-        for _ in range(8):  # the kernel goes on forwarding
+        for _ in range(8):  # the kernel keeps forwarding
             assert fetch(layout, node)["task"].startswith("web.")
         send_request(layout.control_socket, ControlRequest(do="start", node=name))
         wait_until("the API answers", lambda: api.running("web"))
@@ -212,8 +212,8 @@ def test_tasks_and_connections_survive_the_daemon(layout: Layout, name: str) -> 
     wait_until("all replicas answer", lambda: has_all(layout, node))
 
 
-def test_a_node_without_its_daemon_goes_on_forwarding(layout: Layout) -> None:
-    """Also when everybody has declared it dead: its tasks are replaced, and live on."""
+def test_node_keeps_forwarding_without_its_daemon(layout: Layout) -> None:
+    """Forwarding continues even after the node is marked down and its tasks are rescheduled."""
     api, node = Api(layout.socket(layout.nodes[0])), layout.node("w1")
     wait_until("all replicas answer", lambda: has_all(layout, node))
     send_request(layout.control_socket, ControlRequest(do="kill", node="w1"))
@@ -221,7 +221,7 @@ def test_a_node_without_its_daemon_goes_on_forwarding(layout: Layout) -> None:
     try:
         seen = {fetch(layout, node)["task"] for _ in range(8)}
         assert len(seen) == 4
-        assert len(resolve(layout, node, "web")) == 1, "names go on as well"
+        assert len(resolve(layout, node, "web")) == 1, "DNS must keep working"
         assert len(resolve(layout, node, "tasks.web")) == 4
     finally:
         send_request(layout.control_socket, ControlRequest(do="start", node="w1"))
@@ -236,9 +236,9 @@ def _all_ready(api: Api) -> bool:
 
 
 @pytest.mark.parametrize("port", [2377, 7946])
-def test_junk_at_a_port_is_dropped(layout: Layout, port: int) -> None:
+def test_malformed_traffic_is_dropped(layout: Layout, port: int) -> None:
     node = layout.nodes[0]
-    # The test before has restarted the daemon, which speaks gossip only after its first plan.
+    # The previous test restarted the daemon, which starts gossip only after its first plan.
     half_open = [wait_until("gossip listens", lambda: connect(layout, node, 7946))]
     half_open += [connect(layout, node, port) for _ in range(20)]
     for junk in (b"GET / HTTP/1.0\r\n\r\n", os.urandom(4096), b"\x16\x03\x01" + b"\xff" * 600):
@@ -257,7 +257,7 @@ def test_junk_at_a_port_is_dropped(layout: Layout, port: int) -> None:
 
 
 def metric(layout: Layout, node: LocalNode, name: str) -> float:
-    """Return a metric's value, as the node tells it now."""
+    """Return the current value of one of a node's metrics."""
     text = Api(layout.socket(node)).call("GET", "/metrics").decode()
     (line,) = [line for line in text.splitlines() if line.startswith(f"{name} ")]
     return float(line.rpartition(" ")[2])
@@ -265,7 +265,7 @@ def metric(layout: Layout, node: LocalNode, name: str) -> float:
 
 @pytest.fixture
 def hostile_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Call from a folder whose modules have the names of ours."""
+    """Change to a directory that contains modules named like hivewire's packages."""
     for name in ("cluster", "gossip", "dataplane"):
         (tmp_path / f"{name}.py").write_text("open('executed', 'w')\nraise SystemExit(1)\n")
     monkeypatch.chdir(tmp_path)
@@ -273,7 +273,7 @@ def hostile_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_down_leaves_nothing_after_a_kill_of_everything(hostile_folder: Path) -> None:
+def test_down_cleans_up_after_supervisor_is_killed(hostile_folder: Path) -> None:
     directory = short_directory()
     layout = start(directory, managers=1, workers=0, progress=lambda _: None)
     create_web(Api(layout.socket(layout.nodes[0])), replicas=1, port=PORT)
@@ -287,7 +287,7 @@ def test_down_leaves_nothing_after_a_kill_of_everything(hostile_folder: Path) ->
     assert not (hostile_folder / "executed").exists()
 
 
-def test_up_that_was_killed_half_way_is_told_of() -> None:
+def test_interrupted_up_is_reported() -> None:
     directory = short_directory()
     up = subprocess.Popen(
         [*CLI, "local", "up", "--managers", "1", "--workers", "0", "--dir", str(directory)],
@@ -332,7 +332,7 @@ def _processes_of(directory: Path) -> list[int]:
     return found
 
 
-def test_second_cluster_answers_at_addresses_of_its_own(layout: Layout) -> None:
+def test_second_cluster_uses_different_host_addresses(layout: Layout) -> None:
     with local_cluster(short_directory(), managers=1, workers=0) as second:
         create_web(Api(second.socket(second.nodes[0])), replicas=1, port=PORT)
         (node,) = second.nodes
@@ -345,7 +345,7 @@ def test_second_cluster_answers_at_addresses_of_its_own(layout: Layout) -> None:
         assert second.nodes[0].host_address != layout.nodes[0].host_address
 
 
-def test_what_cannot_be_had_without_root_is_told(layout: Layout) -> None:
+def test_service_create_warns_about_rootless_limitations(layout: Layout) -> None:
     api, node = Api(layout.socket(layout.nodes[0])), layout.nodes[1]
     spec = {
         "Name": "low",
@@ -374,19 +374,19 @@ def test_what_cannot_be_had_without_root_is_told(layout: Layout) -> None:
     wait_until("status forgets it", lambda: not local("status", layout.directory).stderr)
 
 
-def test_a_node_that_was_started_answers(layout: Layout) -> None:
+def test_restarted_node_responds_immediately(layout: Layout) -> None:
     node = layout.nodes[1]
     for command in ("kill", "start"):
         assert local(command, layout.directory, node.name).stdout == f"{node.name}\n"
     assert json.loads(Api(layout.socket(node)).call("GET", "/info"))["Name"] == node.name
 
 
-def test_second_cluster_in_the_same_place_is_refused(layout: Layout) -> None:
+def test_second_cluster_in_same_directory_is_rejected(layout: Layout) -> None:
     with pytest.raises(ClusterError, match="a local cluster is already running in"):
         start(layout.directory, managers=1, workers=0, progress=lambda _: None)
 
 
-def test_a_worker_tells_what_it_knows(layout: Layout) -> None:
+def test_worker_reports_gossip_state(layout: Layout) -> None:
     worker = layout.nodes[1]
 
     def gossip(*arguments: str) -> list[dict[str, str]]:
@@ -398,7 +398,7 @@ def test_a_worker_tells_what_it_knows(layout: Layout) -> None:
         ).stdout  # fmt: skip
         return [json.loads(line) for line in shown.splitlines()]
 
-    def sees_both() -> bool:  # its daemon may just have been started again by another test
+    def sees_both() -> bool:  # another test may have just restarted the daemon
         text = Api(layout.socket(worker)).call("GET", "/metrics").decode()
         return 'hivewire_gossip_members{state="alive"} 2' in text
 

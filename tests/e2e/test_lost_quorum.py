@@ -1,4 +1,4 @@
-"""Two of three managers are lost: the third goes on alone, and nobody who is served notices."""
+"""After two of three managers fail, the third forces a new cluster without disrupting traffic."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def running_tasks(api: Api) -> set[str]:
 
 
 def what_stays(api: Api) -> dict[str, object]:
-    """Return what must be the same afterwards."""
+    """Return the cluster state that a recovery must preserve."""
     swarm = json.loads(api.call("GET", "/swarm"))
     services = json.loads(api.call("GET", "/services"))
     networks = json.loads(api.call("GET", "/networks"))
@@ -53,7 +53,7 @@ def what_stays(api: Api) -> dict[str, object]:
     }
 
 
-def test_one_manager_goes_on_alone(layout: Layout, tmp_path: Path) -> None:
+def test_force_new_cluster_recovers_from_lost_quorum(layout: Layout, tmp_path: Path) -> None:
     docker, api = Docker(layout, 0, tmp_path), api_of(layout, "m1")
     create_web(api, replicas=4, port=8080)
     api.call("POST", "/secrets/create", {"Name": "key", "Data": "YQ=="})
@@ -70,13 +70,13 @@ def test_one_manager_goes_on_alone(layout: Layout, tmp_path: Path) -> None:
         docker("service", "scale", "--detach", "web=5")
         wait_until("it works on", lambda: len(running_tasks(api)) == 5)
         wait_until("m2 and m3 are down", lambda: docker("node", "ls").count("Down") == 2)
-        # Their replicas are on hold after the loss of quorum, until the operator gives them up.
+        # After a loss of quorum, their replicas are on hold until the operator drains the nodes.
         for name in ("m2", "m3"):
             docker("node", "update", "--availability", "drain", name)
         wait_until("the others run all", lambda: len(api.running("web")) == 5)
     assert managers(api) == {"m1"}
 
-    for name in ("m2", "m3"):  # which were a majority, and remember that
+    for name in ("m2", "m3"):  # their Raft state still lists them as a majority
         send_request(layout.control_socket, ControlRequest(do="start", node=name))
     wait_until("all manage again", lambda: managers(api_of(layout, "m2")) == {"m1", "m2", "m3"})
     send_request(layout.control_socket, ControlRequest(do="kill", node="m1"))

@@ -1,6 +1,6 @@
-"""Real tasks: confinement, survival of the daemon, networks, images.
+"""The process runtime with real tasks: confinement, daemon restarts, networks and images.
 
-Runs as root or in a user namespace (`unshare -Urnm`); what only root can have is skipped there.
+The tests run as root or in a user namespace (`unshare -Urnm`), where root-only ones are skipped.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ async def runtime(tmp_path: Path) -> AsyncIterator[SupervisedRuntime]:
 
 
 def shared_folder(tmp_path: Path) -> Path:
-    """Return a folder that tasks may read, with files of the node's in it that they may not."""
+    """Create a directory that tasks may read, containing node files that must be hidden."""
     folder = tmp_path / "shared"
     (folder / "keys").mkdir(parents=True)
     (folder / "keys/node.key").write_text("secret")
@@ -146,7 +146,7 @@ def image(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def execution(*command: str, image: str = "host") -> RunSpec:
     number = next(_numbers)
-    # Control groups are the machine's, so ids must differ between test runs.
+    # Cgroups are shared by the whole host, so task IDs must differ between test runs.
     return RunSpec(f"task{os.getpid()}x{number}", f"web.{number}", image, tuple(command))
 
 
@@ -157,7 +157,7 @@ def script(text: str) -> RunSpec:
 async def run(
     runtime: SupervisedRuntime, task: RunSpec, sandbox: Path | None = None
 ) -> tuple[Exit, list[str]]:
-    """Run a task to its end and return how it ended and its lines."""
+    """Run a task to completion, and return its exit status and output lines."""
     await runtime.prepare(task)
     await runtime.start(task, sandbox)
     ended = await runtime.wait(task.task_id)
@@ -196,7 +196,7 @@ def kill(daemon: subprocess.Popen[str]) -> None:
     daemon.stdout.close()
 
 
-async def test_a_task_outlives_its_daemon(tmp_path: Path, runtime: SupervisedRuntime) -> None:
+async def test_task_outlives_its_daemon(tmp_path: Path, runtime: SupervisedRuntime) -> None:
     daemon, pid = start_daemon(tmp_path / "tasks", "sh", "-c", COUNT)
     kill(daemon)
     assert await runtime.adopt() == ["adopted"]
@@ -208,7 +208,9 @@ async def test_a_task_outlives_its_daemon(tmp_path: Path, runtime: SupervisedRun
     assert await runtime.wait("adopted") == Exit(128 + signal.SIGTERM)
 
 
-async def test_an_exit_without_a_daemon_is_kept(tmp_path: Path, runtime: SupervisedRuntime) -> None:
+async def test_exit_status_is_kept_while_daemon_is_down(
+    tmp_path: Path, runtime: SupervisedRuntime
+) -> None:
     daemon, _ = start_daemon(tmp_path / "tasks", "sh", "-c", "sleep 0.1; echo done; exit 7")
     kill(daemon)
     assert await runtime.wait("adopted") == Exit(7)
@@ -216,7 +218,7 @@ async def test_an_exit_without_a_daemon_is_kept(tmp_path: Path, runtime: Supervi
     assert [line.data async for line in lines] == [b"done\n"]
 
 
-async def test_a_task_dies_with_its_supervisor(runtime: SupervisedRuntime) -> None:
+async def test_task_dies_with_its_shim(runtime: SupervisedRuntime) -> None:
     task = script("sleep 1000 & echo ready; wait")
     await runtime.prepare(task)
     pid = await runtime.start(task, None)
@@ -228,7 +230,7 @@ async def test_a_task_dies_with_its_supervisor(runtime: SupervisedRuntime) -> No
     assert await runtime.start(task, None) == 0
 
 
-async def test_another_zygote_takes_over(tmp_path: Path) -> None:
+async def test_killed_zygote_is_replaced(tmp_path: Path) -> None:
     launcher = Launcher()
     runtime = SupervisedRuntime(tmp_path, images=DirectoryImages(), launcher=launcher)
     assert (await run(runtime, script("true")))[0] == Exit(0)
@@ -241,7 +243,7 @@ async def test_another_zygote_takes_over(tmp_path: Path) -> None:
     await runtime.close()
 
 
-async def test_a_daemons_umask_hides_nothing_from_tasks(tmp_path: Path) -> None:
+async def test_daemon_umask_does_not_hide_files_from_tasks(tmp_path: Path) -> None:
     folder = shared_folder(tmp_path)
     umask = os.umask(0o077)
     try:
@@ -254,13 +256,15 @@ async def test_a_daemons_umask_hides_nothing_from_tasks(tmp_path: Path) -> None:
         os.umask(umask)
 
 
-async def test_what_a_command_leaves_behind_is_killed(runtime: SupervisedRuntime) -> None:
+async def test_background_processes_are_killed_when_command_exits(
+    runtime: SupervisedRuntime,
+) -> None:
     async with asyncio.timeout(10):
         ended, lines = await run(runtime, script("(trap '' TERM; sleep 1000) & echo $$; exit 5"))
     assert (ended, lines) == (Exit(5), ["2"])
 
 
-async def test_a_task_is_confined(runtime: SupervisedRuntime) -> None:
+async def test_task_is_confined(runtime: SupervisedRuntime) -> None:
     text = (
         "cat /proc/self/status; ls /proc/self/fd; echo 1 > /proc/sys/kernel/domainname; "
         "cat /proc/self/cgroup /proc/self/limits"
@@ -285,10 +289,12 @@ async def test_a_task_is_confined(runtime: SupervisedRuntime) -> None:
 async def test_signals_are_not_ignored_by_inheritance(runtime: SupervisedRuntime) -> None:
     _, lines = await run(runtime, script("grep -E 'Sig(Ign|Blk)' /proc/self/status"))
     blocked, ignored = (int(line.split()[1], 16) for line in lines)
-    assert (blocked, ignored & 0x7FFFFFFF) == (0, 0), "above are two of the C library's own"
+    assert (blocked, ignored & 0x7FFFFFFF) == (0, 0), (
+        "the C library reserves the two signals above 31"
+    )
 
 
-async def test_a_task_sees_its_own_names_and_secrets(
+async def test_task_sees_its_environment_hostname_and_secrets(
     tmp_path: Path, runtime: SupervisedRuntime
 ) -> None:
     task = replace(
@@ -305,7 +311,7 @@ async def test_a_task_sees_its_own_names_and_secrets(
     assert {"nameserver 127.0.0.11", "search example.com", "options ndots:0"} <= set(lines)
     own = tmp_path / "tasks" / task.task_id
     kept = b"".join(path.read_bytes() for path in own.iterdir() if path.is_file())
-    assert b"hush" in kept, "the task printed it"
+    assert b"hush" in kept, "the log must contain the task's output"
     assert not any(path.name == "key" for path in own.rglob("*"))
     assert own.parent.stat().st_mode & 0o777 == 0o700
 
@@ -332,14 +338,12 @@ async def test_secrets_and_configs_are_files_at_any_path(
         task = replace(execution("sh", "-c", text, image=root), files=files, user="0")
         assert await run(runtime, task) == (Exit(0), expected), root
     made = [etc / "hw-app" for etc in (Path("/etc"), image / "etc")]
-    assert not any(path.exists() for path in made), "a mount point stays behind"
+    assert not any(path.exists() for path in made), "a mount point was left behind"
     with pytest.raises(TaskRuntimeError, match="a file at /etc: the target is a directory"):
         await run(runtime, replace(script("true"), files=(TaskFile("/etc", b"x"),)))
 
 
-async def test_a_task_is_in_the_network_it_is_given(
-    runtime: SupervisedRuntime, namespace: Path
-) -> None:
+async def test_task_runs_in_its_sandbox(runtime: SupervisedRuntime, namespace: Path) -> None:
     text = "ls /sys/class/net; ip link set lo up"
     ended, lines = await run(runtime, script(text), namespace)
     assert lines[0] == "lo"
@@ -347,7 +351,7 @@ async def test_a_task_is_in_the_network_it_is_given(
     assert ended.code != 0
 
 
-async def test_a_task_may_ping_but_make_no_packets_by_hand(
+async def test_task_can_ping_but_cannot_open_raw_sockets(
     runtime: SupervisedRuntime, namespace: Path
 ) -> None:
     program = (
@@ -361,9 +365,7 @@ async def test_a_task_may_ping_but_make_no_packets_by_hand(
     assert (ended.code, lines) == (0, ["refused", "refused"])
 
 
-async def test_a_start_that_fails_leaves_nothing(
-    tmp_path: Path, runtime: SupervisedRuntime
-) -> None:
+async def test_failed_start_leaves_no_state(tmp_path: Path, runtime: SupervisedRuntime) -> None:
     task = script("sleep 1000")
     await runtime.prepare(task)
     with pytest.raises(TaskRuntimeError, match="no such file"):
@@ -396,10 +398,10 @@ async def test_names_are_resolved_in_the_sandbox(
     ended, _ = await run(runtime, execution(sys.executable, "-c", BE_A_NAME_SERVER), namespace)
     server.close()
     assert [line.split() for line in lines] == [["10.0.0.2", "web"]]
-    assert ended == Exit(0), "port 53 is the tasks' own"
+    assert ended == Exit(0), "tasks must be able to bind port 53"
 
 
-async def test_an_image_is_the_whole_world_of_a_task(
+async def test_task_sees_only_its_image_with_private_changes(
     runtime: SupervisedRuntime, image: Path
 ) -> None:
     (image / "lower/empty").mkdir(parents=True, exist_ok=True)
@@ -412,15 +414,15 @@ async def test_an_image_is_the_whole_world_of_a_task(
     assert ended == Exit(0)
     assert {"box", "nameserver 127.0.0.11", "urandom", "0", "empty"} <= set(lines)
     assert "work" not in lines
-    assert not (image / "file").exists(), "a task's changes are its own"
+    assert not (image / "file").exists(), "a task must not modify its image"
     again = execution("ls", "/file", image=str(image))
     assert (await run(runtime, again))[0].code != 0
 
 
-async def test_a_program_may_ask_for_a_capability_that_its_task_lacks(
+async def test_program_starts_when_task_lacks_its_file_capability(
     runtime: SupervisedRuntime, image: Path
 ) -> None:
-    """Debian's ping does. Only root can make such a file; it starts for everybody."""
+    """Debian's ping is such a program. Only root can set the file capability in this test."""
     program = image / "ping"
     shutil.copy(shutil.which("id") or "", program)
     if os.geteuid() == 0:
@@ -430,12 +432,14 @@ async def test_a_program_may_ask_for_a_capability_that_its_task_lacks(
     assert (await run(runtime, execution("/ping", image=str(image))))[0] == Exit(0)
 
 
-async def test_an_image_must_have_the_command(runtime: SupervisedRuntime, image: Path) -> None:
+async def test_prepare_fails_when_image_lacks_command(
+    runtime: SupervisedRuntime, image: Path
+) -> None:
     with pytest.raises(TaskRuntimeError, match="executable file not found"):
         await runtime.prepare(execution("python3", image=str(image)))
 
 
-async def test_an_image_shares_nothing_with_the_node(
+async def test_image_is_rejected_when_it_overlaps_private_paths(
     tmp_path: Path, runtime: SupervisedRuntime
 ) -> None:
     (tmp_path / "alias").symlink_to(tmp_path)
@@ -444,7 +448,7 @@ async def test_an_image_shares_nothing_with_the_node(
             await runtime.prepare(execution("sh", image=str(image)))
 
 
-async def test_a_task_reads_what_is_shared_but_not_the_nodes_own(
+async def test_task_reads_shared_files_but_not_hidden_ones(
     tmp_path: Path, runtime: SupervisedRuntime
 ) -> None:
     folder = tmp_path / "shared"
@@ -455,23 +459,23 @@ async def test_a_task_reads_what_is_shared_but_not_the_nodes_own(
     _, lines = await run(runtime, replace(script(text), user="0"))
     assert lines[0] == "hello"
     assert "No such file" in lines[1]
-    assert lines[2] == "1", "the API's socket is hidden"
+    assert lines[2] == "1", "the API socket must be hidden"
     assert "Read-only file system" in lines[3]
     assert (folder / "page").read_text() == "hello\n"
 
 
-async def test_a_task_changes_nothing_of_the_machine(runtime: SupervisedRuntime) -> None:
+async def test_task_cannot_modify_host(runtime: SupervisedRuntime) -> None:
     name = f"hw-{os.getpid()}"
     places = [f"{place}/{name}" for place in ("", "/etc", "/usr/bin", "/run", "/root")]
     text = f"cat /etc/shadow; ls -A /home /root /run; touch {' '.join(places)}; ls -d {places[3]}"
     _, lines = await run(runtime, replace(script(text), user="0"))
-    assert places[3] in lines, "a task has a /run of its own"
+    assert places[3] in lines, "a task must have a private /run"
     assert {"docker.sock", "hivewire"}.isdisjoint(lines)
     assert not any(line.startswith("root:") for line in lines)
     assert not any(map(os.path.exists, places))
 
 
-async def test_a_task_is_told_why_its_program_is_not_there(
+async def test_error_suggests_share_when_program_is_not_visible(
     tmp_path: Path, runtime: SupervisedRuntime
 ) -> None:
     program = tmp_path / "program"
@@ -482,7 +486,7 @@ async def test_a_task_is_told_why_its_program_is_not_there(
 
 
 @requires(OTHER_USERS)
-async def test_a_program_that_only_others_may_run_is_no_unshared_one(
+async def test_error_suggests_user_when_program_is_not_accessible(
     tmp_path: Path, runtime: SupervisedRuntime
 ) -> None:
     program = tmp_path / "shared/private/program"
@@ -494,7 +498,7 @@ async def test_a_program_that_only_others_may_run_is_no_unshared_one(
     assert (await run(runtime, replace(execution(str(program)), user="0")))[0] == Exit(0)
 
 
-async def test_a_node_may_let_tasks_change_the_machine(tmp_path: Path) -> None:
+async def test_task_modifies_host_when_host_is_writable(tmp_path: Path) -> None:
     (tmp_path / "keys").mkdir()
     (tmp_path / "keys/node.key").touch()
     runtime = SupervisedRuntime(
@@ -511,23 +515,25 @@ async def test_a_node_may_let_tasks_change_the_machine(tmp_path: Path) -> None:
     await runtime.close()
 
 
-async def test_calls_that_lead_out_are_refused(runtime: SupervisedRuntime) -> None:
+async def test_seccomp_blocks_escape_syscalls(runtime: SupervisedRuntime) -> None:
     ended, lines = await run(runtime, execution(sys.executable, "-I", "-S", "-c", LEAD_OUT))
     assert (ended, lines) == (Exit(0), [])
 
 
-def test_a_new_session_keyring_is_empty() -> None:
+def test_session_keyring_is_replaced() -> None:
     done = subprocess.run([sys.executable, "-c", JOIN_KEYRING], cwd=ROOT, check=False)
     assert done.returncode == 0
 
 
-async def test_any_user_may_take_port_80(runtime: SupervisedRuntime, namespace: Path) -> None:
+async def test_unprivileged_task_can_bind_port_80(
+    runtime: SupervisedRuntime, namespace: Path
+) -> None:
     program = "import socket; socket.create_server(('', 80))"
     task = execution(sys.executable, "-I", "-S", "-c", program)
     assert await run(runtime, task, namespace) == (Exit(0), [])
 
 
-async def test_a_fork_bomb_stays_small(runtime: SupervisedRuntime) -> None:
+async def test_pids_limit_stops_fork_bomb(runtime: SupervisedRuntime) -> None:
     require(CGROUPS)
     text = "for i in $(seq 40); do sleep 9 & done; wait"
     ended, lines = await run(runtime, replace(script(text), pids_max=20))
@@ -535,7 +541,7 @@ async def test_a_fork_bomb_stays_small(runtime: SupervisedRuntime) -> None:
     assert "fork" in lines[-1]
 
 
-async def test_other_users(runtime: SupervisedRuntime) -> None:
+async def test_task_runs_as_requested_user_if_mapped(runtime: SupervisedRuntime) -> None:
     if not has_other_users():
         with pytest.raises(TaskRuntimeError, match="failed to switch to user 1234"):
             await run(runtime, replace(script("true"), user="1234"))
@@ -546,7 +552,7 @@ async def test_other_users(runtime: SupervisedRuntime) -> None:
     assert "Permission denied" in lines[-1]
 
 
-async def test_running_out_of_memory_is_told(runtime: SupervisedRuntime) -> None:
+async def test_oom_kill_is_reported(runtime: SupervisedRuntime) -> None:
     require(CGROUPS)
     text = "head -c 200000000 /dev/zero | tail > /dev/null; exit 9"
     task = replace(script(text), memory_bytes_max=30_000_000, nano_cpus_max=1_000_000_000)
@@ -567,11 +573,11 @@ async def test_thirty_tasks_start_together(runtime: SupervisedRuntime) -> None:
     assert {(await runtime.wait(task.task_id)).code for task in tasks} == {143}
 
 
-def test_a_start_that_was_given_up_does_not_happen_later(tmp_path: Path) -> None:
+def test_abandoned_start_does_not_run_later(tmp_path: Path) -> None:
     launch = ShimConfig(directory=str(tmp_path), arguments=("touch", str(tmp_path / "ran")))
     ours, theirs = socket.socketpair()
     ours.sendall(encode(launch))
-    ours.shutdown(socket.SHUT_WR)  # all that can be seen of a daemon that hung up
+    ours.shutdown(socket.SHUT_WR)  # this is how the zygote sees a disconnected daemon
     program = "import socket; from cluster.runtime.shim.zygote import serve; serve(socket.socket(fileno=0))"
     control, zygotes = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with zygotes:
@@ -580,21 +586,21 @@ def test_a_start_that_was_given_up_does_not_happen_later(tmp_path: Path) -> None
         socket.send_fds(control, [b"x"], [theirs.fileno()])
     with ours:
         ours.settimeout(10)
-        assert ours.recv(100) == b""  # nobody holds the other end any more
+        assert ours.recv(100) == b""  # no process holds the other end
     assert zygote.wait(10) == 0
     assert list(tmp_path.iterdir()) == []
 
 
 @dataclass(frozen=True, slots=True)
 class _SlowCgroups(Cgroups):
-    """A kernel that does nothing about control groups before it may."""
+    """Simulates a slow kernel: cgroup operations block until the event is set."""
 
     may: threading.Event = field(default_factory=threading.Event)
 
     def create(
         self, name: str, *, memory_bytes_max: int, nano_cpus_max: int, pids_max: int
     ) -> None:
-        assert self.may.wait(10), "the daemon waits for the kernel"
+        assert self.may.wait(10), "a cgroup operation blocked the event loop"
         Cgroups.create(
             self,
             name,
@@ -604,11 +610,11 @@ class _SlowCgroups(Cgroups):
         )
 
     def remove(self, name: str) -> None:
-        assert self.may.wait(10), "the daemon waits for the kernel"
+        assert self.may.wait(10), "a cgroup operation blocked the event loop"
         Cgroups.remove(self, name)
 
 
-async def test_a_slow_kernel_does_not_stop_the_daemon(tmp_path: Path) -> None:
+async def test_slow_cgroup_operations_do_not_block_event_loop(tmp_path: Path) -> None:
     cgroups = _SlowCgroups(0)
     runtime = SupervisedRuntime(tmp_path / "tasks", images=DirectoryImages(), cgroups=cgroups)
     task = execution("true")

@@ -1,4 +1,4 @@
-"""A node that was removed stays out, though it has its old certificate, its keys and its tasks."""
+"""A removed node stays excluded, although it still has its certificate, keys and tasks."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 REPLICAS = 4
 MANAGERS = ("m1", "m2", "m3")
 WATCHED_S = 3.0
-"""Several lives of the liar, several rounds of gossip and of plans."""
+"""Long enough for several incarnations of the malicious worker, and rounds of gossip and planning.
+"""
 
 
 @pytest.fixture(scope="module")
@@ -44,13 +45,13 @@ def api_of(layout: Layout, name: str) -> Api:
 
 
 def members(layout: Layout, name: str) -> dict[str, str]:
-    """Return the states of all members, as one node believes them."""
+    """Return one node's view of the gossip member states, by node ID."""
     found = json.loads(api_of(layout, name).call("GET", "/hivewire/gossip/members"))
     return {member["ID"]: member["State"] for member in found}
 
 
 def is_ready(api: Api, node: str) -> bool:
-    """Tell whether the managers give tasks to a node."""
+    """Return whether the managers report a node as ready."""
     state: str = json.loads(api.call("GET", f"/nodes/{node}"))["Status"]["State"]
     return state == "ready"
 
@@ -62,7 +63,7 @@ def visible(layout: Layout, name: str, owner: str) -> list[str]:
 
 
 def refused(layout: Layout) -> int:
-    """Return how many packets of nodes that are not listed m1 has dropped."""
+    """Return the number of gossip packets from unknown nodes that m1 has dropped."""
     text = api_of(layout, "m1").call("GET", "/metrics").decode()
     line = next(
         x for x in text.splitlines() if "gossip_packets_bad_total{" in x and "stranger" in x
@@ -71,7 +72,7 @@ def refused(layout: Layout) -> int:
 
 
 def serves(layout: Layout) -> bool:
-    """Tell whether each manager's published port leads to all tasks that run, and to no other."""
+    """Return whether each manager's published port reaches exactly the running tasks."""
     running = {task.id for task in api_of(layout, "m1").running("web")}
     return len(running) == REPLICAS and all(
         {answer_at(layout, layout.node(name)) for _ in range(2 * REPLICAS)} == running
@@ -80,7 +81,7 @@ def serves(layout: Layout) -> bool:
 
 
 def check_it_stays_out(layout: Layout, gone: str) -> None:
-    """Check, for a while, that no manager shows the removed node, its tasks or its endpoints."""
+    """Check for `WATCHED_S` that no manager shows the removed node, its tasks or its endpoints."""
     until = time.monotonic() + WATCHED_S
     while time.monotonic() < until:
         for name in MANAGERS:
@@ -92,7 +93,7 @@ def check_it_stays_out(layout: Layout, gone: str) -> None:
             assert answer_at(layout, layout.node(name)) in running
 
 
-def test_it_stays_out_whatever_it_does_until_it_joins_again(layout: Layout) -> None:
+def test_removed_node_stays_excluded_until_it_rejoins(layout: Layout) -> None:
     api, worker = api_of(layout, "m1"), api_of(layout, "w1")
     token = json.loads(api.call("GET", "/swarm"))["JoinTokens"]["Worker"]
     gone = api.nodes()["w1"].id
@@ -121,7 +122,7 @@ def test_it_stays_out_whatever_it_does_until_it_joins_again(layout: Layout) -> N
         wait_until("it tries again and again", lambda: refused(layout) > 2)
         assert process.poll() is None
 
-    # Its daemon comes back, with all that it had when it was killed.
+    # The real daemon restarts with the state that it had when it was killed.
     tasks = layout.tasks(layout.node("w1"))
     wait_until("its tasks are stopped", lambda: not list(tasks.iterdir()))
     swarm = json.loads(worker.call("GET", "/info"))["Swarm"]

@@ -1,4 +1,4 @@
-"""Managers come and go by promotion and demotion, dead ones too, while the service answers."""
+"""Promotion, demotion and removal of live and dead managers, while a service stays available."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.prerequisites import LOCAL_CLUSTER, requires
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 SECRETS = ("raft", "raft.key")
-"""What only managers have on their disks."""
+"""Entries of the data root that only managers have."""
 
 
 @pytest.fixture(scope="module")
@@ -42,7 +42,7 @@ def has_secrets(layout: Layout, name: str) -> bool:
 
 
 def test_managers_are_replaced_one_by_one(layout: Layout, tmp_path: Path) -> None:
-    """Of two managers, the first goes: the cluster has moved to another machine."""
+    """Promoting a worker and demoting the only other manager moves the cluster to another host."""
     first, second = Docker(layout, 0, tmp_path), Docker(layout, 1, tmp_path)
     with asking(layout, "m1"):
         text = first("node", "demote", "m1", code=1)
@@ -56,7 +56,7 @@ def test_managers_are_replaced_one_by_one(layout: Layout, tmp_path: Path) -> Non
     assert len(api_of(layout, "w1").running("web")) == 3
 
 
-def test_a_manager_that_was_away_finds_out_what_it_is(layout: Layout) -> None:
+def test_node_applies_role_change_made_while_it_was_down(layout: Layout) -> None:
     client = docker_py.DockerClient(base_url=f"unix://{layout.socket(layout.node('w1'))}")
     api = api_of(layout, "w1")
 
@@ -81,8 +81,8 @@ def test_a_manager_that_was_away_finds_out_what_it_is(layout: Layout) -> None:
     client.close()
 
 
-def test_a_dead_manager_is_removed(layout: Layout, tmp_path: Path) -> None:
-    """Which makes its node a stranger, without anything of the cluster's, once it is back."""
+def test_dead_manager_is_removed(layout: Layout, tmp_path: Path) -> None:
+    """When the removed manager restarts, it deletes its Raft state and key."""
     docker, api = Docker(layout, 1, tmp_path), api_of(layout, "w1")
     assert "must be demoted to worker" in docker("node", "rm", "--force", "m1", code=1)
     send_request(layout.control_socket, ControlRequest(do="kill", node="m1"))

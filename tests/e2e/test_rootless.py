@@ -1,4 +1,4 @@
-"""An ordinary user's daemon: what it leaves on the machine."""
+"""The processes and files of a rootless daemon, and their cleanup."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = [requires(LOCAL_CLUSTER, USER_NAMESPACES, program("pasta")), pytest
 _AS_ORDINARY_USER = [] if os.geteuid() else ["unshare", "--map-user=1000", "--map-group=1000"]
 
 
-def test_somebody_holds_the_namespaces_while_there_is_a_daemon() -> None:
+def test_namespace_holder_runs_as_long_as_daemon() -> None:
     home = lab.short_directory()
     data = home / ".local" / "state" / "hivewire"
     run = data / "run" / "hivewire"
@@ -40,7 +40,7 @@ def test_somebody_holds_the_namespaces_while_there_is_a_daemon() -> None:
         )
         holder = _holder(run)
         assert (holder / "ns/user").readlink() != Path("/proc/self/ns/user").readlink()
-        assert S_IMODE(data.stat().st_mode) == 0o700, "others of this machine must see no volume"
+        assert S_IMODE(data.stat().st_mode) == 0o700, "other users must not be able to read volumes"
     finally:
         daemon.terminate()
         daemon.wait()

@@ -1,4 +1,4 @@
-"""Secrets and configs with Docker's own command line, for processes and for containers."""
+"""Secrets and configs through the Docker CLI, for host processes and for containers."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ SHOW = (
 @pytest.mark.parametrize(
     "image", ["host", pytest.param("alpine", marks=requires(CLUSTER_CONTAINERS))]
 )
-def test_tasks_read_them_and_get_new_ones(
+def test_tasks_read_secrets_and_configs_and_receive_updates(
     docker: Docker, layout: Layout, tmp_path: Path, image: str
 ) -> None:
     key, page = f"key-{image}", f"page-{image}"
-    # Nothing can be added to the machine's own `/` without root: see README.
+    # A rootless node cannot add a mount point to the host's `/`.
     second = f"target=/{page}" if IS_ROOT else f"target=/srv/{page}"
     (tmp_path / "key").write_text(DATA)
     (tmp_path / "page").write_text('{{.Service.Name}} {{env "X"}}\n')

@@ -1,4 +1,4 @@
-"""Who is let in at port 2377, and who is believed: over real TLS on loopback."""
+"""Authentication and authorization on port 2377, over real TLS on loopback."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ async def open_session(certified: Certified, manager: ManagerAddress) -> Channel
 
 
 async def first_word(certified: Certified, manager: ManagerAddress) -> CloseCode:
-    """Return why a manager ends a session before anything was said in it."""
+    """Return the code with which a manager closes a session before the first message."""
     async with certified.peers() as peers:
         channel = await peers.open_session(manager)
         with pytest.raises(ChannelClosedError) as told:
@@ -77,11 +77,11 @@ async def first_word(certified: Certified, manager: ManagerAddress) -> CloseCode
         return CloseCode(told.value.code or 0)
 
 
-async def test_a_closing_connection_is_nobodys(world: World, manager: Manager) -> None:
+async def test_closing_connection_has_no_identity(world: World, manager: Manager) -> None:
     host, _, port = manager.address.rpartition(":")
     _, writer = await asyncio.open_connection(host, int(port), ssl=pinning_context())
     writer.close()
-    writer.close()  # after the second time, asking the transport raises AttributeError
+    writer.close()  # after a second close, querying the transport raises AttributeError
     assert identity_of(writer.transport, cluster=world.cluster.id, now=real_clock()) is None
     await writer.wait_closed()
 
@@ -90,7 +90,7 @@ async def test_a_closing_connection_is_nobodys(world: World, manager: Manager) -
 
 
 @pytest.mark.parametrize("role", Role)
-async def test_a_token_lets_in_with_its_role(world: World, manager: Manager, role: Role) -> None:
+async def test_join_token_grants_its_role(world: World, manager: Manager, role: Role) -> None:
     tokens = world.cluster.join_tokens
     token = tokens.manager if role is Role.MANAGER else tokens.worker
     joined = await join_with(world, [manager.address], f" {token}\n")
@@ -108,7 +108,7 @@ async def test_a_token_lets_in_with_its_role(world: World, manager: Manager, rol
     await open_session(Certified(world, joined.identity.node, directory), manager.at)
 
 
-async def test_what_a_joiner_says_of_itself_is_kept(world: World, manager: Manager) -> None:
+async def test_join_stores_node_registration(world: World, manager: Manager) -> None:
     registration = Registration(
         NodeDescription(hostname="far", engine_labels={"zone": "b"}),
         address="192.0.2.7",
@@ -131,9 +131,7 @@ async def test_what_a_joiner_says_of_itself_is_kept(world: World, manager: Manag
     assert node.spec.availability is Availability.DRAIN
 
 
-async def test_joining_again_with_the_same_key_is_the_same_node(
-    world: World, manager: Manager
-) -> None:
+async def test_join_with_same_key_returns_same_node(world: World, manager: Manager) -> None:
     request, tokens = new_request(), world.cluster.join_tokens
 
     async def attempt(token: str) -> NodeId:
@@ -147,7 +145,7 @@ async def test_joining_again_with_the_same_key_is_the_same_node(
         await attempt(tokens.manager)
 
 
-async def test_many_join_at_once_through_several_managers(world: World) -> None:
+async def test_concurrent_joins_succeed_through_several_managers(world: World) -> None:
     async with running_managers(world, 3) as managers:
         addresses = [m.address for m in managers]
         async with asyncio.TaskGroup() as group:
@@ -159,7 +157,9 @@ async def test_many_join_at_once_through_several_managers(world: World) -> None:
     assert len({n.index for n in nodes}) == 15
 
 
-async def test_wrong_tokens_get_clear_words(world: World, manager: Manager, tmp_path: Path) -> None:
+async def test_invalid_join_tokens_get_specific_errors(
+    world: World, manager: Manager, tmp_path: Path
+) -> None:
     token = world.cluster.join_tokens.worker
     other = World(tmp_path / "other", real_clock, seed=9).cluster.join_tokens.worker
     wrong_secret = token[:-25] + "1" * 25
@@ -176,14 +176,14 @@ async def test_wrong_tokens_get_clear_words(world: World, manager: Manager, tmp_
     assert len(world.snapshot().nodes) == 1
 
 
-async def test_someone_in_between_is_noticed_before_the_token_is_shown(
+async def test_man_in_the_middle_is_detected_before_token_is_sent(
     world: World, tmp_path: Path
 ) -> None:
     impostor = World(tmp_path / "impostor", real_clock, seed=5)
     async with running(Manager(impostor)) as between:
         with pytest.raises(InvalidArgumentError, match="remote CA does not match fingerprint"):
             await join_with(world, [between.address], world.cluster.join_tokens.worker)
-    # This one hands out our CA certificate (it is public) but has no key for it.
+    # This impostor presents the cluster's public CA certificate, but lacks its key.
     impostor = World(tmp_path / "impostor2", real_clock, seed=6)
     async with running(Manager(impostor)) as between:
         stolen = replace(impostor.cluster, ca_certificate=world.cluster.ca_certificate)
@@ -195,8 +195,8 @@ async def test_someone_in_between_is_noticed_before_the_token_is_shown(
         assert len(impostor.snapshot().nodes) == 1
 
 
-async def test_a_worker_cannot_pose_as_a_manager(world: World) -> None:
-    """It has a certificate of the right CA, and a token shown to it would be stolen."""
+async def test_worker_cannot_impersonate_manager(world: World) -> None:
+    """A worker has a certificate from the right CA, and could otherwise steal join tokens."""
     posing = Manager(world)
     posing.certified = world.certify(Role.WORKER)
     posing.contexts = posing.certified.contexts()
@@ -209,7 +209,9 @@ async def test_a_worker_cannot_pose_as_a_manager(world: World) -> None:
             await open_session(world.certify(Role.WORKER), posing.at)
 
 
-async def test_the_next_address_is_tried(world: World, manager: Manager) -> None:
+async def test_join_tries_next_address_when_manager_is_unreachable(
+    world: World, manager: Manager
+) -> None:
     token = world.cluster.join_tokens.worker
     joined = await join_with(world, ["127.0.0.1:1", manager.address], token)
     assert joined.identity.node in world.snapshot().nodes
@@ -243,14 +245,14 @@ async def test_malformed_joins_are_refused(world: World, manager: Manager) -> No
 # Sessions.
 
 
-async def test_a_member_may_have_a_session(world: World, manager: Manager) -> None:
+async def test_member_can_open_session(world: World, manager: Manager) -> None:
     for role in Role:
         certified = world.certify(role)
         await world.add_node(certified, role)
         await open_session(certified, manager.at)
 
 
-async def test_no_certificate_no_session(manager: Manager) -> None:
+async def test_requests_are_rejected_without_certificate(manager: Manager) -> None:
     async with http_session() as session:
         for path in ("/v1/session", "/v1/logs"):
             with pytest.raises(ForbiddenError, match="certificate of this cluster is required"):
@@ -266,14 +268,14 @@ async def test_no_certificate_no_session(manager: Manager) -> None:
                 )
 
 
-async def test_a_foreign_ca_is_not_believed(world: World, manager: Manager) -> None:
+async def test_certificate_from_foreign_ca_is_rejected(world: World, manager: Manager) -> None:
     foreign = world.certify(Role.MANAGER, root=new_root_ca(real_clock()), node=manager.node)
     with pytest.raises(UnavailableError, match="does not accept this node's certificate"):
         await open_session(foreign, manager.at)
 
 
-async def test_another_clusters_certificate_is_not_believed(world: World, manager: Manager) -> None:
-    """Even one that our own CA has signed."""
+async def test_certificate_of_another_cluster_is_rejected(world: World, manager: Manager) -> None:
+    """The certificate is rejected even though this cluster's CA signed it."""
     other = world.certify(Role.MANAGER, cluster=ClusterId("o" * 25), node=manager.node)
     with pytest.raises(ForbiddenError, match="belongs to cluster ooooo"):
         await open_session(other, manager.at)
@@ -285,9 +287,7 @@ async def test_another_clusters_certificate_is_not_believed(world: World, manage
             await open_session(world.certify(Role.WORKER), at)
 
 
-async def test_a_removed_node_is_refused_and_its_session_ended(
-    world: World, manager: Manager
-) -> None:
+async def test_session_of_removed_node_is_closed(world: World, manager: Manager) -> None:
     certified = world.certify(Role.WORKER)
     assert await first_word(certified, manager.at) is CloseCode.REMOVED
     await world.add_node(certified, Role.WORKER)
@@ -296,7 +296,7 @@ async def test_a_removed_node_is_refused_and_its_session_ended(
     assert await first_word(certified, manager.at) is CloseCode.REMOVED
 
 
-async def test_another_manager_than_the_one_called_is_not_believed(world: World) -> None:
+async def test_manager_is_rejected_when_its_node_id_differs(world: World) -> None:
     worker = world.certify(Role.WORKER)
     async with running_managers(world, 2) as (first, second):
         await world.add_node(worker, Role.WORKER)
@@ -309,7 +309,7 @@ async def test_another_manager_than_the_one_called_is_not_believed(world: World)
 
 
 @pytest.mark.parametrize(("days", "words"), [(-10, "expired on"), (10, "not valid before")])
-async def test_a_certificate_out_of_its_time_only_renews(
+async def test_certificate_outside_validity_period_allows_only_renewal(
     world: World, manager: Manager, days: int, words: str
 ) -> None:
     expired = world.certify(Role.WORKER, now=real_clock() + days * 86400)
@@ -323,10 +323,10 @@ async def test_a_certificate_out_of_its_time_only_renews(
     assert identity.not_after > real_clock()
 
 
-async def test_a_kept_connection_does_not_hide_a_renewed_certificate(
+async def test_renewed_certificate_is_used_despite_pooled_connection(
     world: World, manager: Manager
 ) -> None:
-    """A follower reports every second: its connection would outlive any certificate."""
+    """A follower reports every second, so its connection would outlive any certificate."""
     old = world.certify(Role.MANAGER, now=real_clock() - 10 * 86400)
     await world.add_node(old, Role.MANAGER)
     contexts = old.contexts()
@@ -338,7 +338,7 @@ async def test_a_kept_connection_does_not_hide_a_renewed_certificate(
         await peers.report_liveness(manager.at, LivenessReport(()))
 
 
-async def test_too_long_expired_or_removed_does_not_even_renew(
+async def test_renewal_is_rejected_when_long_expired_or_not_a_member(
     world: World, manager: Manager
 ) -> None:
     ancient = world.certify(Role.WORKER, now=real_clock() - 3 * 365 * 86400)
@@ -350,7 +350,7 @@ async def test_too_long_expired_or_removed_does_not_even_renew(
                 await peers.renew([manager.at], new_request().csr)
 
 
-async def test_the_grace_is_a_setting(world: World, manager: Manager) -> None:
+async def test_renewal_grace_period_is_configurable(world: World, manager: Manager) -> None:
     expired = world.certify(Role.WORKER, now=real_clock() - 10 * 86400)
     await world.add_node(expired, Role.WORKER)
     spec = replace(world.cluster.spec, renewal_grace_s=86400.0)
@@ -360,7 +360,7 @@ async def test_the_grace_is_a_setting(world: World, manager: Manager) -> None:
             await peers.renew([manager.at], new_request().csr)
 
 
-async def test_a_manager_from_the_future_is_not_believed(world: World) -> None:
+async def test_manager_is_rejected_when_certificate_is_not_yet_valid(world: World) -> None:
     ahead = Manager(world)
     ahead.certified = world.certify(Role.MANAGER, now=real_clock() + 10 * 86400)
     ahead.contexts = ahead.certified.contexts()
@@ -369,7 +369,7 @@ async def test_a_manager_from_the_future_is_not_believed(world: World) -> None:
             await open_session(world.certify(Role.WORKER), ahead.at)
 
 
-async def test_an_expired_manager_is_not_believed(world: World) -> None:
+async def test_manager_is_rejected_when_certificate_has_expired(world: World) -> None:
     old = Manager(world)
     old.certified = world.certify(Role.MANAGER, now=real_clock() - 10 * 86400)
     old.contexts = old.certified.contexts()
@@ -377,14 +377,14 @@ async def test_an_expired_manager_is_not_believed(world: World) -> None:
     async with running(old):
         with pytest.raises(PeerIdentityError, match="has expired; check the clocks"):
             await open_session(worker, old.at)
-        # It renews its own certificate, being an authority, and is believed again.
+        # A manager holds the CA key, so it renews its own certificate and is accepted again.
         fresh = world.certify(Role.MANAGER, node=old.node)
         old.contexts.reload(fresh.directory)
         await world.add_node(worker, Role.WORKER)
         await open_session(worker, old.at)
 
 
-async def test_renewal_gives_the_role_that_is_wished(world: World, manager: Manager) -> None:
+async def test_renewal_grants_desired_role(world: World, manager: Manager) -> None:
     worker = world.certify(Role.WORKER)
     node = await world.add_node(worker, Role.WORKER)
     await world.propose(PutNode(replace(node, spec=replace(node.spec, role=Role.MANAGER))))
@@ -393,14 +393,14 @@ async def test_renewal_gives_the_role_that_is_wished(world: World, manager: Mana
     assert read_identity_untrusted(renewed).role is Role.MANAGER
 
 
-# What only managers may do.
+# Manager-only endpoints.
 
 
 @pytest.mark.parametrize(
     ("certified_as", "known_as"),
     [(Role.WORKER, Role.WORKER), (Role.WORKER, Role.MANAGER), (Role.MANAGER, Role.WORKER)],
 )
-async def test_manager_endpoints_need_a_manager_by_certificate_and_by_wish(
+async def test_manager_endpoints_require_manager_role_in_certificate_and_spec(
     world: World, manager: Manager, certified_as: Role, known_as: Role
 ) -> None:
     certified = world.certify(certified_as)
@@ -415,9 +415,7 @@ async def test_manager_endpoints_need_a_manager_by_certificate_and_by_wish(
     assert manager.raft_joins == []
 
 
-async def test_whoever_was_removed_may_nothing_and_hears_what_to_do(
-    world: World, manager: Manager
-) -> None:
+async def test_removed_node_is_rejected_with_remedy(world: World, manager: Manager) -> None:
     certified = world.certify(Role.MANAGER)
     await world.add_node(certified, Role.MANAGER)
     await world.propose(DeleteNode(certified.node, timestamp=real_clock()))
@@ -435,7 +433,7 @@ async def test_whoever_was_removed_may_nothing_and_hears_what_to_do(
     assert manager.raft_joins == []
 
 
-async def test_managers_may(world: World) -> None:
+async def test_manager_can_call_manager_endpoints(world: World) -> None:
     async with running_managers(world, 2) as (first, second):
         async with second.certified.peers() as peers:
             assert await peers.raft_join(first.at, second.address) == (first.at,)
@@ -443,7 +441,7 @@ async def test_managers_may(world: World) -> None:
         assert first.raft_joins == [(second.node, second.address)]
 
 
-async def test_a_manager_that_has_not_caught_up_says_so(world: World) -> None:
+async def test_manager_is_unavailable_until_caught_up(world: World) -> None:
     new = Manager(world)
     new.has_caught_up = False
     async with listening(new):
@@ -475,7 +473,7 @@ async def speak_raft(manager: Manager, context: ssl.SSLContext) -> bytes:
             await writer.wait_closed()
 
 
-async def test_raft_is_for_managers_with_a_valid_certificate(
+async def test_raft_accepts_only_managers_with_valid_certificate(
     world: World, manager: Manager
 ) -> None:
     assert await speak_raft(manager, world.certify(Role.MANAGER).contexts().raft) == b"raft"
@@ -493,10 +491,10 @@ async def test_raft_is_for_managers_with_a_valid_certificate(
     assert manager.port.stats().refused == 4
 
 
-# Those who never get as far as TLS.
+# Clients that never authenticate.
 
 
-async def test_junk_and_silence_are_cut_off_and_counted(
+async def test_malformed_and_idle_connections_are_closed_and_counted(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING)
@@ -511,7 +509,7 @@ async def test_junk_and_silence_are_cut_off_and_counted(
                     await reader.read()
             writer.close()
         await wait_until(lambda: manager.port.stats().handshakes_failed == 3)
-        # A connection without a certificate does not stay either.
+        # A connection without a client certificate is also closed after a timeout.
         reader, writer = await asyncio.open_connection(host, int(port), ssl=pinning_context())
         async with asyncio.timeout(2):
             assert await reader.read() == b""
@@ -520,7 +518,7 @@ async def test_junk_and_silence_are_cut_off_and_counted(
     assert caplog.records == []
 
 
-async def test_tls_1_2_is_too_old(manager: Manager) -> None:
+async def test_tls_1_2_is_rejected(manager: Manager) -> None:
     old = pinning_context()
     old.minimum_version = ssl.TLSVersion.TLSv1_2
     old.maximum_version = ssl.TLSVersion.TLSv1_2

@@ -1,1 +1,1 @@
-"""End-to-end tests of clients."""
+"""End-to-end tests with the Docker CLI, the Docker SDK and hivewire's CLI."""

@@ -1,4 +1,4 @@
-"""Docker's own command line against real daemons: one manager, one worker."""
+"""The Docker CLI against a real cluster of one manager and one worker."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SLEEP = ("host", "sleep", "1000")
 
 
 class Docker:
-    """Runs the docker command against one node."""
+    """Runs the Docker CLI against one node."""
 
     def __init__(self, layout: Layout, node: int, config: Path) -> None:
         self.environment = {
@@ -32,7 +32,7 @@ class Docker:
         }
 
     def run(self, *arguments: str, code: int = 0) -> str:
-        """Return what the command printed, standard error first, checked for its exit code."""
+        """Run a command, check its exit code, and return its stderr followed by its stdout."""
         done = subprocess.run(
             ["docker", *arguments],
             env=self.environment,
@@ -69,13 +69,13 @@ def layout() -> Generator[Layout]:
 
 @pytest.fixture(scope="module")
 def docker(layout: Layout, tmp_path_factory: pytest.TempPathFactory) -> Docker:
-    """Return docker's command line on the manager."""
+    """Return a Docker CLI that is connected to the manager."""
     return Docker(layout, 0, tmp_path_factory.mktemp("docker"))
 
 
 @pytest.fixture
 def clean(docker: Docker) -> Iterator[Docker]:
-    """Return docker's command line; afterwards no services and no networks are left."""
+    """Yield the Docker CLI, and remove all services and custom networks after the test."""
     yield docker
     services = docker("service", "ls", "-q").split()
     if services:
@@ -85,20 +85,20 @@ def clean(docker: Docker) -> Iterator[Docker]:
         docker("network", "rm", *networks)
 
 
-def test_version_and_info(docker: Docker) -> None:
+def test_version_and_info_describe_the_cluster(docker: Docker) -> None:
     assert docker("version", "--format", "{{.Server.Platform.Name}}") == "hivewire"
     info = json.loads(docker("info", "--format", "{{json .Swarm}}"))
     assert (info["LocalNodeState"], info["ControlAvailable"]) == ("active", True)
     assert (info["Nodes"], info["Managers"]) == (2, 1)
 
 
-def test_a_worker_says_that_it_is_one(layout: Layout, tmp_path: Path) -> None:
+def test_worker_rejects_manager_commands(layout: Layout, tmp_path: Path) -> None:
     worker = Docker(layout, 1, tmp_path)
     assert worker("info", "--format", "{{.Swarm.ControlAvailable}}") == "false"
     assert "Worker nodes can't be used" in worker("node", "ls", code=1)
 
 
-def test_nodes(docker: Docker) -> None:
+def test_node_commands_list_update_and_inspect_nodes(docker: Docker) -> None:
     manager, worker = docker("node", "ls", "--format", "{{.Hostname}}").split()
     assert "Leader" in docker("node", "ls", "--filter", "role=manager")
     docker("node", "update", "--label-add", "zone=a", worker)
@@ -108,7 +108,7 @@ def test_nodes(docker: Docker) -> None:
     assert "not down" in docker("node", "rm", worker, code=1)
 
 
-def test_create_converges_and_is_shown_everywhere(clean: Docker) -> None:
+def test_created_service_converges_and_appears_in_listings(clean: Docker) -> None:
     clean("network", "create", "-d", "overlay", "--label", "a=b", "shop")
     text = clean(
         "service", "create", "--name", "web", "--replicas", "2", "--network", "shop",
@@ -124,7 +124,7 @@ def test_create_converges_and_is_shown_everywhere(clean: Docker) -> None:
     assert clean("inspect", "--format", "{{.Spec.Name}}", "web") == "web"
 
 
-def test_scale_update_rollback(clean: Docker) -> None:
+def test_service_is_scaled_updated_and_rolled_back(clean: Docker) -> None:
     clean("service", "create", *FAST, "--name", "web", *SLEEP)
     clean.wait_for("web", "1/1")
     clean("service", "scale", "--detach", "web=3")
@@ -143,7 +143,7 @@ def test_scale_update_rollback(clean: Docker) -> None:
     clean.wait_for("web", "3/3")
 
 
-def test_global_service_and_drain(clean: Docker) -> None:
+def test_drain_stops_global_tasks_and_moves_replicas(clean: Docker) -> None:
     clean("service", "create", *FAST, "--name", "everywhere", "--mode", "global", *SLEEP)
     clean("service", "create", *FAST, "--name", "web", "--replicas", "4", *SLEEP)
     clean.wait_for("everywhere", "2/2")
@@ -158,7 +158,7 @@ def test_global_service_and_drain(clean: Docker) -> None:
     clean.wait_for("everywhere", "2/2")
 
 
-def test_logs_of_all_nodes(clean: Docker) -> None:
+def test_service_logs_include_all_nodes(clean: Docker) -> None:
     command = "echo from $HOSTNAME; echo trouble >&2; exec sleep 1000"
     clean("service", "create", *FAST, "--name", "talk", "--mode", "global", "host", "sh", "-c",
           command)  # fmt: skip
@@ -170,7 +170,7 @@ def test_logs_of_all_nodes(clean: Docker) -> None:
     assert len(clean("service", "logs", "--raw", "--tail", "1", "talk").splitlines()) == 2
 
 
-def test_a_task_cannot_reach_the_api_of_its_node(clean: Docker, layout: Layout) -> None:
+def test_task_cannot_reach_its_nodes_api_socket(clean: Docker, layout: Layout) -> None:
     look = f"ls -d {layout.socket(layout.nodes[0])} {layout.directory}; exec sleep 1000"
     clean("service", "create", *FAST, "--name", "thief", "--user", "root", "--constraint",
           "node.role==manager", "host", "sh", "-c", look)  # fmt: skip
@@ -178,14 +178,14 @@ def test_a_task_cannot_reach_the_api_of_its_node(clean: Docker, layout: Layout) 
     assert clean("service", "logs", "thief").count("No such file") == 2
 
 
-def test_a_command_that_fails_is_told(clean: Docker) -> None:
+def test_service_ps_shows_error_when_command_is_missing(clean: Docker) -> None:
     clean("service", "create", *FAST, "--name", "bad", "--restart-condition", "none", "host",
           "/no/such/command")  # fmt: skip
     wait_until("it is refused", lambda: "ejected" in clean("service", "ps", "bad"))
     assert "/no/such/command" in clean("service", "ps", "--no-trunc", "bad")
 
 
-def test_errors_in_swarms_words(clean: Docker) -> None:
+def test_errors_match_docker_swarm(clean: Docker) -> None:
     clean("network", "create", "-d", "overlay", "shop")
     clean("service", "create", *FAST, "--name", "web", "--network", "shop", "-p", "8082:80", *SLEEP)
     for arguments, words in (
@@ -205,7 +205,7 @@ def test_errors_in_swarms_words(clean: Docker) -> None:
     assert error.endswith(("network no not found", "No such network: no"))
 
 
-def test_a_spec_of_ten_megabytes_is_refused(clean: Docker, tmp_path: Path) -> None:
+def test_oversized_spec_is_rejected(clean: Docker, tmp_path: Path) -> None:
     file = tmp_path / "env"
     file.write_text("".join(f"A{n}={'x' * 50_000}\n" for n in range(200)))
     text = clean("service", "create", *FAST, "--env-file", str(file), *SLEEP, code=1)
@@ -213,7 +213,7 @@ def test_a_spec_of_ten_megabytes_is_refused(clean: Docker, tmp_path: Path) -> No
     assert clean("service", "ls", "--quiet") == ""
 
 
-def test_other_host_ports_are_other_tasks(clean: Docker) -> None:
+def test_changing_host_port_replaces_task(clean: Docker) -> None:
     ports = "--format={{range .Status.PortStatus.Ports}}{{.PublishedPort}} {{end}}"
     publish = "mode=host,target=80,published="
     clean("service", "create", *FAST, "--name", "web", "-p", f"{publish}8090", *SLEEP)
@@ -235,7 +235,7 @@ def running(docker: Docker, name: str) -> list[str]:
     return docker("service", "ps", *wanted, name).split()
 
 
-def test_tokens(docker: Docker) -> None:
+def test_join_token_is_rotated_and_ca_is_printed(docker: Docker) -> None:
     first = docker("swarm", "join-token", "--quiet", "worker")
     assert first.startswith("SWMTKN-1-")
     docker("swarm", "join-token", "--rotate", "worker")
@@ -243,7 +243,7 @@ def test_tokens(docker: Docker) -> None:
     assert "BEGIN CERTIFICATE" in docker("swarm", "ca")
 
 
-def test_stack(clean: Docker, tmp_path: Path) -> None:
+def test_stack_is_deployed_listed_and_removed(clean: Docker, tmp_path: Path) -> None:
     file = tmp_path / "stack.json"
     file.write_text(json.dumps({
         "version": "3.8",
@@ -262,11 +262,11 @@ def test_stack(clean: Docker, tmp_path: Path) -> None:
     assert "st_front" not in clean("network", "ls")
 
 
-def test_events(clean: Docker) -> None:
+def test_events_report_service_creation_and_removal(clean: Docker) -> None:
     service = clean("service", "create", *FAST, "--name", "web", *SLEEP)
     clean("service", "rm", "web")
     until = int(datetime.now(UTC).timestamp()) + 2
-    # By its identity, not by when it was made: the machine's clock may be set back meanwhile.
+    # Filter by ID rather than by time, because the host's clock may be set back during the test.
     text = clean(
         "events", "--since", "1", "--until", str(until), "--filter", f"service={service}"
     )  # fmt: skip

@@ -1,4 +1,4 @@
-"""docker-py against real daemons: what Docker's own SDK sends is understood, and reads back."""
+"""The Docker SDK for Python (docker-py) against a real cluster."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def layout() -> Generator[Layout]:
 
 @pytest.fixture
 def client(layout: Layout) -> Iterator[docker.DockerClient]:
-    """Return docker-py on the manager; afterwards no services are left."""
+    """Yield a client that is connected to the manager, and remove all services after the test."""
     made = docker.DockerClient(base_url=f"unix://{layout.socket(layout.nodes[0])}")
     yield made
     for service in made.services.list():
@@ -33,7 +33,7 @@ def client(layout: Layout) -> Iterator[docker.DockerClient]:
     made.close()
 
 
-def test_system_and_swarm(client: docker.DockerClient) -> None:
+def test_sdk_reads_system_info_and_updates_swarm(client: docker.DockerClient) -> None:
     assert client.ping()
     assert client.version()["ApiVersion"] == "1.51"
     assert client.info()["Swarm"]["LocalNodeState"] == "active"
@@ -43,7 +43,7 @@ def test_system_and_swarm(client: docker.DockerClient) -> None:
     assert client.swarm.attrs["Spec"]["Orchestration"]["TaskHistoryRetentionLimit"] == 4
 
 
-def test_nodes(client: docker.DockerClient) -> None:
+def test_sdk_updates_node_labels(client: docker.DockerClient) -> None:
     (node,) = client.nodes.list(filters={"role": "worker"})
     spec = {**node.attrs["Spec"], "Labels": {"zone": "a"}}
     assert node.update(spec)
@@ -51,7 +51,7 @@ def test_nodes(client: docker.DockerClient) -> None:
     assert node.attrs["Spec"] == spec
 
 
-def test_service_life(client: docker.DockerClient) -> None:
+def test_sdk_creates_scales_updates_and_removes_service(client: docker.DockerClient) -> None:
     types = docker.types
     network = client.networks.create(
         "shop",
@@ -98,7 +98,7 @@ def states(client: docker.DockerClient) -> list[str]:
     return [task["Status"]["State"] for task in tasks]
 
 
-def test_errors(client: docker.DockerClient) -> None:
+def test_sdk_raises_matching_exceptions(client: docker.DockerClient) -> None:
     with pytest.raises(docker.errors.NotFound, match="service nope not found"):
         client.services.get("nope")
     with pytest.raises(docker.errors.APIError, match="must be lowercase"):
@@ -107,7 +107,7 @@ def test_errors(client: docker.DockerClient) -> None:
     assert client.images.list() == []
 
 
-def test_events(client: docker.DockerClient) -> None:
+def test_sdk_receives_network_events(client: docker.DockerClient) -> None:
     since = datetime.now(UTC)
     client.networks.create("events", driver="overlay").remove()
     until = datetime.now(UTC) + timedelta(seconds=2)

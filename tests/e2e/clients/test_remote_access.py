@@ -1,4 +1,4 @@
-"""From a laptop, over TLS, through either manager, into a container on a worker."""
+"""Remote clients reach a container on a worker over TLS, through either manager."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CLIENTS = pytest.mark.parametrize("client", ["docker", "hivewire"])
 
 @dataclass(frozen=True)
 class Laptop:
-    """A shell in the nodes' network, with a docker context for each user."""
+    """A shell in the nodes' network, with a Docker context for each user."""
 
     layout: Layout
     home: Path
@@ -72,8 +72,8 @@ def laptop(registry: Registry, tmp_path_factory: pytest.TempPathFactory) -> Gene
 
 
 @CLIENTS
-def test_commands(laptop: Laptop, client: str) -> None:
-    for user in ("ann", "bob"):  # one of their managers has the worker's session
+def test_exec_and_logs_reach_task_on_worker(laptop: Laptop, client: str) -> None:
+    for user in ("ann", "bob"):  # only one of their managers holds the worker's session
         laptop(f"{client} --context {user} exec -i web.1 cat < bulk | cmp - bulk")
     assert laptop(f"{client} exec web.1 sh -c 'echo $KEY >&2; exit 7'", code=7) == "hunter2"
     assert laptop(f"{client} exec -t web.1 sh -c 'test -t 0 && echo yes'") == "yes"
@@ -81,7 +81,7 @@ def test_commands(laptop: Laptop, client: str) -> None:
 
 
 @CLIENTS
-def test_files(laptop: Laptop, client: str) -> None:
+def test_cp_copies_files_in_both_directions(laptop: Laptop, client: str) -> None:
     laptop(f"""
         mkdir -p {client}/tree/deep; cd {client}; cp ../bulk tree/deep/größe
         {client} cp tree web.1:/{client}/
@@ -95,24 +95,24 @@ def test_files(laptop: Laptop, client: str) -> None:
     assert "No such file" in error or error == "Error: No such container:path: web.1:/no"
 
 
-def test_a_copy_replaces_no_special_file_and_no_link(laptop: Laptop) -> None:
+def test_cp_does_not_replace_special_files_or_symlinks(laptop: Laptop) -> None:
     assert "regular file" in laptop("mkfifo pipe; hivewire cp web:/etc/passwd pipe", code=1)
     laptop("docker exec web.1 ln -s real /link; hivewire cp registries.conf web:/link")
     laptop("docker exec web.1 cat /real | cmp - registries.conf")
 
 
-def test_all_files_of_a_task(laptop: Laptop) -> None:
+def test_cp_exports_task_root_directory(laptop: Laptop) -> None:
     assert {"./proc/", "./srv/"} <= set(laptop("docker cp web.1:/ - | tar t").split())
 
 
-def test_links_of_a_task_do_not_lead_to_its_machine(laptop: Laptop) -> None:
+def test_cp_does_not_follow_task_symlinks_to_host(laptop: Laptop) -> None:
     laptop(f"docker exec web.1 ln -s /proc/1/root/../..{laptop.home} /trap")
     laptop("docker cp web.1:/trap/bulk stolen", code=1)
     laptop("hivewire cp bulk web.1:/trap/planted", code=1)
     assert not (laptop.home / "planted").exists()
 
 
-def test_a_port_on_the_loopback_of_a_task(laptop: Laptop) -> None:
+def test_port_forward_reaches_task_loopback(laptop: Laptop) -> None:
     said = laptop("""
         hivewire cp bulk web:/srv
         coproc { exec hivewire port-forward web 8000:80 8001:81; }
@@ -124,7 +124,7 @@ def test_a_port_on_the_loopback_of_a_task(laptop: Laptop) -> None:
     assert "no process is listening on port 81" in said
 
 
-def test_a_command_ends_with_its_client(laptop: Laptop) -> None:
+def test_exec_is_killed_when_client_disconnects(laptop: Laptop) -> None:
     laptop("""
         coproc { exec docker exec web.1 sh -c 'echo; exec sleep 999'; }
         read -u ${COPROC[0]}
@@ -133,7 +133,7 @@ def test_a_command_ends_with_its_client(laptop: Laptop) -> None:
     lab.wait_until("it has ended", lambda: "sleep 999" not in laptop("docker top web.1"))
 
 
-def test_a_reader_stays_one_on_other_nodes(laptop: Laptop) -> None:
+def test_read_only_role_applies_on_other_nodes(laptop: Laptop) -> None:
     assert "hunter2" in laptop("docker inspect web.1")
     assert "hunter2" not in laptop("docker --context rob inspect web.1 web")
     for command in ("exec web true", "cp bulk web:/a", "port-forward web 80", "service rm web"):
@@ -149,18 +149,18 @@ def test_a_reader_stays_one_on_other_nodes(laptop: Laptop) -> None:
     assert asked.split() == ["200", "403", "403"]
 
 
-def test_a_request_is_passed_on_once(laptop: Laptop) -> None:
+def test_request_is_forwarded_at_most_once(laptop: Laptop) -> None:
     manager = Client(f"unix://{laptop.layout.socket(laptop.layout.node('m1'))}")
     assert manager.get("/hivewire/%6eodes/m2/info").text("Name") == "m2"
     with pytest.raises(ApiError, match="only one hop is allowed"):
         manager.get("/hivewire/nodes/m2/hivewire/nodes/m1/info")
 
 
-def test_docker_offers_its_stack_commands(laptop: Laptop) -> None:
+def test_docker_stack_commands_work_remotely(laptop: Laptop) -> None:
     assert "SERVICES" in laptop("docker stack ls")
 
 
-def test_a_global_task_by_the_name_that_ps_shows(laptop: Laptop) -> None:
+def test_global_task_is_found_by_name_from_service_ps(laptop: Laptop) -> None:
     laptop("""
         docker service create -d --name agent --mode global --constraint node.role==worker \
             --init busybox sleep 999
@@ -172,7 +172,7 @@ def test_a_global_task_by_the_name_that_ps_shows(laptop: Laptop) -> None:
     laptop(f"docker exec {name} true; hivewire logs {name}")
 
 
-def test_port_forward_to_a_process_that_has_left_its_namespaces(laptop: Laptop) -> None:
+def test_port_forward_fails_when_process_has_left_its_namespaces(laptop: Laptop) -> None:
     program = (
         "import ctypes, signal, threading; threading.Thread(target=signal.pause).start(); "
         "ctypes.CDLL(None).pthread_exit(0)"

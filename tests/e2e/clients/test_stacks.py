@@ -1,4 +1,4 @@
-"""Stack files and rolling updates as people have them, with docker's client and our own."""
+"""Typical stack files and rolling updates, with the Docker CLI and hivewire's CLI."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ STACKS = Path(__file__).parents[2] / "data/stacks"
 
 
 class Load:
-    """Requests to all nodes in turn: which release answered, and what failed."""
+    """Sends requests to all nodes in turn, counts the responses by release, and records failures."""
 
     def __init__(self, layout: Layout, port: int) -> None:
         self._addresses = cycle([node.host_address for node in layout.nodes])
@@ -55,7 +55,7 @@ class Load:
             thread.join()
 
 
-def test_no_request_fails_while_a_release_is_rolled_out(docker: Docker, layout: Layout) -> None:
+def test_rolling_update_fails_no_request(docker: Docker, layout: Layout) -> None:
     docker(
         "service", "create", "--quiet", "--name", "web", "--replicas", "3", "-p", "8090:80",
         "--update-monitor", "1s", "nginx:1",
@@ -71,7 +71,7 @@ def test_no_request_fails_while_a_release_is_rolled_out(docker: Docker, layout: 
     assert set(load.answers) == {"1", "2", "3"}
 
 
-def test_a_bad_release_stops_after_the_first_replica(docker: Docker) -> None:
+def test_failing_update_stops_after_first_replica(docker: Docker) -> None:
     docker("service", "create", "--quiet", "--name", "web", "--replicas", "2",
            "--update-monitor", "1s", "nginx:1")  # fmt: skip
     bad = ("--entrypoint", "false", "--args", "")
@@ -84,7 +84,7 @@ def test_a_bad_release_stops_after_the_first_replica(docker: Docker) -> None:
     assert docker.replicas("web") == "2/2"
 
 
-def test_our_client_says_how_a_stack_ended(docker: Docker, layout: Layout, tmp_path: Path) -> None:
+def test_stack_deploy_reports_task_results(docker: Docker, layout: Layout, tmp_path: Path) -> None:
     def deploy(command: str, mode: str = "replicated") -> tuple[int, str]:
         file = tmp_path / "stack.yml"
         file.write_text(f"""
@@ -115,7 +115,7 @@ services:
     docker("stack", "rm", "once-replicated", "once-global")
 
 
-def test_a_job_runs_to_completion(docker: Docker) -> None:
+def test_replicated_job_runs_to_completion(docker: Docker) -> None:
     assert "job complete" in docker(
         "service", "create", "--name", "job", "--mode", "replicated-job", "--replicas", "3",
         "--max-concurrent", "2", "alpine", "hostname",
@@ -123,7 +123,7 @@ def test_a_job_runs_to_completion(docker: Docker) -> None:
     assert docker.replicas("job") == "0/0 (3/3 completed)"
 
 
-def test_a_stack_is_the_same_for_both_clients(docker: Docker, layout: Layout) -> None:
+def test_both_clients_produce_same_stack(docker: Docker, layout: Layout) -> None:
     command = ["stack", "deploy", "-c", str(STACKS / "wordpress.yml"), "blog"]
     docker(*command)
     for service in ("blog_wordpress", "blog_db"):
@@ -139,7 +139,7 @@ def test_a_stack_is_the_same_for_both_clients(docker: Docker, layout: Layout) ->
     wait_until("its networks are gone", lambda: "blog" not in docker("network", "ls"))
 
 
-def test_an_imported_stack_serves(docker: Docker, layout: Layout, tmp_path: Path) -> None:
+def test_imported_stack_serves_requests(docker: Docker, layout: Layout, tmp_path: Path) -> None:
     answers, moved = recorded("nginx:7"), tmp_path / "moved"
     for kind in ("services", "networks", "secrets", "configs", "nodes"):
         names = ("st_web", "st_front", "st_se", "st_cf")

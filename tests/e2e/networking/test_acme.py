@@ -1,4 +1,4 @@
-"""The cluster orders a service's certificate by itself, and goes on when its leader dies."""
+"""The cluster obtains a service's certificate through ACME, even if its leader fails."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ SERVICE = {
 }
 
 
-def test_a_certificate_is_ordered_though_the_leader_dies(tmp_path: Path) -> None:
+def test_certificate_is_issued_when_leader_dies_during_order(tmp_path: Path) -> None:
     with local_cluster(short_directory(), managers=3, workers=1) as layout:
         apis = {node.name: Api(layout.socket(node)) for node in layout.nodes}
         with pytest.raises(ClusterError, match="swarm update --acme-directory"):
@@ -48,7 +48,7 @@ def test_a_certificate_is_ordered_though_the_leader_dies(tmp_path: Path) -> None
         worker = layout.node("w1")
         with running_pebble(layout, worker, tmp_path, validation_s=VALIDATION_S) as pebble:
             order_from(pebble, apis["m1"])
-            # Nodes ask each other for challenges, and these have to begin with a PROXY header.
+            # Nodes fetch challenges from each other; these requests must start with a PROXY header.
             nodes = ",".join(node.address for node in layout.nodes)
             labels = {**LABELS, "hivewire.https.balancers": nodes}
             apis["m1"].call("POST", "/services/create", {**SERVICE, "Labels": labels})
@@ -63,7 +63,8 @@ def test_a_certificate_is_ordered_though_the_leader_dies(tmp_path: Path) -> None
             wait_until("it is issued", lambda: certificate(other)["State"] == "issued")
             send_request(layout.control_socket, ControlRequest(do="start", node=first))
 
-            assert pebble.log.read_text().count("POST /order-plz") == 1  # the new leader went on
+            # The new leader resumed the order instead of placing another.
+            assert pebble.log.read_text().count("POST /order-plz") == 1
 
             trusted = ssl.create_default_context(cadata=pebble.root())
             for node in layout.nodes:
@@ -75,7 +76,7 @@ def test_a_certificate_is_ordered_though_the_leader_dies(tmp_path: Path) -> None
                     assert b"task" in answer
 
 
-def test_port_80_proves_a_name_where_port_443_cannot(tmp_path: Path) -> None:
+def test_http_challenge_is_used_when_port_443_is_unreachable(tmp_path: Path) -> None:
     with local_cluster(short_directory(), managers=1, workers=1) as layout:
         manager, worker = layout.nodes
         api, nobody = Api(layout.socket(manager)), 4443
@@ -95,7 +96,7 @@ def test_port_80_proves_a_name_where_port_443_cannot(tmp_path: Path) -> None:
 
 
 def order_from(pebble: Pebble, api: Api) -> None:
-    """Let the cluster have its certificates from pebble."""
+    """Configure Pebble as the cluster's ACME server."""
     swarm = json.loads(api.call("GET", "/swarm"))
     swarm["Spec"]["ACME"] = {
         "Directory": DIRECTORY,
@@ -126,7 +127,7 @@ def public_key(layout: Layout, node: LocalNode, trusted: ssl.SSLContext) -> obje
 
 
 def get(layout: Layout, node: LocalNode, name: str, trusted: ssl.SSLContext) -> bytes:
-    """Return what a name answers at a node."""
+    """Return the body of `GET /` for an HTTPS hostname, requested at the given node."""
     _, inside = send_request_with_socket(
         layout.control_socket, ControlRequest(do="connect", node=node.name, port=443)
     )

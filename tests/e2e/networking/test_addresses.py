@@ -1,4 +1,4 @@
-"""Machines come back under other addresses, the managers all at once: nobody has to be told."""
+"""A cluster recovers automatically when nodes, even all managers, restart with new addresses."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 
 @contextmanager
 def off(layout: Layout, nodes: Sequence[LocalNode]) -> Generator[dict[str, list[str]]]:
-    """Lend the way into the networks of nodes whose daemons do not run meanwhile."""
+    """Stop the nodes' daemons during the block, and yield each node's nsenter command."""
     kinds = ("net",) if os.geteuid() == 0 else ("user", "net")
     enter: dict[str, list[str]] = {}
     held: list[int] = []
@@ -54,7 +54,7 @@ def off(layout: Layout, nodes: Sequence[LocalNode]) -> Generator[dict[str, list[
 
 
 def move(layout: Layout, nodes: Sequence[LocalNode]) -> None:
-    """Let the nodes come back as 198.18.0.41 and so on; return when the cluster is whole again."""
+    """Restart the nodes with addresses from 198.18.0.41 up, and wait until all nodes are ready."""
     api = api_of(layout, "m1")
     create_web(api, replicas=3, port=8080)
     voters = managers(api)
@@ -73,13 +73,13 @@ def move(layout: Layout, nodes: Sequence[LocalNode]) -> None:
     wait_until("all are ready", lambda: set(states(api).values()) == {"ready"})
 
 
-def test_all_managers_come_back_elsewhere() -> None:
+def test_cluster_recovers_when_all_managers_change_address() -> None:
     with local_cluster(short_directory(), managers=3, workers=1) as layout:
         move(layout, [node for node in layout.nodes if node.name != "w1"])
         wait_until("all replicas answer", lambda: serves(layout, api_of(layout, "m1")))
 
 
-def test_all_machines_come_back_elsewhere_and_meet_at_a_name(tmp_path: Path) -> None:
+def test_cluster_recovers_through_dns_name_when_all_nodes_change_address(tmp_path: Path) -> None:
     with local_cluster(short_directory(), managers=1, workers=2) as layout:
         api, hosts = api_of(layout, "m1"), tmp_path / "hosts"
         hosts.write_text(f"{layout.node('m1').address} hive.test\n")

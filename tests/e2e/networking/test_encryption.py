@@ -1,4 +1,4 @@
-"""An encrypted network on a real cluster: names, virtual addresses and ports work as on others."""
+"""DNS names, VIPs and published ports work on an encrypted network of a real cluster."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def encrypted_ingress(api: Api) -> None:
     api.call("POST", "/networks/create", body)
 
 
-def test_a_service_in_an_encrypted_network(layout: Layout) -> None:
+def test_service_is_reachable_on_encrypted_network(layout: Layout) -> None:
     api = Api(layout.socket(layout.nodes[0]))
     encrypted_ingress(api)
     body = {"Name": "safe", "Driver": "overlay", "Options": {"encrypted": ""}}
@@ -59,7 +59,8 @@ def test_a_service_in_an_encrypted_network(layout: Layout) -> None:
     for found in seen():
         assert len(found["answers"]) == 2
     peers = json.loads(api.call("GET", "/networks/safe?verbose=true"))["Peers"]
-    assert [peer["Tunnel"] for peer in peers if "Tunnel" in peer] == ["open"]  # not to itself
+    # A node has no tunnel to itself.
+    assert [peer["Tunnel"] for peer in peers if "Tunnel" in peer] == ["open"]
     for node, other in (layout.nodes, layout.nodes[::-1]):
         found = json.loads(Api(layout.socket(node)).call("GET", "/hivewire/doctor"))
         (link,) = [f["Text"] for f in found if f["Node"] == other.name]

@@ -1,4 +1,4 @@
-"""A service answers by its name, with its own certificate, at port 443 of every node."""
+"""Every node serves a service's HTTPS hostname on port 443, with the service's certificate."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def exchange(layout: Layout, node: LocalNode, context: ssl.SSLContext, name: str
 def ask(layout: Layout, node: LocalNode, context: ssl.SSLContext) -> dict[str, str]:
     data = exchange(layout, node, context, NAME)
     if b" 200 " not in data[:20]:
-        raise ConnectionError(data[:200])  # no replica serves yet
+        raise ConnectionError(data[:200])  # no replica is serving yet
     answer: dict[str, str] = json.loads(data.partition(b"\r\n\r\n")[2])
     return answer
 
@@ -64,7 +64,7 @@ def redirected(layout: Layout, node: LocalNode) -> bytes:
         return connection.recv(4096)
 
 
-def test_a_name_on_the_web(layout: Layout) -> None:
+def test_https_hostname_is_served_on_every_node(layout: Layout) -> None:
     api = Api(layout.socket(layout.nodes[0]))
     pair = authority().issue(NAME)
     body = {"Name": "site", "Data": base64.b64encode(pair.chain + pair.key).decode()}
@@ -114,7 +114,7 @@ def test_a_name_on_the_web(layout: Layout) -> None:
     lab.wait_until("the worker has the key again", worker_has_key)
 
 
-def test_a_wrong_port_is_named(layout: Layout) -> None:
+def test_wrong_backend_port_is_reported(layout: Layout) -> None:
     name, node = "wrong.example.com", layout.nodes[1]
     api = Api(layout.socket(layout.nodes[0]))
     pair = authority().issue(name)

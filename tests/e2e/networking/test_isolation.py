@@ -1,7 +1,7 @@
-"""What a task can reach and resolve: its own networks, and nothing of the others'.
+"""A task can reach and resolve only its own networks.
 
-Real traffic on a local cluster: a service on each of two networks with the same subnet size, and in
-each a probe that tries the names, virtual addresses and task addresses of both.
+Two networks with the same subnet size each have one service. A probe task on each network tries
+the names, VIPs and task addresses of both services.
 """
 
 from __future__ import annotations
@@ -21,10 +21,12 @@ from tests.prerequisites import LOCAL_CLUSTER, requires
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 NETWORKS = ("red", "blue")
 FIRST_NAME_S_MAX = 4.0
-"""An unknown name where a node does not know yet that no upstream resolver answers. The C library
-asks twice: that takes `dataplane.dns.forwarder.TIMEOUT_S`, then `DOWN_TIMEOUT_S`."""
+"""Limit for the first lookup of an unknown name, before the node detects that no upstream resolver
+responds. The C library queries twice, which takes `dataplane.dns.forwarder.TIMEOUT_S` and then
+`DOWN_TIMEOUT_S`.
+"""
 NAMES_S_MAX = 1.5
-"""Those after it; each was 8 s."""
+"""Limit for each later lookup."""
 
 PROBE = """
 import json, socket, sys, time
@@ -69,7 +71,7 @@ def layout() -> Generator[Layout]:
 
 @pytest.fixture(scope="module")
 def addresses(layout: Layout) -> dict[str, list[str]]:
-    """Return every address of the service on each network: virtual, and of its two tasks."""
+    """Return, for each network, the VIP of its service followed by the two task addresses."""
     api = Api(layout.socket(layout.nodes[0]))
     found: dict[str, list[str]] = {}
     for network in NETWORKS:
@@ -80,7 +82,7 @@ def addresses(layout: Layout) -> dict[str, list[str]]:
         tasks = json.loads(api.call("GET", f"/tasks?filters={filters}"))
         own = [a for task in tasks for n in task["NetworksAttachments"] for a in n["Addresses"]]
         found[network] = [address.partition("/")[0] for address in (*vips, *own)]
-        # A task runs before it listens: what others are refused later must be there.
+        # Wait until the tasks listen, so that a later failure to connect proves isolation.
         _, reached, _ = probe(layout, f"ready-{network}", (network,), [], found[network], wait_s=20)
         assert all(reached.values()), reached
     return found
@@ -95,7 +97,12 @@ def probe(
     *,
     wait_s: int = 0,
 ) -> tuple[dict[str, list[str]], dict[str, bool], dict[str, float]]:
-    """Run a task on `networks`; return what it resolved and reached, and seconds for each name."""
+    """Run a probe task on `networks`.
+
+    Returns:
+        The addresses of each name, whether each address is reachable, and the duration of each
+        lookup in seconds.
+    """
     api = Api(layout.socket(layout.nodes[0]))
     arguments = [" ".join(names), " ".join(addresses), str(wait_s)]
     command = [sys.executable, "-I", "-S", "-c", PROBE, *arguments]
@@ -137,7 +144,7 @@ def test_networks_do_not_reach_each_other(
         assert found[name] == wanted, name
 
 
-def test_a_task_on_both_networks_reaches_both(
+def test_task_on_both_networks_reaches_both(
     layout: Layout, addresses: dict[str, list[str]]
 ) -> None:
     everything = addresses["red"] + addresses["blue"]
@@ -147,7 +154,9 @@ def test_a_task_on_both_networks_reaches_both(
     assert found == {f"web-{network}": [addresses[network][0]] for network in NETWORKS}
 
 
-def test_unknown_names_are_answered_soon(layout: Layout, addresses: dict[str, list[str]]) -> None:
+def test_lookups_of_unknown_names_fail_quickly(
+    layout: Layout, addresses: dict[str, list[str]]
+) -> None:
     del addresses
     names = ["nowhere", "nowhere.example.com", "a.b.c.example.org"]
     found, _, took = probe(layout, "probe-names", ("red",), names, [])

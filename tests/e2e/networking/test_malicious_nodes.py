@@ -1,4 +1,4 @@
-"""A worker that is broken into: real daemons and kernels do not believe what it says of others."""
+"""Real daemons reject the forged endpoint records of a compromised worker."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 PORT = 8080
 REPLICAS = 3
 WATCHED_S = 2.0
-"""Several rounds of gossip and of plans."""
+"""Long enough for several rounds of gossip and planning."""
 
 
 @pytest.fixture(scope="module")
 def layout() -> Generator[Layout]:
     with local_cluster(short_directory(), managers=1, workers=REPLICAS - 1) as made:
         api = Api(made.socket(made.nodes[0]))
-        # So that each node gets a replica: the liar needs one of its own.
+        # Every node must get a replica, because the malicious worker derives records from its own.
         wait_until("all nodes are ready", lambda: _ready(api) == REPLICAS)
         create_web(api, replicas=REPLICAS, port=PORT)
         yield made
@@ -48,11 +48,11 @@ def _ready(api: Api) -> int:
 
 
 def fetch(layout: Layout, node: LocalNode, port: int = PORT) -> str:
-    """Return the name of the task that answers.
+    """Return the name of the task that responds.
 
-    The connection ends by a reset: the replica would keep one that ended in order (TIME_WAIT), meet
-    the same client port by another entry with a challenge (RFC 5961), and the SYN repeated after it
-    would be another turn of the round robin.
+    The connection is closed with a reset. After an orderly close, the replica would keep it in
+    TIME_WAIT and send a challenge ACK (RFC 5961) when the same client port arrives through another
+    node. The retransmitted SYN would then advance the round robin a second time.
     """
     request = ControlRequest(do="connect", node=node.name, port=port)
     _, made = send_request_with_socket(layout.control_socket, request)
@@ -71,7 +71,7 @@ def answers(layout: Layout, node: LocalNode) -> list[int]:
     return sorted(Counter(fetch(layout, node) for _ in range(4 * REPLICAS)).values())
 
 
-def test_it_speaks_for_its_own_tasks_only(layout: Layout) -> None:
+def test_compromised_worker_can_publish_only_its_own_endpoints(layout: Layout) -> None:
     api = Api(layout.socket(layout.nodes[0]))
     networks = json.loads(api.call("GET", "/networks"))
     shop = next(n["Id"] for n in networks if n["Name"] == "shop")
@@ -80,7 +80,7 @@ def test_it_speaks_for_its_own_tasks_only(layout: Layout) -> None:
     for node in honest:
         wait_until("all replicas answer", lambda node=node: answers(layout, node) == fair)  # type: ignore[misc]
 
-    # The worker writes down what it was given within a second, and the liar reads it there.
+    # The worker saves its assignment within a second. The malicious worker reads that file.
     state = StateFile(layout.data_root(layout.node("w1")) / "worker")
     wait_until("it is written", lambda: (kept := state.load().assignment) and kept.allocations)
 
@@ -91,7 +91,7 @@ def test_it_speaks_for_its_own_tasks_only(layout: Layout) -> None:
                 "it is named",
                 lambda log=log: "without a valid manager signature" in log.read_text(),
             )  # type: ignore[misc]
-            # Its own tasks are hidden for a moment if it was slow to take the daemon's place.
+            # The node's tasks are briefly withdrawn if the malicious worker was slow to start.
             wait_until("its tasks serve", lambda node=node: answers(layout, node) == fair)  # type: ignore[misc]
         until = time.monotonic() + WATCHED_S
         while time.monotonic() < until:

@@ -1,7 +1,7 @@
-"""Half-open, slow and garbage connections at a running node's ports, by the thousand.
+"""A node withstands thousands of half-open, slow and malformed connections.
 
-While they last the node still does what it is for, for everybody else; afterwards it holds no more
-than before, its log has no traceback, and nothing in the cluster has changed.
+During each flood, the node keeps serving other clients. Afterwards its memory growth is bounded,
+its log has no traceback, and the cluster state is unchanged.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from tests.prerequisites import LOCAL_CLUSTER, requires
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 CONNECTIONS = 2000
 GROWTH_MB_MAX = 48
-"""Of the daemon's memory under all of it: 128 handshakes at 200 KB, and what asyncio keeps."""
+"""Allowed growth of the daemon's memory: 128 handshakes of 200 KB, plus asyncio's buffers."""
 STREAM_PORTS = (2377, 7946)
 DATAGRAM_PORTS = (7946, 4789)
 CLIENT_HELLO_BEGINS = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(32)
-"""Of a ClientHello of 512 bytes: the server waits for the rest."""
+"""The start of a 512-byte ClientHello, which makes the server wait for the rest."""
 
 
 @pytest.fixture(scope="module")
@@ -51,7 +51,7 @@ def layout() -> Generator[Layout]:
 
 @pytest.fixture
 def victim(layout: Layout) -> Generator[Api]:
-    """Lend the first manager's API; nothing may have changed in the end."""
+    """Yield the first manager's API, and assert afterwards that the test had no lasting effect."""
     api = Api(layout.socket(layout.nodes[0]))
     lab.wait_until("all nodes are ready", lambda: states(api) == ["ready", "ready"])
     before = memory_mb(layout), facts(api)
@@ -67,7 +67,7 @@ def states(api: Api) -> list[str]:
 
 
 def facts(api: Api) -> list[object]:
-    """Return what may not change: who there is, and what runs."""
+    """Return the state that must not change: nodes, services, cluster ID and running tasks."""
     nodes = json.loads(api.call("GET", "/nodes"))
     services = json.loads(api.call("GET", "/services"))
     return [
@@ -90,7 +90,7 @@ def memory_mb(layout: Layout) -> float:
                     return int(status.partition("VmRSS:")[2].split()[0]) / 1024
             except OSError:
                 continue
-    raise AssertionError("the daemon does not run")
+    raise AssertionError("the daemon is not running")
 
 
 def connect(layout: Layout, port: int, protocol: str = "tcp", client: int = 0) -> socket.socket:
@@ -104,7 +104,7 @@ def connect(layout: Layout, port: int, protocol: str = "tcp", client: int = 0) -
 
 
 def restart_worker(layout: Layout, api: Api) -> None:
-    """Let the worker begin everything anew: session, gossip, tasks."""
+    """Restart the worker's daemon, and wait until it has a new session and is ready."""
     log = layout.log(layout.nodes[0])
     begun = log.read_text().count("session opened")
     send_request(layout.control_socket, ControlRequest(do="kill", node="w1"))
@@ -114,12 +114,14 @@ def restart_worker(layout: Layout, api: Api) -> None:
 
 
 @pytest.mark.parametrize("port", STREAM_PORTS)
-def test_thousands_of_half_open_connections(layout: Layout, victim: Api, port: int) -> None:
+def test_worker_reconnects_during_flood_of_half_open_connections(
+    layout: Layout, victim: Api, port: int
+) -> None:
     with ExitStack() as stack:
         for number in range(CONNECTIONS):
             made = stack.enter_context(connect(layout, port, client=number % 5))
             if number % 2:
-                with suppress(OSError):  # shed already
+                with suppress(OSError):  # the server has already dropped the connection
                     made.sendall(CLIENT_HELLO_BEGINS)
             if number == CONNECTIONS // 2:
                 assert len(victim.running("web")) == 2
@@ -127,7 +129,9 @@ def test_thousands_of_half_open_connections(layout: Layout, victim: Api, port: i
         assert len(victim.running("web")) == 2
 
 
-def test_slow_strangers_behind_a_handshake(layout: Layout, victim: Api) -> None:
+def test_worker_reconnects_despite_slow_unauthenticated_requests(
+    layout: Layout, victim: Api
+) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -148,7 +152,7 @@ def test_slow_strangers_behind_a_handshake(layout: Layout, victim: Api) -> None:
         assert len(victim.running("web")) == 2
 
 
-def test_requests_that_are_too_large_or_no_requests(layout: Layout, victim: Api) -> None:
+def test_oversized_and_malformed_requests_are_rejected(layout: Layout, victim: Api) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -167,14 +171,14 @@ def test_requests_that_are_too_large_or_no_requests(layout: Layout, victim: Api)
                 made.sendall(data)
                 answer = made.recv(65536)
             except OSError:
-                continue  # hung up on
+                continue  # the server closed the connection
             assert answer == b"" or answer.startswith(b"HTTP/1.")
             assert not answer.startswith(b"HTTP/1.1 2")
     assert len(victim.running("web")) == 2
 
 
 @pytest.mark.parametrize("port", STREAM_PORTS)
-def test_garbage_in_streams(layout: Layout, victim: Api, port: int) -> None:
+def test_node_survives_garbage_on_tcp_ports(layout: Layout, victim: Api, port: int) -> None:
     for junk in (
         b"GET / HTTP/1.0\r\n\r\n",
         struct.pack(">I", 0xFFFFFFFF) * 1000,
@@ -183,14 +187,14 @@ def test_garbage_in_streams(layout: Layout, victim: Api, port: int) -> None:
         os.urandom(300_000),
     ):
         for _ in range(20):
-            with connect(layout, port) as made, suppress(OSError):  # hung up on
+            with connect(layout, port) as made, suppress(OSError):  # the server may disconnect
                 made.sendall(junk)
                 made.recv(1)
     assert len(victim.running("web")) == 2
 
 
 @pytest.mark.parametrize("port", DATAGRAM_PORTS)
-def test_garbage_in_datagrams(layout: Layout, victim: Api, port: int) -> None:
+def test_node_survives_garbage_on_udp_ports(layout: Layout, victim: Api, port: int) -> None:
     vxlan = struct.pack(">II", 0x08000000, 4097 << 8)
     with connect(layout, port, "udp") as made:
         for number in range(CONNECTIONS):
