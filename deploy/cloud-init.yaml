@@ -1,10 +1,10 @@
 #cloud-config
-# A Debian or Ubuntu machine installs hivewire at its first boot, and joins a cluster.
-# Set the first four values. The log is /var/log/cloud-init-output.log.
+# Installs hivewire on a Debian or Ubuntu host at first boot, and joins a cluster.
+# Set the four variables at the top of the script. The log is /var/log/cloud-init-output.log.
 #
 # Most clouds serve user data at 169.254.169.254. Tasks cannot connect to it unless they use the
 # host network or their service has the label hivewire.allow-link-local=true, but every other
-# process of the machine can. Use the workers' token, and replace it once the machines have joined:
+# process on the host can. Use the worker token, and rotate it once the hosts have joined:
 #   hivewire swarm join-token --rotate worker
 package_update: true
 packages: [ca-certificates, curl]
@@ -13,7 +13,7 @@ write_files:
     permissions: "0700"
     content: |
       #!/bin/sh
-      packages=https://packages.example.com/hivewire  # where you serve the files of `make package`
+      packages=https://packages.example.com/hivewire  # URL of the output of `make package`
       version=0.3.0
       manager=manager.example.com:2377
       token=SWMTKN-1-REPLACE-ME                       # hivewire swarm join-token -q worker
@@ -26,7 +26,7 @@ write_files:
       DEBIAN_FRONTEND=noninteractive apt-get -q -y -o DPkg::Lock::Timeout=300 install $file
       rm -f $file
       hivewire doctor
-      # The manager may be booting, too. echo is built into the shell: ps does not show the token.
+      # Retry while the manager boots. echo is a shell builtin, so ps does not show the token.
       for _ in $(seq 30); do
         echo "$token" | hivewire swarm join --token - "$manager" && exec rm "$0"
         sleep 10

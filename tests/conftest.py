@@ -15,14 +15,14 @@ from tests.prerequisites import MARKER, require
 NO_SKIPS = "HIVEWIRE_NO_SKIPS"
 """Environment variable, set by CI, that makes a skipped test fail the run."""
 
-# No deadline, because it would measure the machine's load. pytest's timeout detects hangs.
+# A deadline would depend on the host's load. pytest's timeout detects hangs instead.
 settings.register_profile(
     "hivewire", deadline=None, max_examples=int(os.environ.get("HIVEWIRE_EXAMPLES", "40"))
 )
 settings.load_profile("hivewire")
 
 # deploy/setup unpacks some programs into the virtual environment, and Debian omits the sbin
-# directories from an ordinary user's PATH.
+# directories from an unprivileged user's PATH.
 os.environ["PATH"] += f":{sys.prefix}/bin:/usr/sbin:/sbin"
 
 

@@ -1,4 +1,4 @@
-"""Images for tests: directories of this machine."""
+"""Test images whose layers are directories on the host."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cluster.images.image import Image, ImageConfig, ImageError, OnProgress
 
 
 class DirectoryImages:
-    """Has the images that it was given."""
+    """An image source that provides a fixed set of images by reference."""
 
     def __init__(self, **images: Image) -> None:
         self._images = images
@@ -29,7 +29,7 @@ class DirectoryImages:
         return self._images[reference]
 
     async def hold(self, task: str, image: Image, record: Path) -> None:
-        """Keep nothing: nobody deletes these."""
+        """Do nothing, because these images are never pruned."""
 
 
 def directory_image(layers: Sequence[Path], config: ImageConfig | None = None) -> Image:
@@ -38,13 +38,13 @@ def directory_image(layers: Sequence[Path], config: ImageConfig | None = None) -
 
 
 def libraries_of(program: str) -> list[str]:
-    """Return the paths of a program's shared libraries; none if it is linked statically."""
+    """Return the paths of a program's shared libraries, or an empty list for a static binary."""
     linked = subprocess.run(["ldd", program], check=False, capture_output=True, text=True)
     return [word for word in linked.stdout.split() if word.startswith("/")]
 
 
 def copy_programs(root: Path, *names: str) -> None:
-    """Put programs of this machine into `root`, with their libraries."""
+    """Copy programs and their shared libraries from the host into `root`."""
     for name in names:
         program = shutil.which(name)
         assert program is not None

@@ -2,7 +2,7 @@
 
 Declare them with `@requires(...)` on a test or in `pytestmark`, or call `require(...)` in a
 fixture. Each probe tries the real operation, once per process. The user ID proves nothing: root in
-a container cannot mount, and an ordinary user in a user namespace can.
+a container cannot mount, and an unprivileged user in a user namespace can.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _NEW_NAMESPACES = "--mount --net --pid --uts --ipc --fork --mount-proc"
 
 @dataclass(frozen=True)
 class Prerequisite:
-    """A capability of the machine that some tests need.
+    """A capability of the host that some tests need.
 
     Attributes:
         name: Noun phrase that completes "needs ...".

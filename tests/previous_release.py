@@ -1,4 +1,4 @@
-"""The previous release, from the repository's history. Change both values at each release."""
+"""The previous release, from Git history. Update `VERSION` and `COMMIT` at each release."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _HISTORY = Prerequisite(
 
 
 def unpack(directory: Path) -> Path:
-    """Write its code into a new directory, and return that; skip the test without the history."""
+    """Extract the release into a new directory and return it. Skip the test in a shallow clone."""
     require(_HISTORY)
     command = ["git", "-C", str(CHECKOUT), "archive", COMMIT, "--", ".", ":!bench"]
     archive = subprocess.run(command, capture_output=True, check=True)
@@ -31,8 +31,12 @@ def unpack(directory: Path) -> Path:
 
 
 def build_package(directory: Path, python: str) -> Path:
-    """Return its deb for a Python (`3.11`), built in a new directory after `make package`."""
-    metadata = unpack(directory) / "hivewire.dist-info/METADATA"  # where its script finds a version
+    """Build the release's deb in a new directory, and return its path.
+
+    `python` is a version such as `3.11`. `make package` must have run before.
+    """
+    # The release's build script reads the version from this file.
+    metadata = unpack(directory) / "hivewire.dist-info/METADATA"
     metadata.parent.mkdir()
     metadata.write_text(f"Name: hivewire\nVersion: {VERSION}\n")
     environment = os.environ | {

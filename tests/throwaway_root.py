@@ -1,4 +1,4 @@
-"""A disposable root file system, so that a successful attack in a test cannot harm the machine."""
+"""A disposable root file system, so that a successful attack in a test cannot harm the host."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
 ---
-# An example. All variables: roles/hivewire/defaults/main.yml.
+# Example inventory. All variables are described in roles/hivewire/defaults/main.yml.
 all:
   vars:
     ansible_user: admin
-    # Faster, and the join token is not written to a temporary file on the machines.
+    # Pipelining is faster, and keeps the join token out of temporary files on the hosts.
     ansible_pipelining: true
     hivewire_packages: "{{ playbook_dir }}/../../dist"
   children:

@@ -1,10 +1,10 @@
 ---
 # ansible-playbook -i inventory.yml site.yml
-- name: Make the machines a hivewire cluster, or upgrade it
+- name: Create or upgrade a hivewire cluster
   hosts: hivewire_managers:hivewire_workers
   become: true
   gather_facts: false
-  # One machine at a time, and no further after a failure: an upgrade keeps the managers' quorum.
+  # Process one host at a time and stop at the first failure, so that an upgrade keeps the quorum.
   serial: 1
   roles:
     - hivewire

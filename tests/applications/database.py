@@ -1,8 +1,8 @@
 """A PostgreSQL stack, and observers of its two invariants.
 
 The invariants: no committed row is lost, and two servers never run at the same time. Neither
-observer relies on what the cluster reports. Writers run on every node, so that a server on either
-side of a partition gets rows. Servers are counted in the host's process table.
+observer relies on the cluster's API. Writers run on every node, so that a server on either side of
+a partition gets rows. Servers are counted in the host's process table.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ def _psql(node: Node) -> list[str]:
 
 def _write_rows(database: Database, node: Node, stop: threading.Event) -> None:
     while not stop.wait(RECONNECT_DELAY_S):
-        with suppress(OSError), node.spawn(*_psql(node)) as client:  # fails without power
+        with suppress(OSError), node.spawn(*_psql(node)) as client:  # fails if the node is off
             assert client.stdin
             assert client.stdout
             client.stdin.write(_WRITER_SCRIPT)

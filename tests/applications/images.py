@@ -41,7 +41,7 @@ class Image:
     script: str = ""
 
     def build(self) -> PackedImage:
-        """Return the image. The first call on a machine downloads its packages."""
+        """Return the image. The first call on a host downloads its packages."""
         key = hashlib.sha256(repr((self.packages, self.script)).encode()).hexdigest()[:12]
         cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
         archive = cache / "hivewire" / "images" / f"{self.name}-{key}.tar.gz"
@@ -118,7 +118,7 @@ rm /etc/nginx/sites-enabled/default
 echo 'server { listen 80; return 200 $hostname; }' >/etc/nginx/conf.d/default.conf
 """,
 )
-"""Answers with its hostname, unless `/etc/nginx/conf.d/default.conf` is replaced."""
+"""Responds with its hostname, unless `/etc/nginx/conf.d/default.conf` is replaced."""
 
 HAPROXY = Image(
     "haproxy",

@@ -1,4 +1,4 @@
-"""A cluster whose nodes behave like separate machines and use the default timers.
+"""A cluster whose nodes behave like separate hosts and use the default timers.
 
 Each node has its own network, mount and PID namespaces, and an ext4 disk with its own image store.
 A power cut discards the writes that were not synchronized.
@@ -64,12 +64,7 @@ class TaskRow:
 
 
 class Node:
-    """One machine of a lab.
-
-    Attributes:
-        data_root: The daemon's data root as the node sees it; see `path`.
-        log: The daemon's output, across restarts.
-    """
+    """One simulated host of a lab."""
 
     def __init__(self, directory: Path, name: str, host_number: int, disk_bytes: int) -> None:
         self.name = name
@@ -140,7 +135,7 @@ class Node:
         ]
 
     def wait_running(self, service: str, count: int) -> list[TaskRow]:
-        """Wait until exactly `count` tasks run and are meant to, and return them."""
+        """Wait until exactly `count` tasks have actual and desired state running, and return them."""
 
         def running() -> list[TaskRow]:
             rows = [it for it in self.tasks(service) if it.state == it.desired_state == "running"]
@@ -197,7 +192,7 @@ class Node:
         self.power_off()
 
     def reboot(self) -> None:
-        """Shut down in order, and boot again."""
+        """Shut down gracefully, and boot again."""
         self.shut_down()
         self.power_on()
 

@@ -17,7 +17,7 @@ from tests.unit.dataplane.ingress.authority import authority
 from tests.unit.dataplane.ingress.site import client_context
 
 _SERVER = r'read line; printf "HTTP/1.1 101 $NODE\r\n\r\n"; exec cat >/dev/null'
-"""Accepts a WebSocket upgrade, names its node, and stays silent."""
+"""Accepts a WebSocket upgrade, responds with its node's hostname, and sends nothing more."""
 _UPGRADE = b"GET / HTTP/1.1\r\nHost: web.test\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n"
 
 
@@ -81,7 +81,7 @@ def deploy(lab: Lab) -> list[ServicePath]:
 
 
 def wait_until_balanced(paths: list[ServicePath], nodes: set[str]) -> None:
-    """Wait until every path leads to exactly these nodes."""
+    """Wait until every path reaches exactly these nodes."""
     wait_until(
         f"all paths reach {sorted(nodes)}",
         lambda: all(path.reached_nodes(len(nodes) ** 2) == nodes for path in paths),

@@ -1,4 +1,4 @@
-"""A full disk or conntrack table reaches the scheduler and the operator's tools."""
+"""Node conditions for a full disk or conntrack table affect scheduling and appear in the CLI."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def empty(lab: Lab) -> None:
     wait_until("the condition ends", lambda: not conditions(lab))
 
 
-def test_full_disk_repels_new_replicas_until_space_is_free(lab: Lab) -> None:
+def test_node_gets_no_new_replicas_under_disk_pressure(lab: Lab) -> None:
     m1, w1 = lab["m1"], lab["w1"]
     with lab.scheduling_only_on("w1"):
         m1.docker("service create -d --name db --mount src=data,dst=/data nginx")
@@ -71,8 +71,8 @@ def test_full_disk_repels_new_replicas_until_space_is_free(lab: Lab) -> None:
     m1.docker("service rm db web pinned agent")
 
 
-def test_layers_of_ended_tasks_are_deleted_first(lab: Lab) -> None:
-    """The ended task's layer is too small to be evicted, and the running one is large enough."""
+def test_layers_of_exited_tasks_are_deleted_first(lab: Lab) -> None:
+    """Only the running task is large enough for eviction, but it must not be evicted."""
     m1, w1 = lab["m1"], lab["w1"]
     create = "service create -d --constraint node.hostname==w1 --restart-condition none"
     write = "dd if=/dev/zero of=/big bs=1M"
@@ -89,8 +89,8 @@ def test_layers_of_ended_tasks_are_deleted_first(lab: Lab) -> None:
     m1.docker("service rm ended large")
 
 
-def test_conntrack_table_is_reported_at_four_fifths(lab: Lab) -> None:
-    """The entries are real. The limit is a file over the sysctl, which the host shares."""
+def test_conntrack_pressure_is_reported_at_80_percent(lab: Lab) -> None:
+    """The entries are real. The limit is faked with a bind mount, because the host shares it."""
     w1, sysctl = lab["w1"], "/proc/sys/net/netfilter/nf_conntrack_max"
     w1.run(f"echo 1000 >/run/limit; mount --bind /run/limit {sysctl}")
     assert "of 1000 entries" in w1.hivewire("doctor")

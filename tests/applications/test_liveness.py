@@ -21,7 +21,7 @@ services:
 volumes: {data: }
 """
 GOSSIP_VERDICT_S = 12
-"""Longer than gossip needs to declare a stopped daemon dead."""
+"""Longer than the time that gossip needs to declare a stopped daemon dead."""
 
 
 @pytest.fixture(scope="module")

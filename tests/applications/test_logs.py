@@ -1,4 +1,4 @@
-"""`service logs` while a node is away."""
+"""`service logs` while a node is unreachable."""
 
 from __future__ import annotations
 

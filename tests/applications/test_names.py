@@ -123,7 +123,7 @@ def test_first_task_of_a_stack_resolves_a_service_that_is_created_after_its_own(
     template = {"ContainerSpec": container, "Networks": [{"Target": "net"}]}
     spec = {"TaskTemplate": template, "Labels": {"com.docker.stack.namespace": "pair"}}
     for name in ("first", "second"):
-        time.sleep(1)  # the Docker client asks the registry before it creates each service
+        time.sleep(1)  # the Docker CLI queries the registry before it creates each service
         lab["m1"].api.call("POST", "/services/create", {"Name": name, **spec})
     ended = {"complete", "failed"}
     states = wait_until("it ends", lambda: {lab["m1"].tasks("first")[0].state} & ended, seconds=60)

@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 pytestmark = [requires(program("psql")), pytest.mark.timeout(900 + 60 * MINUTES)]
 
 Operation = Callable[[Node, Node, Node], None]
-"""Takes the manager to use, the node that has the volume, and another node."""
+"""Takes the manager to use, the node that holds the volume, and another node."""
 Outage = Callable[[Lab, Node], AbstractContextManager[None]]
 
 
@@ -105,7 +105,7 @@ def reboot(_lab: Lab, victim: Node) -> Generator[None]:
 
 @contextmanager
 def blackout(lab: Lab, victim: Node) -> Generator[None]:
-    """Cut the power of all nodes. The victim returns last."""
+    """Cut the power of all nodes. The victim boots last."""
     for node in lab.nodes:
         node.power_off()
     for node in lab.nodes:

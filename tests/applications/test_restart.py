@@ -1,4 +1,4 @@
-"""Crashed tasks come back while the registry or the managers are unavailable."""
+"""Crashed tasks restart while the registry or the managers are unavailable."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def crash(node: Node, *services: str) -> None:
 
 
 @pytest.mark.parametrize("verdict", ["reject", "drop"])
-def test_crashed_task_returns_without_the_registry(lab: Lab, verdict: str) -> None:
+def test_crashed_task_restarts_without_the_registry(lab: Lab, verdict: str) -> None:
     with lab.registry_down(verdict):
         crash(lab["w1"], "digest", "tag")
         wait_for_traffic(lab["m1"])

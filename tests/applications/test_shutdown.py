@@ -1,4 +1,4 @@
-"""Orderly shutdowns and reboots, with the default timers."""
+"""Graceful shutdowns and reboots, with the default timers."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_last_replicas_move_before_their_node_stops(lab: Lab) -> None:
     m1.docker("service rm pair")
 
 
-def test_stop_signal_and_grace_period_hold(lab: Lab) -> None:
+def test_shutdown_honors_stop_signal_and_grace_period(lab: Lab) -> None:
     m1, m2, _ = lab.nodes
     with lab.scheduling_only_on("m2"):
         m1.docker(
@@ -107,8 +107,8 @@ def test_stop_signal_and_grace_period_hold(lab: Lab) -> None:
     wait_until_back(m1, m2)
 
 
-@pytest.mark.parametrize("way_back", ["cancel", "restart"])
-def test_leader_hands_over_and_returns_if_the_machine_stays_up(lab: Lab, way_back: str) -> None:
+@pytest.mark.parametrize("recovery", ["cancel", "restart"])
+def test_leader_hands_over_and_rejoins_when_host_stays_up(lab: Lab, way_back: str) -> None:
     m1 = lab["m1"]
     m1.docker(f"service create -d --name agent --mode global {POLICY} nginx")
     m1.wait_running("agent", 3)

@@ -1,4 +1,4 @@
-"""Open and new connections on every path while a node's daemon or machine is down."""
+"""Open and new connections on every path while a node's daemon or host is down."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.timeout(240)
 
 NODES = {"m1", "w1", "w2"}
 ROUND = len(NODES) ** 2
-"""Connections that reach every replica, even through two load balancers."""
+"""Number of connections needed to reach every replica, even through two load balancers."""
 SETTLE_S = 4.0
 
 
@@ -54,7 +54,7 @@ def assert_open(clients: list[socket.socket]) -> None:
     assert not select.select(clients, [], [], 1.0)[0]
 
 
-def test_killed_daemon_costs_no_connection(
+def test_connections_survive_a_killed_daemon(
     lab: Lab, paths: list[ServicePath], clients: list[socket.socket]
 ) -> None:
     for name in ("w2", "m1"):

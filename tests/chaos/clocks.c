@@ -1,7 +1,7 @@
-/* Preloaded into a daemon, adds an offset to its wall clock; see clocks.py.
+/* LD_PRELOAD library that adds an offset to a daemon's wall clock; see clocks.py.
  *
- * The offset is an int64 of seconds in the file "<--data-root>.clock". Monotonic clocks are left
- * alone, as by `date --set`, and so are processes without that argument.
+ * The offset is an int64 of seconds in the file "<--data-root>.clock". As with `date --set`,
+ * monotonic clocks are not affected. Neither are processes without that argument.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>

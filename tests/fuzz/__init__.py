@@ -1,10 +1,10 @@
-"""Coverage-guided fuzzing (atheris) of everything that reads bytes from others: `make fuzz`.
+"""Coverage-guided fuzzing (atheris) of all decoders of untrusted input: `make fuzz`.
 
 Modules:
-    __main__: fuzzes one target after another, each in a process of its own
-    targets: what is fuzzed, from which seeds, and what must hold
-    worker: fuzzes one target until its time is over or it finds something
+    __main__: fuzzes the targets in sequence, each in a separate process
+    targets: the fuzz targets, their seeds and their invariants
+    worker: fuzzes one target until the time is up or an input fails
 
 `found/TARGET/` holds inputs that once broke a target; `tests/unit/test_fuzz_targets.py` runs every
-target on its seeds, on these and on mutations of both, so that they stay mended.
+target on its seeds, on these inputs and on mutations of both, to prevent regressions.
 """

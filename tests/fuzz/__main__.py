@@ -1,7 +1,7 @@
-"""Fuzzes targets, each for some time: `python -m tests.fuzz [--seconds N] [TARGET ...]`.
+"""Runs each fuzz target for a fixed time: `python -m tests.fuzz [--seconds N] [TARGET ...]`.
 
-Ends with status 1 if anything was found; the inputs then lie in `found/TARGET/`, where the unit
-tests read them too.
+Exits with status 1 if an input fails. Such inputs are saved in `found/TARGET/`, from where the unit
+tests replay them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def main() -> int:
     """Fuzz, print a line for each target, and return the exit status."""
     parser = argparse.ArgumentParser(prog="tests.fuzz", description=__doc__)
     parser.add_argument("targets", nargs="*", metavar="TARGET", help=", ".join(TARGETS))
-    parser.add_argument("--seconds", type=int, default=_SECONDS, help="for each target")
+    parser.add_argument("--seconds", type=int, default=_SECONDS, help="fuzzing time per target")
     wanted = parser.parse_args()
     unknown = set(wanted.targets) - TARGETS.keys()
     if unknown:
@@ -58,10 +58,10 @@ def _fuzz(name: str, seconds: int) -> bool:
     Path(log.name).unlink()
     runs = re.search(r"stat::number_of_executed_units: *(\d+)", text)
     if status == 0 and runs:
-        _say(f"{name}: nothing found in {seconds} s, {int(runs[1]):,} runs")
+        _say(f"{name}: no failure in {seconds} s, {int(runs[1]):,} runs")
     else:
         _say(text[-_REPORT_CHARS:])
-        _say(f"{name}: FOUND something, see above and {found}")
+        _say(f"{name}: FAILED, see the output above and {found}")
     if not any(found.iterdir()):
         found.rmdir()
     return status == 0

@@ -1,7 +1,7 @@
-"""What is fuzzed: each target takes any bytes and raises nothing but a failed expectation.
+"""Fuzz targets. Each accepts arbitrary bytes, and any exception from it is a finding.
 
-A target suppresses the one error that its decoder documents; whatever else comes out is a finding.
-Where something was decoded, the target also holds it to what its callers rely on.
+A target suppresses only the error that its decoder documents. If decoding succeeds, the target also
+asserts the invariants that the decoder's callers rely on.
 """
 
 from __future__ import annotations
@@ -100,14 +100,14 @@ _REQUEST = new_request()
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """One decoder, or several that read the same thing."""
+    """A fuzz target for one decoder, or for several decoders of the same input."""
 
     run: Callable[[bytes], None]
     seeds: tuple[bytes, ...]
-    """Sound inputs to start from."""
+    """Valid inputs for the initial corpus."""
 
     def inputs(self, name: str) -> list[bytes]:
-        """Return the seeds and what was found earlier."""
+        """Return the seeds and the saved inputs of earlier failures."""
         found = FOUND / name
         kept = [path.read_bytes() for path in sorted(found.iterdir())] if found.is_dir() else []
         return [*self.seeds, *kept]
@@ -122,7 +122,7 @@ def _gossip_body(data: bytes) -> None:
 
 
 def _gossip_fields(data: bytes) -> None:
-    """Feed sound msgpack with any fields, which random bytes seldom are."""
+    """Decode valid msgpack with arbitrary fields, which random bytes rarely produce."""
     _gossip_body(msgpack.packb([_value(data, at) for at in range(0, len(data), _PIECE_BYTES)]))
 
 
@@ -144,7 +144,7 @@ _WORDS = (
 
 
 def _value(data: bytes, at: int) -> list[object]:
-    """Return a message out of one piece of `data`: its kind, then two bytes make a field."""
+    """Build a message from the chunk at offset `at`: one byte for its type, then two per field."""
     fields: list[object] = [data[at] % _KINDS]
     stack = [fields]
     piece = data[at + 1 : at + _PIECE_BYTES]
@@ -172,7 +172,7 @@ def _value(data: bytes, at: int) -> list[object]:
 
 _DEPTH_MAX = 6
 _KINDS = 16
-"""More than there are kinds of messages."""
+"""Greater than the number of message types."""
 
 
 def _gossip_packet(data: bytes) -> None:
@@ -183,13 +183,17 @@ def _gossip_packet(data: bytes) -> None:
 
 
 def _gossip_machine(data: bytes) -> None:
-    """Let a member say anything: others' rows stay, packets stay short, nobody is silenced."""
+    """Deliver arbitrary messages from an authenticated member.
+
+    The records of other nodes must stay intact and keep replicating, and packets must stay within
+    the size limit.
+    """
     one, two, insider = make_protocol("a"), make_protocol("b"), Insider("c")
     meet(one, two, also="c")
     for name, machine in (("a", one), ("b", two)):
         machine.attach("net", now=0.1)
         machine.publish("net", "k", name.encode(), now=0.1)
-    # `run` drops greetings to the insider, and a question is not repeated within 20 ms.
+    # `run` drops Hello messages to the insider, and a request is not repeated within 20 ms.
     run(one, two, start=0.1, end=0.27)
     insider.join(two, now=0.3)
     before = seen(two, "net")
@@ -262,7 +266,7 @@ def _raft_message(data: bytes) -> None:
 
 
 def _raft_stream(data: bytes) -> None:
-    """Hold that a stream cut in two anywhere gives the same frames as in one piece."""
+    """Check that splitting a stream at any offset yields the same frames."""
     at = data[0] if data else 0
     whole, parts = raft.FrameBuffer(frame_bytes_max=64), raft.FrameBuffer(frame_bytes_max=64)
     with contextlib.suppress(MalformedMessageError):
@@ -339,12 +343,12 @@ def _web_request(data: bytes) -> None:
 
 
 def _wireguard(data: bytes) -> None:
-    """Feed a speaker junk; then the same with right MACs; then as a packet of a peer."""
+    """Send the data to a WireGuard device as is, then with valid MACs, then through the tunnel."""
     link = Link()
     link.introduce()
     link.run(1)
     one, two = link.ends
-    data = data or b"\0"  # the wire hands over no empty datagrams, nor the tunnel empty packets
+    data = data or b"\0"  # neither the socket nor the tunnel delivers empty packets
     link.inject(two, data, one.address)
     stamped = CookieGenerator(two.device.public_key).put_macs(data, link.now)
     link.inject(two, stamped, one.address)

@@ -1,6 +1,6 @@
 """Fuzzes one target: `python -m tests.fuzz.worker TARGET CORPUS [libFuzzer options]`.
 
-Apart from `__main__`, because atheris ends its process when the time is over.
+This is separate from `__main__` because atheris exits the process when the time is up.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ with atheris.instrument_imports(include=["cluster", "gossip", "dataplane"]):
 
 
 def main(arguments: list[str]) -> None:
-    """Fuzz until libFuzzer ends the process."""
+    """Fuzz until libFuzzer exits the process."""
     name, corpus, *options = arguments
     target = TARGETS[name]
     for number, data in enumerate(target.inputs(name)):

@@ -1,5 +1,5 @@
-"""Installation on machines with a real systemd, sshd, sudo and apt: containers of this host.
+"""Installation tests on containers that act as hosts, with real systemd, sshd, sudo and apt.
 
 Modules:
-    hosts: the machines and their network
+    hosts: the test hosts and their network
 """

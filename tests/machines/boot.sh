@@ -1,6 +1,6 @@
-# Process 1 of a test machine, in new namespaces: boot.sh DIRECTORY NAME
-# Its files are DIRECTORY/layer over the host's; what it writes stays in memory. Its systemd starts
-# sshd, and none of the host's services.
+# Process 1 of a test host, in new namespaces: boot.sh DIRECTORY NAME
+# Its root is an overlay of DIRECTORY/layer on the real host's root, and writes stay in memory.
+# Its systemd starts only sshd.
 set -eu
 root=$1/$2/root
 mkdir -p "$root" "$1/$2/upper" "$1/$2/work"
@@ -11,7 +11,7 @@ for each in dev run tmp root home etc/systemd/system var/lib/apt/lists etc/apt/s
 done
 chmod 1777 tmp
 mount -t proc proc proc
-# The kernel's settings are the host's, except those of the network.
+# Sysctls are shared with the real host, so only the per-namespace network ones stay writable.
 mount --bind proc/sys/net proc/sys/net
 mount --rbind proc/sys proc/sys
 mount -o remount,bind,ro proc/sys

@@ -1,4 +1,4 @@
-"""Who may run these tests, and the machines that they share."""
+"""Prerequisites of the installation tests, and their shared network."""
 
 from __future__ import annotations
 

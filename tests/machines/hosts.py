@@ -1,8 +1,8 @@
-"""Machines on one bridge, each a container with the host's files below an overlay.
+"""Test hosts on one bridge. Each is a container with an overlay on the real host's file system.
 
-They start in a second, where an emulated one takes a minute. The programs that the tests need are
-Debian's, downloaded and unpacked for the machines alone: nothing is installed on the host. Every
-machine lets in `root` and `deployer`, who may use sudo, and has the key for that.
+Containers start much faster than emulated VMs. The required Debian packages are downloaded and
+unpacked into the overlay, so nothing is installed on the real host. Every test host accepts SSH
+logins as `root` and as the sudo user `deployer`, and holds the private key for them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.e2e.lab import wait_until
 
 CHECKOUT = Path(__file__).parents[2]
 PACKAGES, DEPLOY = "/srv/dist", "/srv/deploy"
-"""Where each machine has today's package, and `deploy/`."""
+"""Paths of the current build's package and of `deploy/` on each test host."""
 COMMAND_S = 240.0
 _TOOLS = (
     "systemd", "openssh-server", "sudo", "ansible-core", "ansible-lint", "cloud-init", "curl",
@@ -37,15 +37,15 @@ _WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """One running machine."""
+    """A running test host."""
 
     name: str
     address: str
     pid: int
-    """Of its systemd."""
+    """PID of the host's systemd."""
 
     def run(self, script: str, *, stdin: str = "", status: int = 0) -> str:
-        """Return what root's shell prints on both streams; it must end with `status`."""
+        """Run a shell script as root, check its exit status, and return its combined output."""
         done = subprocess.run(
             ["nsenter", f"--target={self.pid}", "--all", "sh", "-ec", f"exec 2>&1; {script}"],
             input=stdin,
@@ -60,7 +60,7 @@ class Host:
 
 
 class Site:
-    """Starts machines; `running_site` makes one."""
+    """A network on which test hosts can be started. Create it with `running_site`."""
 
     def __init__(self, directory: Path, pid: int) -> None:
         self._directory = directory
@@ -68,12 +68,12 @@ class Site:
         self._count = 0
 
     def run(self, script: str) -> None:
-        """Run a script at the bridge, where each machine's port has its name."""
+        """Run a script in the bridge's namespace, where each port is named after its host."""
         subprocess.run([*self._enter, "sh", "-ec", script], check=True)
 
     @contextmanager
     def host(self, name: str) -> Generator[Host]:
-        """Run a new machine while the block runs; a name is used once."""
+        """Run a new host during the block. A name cannot be reused."""
         self._count += 1
         address = f"198.19.0.{self._count}"
         boot = (
@@ -97,7 +97,7 @@ class Site:
 
 @contextmanager
 def running_site(directory: Path) -> Generator[Site]:
-    """Build today's package, fetch the tools, and hold the bridge while the block runs."""
+    """Build the package, download the tools, and keep the bridge up during the block."""
     memory = directory / "memory"
     memory.mkdir()
     with _process("unshare", "--net", "--mount", "sleep", "infinity") as pid:
@@ -114,7 +114,7 @@ def _make_layer(layer: Path, debs: Path) -> None:
     build = ["make", "-s", "package", f"PYTHONS={python}", "FORMATS=deb", f"DIST={layer}{PACKAGES}"]
     for directory in (debs / "partial", layer / "etc/ssh"):
         directory.mkdir(parents=True)
-    for name in ("bin", "sbin", "lib"):  # as on the host, whose links a directory would hide
+    for name in ("bin", "sbin", "lib"):  # a directory would hide the host's symlink
         (layer / "usr" / name).mkdir(parents=True)
         (layer / name).symlink_to(f"usr/{name}")
     with subprocess.Popen(build, cwd=CHECKOUT) as building:
@@ -137,7 +137,7 @@ def _make_layer(layer: Path, debs: Path) -> None:
 
 @contextmanager
 def _cgroup() -> Generator[Path]:
-    """Lend a new control group below this process's: a systemd manages all that it sees."""
+    """Yield a new child of this process's cgroup, because systemd manages every cgroup it sees."""
     mounted = _output("findmnt", "--noheadings", "--first-only", "-t", "cgroup2", "-o", "TARGET")
     own = Path("/proc/self/cgroup").read_text().rpartition("0::")[2].strip()
     group = Path(_output("mktemp", "-d", f"{mounted}{own}/hivewire-test-XXXXXX"))

@@ -1,6 +1,6 @@
-"""Ansible creates a cluster; `hivewire machine` and cloud-init add machines to it.
+"""Ansible creates a cluster; `hivewire machine` and cloud-init add hosts to it.
 
-Tests marked `thorough` run in `make vm` only: each installs the package once more.
+Tests marked `thorough` run only in `make vm`, because each installs the package again.
 """
 
 from __future__ import annotations
@@ -52,14 +52,14 @@ def play(at: Host, managers: list[Host], workers: list[Host], options: str = "")
 
 
 def nodes(manager: Host) -> dict[str, str]:
-    """Return how each node is, by its name: `Ready Active Leader`."""
+    """Return each node's status by hostname, such as `Ready Active Leader`."""
     style = "{{.Hostname}} {{.Status}} {{.Availability}} {{.ManagerStatus}}"
     lines = manager.run(f"hivewire node ls --format '{style}'").splitlines()
     return {name: " ".join(rest) for name, *rest in map(str.split, lines)}
 
 
 def serve_packages(host: Host) -> str:
-    """Let a machine serve the packages to itself, and return their URL."""
+    """Serve the packages over HTTPS on a host's loopback interface, and return their URL."""
     pair = authority().issue("localhost")
     host.run("cat >/root/site.pem", stdin=(pair.chain + pair.key).decode())
     host.run("cat >>/etc/ssl/certs/ca-certificates.crt", stdin=authority().pem.decode())
@@ -76,14 +76,14 @@ def manager(site: Site) -> Generator[Host]:
         yield host
 
 
-def test_the_linters_accept_the_role_and_the_user_data(manager: Host) -> None:
+def test_linters_accept_ansible_role_and_cloud_init_file(manager: Host) -> None:
     manager.run(
         f"cd {DEPLOY}/ansible; ansible-lint --offline --strict --profile production site.yml"
     )
     assert "Valid" in manager.run(f"cloud-init schema --config-file {DEPLOY}/cloud-init.yaml")
 
 
-def test_a_machine_is_added_serves_and_is_removed(site: Site, manager: Host) -> None:
+def test_machine_is_added_runs_tasks_and_is_removed(site: Site, manager: Host) -> None:
     with site.host("new") as new:
         new.run("sed -i '1i echo Welcome!' /home/deployer/.bashrc")
         add = f"hivewire machine add deployer@{new.address} --package {PACKAGES}"
@@ -118,7 +118,7 @@ def test_a_machine_is_added_serves_and_is_removed(site: Site, manager: Host) -> 
 
 
 @pytest.mark.thorough
-def test_each_obstacle_is_named_and_its_advice_works(site: Site, manager: Host) -> None:
+def test_machine_add_reports_each_problem_with_working_remedy(site: Site, manager: Host) -> None:
     with site.host("hard") as new:
         new.run("sed -i s/NOPASSWD:// /etc/sudoers; chpasswd", stdin=f"deployer:{PASSWORD}")
         command = f"hivewire machine add deployer@{new.address} --manager"
@@ -172,7 +172,9 @@ def check_removal_protects_data(manager: Host, host: Host) -> None:
 
 
 @pytest.mark.thorough
-def test_a_newer_package_upgrades_a_node(site: Site, manager: Host, tmp_path: Path) -> None:
+def test_machine_add_upgrades_node_with_newer_package(
+    site: Site, manager: Host, tmp_path: Path
+) -> None:
     python = manager.run("python3 -V").split()[1].rpartition(".")[0]
     package = previous_release.build_package(tmp_path / "old", python)
     shutil.copy(package, f"/proc/{manager.pid}/root/root/old.deb")
@@ -191,21 +193,21 @@ def test_a_newer_package_upgrades_a_node(site: Site, manager: Host, tmp_path: Pa
 
 
 @pytest.mark.thorough
-def test_ansible_joins_machines_and_then_changes_nothing(site: Site, manager: Host) -> None:
-    with site.host("anew") as anew, site.host("worker") as worker:
-        managers = [anew, manager]  # the first in the list must not create a second cluster
+def test_ansible_joins_hosts_and_is_idempotent(site: Site, manager: Host) -> None:
+    with site.host("fresh") as fresh, site.host("worker") as worker:
+        managers = [fresh, manager]  # the first in the list must not create a second cluster
         play(manager, managers, [worker], "--check")
-        play(manager, managers, [worker], "--limit anew")
+        play(manager, managers, [worker], "--limit fresh")
         play(manager, managers, [worker], f"-e hivewire_packages={serve_packages(worker)}")
-        wanted = {"anew": "Ready Active Reachable", "worker": "Ready Active"}
+        wanted = {"fresh": "Ready Active Reachable", "worker": "Ready Active"}
         wait_until("both are nodes", lambda: wanted.items() <= nodes(manager).items())
         assert play(manager, managers, [worker]).count("changed=0") == 3
-        for host in (anew, worker):
+        for host in (fresh, worker):
             manager.run(f"hivewire machine rm {host.address}")
 
 
 @pytest.mark.thorough
-def test_cloud_init_joins_a_machine(site: Site, manager: Host) -> None:
+def test_cloud_init_joins_host(site: Site, manager: Host) -> None:
     with site.host("cloud") as new:
         data = (
             new.run(f"cat {DEPLOY}/cloud-init.yaml")

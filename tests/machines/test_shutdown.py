@@ -14,7 +14,7 @@ SIGNALS = "/var/lib/hivewire/docker/volumes/data/_data/signals"
 RECORDER = ': >/srv/signals; trap "echo SIGINT >>/srv/signals" INT; while :; do sleep 0.2; done'
 
 
-def test_only_a_shutdown_stops_tasks(site: Site) -> None:
+def test_units_stop_tasks_only_at_shutdown(site: Site) -> None:
     with site.host("single") as host:
         host.run(f"{INSTALL}; hivewire swarm init --advertise-addr {host.address}")
         host.run(
@@ -24,7 +24,7 @@ def test_only_a_shutdown_stops_tasks(site: Site) -> None:
         task = host.run("hivewire service ps -q db")
         for command in (
             "systemctl restart hivewire-shutdown hivewire",
-            f"systemctl stop hivewire-shutdown; {INSTALL}",  # as in an upgrade from 0.1.0
+            f"systemctl stop hivewire-shutdown; {INSTALL}",  # as in an upgrade that adds the unit
         ):
             host.run(command)
             wait_until("the unit starts", lambda: host.run(UNIT_STATE) == "active")

@@ -1,8 +1,8 @@
-"""A cluster of the previous release is upgraded node by node, under load: no request fails.
+"""A cluster of the previous release is upgraded node by node under load, and no request fails.
 
-Three kinds of clients ask all the while, each on new connections: at the published port of every
-node, by a name on the web with TLS, and from a task on every node by the service's name. All
-networks are encrypted.
+Three kinds of clients run throughout, with a new connection per request. They use every node's
+published port, an HTTPS hostname, and the service name from a task on every node. All networks are
+encrypted.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ logger = logging.getLogger(__name__)
 pytestmark = [requires(LOCAL_CLUSTER, TUN), pytest.mark.timeout(600)]
 PAUSE_S = 0.01
 PYTHON = (sys.executable, "-I", "-S")
-"""For tasks."""
+"""The command with which tasks run Python."""
 CALLER = """
 import socket, time
 def call():
@@ -67,12 +67,12 @@ while True:
 
 @pytest.fixture
 def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return the file that names the code which daemons start with; at first the old release."""
+    """Return the `.pth` file that selects the daemons' code, initially the previous release."""
     old = previous_release.unpack(tmp_path / "old")
-    for process in ("companion", "ingress"):  # each is replaced only if its code differs
-        (old / "dataplane" / process / "differs.py").write_text("# from today's\n")
+    for process in ("companion", "ingress"):  # a sidecar is replaced only if its code differs
+        (old / "dataplane" / process / "differs.py").write_text("# forces a different code hash\n")
     with (old / "cluster/local/layout.py").open("a") as layout:
-        layout.write("NODES_PER_CORE_MAX = 0\n")  # gossip with the timers of real machines
+        layout.write("NODES_PER_CORE_MAX = 0\n")  # use the production gossip timers
     compileall.compile_dir(old, quiet=1)
     venv.create(tmp_path, symlinks=True)
     (packages,) = tmp_path.glob("lib/*/site-packages")
@@ -80,11 +80,11 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (packages / "hivewire.pth").write_text(str(old))
     monkeypatch.setattr(sys, "executable", str(tmp_path / "bin/python"))
     tmp_path.chmod(0o755)
-    monkeypatch.chdir(tmp_path)  # a local cluster shares this folder with its tasks
+    monkeypatch.chdir(tmp_path)  # a local cluster shares this directory with its tasks
     return packages / "hivewire.pth"
 
 
-def test_no_request_fails_in_an_upgrade(installed: Path) -> None:
+def test_rolling_upgrade_fails_no_request(installed: Path) -> None:
     with lab.local_cluster(lab.short_directory(), managers=3, workers=1) as layout:
         api = lab.api_of(layout, "m1")
         assert set(versions(api).values()) == {previous_release.VERSION}
@@ -165,7 +165,7 @@ def clients(layout: Layout) -> dict[str, Callable[[LocalNode], bytes]]:
 
 @contextmanager
 def load(layout: Layout) -> Generator[Counter[str]]:
-    """Ask all nodes while the block runs; count answers by client, and failures by their text."""
+    """Send requests to all nodes during the block; count successes by client and failures by text."""
     has_ended, outcomes = threading.Event(), Counter[str]()
 
     def ask_on(kind: str, client: Callable[[LocalNode], bytes]) -> None:
@@ -190,7 +190,7 @@ def load(layout: Layout) -> Generator[Counter[str]]:
 
 
 def upgrade(layout: Layout, name: str) -> None:
-    """Restart a daemon as systemd does, and wait until the managers know its new version."""
+    """Restart a daemon as systemd does, and wait until the managers report its new version."""
     os.kill(lab.daemon_of(layout, layout.node(name)), signal.SIGTERM)
     lab.wait_until(
         "it starts",
@@ -200,7 +200,7 @@ def upgrade(layout: Layout, name: str) -> None:
 
 
 def check_control_plane(layout: Layout, name: str) -> None:
-    """Write through a new manager; all nodes run that, all managers see it."""
+    """Create a service through an upgraded manager, and check that all managers see its tasks."""
     create(lab.api_of(layout, "m2"), name, ["sleep", "600"])
     for manager in ("m1", "m3"):
         assert len(lab.api_of(layout, manager).running(name)) == len(layout.nodes)

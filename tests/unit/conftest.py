@@ -23,7 +23,7 @@ def registry() -> Generator[Registry]:
 
 @pytest.fixture
 def image_store(tmp_path: Path, registry: Registry, monkeypatch: pytest.MonkeyPatch) -> ImageStore:
-    """Return an empty store of a machine whose registries are all `registry`."""
+    """Return an empty image store that resolves every registry to `registry`."""
     conf = tmp_path / "registries.conf"
     write_registries_conf(conf, registry.address)
     monkeypatch.setenv(REGISTRIES_CONF, str(conf))
@@ -34,7 +34,7 @@ def image_store(tmp_path: Path, registry: Registry, monkeypatch: pytest.MonkeyPa
 def canary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Generator[Path]:
     """Run the test in a throwaway root, and return a file there that must remain untouched."""
     require(NAMESPACES)
-    monkeypatch.setattr(os, "sync", lambda: None)  # it would flush the machine's disks
+    monkeypatch.setattr(os, "sync", lambda: None)  # it would flush the host's disks
     with throwaway_root(tmp_path):
         path = Path("/canary/file")
         path.parent.mkdir()

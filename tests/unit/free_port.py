@@ -1,4 +1,4 @@
-"""A port for a test that names it before anything listens there."""
+"""Port selection for tests that must configure a port before anything listens on it."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from random import Random
 
 
 def free_port() -> int:
-    """Return a port that nobody has, and that the kernel gives to no client meanwhile.
+    """Return a port that is free for TCP and UDP, and below the ephemeral range.
 
-    Those begin at 32768 (Linux's `ip_local_port_range`).
+    Linux assigns client ports from 32768 up (`ip_local_port_range`), so no client takes this one.
     """
     for port in Random().sample(range(20_000, 32_768), 100):
         with suppress(OSError), ExitStack() as held:

@@ -1,4 +1,4 @@
-"""Prints the types that a release sends and stores, as JSON: `schema.py DIRECTORY_OF_ITS_CODE`."""
+"""Prints the wire and disk types of a release as JSON: `schema.py SOURCE_DIRECTORY`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MODULES = (
     "cluster.node.storage.backup", "cluster.state.changes", "cluster.state.snapshot",
     "cluster.volumes.catalog:_File",
 )  # fmt: skip
-"""Where the types are: one name, or all classes that a module defines."""
+"""Locations of the types: `module:name` for one type, or `module` for all of its classes."""
 TAGS = (
     "cluster.dispatch.messages:NODE_MESSAGES",
     "cluster.dispatch.messages:MANAGER_MESSAGES",
@@ -27,10 +27,10 @@ TAGS = (
 
 
 class Member(msgspec.Struct):
-    """A field of a class, a value of an enum, or a kind of message."""
+    """A class field, an enum value, or a message type."""
 
     shape: str
-    """Its type, and its position where that counts."""
+    """The member's type, and its position if the encoding depends on it."""
     is_optional: bool = False
 
 

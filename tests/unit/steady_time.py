@@ -1,8 +1,8 @@
-"""An event loop whose clock stands still while the machine does something else.
+"""An event loop whose clock does not advance while the process is starved of CPU time.
 
-For tests in which everything that talks runs on one loop, over real sockets: there, a time-out that
-is due because no process got a processor says nothing of the product. Each wait, and each step
-between two looks at the clock, counts for little, however long it took.
+Use it for tests in which all peers run on one loop and communicate over real sockets. In such
+tests, a timeout caused by an overloaded host does not indicate a bug. The clock advances by a
+bounded amount between two readings, regardless of the real time that has passed.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ import selectors
 import time
 
 _WAIT_S_MAX = 0.01
-"""Longer waits are made of several."""
+"""Longest single wait of the selector. Longer waits are split."""
 _STEP_S_MAX = 2 * _WAIT_S_MAX
-"""The most that the clock goes on between two looks at it."""
+"""Maximum advance of the clock between two readings."""
 
 
 class _Selector(selectors.DefaultSelector):
@@ -23,9 +23,9 @@ class _Selector(selectors.DefaultSelector):
 
 
 class SteadyLoop(asyncio.SelectorEventLoop):
-    """Goes with the real time where the machine is idle.
+    """An event loop that follows real time as long as the host is not overloaded.
 
-    A room uses it by a hook `pytest_asyncio_loop_factories` in its `conftest`.
+    A test package selects it with the hook `pytest_asyncio_loop_factories` in its `conftest`.
     """
 
     def __init__(self) -> None:

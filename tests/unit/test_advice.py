@@ -1,4 +1,4 @@
-"""Every command that a message of ours names exists, with the options that it names."""
+"""Every command that a message recommends exists and has the options that the message uses."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ QUOTED = re.compile(r"""["`'](?:echo \S+ \| )?((?:docker|hivewire) [a-z][^"`']*)
 
 
 def texts(path: Path) -> Iterator[str]:
-    """Yield the strings in a module but its docstrings; of f-strings what is constant."""
+    """Yield a module's strings except docstrings, with `X` for each f-string placeholder."""
     nodes = list(ast.walk(ast.parse(path.read_text())))
     silent = {id(node.value) for node in nodes if isinstance(node, ast.Expr)}
     for node in nodes:
@@ -50,7 +50,7 @@ def options(words: list[str]) -> list[str]:
 
 
 @pytest.mark.parametrize("command", [each for each in ADVICE if each.startswith("hivewire")])
-def test_hivewire_has_what_messages_name(command: str) -> None:
+def test_recommended_hivewire_command_exists(command: str) -> None:
     found: click.Command = main
     words = command.split()[1:]
     context = click.Context(main)
@@ -64,12 +64,12 @@ def test_hivewire_has_what_messages_name(command: str) -> None:
 
 @requires(DOCKER)
 @pytest.mark.parametrize("command", [each for each in ADVICE if each.startswith("docker")])
-def test_docker_has_what_messages_name(command: str) -> None:
+def test_recommended_docker_command_exists(command: str) -> None:
     verbs = list(takewhile(re.compile("[a-z]+").fullmatch, command.split()))
     shown = subprocess.run([*verbs, "--help"], capture_output=True, text=True, check=False)
     assert f"Usage:  {' '.join(verbs)}" in shown.stdout, command
     assert all(option in shown.stdout for option in options(command.split())), command
 
 
-def test_advice_is_found() -> None:
+def test_scan_finds_known_recommendations() -> None:
     assert {"docker node demote", "hivewire swarm init --encrypt"} <= set(ADVICE)

@@ -1,4 +1,4 @@
-"""`docs/formats.md` agrees with the code, and today's types with the previous release's."""
+"""`docs/formats.md` matches the code, and lists all incompatibilities with the previous release."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ VERSIONS = re.findall(r"^\|[^|]+\| `([^`]+)` \| `([\w.]+)\.(\w+)` \|", PAGE, re.
 
 
 @pytest.mark.parametrize(("written", "module", "name"), VERSIONS)
-def test_the_page_has_the_version_of_the_code(written: str, module: str, name: str) -> None:
+def test_documented_version_matches_code(written: str, module: str, name: str) -> None:
     value = getattr(importlib.import_module(module), name)
     assert (value.decode().strip() if isinstance(value, bytes) else str(value)) == written
 
 
-def test_the_page_names_every_version() -> None:
+def test_every_format_version_is_documented() -> None:
     constant = re.compile(r"^(FORMAT|PROTOCOL|_MAGIC|ALPN_(?!HTTP)\w+) =", re.MULTILINE)
     found = {
         (".".join(path.relative_to(CHECKOUT).with_suffix("").parts), name)
@@ -44,13 +44,13 @@ def test_the_page_names_every_version() -> None:
     "path",
     ["README.md", "deploy/cloud-init.yaml", "deploy/ansible/roles/hivewire/defaults/main.yml"],
 )
-def test_installations_name_this_release(path: str) -> None:
+def test_installation_files_use_current_version(path: str) -> None:
     named = re.findall(r"(?:hivewire_|version[=:] ?)(\d+\.\d+\.\d+)", (CHECKOUT / path).read_text())
     assert set(named) == {VERSION}
 
 
 def incompatible(old: Schema, new: Schema) -> set[str]:
-    """Return all differences but new types, and new fields with a default."""
+    """Return the names of all changed types and members, except new types and new optional fields."""
     found = old.keys() - new.keys()
     for kind in old.keys() & new.keys():
         before, now = old[kind], new[kind]
@@ -60,13 +60,13 @@ def incompatible(old: Schema, new: Schema) -> set[str]:
     return found
 
 
-def test_only_a_field_with_a_default_is_harmless() -> None:
+def test_only_new_optional_fields_are_compatible() -> None:
     old = {"A": {"moved": Member("0"), "gone": Member("")}, "B": {}}
     new = {"A": {"moved": Member("1"), "new": Member(""), "fine": Member("", is_optional=True)}}
     assert incompatible(old, new) == {"A.moved", "A.gone", "A.new", "B"}
 
 
-def test_the_page_explains_all_that_the_previous_release_cannot_read(tmp_path: Path) -> None:
+def test_every_incompatible_change_is_documented(tmp_path: Path) -> None:
     release = previous_release.unpack(tmp_path / "old")
     command = [sys.executable, "-P", str(release / "tests/unit/schema.py"), str(release)]
     described = subprocess.check_output(command, text=True)

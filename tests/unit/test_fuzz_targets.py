@@ -1,4 +1,4 @@
-"""What the fuzzers check, on their seeds, on what they found, and on a few mutations of both."""
+"""Runs each fuzz target on its seeds, on saved failures, and on a few mutations of both."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _MUTATIONS = 150
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_target_holds(name: str) -> None:
+def test_fuzz_target_passes_on_seeds_and_mutations(name: str) -> None:
     target = TARGETS[name]
     rng = Random(name)
     for data in target.inputs(name):

@@ -1,4 +1,4 @@
-"""Every package's docstring lists its modules: a newcomer's second hop never points nowhere."""
+"""Every package's docstring lists exactly the modules of that package."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checker of `tests/chaos` accepts good histories and names the fault in bad ones."""
+"""The linearizability checker accepts valid histories and finds the violation in invalid ones."""
 
 from __future__ import annotations
 
@@ -35,16 +35,16 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_a_good_history_passes(name: str) -> None:
+def test_linearizable_history_is_accepted(name: str) -> None:
     assert first_violation(GOOD[name], "a") is None
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_the_impossible_call_of_a_bad_history_is_named(name: str) -> None:
+def test_violating_call_is_identified(name: str) -> None:
     assert first_violation(BAD[name], "a") == BAD[name][-1]
 
 
-def test_it_agrees_with_trying_every_order() -> None:
+def test_checker_agrees_with_exhaustive_search() -> None:
     rng, verdicts = Random(1), list[bool]()
     operations = (A, B, AB, AB, AC, Write("b", "a"), Refused("a"), Refused("b"))
     for _ in range(500):

@@ -1,4 +1,4 @@
-"""Who opens connections to a port, says half a word and waits, as often as he can."""
+"""A flood of clients that each send part of a TLS handshake and then stall."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager, suppress
 
 CLIENT_HELLO_BEGINS = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(32)
-"""Of a ClientHello of 512 bytes: the server waits for the rest."""
+"""The start of a 512-byte ClientHello, which makes the server wait for the rest."""
 REOPEN_S = 0.5
-"""Server and strangers share one event loop here: at full speed they would only measure that."""
+"""Delay before reconnecting. Without it, the clients would starve the server on the shared loop."""
 FIVE_HOSTS = tuple(f"127.0.0.{number}" for number in range(2, 7))
 
 
@@ -18,7 +18,7 @@ FIVE_HOSTS = tuple(f"127.0.0.{number}" for number in range(2, 7))
 async def half_open_connections(
     address: tuple[str, int], hosts: Sequence[str], *, per_host: int
 ) -> AsyncGenerator[None]:
-    """Keep so many half-open connections from each host: one that is closed is opened again."""
+    """Keep `per_host` half-open connections from each source address, reopening any that close."""
     opened: set[tuple[str, int]] = set()
 
     async def keep_open(host: str, number: int) -> None:

@@ -1,4 +1,4 @@
-"""An event loop whose clock jumps to the next timer: waiting costs nothing and is exact."""
+"""An event loop whose clock jumps to the next timer, so that waits are instant and exact."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 class _Selector(selectors.DefaultSelector):
-    """Never waits: where a real one would, time passes."""
+    """A selector that advances the virtual clock instead of blocking."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -23,13 +23,13 @@ class _Selector(selectors.DefaultSelector):
         ready = super().select(0)
         if not ready:
             if timeout is None:
-                raise AssertionError("everything waits for ever")
+                raise AssertionError("deadlock: all tasks are blocked and no timer is pending")
             self.now += max(0.0, timeout)
         return ready
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """Starts at time 0."""
+    """An event loop with a virtual clock that starts at 0."""
 
     def __init__(self) -> None:
         self._virtual = _Selector()
@@ -44,7 +44,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         func: Callable[..., T],
         *args: object,
     ) -> asyncio.Future[T]:
-        """Run it at once: threads live in real time."""
+        """Call the function synchronously, because a thread would run in real time."""
         done = self.create_future()
         try:
             done.set_result(func(*args))

@@ -1,10 +1,10 @@
-"""Virtual machines with Debian's own kernels, each a node of one cluster.
+"""Tests on virtual machines that run stock Debian kernels.
 
-QEMU emulates their processors, so that no host needs KVM. Whatever is measured here means nothing.
+QEMU emulates the CPUs, so KVM is not required and timings are not representative.
 
 Modules:
     cluster: a manager and a worker, driven by the `docker` client
-    kernels: Debian's kernels, downloaded, and what they boot from
-    machine: one virtual machine: its disk, its power switch, and a shell
-    systems: Debian's own files, for machines that the package is installed on
+    kernels: downloads Debian kernels and builds their initramfs
+    machine: a virtual machine with a disk, power control and a shell
+    systems: Debian root file systems on which the package is installed
 """

@@ -1,6 +1,6 @@
-"""A manager and a worker, each a machine of its own, driven by the `docker` client.
+"""A manager and a worker on separate VMs, driven by the Docker CLI.
 
-The client of hivewire does the same, but Python starts slowly where a processor is emulated.
+hivewire's CLI would work too, but Python starts slowly on an emulated CPU.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ SOCKET = "/run/hivewire/hivewire.sock"
 LOG = "/run/daemon.log"
 PORT = 8080
 WAIT_S = 300.0
-"""For what takes seconds on a real machine."""
+"""Timeout for steps that take seconds on real hardware."""
 WHO = """\
 cd "$(mktemp -d)" && mkdir cgi-bin && cat >cgi-bin/who <<'END'
 #!/bin/busybox sh
@@ -28,19 +28,19 @@ echo "$REMOTE_ADDR vm$(busybox sed 's/.*machine=//' /proc/cmdline)"
 END
 busybox chmod +x cgi-bin/who && exec busybox httpd -f -p 0.0.0.0:8000
 """
-"""A web server that says who asks, and on which machine it runs."""
+"""Script for a web server that responds with the client's address and the name of its own VM."""
 
 
 class Cluster:
-    """Two machines with one kernel; `manager` and `worker` may be switched off and on."""
+    """Two VMs with the same kernel. Tests may power `manager` and `worker` off and on."""
 
     def __init__(self, directory: Path, kernel: Kernel, wire: int) -> None:
-        """See `Machine`."""
+        """Create both VMs without booting them. The arguments are as for `Machine`."""
         self.manager = Machine(1, directory, wire, kernel)
         self.worker = Machine(2, directory, wire, kernel)
 
     def form(self) -> None:
-        """Boot both, make a cluster of them, and run a service on each."""
+        """Boot both VMs, join them into a cluster, and create a service with two replicas."""
         machines = (self.manager, self.worker)
         for machine in machines:
             machine.power_on()
@@ -57,7 +57,7 @@ class Cluster:
         docker(self.manager, "service", "create", "-q", "-d", *service, "host", "sh", "-c", WHO)
 
     def start_daemon(self, machine: Machine, user: str = "root") -> None:
-        """Start a node's daemon; another user than root is made first."""
+        """Start a node's daemon. If `user` is not root, create that user first."""
         daemon = f"{CHECKOUT}/.venv/bin/hivewire daemon --config /dev/null"
         if user != "root":
             machine.run(f"useradd --create-home {user} && {_for_others()}")
@@ -66,57 +66,58 @@ class Cluster:
         machine.start(f"echo $$ >/run/daemon.pid; exec {daemon}", log=LOG)
 
     def wait_for_daemon(self, machine: Machine, socket: str = SOCKET) -> None:
-        """Return when a node's daemon answers."""
+        """Wait until a node's API responds."""
         version = f"test -S {socket} && docker -H unix://{socket} version"
         self.wait_until(f"{machine.name} answers", lambda: machine.try_(version)[0] == 0)
 
     def close(self) -> None:
-        """Switch both machines off."""
+        """Power off both VMs."""
         self.manager.power_off()
         self.worker.power_off()
 
     def is_ready(self, machine: Machine) -> bool:
-        """Return whether the manager knows a node as ready."""
+        """Return whether the manager reports a node as ready."""
         status = docker(self.manager, "node", "ls", "--format", "{{.Hostname}} {{.Status}}")
         return f"{machine.name} Ready" in status.splitlines()
 
     def wait_until(self, what: str, condition: Callable[[], bool]) -> None:
-        """Return when a condition holds.
+        """Wait until `condition` is true.
 
         Raises:
-            AssertionError: it never did; with what the daemons had to say.
+            AssertionError: If `WAIT_S` expires. The message includes the daemons' logs.
         """
         deadline = time.monotonic() + WAIT_S
         while not condition():
             if time.monotonic() > deadline:
-                raise AssertionError(f"not in {WAIT_S} s: {what}\n{self._logs()}")
+                raise AssertionError(f"timed out waiting until {what}\n{self._logs()}")
             time.sleep(0.5)
 
     def _logs(self) -> str:
         logs: list[str] = []
         for machine in (self.manager, self.worker):
-            with suppress(OSError):  # it is off
+            with suppress(OSError):  # the VM is powered off
                 logs += [machine.name, machine.try_(f"tail -n 40 {LOG}")[1]]
         return "\n".join(logs)
 
 
 def _for_others() -> str:
-    """Return the command after which other users than root can run what is in this checkout."""
+    """Return a command that lets unprivileged users run the programs in this checkout."""
     places = {CHECKOUT, Path(sys.prefix), Path(sys.base_prefix)}
     parents = {f"{parent}" for place in places for parent in (place, *place.parents)}
     return shlex.join(["chmod", "o+x", *sorted(parents)])
 
 
 def docker(machine: Machine, *arguments: str, socket: str = SOCKET) -> str:
-    """Return what the `docker` client printed on a machine."""
+    """Run the Docker CLI on a VM and return its output."""
     return machine.run(shlex.join(["docker", "-H", f"unix://{socket}", *arguments]))
 
 
 def question(entry: Machine) -> str:
-    """Return the shell command by which a machine's outside asks at the published port of another.
+    """Return a command that requests the published port of `entry` from another VM's external
+    client.
 
-    It prints `ADDRESS MACHINE`: whom the service saw, and where it ran. (Debian's busybox has no
-    working `wget`.)
+    The command prints `ADDRESS MACHINE`: the client address that the service saw, and the VM on
+    which the replica runs. It uses `nc` because Debian's busybox has no working `wget`.
     """
     request = r"printf 'GET /cgi-bin/who HTTP/1.0\r\n\r\n'"
     return (

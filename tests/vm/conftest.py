@@ -1,4 +1,4 @@
-"""Who may run these tests, and their machines: two for each kernel, one for each Debian."""
+"""Prerequisites and fixtures of the VM tests: two VMs per kernel, and one per Debian release."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from tests.vm.cluster import Cluster
 from tests.vm.machine import CHECKOUT, FILE_SERVERS, Machine
 
 ALL_KERNELS = "HIVEWIRE_KERNELS"
-"""Set to `all`: every kernel that apt offers, and every Debian; else the oldest."""
+"""Environment variable. `all` selects every kernel and Debian release instead of only the oldest.
+"""
 
 _INSTALL = "run `make setup-vm`"
 _PROGRAMS = (
@@ -70,7 +71,7 @@ def cluster(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Generator[Cluster]:
     """Return a manager and a worker with the kernel that the test's parameter names."""
-    # The machines' own copies would be lost, and made again at each start.
+    # Compile on the host, because bytecode written inside a VM is lost at each boot.
     parts = ("cluster", "gossip", "dataplane")
     subprocess.run([sys.executable, "-m", "compileall", "-q", *parts], check=True)
     kernel = kernels.fetch(str(request.param))
@@ -87,7 +88,7 @@ def cluster(
 def debian(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Generator[Machine]:
-    """Return a machine with the Debian that the test's parameter names, and `hivewire.deb`."""
+    """Yield a VM that runs the parametrized Debian release and contains `/hivewire.deb`."""
     suite = str(request.param)
     package = _build_package(suite)
     kernel = kernels.fetch(kernels.releases()[0])
@@ -106,7 +107,7 @@ def debian(
 def installed_system(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Path:
-    """Return the files of a Debian with the package installed, which takes minutes if emulated."""
+    """Return a Debian root with the package installed on the host, which is faster than in a VM."""
     suite, root = str(request.param), tmp_path_factory.mktemp("system") / "root"
     subprocess.run(["cp", "-a", systems.fetch(suite), root], check=True)
     subprocess.run(["cp", _build_package(suite), root / "hivewire.deb"], check=True)

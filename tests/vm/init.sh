@@ -1,7 +1,7 @@
 #!/bin/busybox sh
-# First process of a test machine: mounts the host's file system below a tmpfs, and goes there. With
-# `system=own` among the kernel's arguments, it starts the system on the machine's disk instead.
-# The initramfs holds it with busybox and /modules, in the order of their needs.
+# Init process of a VM. Mounts the host's file system under a tmpfs overlay and switches to it.
+# With the kernel argument `system=own`, it boots the system on the VM's disk instead.
+# The initramfs contains this script, busybox, and /modules with a list in dependency order.
 B=/bin/busybox
 $B mkdir -p /proc /sys /dev /host /top /new
 $B mount -t proc proc /proc

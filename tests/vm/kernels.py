@@ -1,6 +1,6 @@
-"""Debian's kernels for cloud machines: which there are, and what a machine needs to boot one.
+"""Lists and downloads Debian's cloud kernels, and builds an initramfs for them.
 
-They are downloaded with apt and unpacked into the user's cache; nothing is installed.
+The kernels are downloaded with apt and unpacked into the user's cache; nothing is installed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 BOOT_MODULES = (
     "virtio_pci", "virtio_console", "virtio_blk", "virtio_net", "virtiofs", "overlay", "ext4",
 )  # fmt: skip
-"""What `init.sh` needs; later ones load by themselves."""
+"""Kernel modules that `init.sh` needs. Others are loaded on demand."""
 _PACKAGE = re.compile(r"linux-image-((\d+)\.(\d+)\.\S+-cloud-amd64)", re.ASCII)
 
 
@@ -30,7 +30,7 @@ class Kernel:
     image: Path
     initramfs: Path
     modules: Path
-    """A directory of this host, like `/lib/modules`."""
+    """A host directory with the layout of `/lib/modules`."""
 
 
 def releases() -> list[str]:
@@ -46,7 +46,7 @@ def releases() -> list[str]:
 
 
 def fetch(release: str) -> Kernel:
-    """Return a kernel of Debian's, downloaded unless it is in the cache."""
+    """Return a Debian kernel, downloading it unless it is cached."""
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     place = cache / "hivewire" / "kernels" / release
     if not place.exists():
@@ -76,7 +76,7 @@ def _numbers(release: str) -> list[int]:
 
 
 def _initramfs(modules: Path) -> bytes:
-    """Return what the kernel unpacks and starts: `init.sh`, and what it needs to find the host."""
+    """Return an initramfs with `init.sh` and everything needed to mount the host's file system."""
     here = Path(__file__).parent
     order = _load_order(modules)
     files = {
@@ -97,12 +97,12 @@ def _initramfs(modules: Path) -> bytes:
 
 
 def _load_order(modules: Path) -> dict[str, str]:
-    """Return the boot modules and their needs by name, with their files: needs come first."""
+    """Return the paths of the boot modules and their dependencies by name, dependencies first."""
     needs: dict[str, list[str]] = {}
     for line in (modules / "modules.dep").read_text().splitlines():
         path, _, rest = line.partition(":")
         needs[_name(path)] = [*reversed(rest.split()), path]
-    # What is not among them is built into the kernel.
+    # Modules that `modules.dep` does not list are built into the kernel.
     return {_name(path): path for each in BOOT_MODULES for path in needs.get(each, ())}
 
 

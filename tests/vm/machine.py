@@ -1,11 +1,12 @@
-"""One virtual machine: its disk, its power switch, and a shell.
+"""A virtual machine with a disk, power control and a shell.
 
-It boots into the host's own file system, read-only below a tmpfs: what is installed or built here
-runs there. `/var/lib/hivewire` is on a disk of its own, which is there again after `power_off`.
-Or it boots a system of its own from that disk, and has the host's files in `/host`.
+By default, the VM boots from the host's file system, read-only under a tmpfs overlay, so it can run
+anything that is installed or built on the host. `/var/lib/hivewire` is on a separate disk that
+survives `power_off`. Alternatively, the VM boots a complete system from that disk, and mounts the
+host's files at `/host`.
 
-Machine n has the address 10.77.0.n. Its network namespace `outside` is a client on the same wire,
-with the address 10.77.0.1n, that reaches the other machines. The wire is a multicast group on the
+VM n has the address 10.77.0.n. Its network namespace `outside` is an external client with the
+address 10.77.0.1n, which can reach the other VMs. The LAN is a multicast group on the host's
 loopback interface.
 """
 
@@ -24,21 +25,21 @@ from tests.vm.kernels import Kernel
 
 SUBNET = "10.77.0"
 CPU = "Nehalem,+rdrand,+aes,+pclmulqdq"
-"""Emulated in a sixth less time than "max"."""
+"""QEMU emulates this model faster than "max"."""
 MEMORY = "768M"
 DISK_BYTES = 1 << 28
 SYSTEM_DISK_BYTES = 1 << 30
 BOOT_S = 240.0
-"""On a crowded host; on an idle one 15."""
+"""Boot timeout, sized for a busy host."""
 COMMAND_S = 600.0
-"""On a crowded host, for a package with a thousand files; most take a second."""
+"""Command timeout, sized for installing the package on a busy host."""
 CHECKOUT = Path(__file__).parents[2]
 FILE_SERVERS = (Path("/usr/libexec/virtiofsd"), Path("/usr/lib/qemu/virtiofsd"))
-"""Debian 13's, and Debian 12's."""
+"""Locations of virtiofsd on Debian 13 and Debian 12."""
 
 
 class MachineError(AssertionError):
-    """A machine did not boot or answer, or a command in it failed."""
+    """A VM failed to boot or respond, or a command in it failed."""
 
 
 class Machine:
@@ -47,10 +48,14 @@ class Machine:
     def __init__(
         self, number: int, directory: Path, wire: int, kernel: Kernel, system: Path | None = None
     ) -> None:
-        """Make its disk.
+        """Create the VM's disk.
 
-        wire: a port of the loopback interface, the same for all that shall meet.
-        system: the files of a system of its own, with systemd and busybox.
+        Args:
+            number: Determines the VM's name and addresses.
+            directory: Parent of the directory for the VM's disk, sockets and logs.
+            wire: UDP port of the emulated LAN. VMs with the same port can reach each other.
+            kernel: The kernel to boot.
+            system: A root file system with systemd and busybox, or None to use the host's.
         """
         self.name = f"vm{number}"
         self.address = f"{SUBNET}.{number}"
@@ -71,7 +76,7 @@ class Machine:
         self._channel: socket.socket
 
     def power_on(self) -> None:
-        """Begin to boot; `wait_until_booted` ends it."""
+        """Start booting. Call `wait_until_booted` before running commands."""
         with self._listen("files") as files, self._listen("shell") as shell:
             self._spawn("files", self._file_server(files.fileno()), files.fileno())
             self._spawn("qemu", self._qemu())
@@ -81,16 +86,16 @@ class Machine:
         self._channel.settimeout(BOOT_S)
 
     def wait_until_booted(self) -> None:
-        """Return when the machine takes commands."""
+        """Wait until the VM accepts commands."""
         if self._read_line() != b"ready":
             raise MachineError(f"{self.name} did not boot:\n{self.console()}")
 
     def power_off(self) -> None:
-        """Cut the power: the machine has no time to say goodbye."""
+        """Cut the power without a shutdown."""
         self._running.close()
 
     def reboot(self) -> None:
-        """Reboot a system of its own through systemd; return when it takes commands again."""
+        """Reboot through systemd and wait until the VM accepts commands. Requires a `system`."""
         self.start("sleep 1; systemctl reboot", log="/dev/console")
         self._processes["qemu"].wait(COMMAND_S)  # QEMU exits instead of resetting
         self.power_off()
@@ -98,12 +103,12 @@ class Machine:
         self.wait_until_booted()
 
     def run(self, command: str) -> str:
-        """Run a shell command as root; return what it printed on both streams.
+        """Run a shell command as root and return its combined stdout and stderr.
 
-        One at a time: start what shall go on with `start`.
+        Commands run one at a time. Use `start` for long-running ones.
 
         Raises:
-            MachineError: it failed.
+            MachineError: If the command fails.
         """
         status, output = self.try_(command)
         if status:
@@ -111,12 +116,12 @@ class Machine:
         return output
 
     def try_(self, command: str) -> tuple[int, str]:
-        """Run a shell command as root; return its exit status and what it printed."""
+        """Run a shell command as root, and return its exit status and output."""
         self._channel.settimeout(COMMAND_S)
         self._channel.sendall(base64.b64encode(command.encode()) + b"\n")
         answer = self._read_line().split()
         if not answer:
-            raise MachineError(f"{self.name} gave no answer to: {command}\n{self.console()}")
+            raise MachineError(f"{self.name} did not respond to: {command}\n{self.console()}")
         status, size = map(int, answer)
         output = b""
         while len(output) < size:
@@ -124,20 +129,20 @@ class Machine:
         return status, output.decode(errors="replace")
 
     def start(self, command: str, log: str) -> None:
-        """Start what goes on; what it prints is appended to `log`, a file in the machine."""
+        """Start a background command, and append its output to the file `log` in the VM."""
         self.run(f"setsid sh -c {shlex.quote(command)} >>{log} 2>&1 &")
 
     def processor_s(self) -> float:
-        """Return the processor time that QEMU has used since `power_on`."""
+        """Return the CPU time that QEMU has used since `power_on`, in seconds."""
         fields = Path(f"/proc/{self._processes['qemu'].pid}/stat").read_text().split()
         return (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")  # proc(5)
 
     def console(self) -> str:
-        """Return the last that the kernel said."""
+        """Return the end of the serial console's output."""
         return (self._directory / "console").read_text(errors="replace")[-3000:]
 
     def _read_line(self) -> bytes:
-        """Return a line without its end, empty if none comes in time."""
+        """Return a line without its terminator, or empty bytes on timeout or disconnect."""
         line = b""
         try:
             while not line.endswith(b"\n"):
@@ -150,7 +155,7 @@ class Machine:
         return line.strip()
 
     def _listen(self, name: str) -> socket.socket:
-        """Return a unix socket at a path of that name, which QEMU connects to."""
+        """Return a listening Unix socket in the VM's directory, for QEMU to connect to."""
         path = self._directory / name
         path.unlink(missing_ok=True)
         listener = socket.socket(socket.AF_UNIX)
@@ -159,10 +164,11 @@ class Machine:
         return listener
 
     def _file_server(self, listener: int) -> list[str]:
-        """Return what serves this host's file system, without its other mounts.
+        """Return the virtiofsd command that serves the host's root file system without its
+        submounts.
 
-        What the project needs is shared wherever it is mounted. A private mount namespace makes the
-        share read-only, whatever the guest's kernel asks for.
+        The checkout, Python and the kernel modules are shared even if they are on other mounts. A
+        private mount namespace makes the share read-only, regardless of the guest's mount options.
         """
         root = self._directory / "root"
         root.mkdir(exist_ok=True)
@@ -194,7 +200,7 @@ class Machine:
         ]  # fmt: skip
 
     def _spawn(self, name: str, command: list[str], *descriptors: int) -> None:
-        """Start a process that ends with the machine's power; `name`: of its log."""
+        """Start a process that logs to `NAME.log` and is killed by `power_off`."""
         with (self._directory / f"{name}.log").open("ab") as log:
             process = subprocess.Popen(command, stdout=log, stderr=log, pass_fds=descriptors)
         self._processes[name] = process

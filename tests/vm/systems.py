@@ -1,4 +1,4 @@
-"""Small Debian systems for test machines: systemd, busybox, and what our package depends on."""
+"""Minimal Debian systems for VMs, with systemd, busybox and the package's dependencies."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ import tempfile
 from pathlib import Path
 
 PYTHONS = {"bookworm": "3.11", "trixie": "3.13"}
-"""Of each release of Debian's that the package is tested on, the oldest first."""
+"""Python version of each Debian release on which the package is tested, oldest first."""
 _PACKAGES = (
     "systemd-sysv", "busybox-static", "kmod", "python3", "libnftables1", "libseccomp2", "iproute2",
 )  # fmt: skip
 
 
 def fetch(suite: str) -> Path:
-    """Return the files of a system, made with Debian's packages unless it is in the cache."""
+    """Return the root file system of a Debian release, building it unless it is cached."""
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     place = cache / "hivewire" / "systems" / suite
     if not place.exists():

@@ -1,6 +1,6 @@
-"""A cluster on stock kernels: what a machine does that no namespace can, such as lose its power.
+"""A cluster on stock kernels, for behavior that namespaces cannot reproduce.
 
-The tests use one cluster, in their order, for it takes a minute to make one.
+The tests share one cluster and depend on their order, because creating a cluster is slow.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from tests.vm.machine import Machine
 pytestmark = pytest.mark.timeout(1800)
 
 
-def test_published_port_answers_on_each_machine_and_shows_the_client(cluster: Cluster) -> None:
+def test_published_port_works_on_each_node_and_preserves_client_address(cluster: Cluster) -> None:
     one, two = cluster.manager, cluster.worker
     for client, entry in ((one, two), (two, one)):
         wait_for_answers(cluster, client, entry, {one.name, two.name})
 
 
-def test_an_encrypted_network_uses_the_kernels_wireguard(cluster: Cluster) -> None:
+def test_encrypted_network_uses_kernel_wireguard(cluster: Cluster) -> None:
     manager, worker = cluster.manager, cluster.worker
     docker(manager, "network", "create", "--driver", "overlay", "--opt", "encrypted", "safe")
     service = ["--name", "safe", "--mode", "global", "--network", "safe"]
@@ -53,7 +53,7 @@ def test_an_encrypted_network_uses_the_kernels_wireguard(cluster: Cluster) -> No
     docker(manager, "service", "rm", "safe")
 
 
-def test_kernel_tables_are_raised_and_watched(cluster: Cluster) -> None:
+def test_kernel_table_limits_are_raised_and_monitored(cluster: Cluster) -> None:
     manager, worker = cluster.manager, cluster.worker
     neighbors, conntrack = "/proc/sys/net/ipv4/neigh/default", "/proc/sys/net/netfilter"
     limits = f"cat {neighbors}/gc_thresh[23] {conntrack}/nf_conntrack_max"
@@ -89,8 +89,8 @@ def test_connections_outlive_a_killed_daemon(cluster: Cluster) -> None:
     entry.run("kill -9 $(cat /run/daemon.pid); rm /run/hivewire/hivewire.sock")
     killed = len(answers(client))
     cluster.wait_until("answers go on without it", lambda: len(answers(client)) > killed + 9)
-    # Once it is back, its replica is stopped, for there is another: where processors are emulated,
-    # nodes take longer to drain it than the 2 s that they have.
+    # Check before the restart. The daemon will stop its replica, which has been replaced, and on
+    # emulated CPUs draining takes longer than the allowed 2 s.
     assert "lost" not in answers(client)
     cluster.start_daemon(entry)
     cluster.wait_for_daemon(entry)
@@ -98,7 +98,7 @@ def test_connections_outlive_a_killed_daemon(cluster: Cluster) -> None:
     client.run("touch /run/enough")
 
 
-def test_service_goes_on_when_a_machine_loses_its_power(cluster: Cluster) -> None:
+def test_service_recovers_when_worker_loses_power(cluster: Cluster) -> None:
     rest, lost = cluster.manager, cluster.worker
     lost.power_off()
     cluster.wait_until("the node is missed", lambda: not cluster.is_ready(lost))
@@ -115,7 +115,7 @@ def test_service_goes_on_when_a_machine_loses_its_power(cluster: Cluster) -> Non
     wait_for_answers(cluster, lost, rest, {rest.name})
 
 
-def test_the_machine_of_an_ordinary_user_becomes_a_node(cluster: Cluster) -> None:
+def test_rootless_node_joins_and_serves_encrypted_network(cluster: Cluster) -> None:
     manager, machine, user = cluster.manager, cluster.worker, "somebody"
     docker(manager, "service", "rm", "web")
     docker(machine, "swarm", "leave")
@@ -124,7 +124,7 @@ def test_the_machine_of_an_ordinary_user_becomes_a_node(cluster: Cluster) -> Non
     ingress = ("network", "create", "--driver", "overlay", "--ingress", "--opt", "encrypted")
     docker(manager, *ingress, "ingress")
     docker(manager, "network", "create", "--driver", "overlay", "--opt", "encrypted", "private")
-    machine.run("modprobe tun && chmod 666 /dev/net/tun")  # as udev has it
+    machine.run("modprobe tun && chmod 666 /dev/net/tun")  # udev's default mode
     cluster.start_daemon(machine, user)
     socket = f"/home/{user}/.local/state/hivewire/run/hivewire/hivewire.sock"
     cluster.wait_for_daemon(machine, socket)
@@ -138,7 +138,7 @@ def test_the_machine_of_an_ordinary_user_becomes_a_node(cluster: Cluster) -> Non
 
 
 def wait_for_answers(cluster: Cluster, client: Machine, entry: Machine, replicas: set[str]) -> None:
-    """Return when replicas on all those machines answer, and no other; each sees the client."""
+    """Wait for responses from exactly the VMs in `replicas`, which must see the client's address."""
     seen: set[str] = set()
 
     def is_complete() -> bool:
@@ -151,5 +151,5 @@ def wait_for_answers(cluster: Cluster, client: Machine, entry: Machine, replicas
 
 
 def answers(client: Machine) -> list[str]:
-    """Return what `question` has printed so far."""
+    """Return the output of the background requests so far."""
     return client.run("cat /run/answers").splitlines()

@@ -1,6 +1,6 @@
-"""The package in Debian's own systems: dpkg installs, upgrades and removes it, systemd runs it.
+"""The package is installed, upgraded and removed on Debian, and runs under systemd.
 
-The tests use one machine, in their order.
+The tests share one VM and depend on their order.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ TRACES = (
     "ls /etc/systemd/system/multi-user.target.wants;"
     " ip -o link | cut -d' ' -f2; ip rule; ip route show table all"
 )
-"""Prints what a node changes of its machine."""
+"""Prints the host state that a node modifies: enabled units, links, rules and routes."""
 
 
-def test_installation_starts_a_daemon_that_takes_a_cluster(debian: Machine) -> None:
+def test_installation_starts_working_daemon(debian: Machine) -> None:
     debian.run(f"({TRACES}) >/before 2>&1")
     begun, used = time.monotonic(), debian.processor_s()
 
     def log(step: str) -> None:
         spent = time.monotonic() - begun, debian.processor_s() - used
-        logger.info("%s after %.0f s, %.0f s of QEMU's processor time", step, *spent)
+        logger.info("%s after %.0f s, %.0f s of QEMU's CPU time", step, *spent)
 
     debian.run(INSTALL)
     log("installed")
@@ -67,31 +67,31 @@ def test_removal_stops_everything_and_keeps_the_nodes_state(debian: Machine) -> 
     debian.run("test -e /var/lib/hivewire/certificates")
 
 
-def test_purge_leaves_nothing(debian: Machine) -> None:
+def test_purge_restores_host_state(debian: Machine) -> None:
     debian.run("apt-get purge -qq hivewire")
     debian.run(f"({TRACES}) >/after 2>&1; diff /before /after")
     assert debian.run("find /etc /run /usr /var/lib -xdev -name '*hivewire*'") == ""
 
 
 def has_answer(machine: Machine) -> bool:
-    """Return whether the service sends back what a client sends."""
+    """Return whether the echo service responds."""
     ask = f"echo hello | busybox nc -w 5 {machine.address} {PORT}"
     return "hello" in machine.try_(ask)[1]
 
 
 def pids(machine: Machine) -> tuple[str, str]:
-    """Return the processes of the daemon, and of the service's task."""
+    """Return the daemon's PID and the `ps` line of the service's task."""
     daemon = machine.run("systemctl show --property MainPID --value hivewire")
     return daemon, machine.run("busybox ps -o pid,args | grep '[n]c -ll'")
 
 
 def wait_until(what: str, condition: Callable[[], bool]) -> None:
-    """Return when a condition holds.
+    """Wait until `condition` is true.
 
     Raises:
-        AssertionError: it never did.
+        AssertionError: If `WAIT_S` expires.
     """
     deadline = time.monotonic() + WAIT_S
     while not condition():
-        assert time.monotonic() < deadline, f"not in {WAIT_S} s: {what}"
+        assert time.monotonic() < deadline, f"timed out after {WAIT_S} s waiting until {what}"
         time.sleep(0.5)

@@ -41,7 +41,7 @@ WantedBy=multi-user.target
 """Takes the network down at shutdown, as a network manager does."""
 SLOW_MOVES = '[Service]\nEnvironment="HIVEWIRE_SHUTDOWN_OPTIONS=--move-timeout 5m"\n'
 DOCKER = f"/host{shutil.which('docker')} -H unix://{SOCKET}"
-"""Starts faster than Python on an emulated processor."""
+"""The Docker CLI, which starts faster than Python on an emulated CPU."""
 RECORDER = (
     'trap "sleep 12; echo SIGINT >>/data/signals; exit 0" INT;'
     ' trap "echo SIGTERM >>/data/signals; exit 0" TERM; while :; do sleep 2; done'

@@ -1,1 +1,1 @@
-"""The certificate authority, tokens, TLS contexts and files."""
+"""Tests of `cluster.ca`."""

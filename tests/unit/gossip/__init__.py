@@ -1,1 +1,1 @@
-"""Tests of the room `gossip`."""
+"""Tests of `gossip`."""

@@ -13,7 +13,7 @@
     mode: "0644"
   when: hivewire_packages is match('https://')
 
-# The apt module cannot go on without a mirror, and leaves out what a file recommends.
+# The apt module fails without a reachable mirror, and ignores the Recommends of a local deb file.
 - name: Install the package
   ansible.builtin.shell: |
     set -e

@@ -4,25 +4,25 @@
   changed_when: false
   when: hivewire_doctor | bool
 
-# All of them: a first manager that was installed anew must join, not create a second cluster.
-- name: Ask the other managers whether a cluster exists
+# Query every manager: a reinstalled first manager must join instead of creating a second cluster.
+- name: Query the other managers for an existing cluster
   ansible.builtin.shell: "hivewire info --format json || ! test -e /var/lib/hivewire/node.json"
   delegate_to: "{{ item }}"
   loop: "{{ hivewire_manager_hosts | reject('eq', inventory_hostname) | list }}"
-  register: hivewire_asked
+  register: hivewire_queries
   changed_when: false
 
-- name: Use their answers
+- name: Initialize or join, depending on the responses
   vars:
-    hivewire_answers: "{{ hivewire_asked.results | default([]) | selectattr('stdout') | list }}"
+    hivewire_responses: "{{ hivewire_queries.results | default([]) | selectattr('stdout') | list }}"
     hivewire_members: >-
-      {{ hivewire_answers | rejectattr('stdout', 'search', '"LocalNodeState": "inactive"') | list }}
+      {{ hivewire_responses | rejectattr('stdout', 'search', '"LocalNodeState": "inactive"') | list }}
     hivewire_serving: >-
       {{ hivewire_members | selectattr('stdout', 'search', '"ControlAvailable": true') | map(attribute='item') | list }}
     hivewire_is_first: "{{ hivewire_members | length == 0 and inventory_hostname == hivewire_manager_hosts[0] }}"
   block:
     - name: Create the cluster
-      # Its output has the join token.
+      # Discard the output, which contains the join token.
       ansible.builtin.shell: >-
         hivewire swarm init --advertise-addr={{ hivewire_advertise_addr | quote }}
         {{ hivewire_init_options | map('quote') | join(' ') }} >/dev/null
@@ -32,16 +32,16 @@
     - name: Join the cluster
       when: not hivewire_is_first | bool
       block:
-        - name: Check that a manager serves
+        - name: Check that a manager is available
           ansible.builtin.assert:
             that: hivewire_serving | length > 0
-            fail_msg: No manager serves. Run site.yml for {{ hivewire_manager_hosts[0] }} first, or unlock the managers.
+            fail_msg: No manager is available. Run site.yml for {{ hivewire_manager_hosts[0] }} first, or unlock the managers.
             quiet: true
 
         - name: Read the join token and the manager's address
           ansible.builtin.command: hivewire swarm join-token {{ 'manager' if inventory_hostname in hivewire_manager_hosts else 'worker' }}
           delegate_to: "{{ hivewire_serving[0] | default(inventory_hostname) }}"
-          register: hivewire_invitation
+          register: hivewire_join_command
           changed_when: false
           no_log: true
 
@@ -49,14 +49,14 @@
           ansible.builtin.command:
             cmd: >-
               hivewire swarm join --token - --advertise-addr={{ hivewire_advertise_addr | quote }}
-              {{ hivewire_invitation.stdout.split() | last | quote }}
-            stdin: "{{ hivewire_invitation.stdout | regex_search('SWMTKN-[-0-9a-z]+') }}"
+              {{ hivewire_join_command.stdout.split() | last | quote }}
+            stdin: "{{ hivewire_join_command.stdout | regex_search('SWMTKN-[-0-9a-z]+') }}"
           register: hivewire_joined
           changed_when: true
           failed_when: false
           no_log: true
 
-        - name: Check that it has joined
+        - name: Check that the join succeeded
           ansible.builtin.assert:
             that: hivewire_joined.rc == 0
             fail_msg: "{{ hivewire_joined.stderr }}"

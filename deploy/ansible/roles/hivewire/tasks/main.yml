@@ -5,10 +5,10 @@
       - hivewire_packages | length > 0
       - hivewire_packages is match('https://') or '://' not in hivewire_packages
       - hivewire_manager_hosts | length > 0
-    fail_msg: Set hivewire_packages to a directory or an https URL, and put a host into the group hivewire_managers.
+    fail_msg: Set hivewire_packages to a directory or an HTTPS URL, and add a host to the group hivewire_managers.
     quiet: true
 
-- name: Read the system's Python, its architecture, and the installed version
+- name: Read the Python version, the architecture and the installed hivewire version
   ansible.builtin.shell: |
     set -e
     /usr/bin/python3 -c 'import sys; print(*sys.version_info[:2], sep=".")'
@@ -25,7 +25,7 @@
     hivewire_file: hivewire_{{ hivewire_build }}_{{ hivewire_system.stdout_lines[1] }}.deb
   when: hivewire_system.stdout_lines[2] != 'installed ' ~ hivewire_build
 
-- name: Make the machine a node
+- name: Start the node and add it to the cluster
   when: not ansible_check_mode
   block:
     - name: Start the daemon
@@ -35,7 +35,7 @@
         enabled: true
 
     # A locked manager stops the play here, before the next one is restarted.
-    - name: Wait until the node is active, or in no cluster
+    - name: Wait until the node is active or is not part of a cluster
       ansible.builtin.command: hivewire info --format json
       register: hivewire_info
       changed_when: false
