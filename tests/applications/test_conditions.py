@@ -45,7 +45,9 @@ def test_node_gets_no_new_replicas_under_disk_pressure(lab: Lab) -> None:
         m1.docker("service create -d --name db --mount src=data,dst=/data nginx")
         (database,) = m1.wait_running("db", 1)
     fill(w1, free_share=0.07)
-    wait_until("the managers know", lambda: conditions(lab) == "DiskPressure", seconds=10)
+    wait_until(
+        "the managers report the condition", lambda: conditions(lab) == "DiskPressure", seconds=10
+    )
 
     assert "DiskPressure" in m1.hivewire("node ls")
     assert "DiskPressure" in m1.hivewire("doctor")
@@ -59,7 +61,9 @@ def test_node_gets_no_new_replicas_under_disk_pressure(lab: Lab) -> None:
     m1.wait_running("web", 3)
     assert [task.node for task in m1.tasks("web")] == ["m1"] * 3
     m1.docker("service create -d --name pinned --constraint node.hostname==w1 nginx")
-    wait_until("it waits", lambda: any("disk pressure" in it.error for it in m1.tasks("pinned")))
+    wait_until(
+        "the task is pending", lambda: any("disk pressure" in it.error for it in m1.tasks("pinned"))
+    )
     m1.docker("service create -d --name agent --mode global nginx")
     m1.wait_running("agent", 2)
     m1.docker("service update --force --update-monitor 1s db")
@@ -78,11 +82,13 @@ def test_layers_of_exited_tasks_are_deleted_first(lab: Lab) -> None:
     write = "dd if=/dev/zero of=/big bs=1M"
     m1.docker(f"{create} --name ended nginx sh -c '{write} count=80; echo written'")
     m1.docker(f"{create} --name large nginx sh -c '{write} count=400; echo written; sleep 600'")
-    wait_until("it has written", lambda: "written" in m1.docker("service logs large"))
-    wait_until("it has ended", lambda: m1.tasks("ended")[0].state == "complete")
+    wait_until(
+        "the task has written its file", lambda: "written" in m1.docker("service logs large")
+    )
+    wait_until("the task has exited", lambda: m1.tasks("ended")[0].state == "complete")
 
     fill(w1, free_share=0.02)
-    wait_until("its layer is deleted", lambda: free_bytes(w1) > 80 * MIB, seconds=10)
+    wait_until("the exited task's layer is deleted", lambda: free_bytes(w1) > 80 * MIB, seconds=10)
     assert "written" in m1.docker("service logs ended")
     empty(lab)
     assert [task.state for task in m1.tasks("large")] == ["running"]
@@ -98,6 +104,10 @@ def test_conntrack_pressure_is_reported_at_80_percent(lab: Lab) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         for port in range(20_000, 20_850):
             client.sendto(b"x", (w1.address, port))
-    wait_until("the managers know", lambda: conditions(lab) == "ConntrackPressure", seconds=10)
+    wait_until(
+        "the managers report the condition",
+        lambda: conditions(lab) == "ConntrackPressure",
+        seconds=10,
+    )
     assert "nf_conntrack_max=2000" in w1.hivewire("doctor")
     w1.run(f"umount {sysctl}")

@@ -28,7 +28,7 @@ def lab() -> Iterator[Lab]:
         yield made
 
 
-def troubles(node: Node) -> list[str]:
+def problems(node: Node) -> list[str]:
     findings = json.loads(node.api.call("GET", "/hivewire/doctor"))
     return [it["Text"] for it in findings if it["Verdict"] == "trouble"]
 
@@ -42,12 +42,12 @@ def test_doctor_names_tailscales_rule_and_a_remedy(lab: Lab, install: str, table
     request = f"curl --noproxy '*' --silent --max-time 1 {w1.address}:8080"
     w1.run(install)
     w1.run(request, status=28)
-    (trouble,) = troubles(w1)
-    assert RULE in trouble
-    assert table in trouble
+    (problem,) = problems(w1)
+    assert RULE in problem
+    assert table in problem
 
-    w1.run(trouble.partition("as root: ")[2])
-    assert troubles(w1) == troubles(lab["m1"]) == []
+    w1.run(problem.partition("as root: ")[2])
+    assert problems(w1) == problems(lab["m1"]) == []
     for _ in range(4):
         w1.run(request)
     w1.run(f"nft delete table {table}")

@@ -20,7 +20,7 @@ services:
   db: {image: nginx, volumes: ["data:/data"]}
 volumes: {data: }
 """
-GOSSIP_VERDICT_S = 12
+GOSSIP_DEAD_AFTER_S = 12
 """Longer than the time that gossip needs to declare a stopped daemon dead."""
 
 
@@ -51,8 +51,8 @@ def state(manager: Node, name: str) -> str:
     return manager.api.nodes()[name].status.state
 
 
-def wait_for_state(manager: Node, wanted: str, *names: str) -> None:
-    wait_until(wanted, lambda: all(state(manager, it) == wanted for it in names), seconds=60)
+def wait_for_state(manager: Node, expected: str, *names: str) -> None:
+    wait_until(expected, lambda: all(state(manager, it) == expected for it in names), seconds=60)
 
 
 def all_tasks(lab: Lab) -> set[TaskRow]:
@@ -62,7 +62,7 @@ def all_tasks(lab: Lab) -> set[TaskRow]:
 def check_planned_restart(lab: Lab, node: Node, entry: Node) -> None:
     before = all_tasks(lab)
     node.stop_daemon()
-    for _ in range(GOSSIP_VERDICT_S):
+    for _ in range(GOSSIP_DEAD_AFTER_S):
         assert replicas_reached(entry) == replicas_reached(node) == 3
         time.sleep(1)
     node.start_daemon()
@@ -129,7 +129,9 @@ def test_stack_is_removed_and_replica_replaced_while_a_node_is_down(lab: Lab) ->
     m1.docker("stack rm shop")
     assert "shop" not in m1.docker("network ls")
     m1.docker("stack deploy -c - shop", stdin=STACK)
-    wait_until("it waits", lambda: any("to confirm" in it.error for it in m1.tasks("shop_db")))
+    wait_until(
+        "the task is pending", lambda: any("to confirm" in it.error for it in m1.tasks("shop_db"))
+    )
     wait_until("the replica is replaced", lambda: len(m1.api.running("web")) == 3, seconds=60)
     w1.reconnect()
     assert m1.wait_running("shop_db", 1)[0].node == "w1"
@@ -142,7 +144,11 @@ def test_stack_is_removed_and_replica_replaced_while_a_node_is_down(lab: Lab) ->
 def three_managers(lab: Lab) -> None:
     m1 = lab["m1"]
     m1.docker("node promote w1 w2")
-    wait_until("three managers", lambda: m1.docker("node ls").count("Reachable") == 2, seconds=60)
+    wait_until(
+        "all three managers are reachable",
+        lambda: m1.docker("node ls").count("Reachable") == 2,
+        seconds=60,
+    )
 
 
 @pytest.mark.usefixtures("three_managers")

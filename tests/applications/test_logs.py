@@ -11,7 +11,9 @@ def test_service_logs_name_the_tasks_of_a_dead_node() -> None:
         m1 = lab["m1"]
         m1.docker("service create -d --name web --replicas 2 nginx sh -c 'echo hello; sleep 600'")
         (lost,) = [task for task in m1.wait_running("web", 2) if task.node == "w1"]
-        wait_until("both have written", lambda: m1.docker("service logs web").count("hello") == 2)
+        wait_until(
+            "both tasks have logged", lambda: m1.docker("service logs web").count("hello") == 2
+        )
 
         lab["w1"].power_off()
         # The first request is sent before the managers have noticed the power cut.

@@ -126,7 +126,9 @@ def test_first_task_of_a_stack_resolves_a_service_that_is_created_after_its_own(
         time.sleep(1)  # the Docker CLI queries the registry before it creates each service
         lab["m1"].api.call("POST", "/services/create", {"Name": name, **spec})
     ended = {"complete", "failed"}
-    states = wait_until("it ends", lambda: {lab["m1"].tasks("first")[0].state} & ended, seconds=60)
+    states = wait_until(
+        "the task exits", lambda: {lab["m1"].tasks("first")[0].state} & ended, seconds=60
+    )
     lab["m1"].docker("service rm first second")
     assert states == {"complete"}
 

@@ -227,8 +227,8 @@ def is_settled(manager: Node) -> bool:
     """Return whether one task runs, and no other task is about to replace it."""
     if '"updating"' in manager.docker(f"service inspect {SERVICE}"):
         return False
-    wanted = [it for it in manager.tasks(SERVICE) if it.desired_state in ("ready", "running")]
-    return [it.state for it in wanted] == ["running"]
+    expected = [it for it in manager.tasks(SERVICE) if it.desired_state in ("ready", "running")]
+    return [it.state for it in expected] == ["running"]
 
 
 @pytest.fixture

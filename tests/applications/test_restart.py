@@ -40,13 +40,17 @@ def answers(node: Node, service: str) -> bool:
 
 
 def wait_for_traffic(node: Node) -> None:
-    wait_until("both answer", lambda: answers(node, "digest") and answers(node, "tag"), seconds=45)
+    wait_until(
+        "both services respond",
+        lambda: answers(node, "digest") and answers(node, "tag"),
+        seconds=45,
+    )
 
 
 def crash(node: Node, *services: str) -> None:
     for service in services:
         node.docker(f"kill {node.docker(f'ps --quiet --filter name={service}')}")
-    wait_until("none answers", lambda: not any(answers(node, it) for it in services))
+    wait_until("no service responds", lambda: not any(answers(node, it) for it in services))
 
 
 @pytest.mark.parametrize("verdict", ["reject", "drop"])
@@ -66,7 +70,7 @@ def test_crashed_task_restarts_in_place_without_a_quorum(lab: Lab) -> None:
         wait_for_traffic(m1)
     assert not w1.docker("ps --quiet --filter name=single")
     lab["m2"].reconnect()
-    wait_until("the managers replace it", lambda: answers(m1, "single"), seconds=60)
+    wait_until("the managers replace the task", lambda: answers(m1, "single"), seconds=60)
     assert [name for name in PORTS if m1.wait_running(name, 1) != before[name]] == ["single"]
 
 
@@ -80,7 +84,7 @@ def test_rebooted_worker_starts_its_tasks_without_a_manager(lab: Lab) -> None:
     assert not w1.docker("ps --quiet --filter name=single")
     m1.power_on()
     lab["m2"].power_on()
-    wait_until("all answer", lambda: all(answers(m1, name) for name in PORTS), seconds=90)
+    wait_until("all services respond", lambda: all(answers(m1, name) for name in PORTS), seconds=90)
     wait_until(
         "each service has one container",
         lambda: sum(len(node.docker("ps --quiet").split()) for node in lab.nodes) == len(PORTS),

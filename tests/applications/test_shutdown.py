@@ -108,7 +108,7 @@ def test_shutdown_honors_stop_signal_and_grace_period(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("recovery", ["cancel", "restart"])
-def test_leader_hands_over_and_rejoins_when_host_stays_up(lab: Lab, way_back: str) -> None:
+def test_leader_hands_over_and_rejoins_when_host_stays_up(lab: Lab, recovery: str) -> None:
     m1 = lab["m1"]
     m1.docker(f"service create -d --name agent --mode global {POLICY} nginx")
     m1.wait_running("agent", 3)
@@ -117,7 +117,7 @@ def test_leader_hands_over_and_rejoins_when_host_stays_up(lab: Lab, way_back: st
     assert leader(m1) != old.name
     assert not old.docker("ps --quiet")
     assert old.name not in placement(m1, "agent", 2)
-    if way_back == "cancel":
+    if recovery == "cancel":
         old.hivewire("node shutdown --cancel")
     else:
         old.stop_daemon()

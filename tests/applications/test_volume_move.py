@@ -126,7 +126,9 @@ def test_move_is_durable_and_keeps_the_source(database: Database) -> None:
 def test_volume_of_a_stopped_service_is_not_deleted(database: Database) -> None:
     manager, worker = database.lab["m1"], database.lab["w1"]
     manager.docker("service scale -d db=0")
-    wait_until("it is unused", lambda: "data" in worker.docker("volume ls -qf dangling=true"))
+    wait_until(
+        "the volume is unused", lambda: "data" in worker.docker("volume ls -qf dangling=true")
+    )
     assert "service db" in worker.docker("volume rm -f data", status=1)
     worker.api.call("POST", '/volumes/prune?filters={"all":["true"]}')
     manager.docker("service scale -d db=1")

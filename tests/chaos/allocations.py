@@ -16,14 +16,14 @@ from random import Random
 
 from cluster.model.task import TaskState, is_ended
 from deploy.demo.api import Api
-from tests.chaos.register import NO_ANSWER
+from tests.chaos.register import REQUEST_ERRORS
 
 OBJECTS_MAX = 4
 """Maximum number of objects per client."""
 PORTS = (0, 0, 9001, 9002)
 """Published ports to request. With 0 the cluster chooses; all clients compete for the others."""
 
-Holdings = dict[str, list[str]]
+AllocationsByPath = dict[str, list[str]]
 """Allocated ports, addresses, subnets and VNIs by the API path of their object."""
 
 
@@ -35,14 +35,14 @@ class Allocations:
         self._prefix = f"by-{manager}-"
         self._rng = rng
         self._numbers = itertools.count()
-        self._present: Holdings = {}
+        self._present: AllocationsByPath = {}
         self._removed: set[str] = set()
         self.acknowledged = 0
         """Number of acknowledged creations and removals."""
 
     def step(self) -> None:
         """Assert the invariants, then create or remove one object."""
-        with suppress(*NO_ANSWER):
+        with suppress(*REQUEST_ERRORS):
             self.check()
             if len(self._present) < OBJECTS_MAX:
                 self._create()
@@ -54,7 +54,7 @@ class Allocations:
             self.acknowledged += 1
 
     def check(self) -> None:
-        """Check the invariants. Raises AssertionError, or one of `NO_ANSWER`."""
+        """Check the invariants. Raises AssertionError, or one of `REQUEST_ERRORS`."""
         before, tasks, services = self._services(), self._tasks(), self._services()
         found = services | self._networks()
         _check_unique(found)
@@ -67,7 +67,7 @@ class Allocations:
             self._present[path] = found[path]
         for path in found.keys() - self._present.keys():
             if self._prefix in path:  # left over from a failed request
-                with suppress(*NO_ANSWER):
+                with suppress(*REQUEST_ERRORS):
                     self._api.call("DELETE", path)
 
     def _create(self) -> None:
@@ -87,7 +87,7 @@ class Allocations:
         self._api.call("POST", f"/{kind}/create", {"Name": name, **spec})
         self._present[f"/{kind}/{name}"] = []
 
-    def _services(self) -> Holdings:
+    def _services(self) -> AllocationsByPath:
         return {
             f"/services/{service['Spec']['Name']}": [
                 *(f"{p['PublishedPort']}/{p['Protocol']}" for p in endpoint.get("Ports", ())),
@@ -97,14 +97,14 @@ class Allocations:
             for endpoint in (service["Endpoint"],)
         }
 
-    def _tasks(self) -> Holdings:
+    def _tasks(self) -> AllocationsByPath:
         return {
             f"/tasks/{task['ID']}": [a["Addresses"][0] for a in task.get("NetworksAttachments", ())]
             for task in json.loads(self._api.call("GET", "/tasks"))
             if not is_ended(TaskState[task["Status"]["State"].upper()])
         }
 
-    def _networks(self) -> Holdings:
+    def _networks(self) -> AllocationsByPath:
         return {
             f"/networks/{network['Name']}": [
                 *(config["Subnet"] for config in network["IPAM"]["Config"] or ()),
@@ -115,7 +115,7 @@ class Allocations:
         }
 
 
-def _check_unique(holdings: Holdings) -> None:
+def _check_unique(holdings: AllocationsByPath) -> None:
     counts = Counter(itertools.chain(*holdings.values()))
     twice = [given for given, count in counts.items() if count > 1]
     assert not twice, f"allocated twice: {twice} in {holdings}"

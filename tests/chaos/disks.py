@@ -26,23 +26,23 @@ class Disk:
     """A disk image and its mount point."""
 
     image: Path
-    place: Path
+    mount_point: Path
 
     def lose_power(self) -> None:
-        """Discard unflushed writes and remount the disk. All processes that use it must have
+        """Discard unflushed writes and remount the disk. Its users must have
         exited.
         """
-        directory = os.open(self.place, os.O_RDONLY)
+        directory = os.open(self.mount_point, os.O_RDONLY)
         try:
             fcntl.ioctl(directory, _EXT4_IOC_SHUTDOWN, _NO_LOG_FLUSH)
         finally:
             os.close(directory)
-        subprocess.run(["umount", "--lazy", self.place], check=True)
+        subprocess.run(["umount", "--lazy", self.mount_point], check=True)
         # Mount a copy, because mount namespaces created since may still hold the old file system.
         copy = self.image.with_suffix(".copy")
         subprocess.run(["cp", "--sparse=always", self.image, copy], check=True)
         copy.replace(self.image)
-        subprocess.run(["mount", "-o", "loop", self.image, self.place], check=True)
+        subprocess.run(["mount", "-o", "loop", self.image, self.mount_point], check=True)
 
 
 @contextmanager
@@ -56,5 +56,5 @@ def own_disks(layout: Layout, scratch: Path) -> Generator[list[Disk]]:
             stack.callback(disk.image.unlink)
             os.truncate(disk.image, DISK_BYTES)
             subprocess.run(["mkfs.ext4", "-q", "-F", "-b", "4096", disk.image], check=True)
-            stack.enter_context(lab.mounted(disk.place, ("-o", "loop", str(disk.image))))
+            stack.enter_context(lab.mounted(disk.mount_point, ("-o", "loop", str(disk.image))))
         yield disks

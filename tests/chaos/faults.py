@@ -55,12 +55,12 @@ class Frozen:
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
+class Partition:
     """A network partition that drops packets from the `sources` nodes to the `targets` nodes."""
 
     sources: tuple[str, ...]
     targets: tuple[str, ...]
-    both_ways: bool
+    is_symmetric: bool
     packets: str = "all"
     """The class of packets to drop, as a key of `_PACKETS`."""
 
@@ -85,7 +85,7 @@ class PowerLoss:
     """At the round's end all nodes reboot: processes, networks and unflushed data are lost."""
 
 
-Fault = Killed | Frozen | Cut | DiskFull | ClockSet | PowerLoss
+Fault = Killed | Frozen | Partition | DiskFull | ClockSet | PowerLoss
 
 
 def choose(rng: random.Random, managers: list[str], workers: list[str]) -> list[Fault]:
@@ -112,27 +112,29 @@ def _choose_one(rng: random.Random, managers: list[str], workers: list[str]) -> 
         case "clock":
             return ClockSet(node, rng.choice((-1, 1)) * rng.choice(_OFFSETS_S))
         case _:
-            return _choose_cut(rng, managers, workers)
+            return _choose_partition(rng, managers, workers)
 
 
-def _choose_cut(rng: random.Random, managers: list[str], workers: list[str]) -> Cut:
+def _choose_partition(rng: random.Random, managers: list[str], workers: list[str]) -> Partition:
     """Return a partition of one worker from the managers, or among managers, all nodes or a pair."""
-    both_ways = rng.random() < 0.6
+    is_symmetric = rng.random() < 0.6
     packets = "all" if rng.random() < 0.5 else rng.choice(list(_PACKETS))
     if rng.random() < 0.2:
-        return Cut((rng.choice(workers),), tuple(managers), both_ways, packets)
+        return Partition((rng.choice(workers),), tuple(managers), is_symmetric, packets)
     nodes = rng.choice((managers, managers, managers + workers, rng.sample(managers + workers, 2)))
     sources = tuple(sorted(rng.sample(nodes, rng.randint(1, len(nodes) - 1))))
-    return Cut(sources, tuple(node for node in nodes if node not in sources), both_ways, packets)
+    return Partition(
+        sources, tuple(node for node in nodes if node not in sources), is_symmetric, packets
+    )
 
 
-def bystanders(layout: Layout, faults: Sequence[Fault]) -> set[str]:
+def unaffected_nodes(layout: Layout, faults: Sequence[Fault]) -> set[str]:
     """Return the nodes whose tasks must not be affected by these faults.
 
     A full disk, a clock offset that invalidates certificates, and partial packet loss may or may
     not disable a node or link. The result contains only nodes that are unaffected in every case.
     """
-    cases: list[tuple[Killed | Frozen | Cut | None, ...]] = []
+    cases: list[tuple[Killed | Frozen | Partition | None, ...]] = []
     for fault in faults:
         match fault:
             case PowerLoss():
@@ -141,12 +143,12 @@ def bystanders(layout: Layout, faults: Sequence[Fault]) -> set[str]:
                 pass
             case ClockSet() | DiskFull():
                 cases.append((Frozen(fault.node), None))
-            case Cut() if fault.packets != "all":
+            case Partition() if fault.packets != "all":
                 cases.append((fault, None))
             case _:
                 cases.append((fault,))
-    everybody = {node.name for node in layout.nodes}
-    return everybody.intersection(*(_connected(layout, c) for c in itertools.product(*cases)))
+    all_nodes = {node.name for node in layout.nodes}
+    return all_nodes.intersection(*(_connected(layout, c) for c in itertools.product(*cases)))
 
 
 def _connected(layout: Layout, faults: Sequence[Fault | None]) -> set[str]:
@@ -155,13 +157,13 @@ def _connected(layout: Layout, faults: Sequence[Fault | None]) -> set[str]:
     If there is no such majority, and therefore no leader, return the nodes that no fault involves.
     """
     stopped = {fault.node for fault in faults if isinstance(fault, Killed | Frozen)}
-    cuts = [fault for fault in faults if isinstance(fault, Cut)]
+    partitions = [fault for fault in faults if isinstance(fault, Partition)]
 
     def joined(one: str, other: str) -> bool:
         return not any(
-            (one in cut.sources and other in cut.targets)
-            or (other in cut.sources and one in cut.targets)
-            for cut in cuts
+            (one in partition.sources and other in partition.targets)
+            or (other in partition.sources and one in partition.targets)
+            for partition in partitions
         )
 
     running = [node.name for node in layout.nodes if node.name not in stopped]
@@ -174,7 +176,9 @@ def _connected(layout: Layout, faults: Sequence[Fault | None]) -> set[str]:
     }
     if leading:
         return {name for name in running if all(joined(name, m) for m in leading)}
-    return {name for name in running if not any(name in (*c.sources, *c.targets) for c in cuts)}
+    return {
+        name for name in running if not any(name in (*c.sources, *c.targets) for c in partitions)
+    }
 
 
 class Faults:
@@ -187,11 +191,11 @@ class Faults:
     def begin(self, faults: Sequence[Fault]) -> ExitStack:
         """Inject the faults. They last until the returned stack is closed."""
         with ExitStack() as undo:
-            if cuts := [fault for fault in faults if isinstance(fault, Cut)]:
-                self._set_cuts(cuts)
-                undo.callback(self._set_cuts, [])
+            if partitions := [fault for fault in faults if isinstance(fault, Partition)]:
+                self._set_partitions(partitions)
+                undo.callback(self._set_partitions, [])
             for fault in faults:
-                if not isinstance(fault, Cut):
+                if not isinstance(fault, Partition):
                     self._begin_one(fault, undo)
             return undo.pop_all()
 
@@ -232,13 +236,13 @@ class Faults:
             shutil.rmtree(self._layout.data_root(node) / "run", ignore_errors=True)
         spawn_supervisor(self._layout)
 
-    def _set_cuts(self, cuts: list[Cut]) -> None:
+    def _set_partitions(self, partitions: list[Partition]) -> None:
         """Replace the drop rules of the nodes' bridge with the rules for these partitions."""
         rules = [
             f"ip saddr {_set(self._layout, source)} ip daddr {_set(self._layout, target)} "
-            f"{_PACKETS[cut.packets]} drop"
-            for cut in cuts
-            for source, target in _ways(cut)
+            f"{_PACKETS[partition.packets]} drop"
+            for partition in partitions
+            for source, target in _directions(partition)
         ]
         hook = "type filter hook forward priority 0"
         text = replace_table("bridge chaos", chain_block("forward", rules, hook))
@@ -248,9 +252,9 @@ class Faults:
         subprocess.run([*inside, "nft", "-f", "-"], input=text.encode(), check=True)
 
 
-def _ways(cut: Cut) -> list[tuple[tuple[str, ...], tuple[str, ...]]]:
-    back = [(cut.targets, cut.sources)] if cut.both_ways else []
-    return [(cut.sources, cut.targets), *back]
+def _directions(partition: Partition) -> list[tuple[tuple[str, ...], tuple[str, ...]]]:
+    back = [(partition.targets, partition.sources)] if partition.is_symmetric else []
+    return [(partition.sources, partition.targets), *back]
 
 
 def _set(layout: Layout, names: tuple[str, ...]) -> str:

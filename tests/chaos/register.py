@@ -24,7 +24,7 @@ from tests.e2e.lab import api_of
 logger = logging.getLogger(__name__)
 
 INITIAL = "initial"
-NO_ANSWER = (ClusterError, OSError, http.client.HTTPException)
+REQUEST_ERRORS = (ClusterError, OSError, http.client.HTTPException)
 _PATH = "/configs/register"
 
 
@@ -46,7 +46,7 @@ class Register:
         started_at = time.monotonic()
         try:
             config = json.loads(api_of(self._layout, manager).call("GET", _PATH))
-        except NO_ANSWER as error:
+        except REQUEST_ERRORS as error:
             if "not found" in str(error):
                 self.history.append(Call(Read(str(error)), started_at, time.monotonic(), manager))
             return
@@ -64,7 +64,7 @@ class Register:
         try:
             api.call("POST", f"{_PATH}/update?version={version}", self._spec(write.value))
             call = Call(write, started_at, time.monotonic(), manager)
-        except NO_ANSWER as error:
+        except REQUEST_ERRORS as error:
             if "update out of sequence" in str(error):
                 call = Call(Refused(expected), started_at, time.monotonic(), manager)
             else:

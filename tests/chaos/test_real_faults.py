@@ -35,17 +35,17 @@ from tests.chaos.clocks import settable_clocks
 from tests.chaos.disks import own_disks
 from tests.chaos.faults import (
     ClockSet,
-    Cut,
     DiskFull,
     Fault,
     Faults,
     Frozen,
     Killed,
+    Partition,
     PowerLoss,
-    bystanders,
     choose,
+    unaffected_nodes,
 )
-from tests.chaos.register import NO_ANSWER, Register, check_history
+from tests.chaos.register import REQUEST_ERRORS, Register, check_history
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, program, requires
 
@@ -62,7 +62,7 @@ WATCHED_PER_S = 30
 FAULT_S = (1.0, 25.0)
 HEALED_S_MAX = 60.0 * max(1.0, (MANAGERS + WORKERS) / 8)
 """Recovery timeout. It grows with the cluster size, because all nodes share one host."""
-CALM_S = 2.0 if MINUTES else 1.0
+FAULT_FREE_S = 2.0 if MINUTES else 1.0
 REQUEST_S = 0.5
 """A request that starts within this time before the next fault may be affected by it."""
 READ_PAUSE_S, WRITE_PAUSE_S, ALLOCATE_PAUSE_S, REQUEST_PAUSE_S = 0.15, 0.4, 1.5, 0.1
@@ -72,7 +72,7 @@ PADDING_BYTES = 32 * 1024
 FIRST_ROUNDS: list[tuple[list[Fault], float]] = [
     (
         [
-            Cut(("m1",), ("m2", "m3"), both_ways=True),
+            Partition(("m1",), ("m2", "m3"), is_symmetric=True),
             ClockSet("m2", 3000),
             Frozen("w1"),
             Killed("w2", tasks=False),
@@ -89,7 +89,7 @@ pytestmark = [
 ]
 
 
-class Asked(NamedTuple):
+class DesiredState(NamedTuple):
     """The part of the cluster's desired state that the test changes."""
 
     replicas: int
@@ -105,7 +105,7 @@ class World:
     faults: Faults
     seen: Path
     """Directory in which the `watch` tasks write their observations."""
-    wanted: set[Asked]
+    expected: set[DesiredState]
     """The acknowledged desired state, plus any requested state whose outcome is unknown."""
 
     def api(self, node: LocalNode | str) -> Api:
@@ -140,7 +140,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Generator[World]:
             own_disks(planned, logs) as disks,
             lab.local_cluster(directory, MANAGERS, WORKERS, is_host_writable=True) as layout,
         ):
-            made = World(layout, Faults(layout, disks), seen, {Asked(REPLICAS, "")})
+            made = World(layout, Faults(layout, disks), seen, {DesiredState(REPLICAS, "")})
             api = made.api("m1")
             lab.create_web(api, replicas=REPLICAS, port=8080, user="0")
             pause_s = (MANAGERS + WORKERS) / WATCHED_PER_S
@@ -154,7 +154,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Generator[World]:
                 "Mode": {"Global": {}},
             }
             api.call("POST", "/services/create", spec)
-            lab.wait_until("the cluster is whole", lambda: not trouble(made))
+            lab.wait_until("the cluster converges", lambda: not find_problem(made))
             yield made
             for node in layout.nodes:
                 shutil.copy(layout.log(node), logs)
@@ -163,21 +163,21 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Generator[World]:
         shutil.rmtree(seen, ignore_errors=True)
 
 
-def asked(api: Api) -> Asked:
+def desired_state(api: Api) -> DesiredState:
     """Return the desired state that the cluster reports."""
     service = json.loads(api.call("GET", "/services/web"))
     nodes = json.loads(api.call("GET", "/nodes"))
     drained = (n["Description"]["Hostname"] for n in nodes if n["Spec"]["Availability"] == "drain")
-    return Asked(service["Spec"]["Mode"]["Replicated"]["Replicas"], " ".join(drained))
+    return DesiredState(service["Spec"]["Mode"]["Replicated"]["Replicas"], " ".join(drained))
 
 
-def trouble(world: World) -> str:
+def find_problem(world: World) -> str:
     """Describe the first deviation from a converged cluster, or return an empty string."""
-    if told := next(filter(None, (_trouble_told_by(world, m) for m in world.managers)), ""):
-        return told
-    replicas, drained = now = asked(world.api("m1"))
-    if now not in world.wanted:
-        return f"desired state is {now}, expected one of {world.wanted}"
+    if reported := next(filter(None, (_problem_reported_by(world, m) for m in world.managers)), ""):
+        return reported
+    replicas, drained = now = desired_state(world.api("m1"))
+    if now not in world.expected:
+        return f"desired state is {now}, expected one of {world.expected}"
     update = json.loads(world.api("m1").call("GET", "/services/web")).get("UpdateStatus", {})
     if update.get("State") == "updating":
         return f"the update is still in progress: {update}"
@@ -189,10 +189,10 @@ def trouble(world: World) -> str:
     present = sorted(itertools.chain(*world.tasks().values()))
     if present != sorted(web | watchers):
         return f"tasks are {present}, expected {sorted(web | watchers)}"
-    return next(filter(None, (_trouble_of(world, n, web) for n in world.layout.nodes)), "")
+    return next(filter(None, (_problem_on_node(world, n, web) for n in world.layout.nodes)), "")
 
 
-def _trouble_told_by(world: World, manager: LocalNode) -> str:
+def _problem_reported_by(world: World, manager: LocalNode) -> str:
     nodes = json.loads(world.api(manager).call("GET", "/nodes"))
     states = {n["Description"]["Hostname"]: n["Status"]["State"] for n in nodes}
     if states != dict.fromkeys((n.name for n in world.layout.nodes), "ready"):
@@ -207,12 +207,12 @@ def _trouble_told_by(world: World, manager: LocalNode) -> str:
     return ""
 
 
-def _trouble_of(world: World, node: LocalNode, web: set[str]) -> str:
+def _problem_on_node(world: World, node: LocalNode, web: set[str]) -> str:
     members = json.loads(world.api(node).call("GET", "/hivewire/gossip/members"))
     alive = {m["Name"] for m in members if m["State"] == "alive"}
     if alive != {n.name for n in world.layout.nodes}:
         return f"{node.name} considers only {sorted(alive)} alive"
-    answered = {lab.answer_at(world.layout, node) for _ in range(2 * len(web))}
+    answered = {lab.responding_task(world.layout, node) for _ in range(2 * len(web))}
     if answered != web:
         return f"{sorted(answered)} respond at {node.name}, expected {sorted(web)}"
     for task in world.tasks()[node.name] - web:
@@ -223,39 +223,39 @@ def _trouble_of(world: World, node: LocalNode, web: set[str]) -> str:
     return ""
 
 
-def act(world: World, rng: random.Random) -> str:
+def request_change(world: World, rng: random.Random) -> str:
     """Request a random change, and return its description or an empty string if none was chosen.
 
     A cluster without a leader may reject the request. An acknowledged change must persist, whereas
     an unacknowledged one may or may not take effect.
     """
-    (now,) = world.wanted
+    (now,) = world.expected
     replicas, node = rng.randint(1, REPLICAS_MAX), rng.choice(world.layout.nodes).name
     number = rng.getrandbits(32)
-    drain = Asked(now.replicas, "" if now.drained else node)
-    wishes = {"scale": Asked(replicas, now.drained), "update": now, "drain": drain}
-    kind = rng.choice(("nothing",) * len(wishes) + tuple(wishes))
+    drain = DesiredState(now.replicas, "" if now.drained else node)
+    changes = {"scale": DesiredState(replicas, now.drained), "update": now, "drain": drain}
+    kind = rng.choice(("nothing",) * len(changes) + tuple(changes))
     if kind == "nothing":
         return ""
-    wanted = wishes[kind]
-    world.wanted = {now, wanted}
+    expected = changes[kind]
+    world.expected = {now, expected}
     for manager in rng.sample(world.managers, MANAGERS):
         api = world.api(manager)
         try:
             match kind:
                 case "scale":
-                    api.scale("web", wanted.replicas)
+                    api.scale("web", expected.replicas)
                 case "update":
                     force(api, number)
                 case _:
-                    availability = "drain" if wanted.drained else "active"
-                    name = wanted.drained or now.drained
+                    availability = "drain" if expected.drained else "active"
+                    name = expected.drained or now.drained
                     api.update("nodes", name, Availability=availability)
-        except NO_ANSWER:
+        except REQUEST_ERRORS:
             continue
-        world.wanted = {wanted}
-        return f"{kind}: {wanted}"
-    return f"{kind}: {wanted}, refused"
+        world.expected = {expected}
+        return f"{kind}: {expected}"
+    return f"{kind}: {expected}, refused"
 
 
 def force(api: Api, number: int) -> None:
@@ -269,8 +269,8 @@ def force(api: Api, number: int) -> None:
 
 def test_clock_offset_affects_only_one_daemon(world: World) -> None:
     def days_ahead(node: str) -> int:
-        told = json.loads(world.api(node).call("GET", "/info"))["SystemTime"]
-        return round((datetime.fromisoformat(told) - datetime.now(UTC)).total_seconds() / 86400)
+        reported = json.loads(world.api(node).call("GET", "/info"))["SystemTime"]
+        return round((datetime.fromisoformat(reported) - datetime.now(UTC)).total_seconds() / 86400)
 
     with world.faults.begin([ClockSet("w1", 86400)]):
         assert (days_ahead("w1"), days_ahead("m1")) == (1, 0)
@@ -287,19 +287,19 @@ def test_cluster_converges_after_random_faults(world: World) -> None:
         *((partial(register.write, manager), WRITE_PAUSE_S) for manager in managers),
         *((client.step, ALLOCATE_PAUSE_S) for client in allocations),
     ]
-    calms: list[tuple[float, float]] = []
+    fault_free_periods: list[tuple[float, float]] = []
     healed_s: list[float] = []
     with ThreadPoolExecutor(len(steps) + 1) as pool:
         clients = [pool.submit(repeat, step, pause_s, load.stopping) for step, pause_s in steps]
         clients.append(pool.submit(load.run, REQUEST_PAUSE_S))
         try:
-            for number, (faults, duration_s, wishes) in enumerate(rounds(world)):
+            for number, (faults, duration_s, change_rng) in enumerate(rounds(world)):
                 logger.info("round %d, %.1f s: %s", number, duration_s, faults)
                 is_full = any(isinstance(fault, DiskFull) for fault in faults)
                 register.padding_bytes = PADDING_BYTES if is_full else 0
-                healed_s.append(one_round(world, faults, duration_s, wishes))
-                calms.append(calm(register, managers))
-                assert not failed_in_calm(load, calms)
+                healed_s.append(one_round(world, faults, duration_s, change_rng))
+                fault_free_periods.append(fault_free_period(register, managers))
+                assert not failures_without_fault(load, fault_free_periods)
                 if any(client.done() for client in clients):
                     break
         finally:
@@ -311,7 +311,7 @@ def test_cluster_converges_after_random_faults(world: World) -> None:
         client.check()
     changes = sum(client.acknowledged for client in allocations)
     assert changes
-    assert not failed_in_calm(load, calms)
+    assert not failures_without_fault(load, fault_free_periods)
     logger.info("%d creations and removals, none lost, no duplicate allocation", changes)
     logger.info(
         "%d of %d requests failed, none in fault-free periods", len(load.failures), load.count
@@ -342,7 +342,7 @@ def rounds(world: World) -> Generator[tuple[list[Fault], float, random.Random | 
 
 
 def one_round(
-    world: World, faults: list[Fault], duration_s: float, wishes: random.Random | None
+    world: World, faults: list[Fault], duration_s: float, change_rng: random.Random | None
 ) -> float:
     """Inject and revert faults, check the unaffected nodes, and return the recovery time in
     seconds.
@@ -350,51 +350,51 @@ def one_round(
     before = world.tasks()
     with world.faults.begin(faults):
         begun = time.monotonic()
-        wish = act(world, wishes) if wishes else ""
-        logger.info("requested change: %s", wish or "nothing")
+        change = request_change(world, change_rng) if change_rng else ""
+        logger.info("requested change: %s", change or "nothing")
         time.sleep(max(0.0, begun + duration_s - time.monotonic()))
     ended = time.monotonic()
-    while last := trouble_or_error(world):
+    while last := problem_or_error(world):
         assert time.monotonic() < ended + HEALED_S_MAX, last
         time.sleep(0.25)
     healed_s = time.monotonic() - ended
     logger.info("healed after %.1f s", healed_s)
-    world.wanted = {asked(world.api("m1"))}
-    if not wish:
+    world.expected = {desired_state(world.api("m1"))}
+    if not change:
         after = world.tasks()
-        lost = {n: before[n] - after[n] for n in bystanders(world.layout, faults)}
+        lost = {n: before[n] - after[n] for n in unaffected_nodes(world.layout, faults)}
         assert not any(lost.values()), lost
     return healed_s
 
 
-def calm(register: Register, managers: list[str]) -> tuple[float, float]:
+def fault_free_period(register: Register, managers: list[str]) -> tuple[float, float]:
     """Wait without faults until every manager has accepted a write.
 
     Returns:
         The start and end of the fault-free period, in monotonic seconds.
     """
     since = time.monotonic()
-    time.sleep(CALM_S)  # gives the clients a minimum period without faults
+    time.sleep(FAULT_FREE_S)  # gives the clients a minimum period without faults
     lab.wait_until(
-        "every manager takes writes",
+        "every manager accepts writes",
         lambda: {c.manager for c in register.acknowledged() if c.ended_at > since} == set(managers),
     )
     return since, time.monotonic()
 
 
-def trouble_or_error(world: World) -> str:
+def problem_or_error(world: World) -> str:
     """Return the result of `find_problem`, or the error that prevented the check."""
     try:
-        return trouble(world)
-    except (*NO_ANSWER, ValueError) as error:
+        return find_problem(world)
+    except (*REQUEST_ERRORS, ValueError) as error:
         return repr(error)
 
 
-def failed_in_calm(load: Load, calms: list[tuple[float, float]]) -> list[str]:
+def failures_without_fault(load: Load, fault_free_periods: list[tuple[float, float]]) -> list[str]:
     """Return the failed requests that started during a fault-free period."""
     return [
         f"{begun - since:+.1f} s, {error}"
         for begun, error in load.failures
-        for since, until in calms
+        for since, until in fault_free_periods
         if since <= begun < until - REQUEST_S
     ]

@@ -25,7 +25,7 @@ from deploy.demo.traffic import fetch_whoami
 
 T = TypeVar("T")
 WAIT_S = 30.0
-ASK = """
+DNS_QUERY_SCRIPT = """
 import sys, dns.message, dns.query
 response = dns.query.udp(dns.message.make_query(sys.argv[1], "A"), "127.0.0.11", timeout=5)
 print(*(record for answer in response.answer for record in answer))
@@ -56,28 +56,28 @@ def short_directory() -> Path:
 
 
 @contextmanager
-def mounted(place: Path, how: Sequence[str]) -> Generator[None]:
+def mounted(mount_point: Path, mount_arguments: Sequence[str]) -> Generator[None]:
     """Mount a file system at a node's data root during the block.
 
     Args:
         place: The data root. Its parent directory is deleted afterwards.
         how: Arguments of mount(8), without the mount point.
     """
-    place.mkdir(parents=True, mode=0o700)
+    mount_point.mkdir(parents=True, mode=0o700)
     # Mark the directory as a previous cluster's, so that a new cluster may use it.
-    (place.parent / "supervisor.log").touch()
-    subprocess.run(["mount", *how, place], check=True)
+    (mount_point.parent / "supervisor.log").touch()
+    subprocess.run(["mount", *mount_arguments, mount_point], check=True)
     try:
         yield
     finally:
-        subprocess.run(["umount", "--lazy", place], check=True)
-        shutil.rmtree(place.parent, ignore_errors=True)
+        subprocess.run(["umount", "--lazy", mount_point], check=True)
+        shutil.rmtree(mount_point.parent, ignore_errors=True)
 
 
-def fill(place: Path) -> Path:
+def fill(mount_point: Path) -> Path:
     """Use up the free space of a `mounted` file system, and return the file that occupies it."""
-    assert place.is_mount()
-    ballast = place / "ballast"
+    assert mount_point.is_mount()
+    ballast = mount_point / "ballast"
     with ballast.open("wb") as file:
         for size in (1 << 20, 1 << 12):
             with suppress(OSError):
@@ -96,29 +96,29 @@ def managers(api: Api) -> set[str]:
 
 
 @contextmanager
-def asking(layout: Layout, name: str) -> Generator[None]:
+def assert_no_outage(layout: Layout, name: str) -> Generator[None]:
     """Send requests to a node's published port during the block, and assert that none fails.
 
     The block starts after the first response, because a task is running before it listens.
     """
     node = layout.node(name)
     wait_until("the service answers", lambda: fetch_whoami(layout, node, ""))
-    has_ended, outages, begun = threading.Event(), list[str](), time.monotonic()
+    stop_event, outages, begun = threading.Event(), list[str](), time.monotonic()
 
-    def ask_on() -> None:
-        while not has_ended.wait(0.02):
+    def send_requests() -> None:
+        while not stop_event.wait(0.02):
             try:
                 fetch_whoami(layout, node, "")
             except (OSError, ClusterError) as error:
                 outages.append(f"after {time.monotonic() - begun:.2f} s: {error!r}")
 
-    asker = threading.Thread(target=ask_on)
-    asker.start()
+    client = threading.Thread(target=send_requests)
+    client.start()
     try:
         yield
     finally:
-        has_ended.set()
-        asker.join()
+        stop_event.set()
+        client.join()
     assert not outages, outages
 
 
@@ -139,12 +139,12 @@ def networks(api: Api) -> set[str]:
     return {network["Name"] for network in json.loads(api.call("GET", "/networks"))}
 
 
-def answer_at(layout: Layout, node: LocalNode) -> str:
+def responding_task(layout: Layout, node: LocalNode) -> str:
     """Return the ID of the task that responds at a node's published port."""
     return fetch_whoami(layout, node, "").task.rpartition(".")[2]
 
 
-def wait_until(what: str, condition: Callable[[], T], *, seconds: float = WAIT_S) -> T:
+def wait_until(description: str, condition: Callable[[], T], *, seconds: float = WAIT_S) -> T:
     """Poll `condition` and return its first true result, retrying on cluster and OS errors.
 
     Args:
@@ -164,7 +164,9 @@ def wait_until(what: str, condition: Callable[[], T], *, seconds: float = WAIT_S
         except (ClusterError, OSError) as error:
             last = error
         time.sleep(0.05)
-    raise AssertionError(f"timed out after {seconds} s waiting until {what} (last error: {last})")
+    raise AssertionError(
+        f"timed out after {seconds} s waiting until {description} (last error: {last})"
+    )
 
 
 def create_web(
@@ -207,7 +209,7 @@ def create_web(
 
 
 @contextmanager
-def broken_into(
+def compromised_node(
     layout: Layout, name: str, module: str, network: str
 ) -> Generator[subprocess.Popen[bytes]]:
     """Replace a node's daemon with the malicious program `module` during the block.
@@ -244,7 +246,7 @@ def resolve(layout: Layout, node: LocalNode, name: str) -> list[str]:
     """Resolve a name from inside one of the node's tasks, and return its addresses."""
     tasks = [path.name for path in layout.tasks(node).iterdir()]
     pid = process_of(lambda line: b"whoami" in line, f".{tasks[0]}\0".encode())
-    query = [sys.executable, "-c", ASK, name]
+    query = [sys.executable, "-c", DNS_QUERY_SCRIPT, name]
     asked = subprocess.run(
         ["nsenter", f"--target={pid}", *namespaces(), *query],
         capture_output=True,
@@ -256,17 +258,17 @@ def resolve(layout: Layout, node: LocalNode, name: str) -> list[str]:
 
 def daemon_of(layout: Layout, node: LocalNode) -> int:
     """Return the PID of a node's daemon in the test's PID namespace."""
-    wanted = f"--data-root\0{layout.data_root(node)}\0".encode()
-    return process_of(lambda command: wanted in command)
+    expected = f"--data-root\0{layout.data_root(node)}\0".encode()
+    return process_of(lambda command: expected in command)
 
 
 def supervisor_of(layout: Layout) -> int:
     """Return the PID of the cluster's supervisor (its process 1) in the test's PID namespace."""
-    wanted = f"cluster.local.supervisor\0{layout.directory}\0".encode()
-    return process_of(lambda line: line.endswith(wanted) and not line.startswith(b"unshare"))
+    expected = f"cluster.local.supervisor\0{layout.directory}\0".encode()
+    return process_of(lambda line: line.endswith(expected) and not line.startswith(b"unshare"))
 
 
-def process_of(is_wanted: Callable[[bytes], bool], environment: bytes = b"") -> int:
+def process_of(matches: Callable[[bytes], bool], environment: bytes = b"") -> int:
     """Return the PID of the only process that matches.
 
     Args:
@@ -276,7 +278,7 @@ def process_of(is_wanted: Callable[[bytes], bool], environment: bytes = b"") -> 
     found = [
         int(entry.parent.name)
         for entry in Path("/proc").glob("[0-9]*/cmdline")
-        if is_wanted(_read(entry)) and environment in _read(entry.with_name("environ"))
+        if matches(_read(entry)) and environment in _read(entry.with_name("environ"))
     ]
     assert len(found) == 1
     return found[0]

@@ -78,7 +78,7 @@ def running_pebble(
         *("-defaultIPv4", node.address, "-defaultIPv6", ""),
         *("-http01", "", "-https01", "", "-tlsalpn01", ""),
     ]
-    authority = ["pebble", "-config", str(directory / "pebble.json"), "-dnsserver", _RESOLVER]
+    server = ["pebble", "-config", str(directory / "pebble.json"), "-dnsserver", _RESOLVER]
     # By default Pebble rejects some nonces, and the retries would distort request counts.
     environment = {
         **os.environ,
@@ -88,7 +88,7 @@ def running_pebble(
     with (directory / "pebble.log").open("wb") as log:
         running = [
             subprocess.Popen([*inside, *command], env=environment, stdout=log, stderr=log)
-            for command in (resolver, authority)
+            for command in (resolver, server)
         ]
         try:
             pebble = Pebble(inside, certificate, directory / "pebble.log")

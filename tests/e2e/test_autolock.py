@@ -14,7 +14,7 @@ from cluster.local.layout import Layout
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import (
     api_of,
-    asking,
+    assert_no_outage,
     create_web,
     local_cluster,
     managers,
@@ -49,10 +49,10 @@ def unlock(docker: Docker, key: str) -> str:
 def restart(layout: Layout, name: str) -> None:
     for verb in ("kill", "start"):
         send_request(layout.control_socket, ControlRequest(do=verb, node=name))
-    wait_until("it answers", lambda: api_of(layout, name).call("GET", "/_ping"))
+    wait_until("the API responds", lambda: api_of(layout, name).call("GET", "/_ping"))
 
 
-def is_sealed(layout: Layout, name: str) -> bool:
+def has_encrypted_keys(layout: Layout, name: str) -> bool:
     root = layout.data_root(layout.node(name))
     return (
         b"ENCRYPTED" in (root / "certificates/node.key").read_bytes()
@@ -65,31 +65,33 @@ def test_locked_manager_waits_for_unlock_key(layout: Layout, tmp_path: Path) -> 
     first, second = (Docker(layout, number, tmp_path) for number in (0, 1))
     (old,) = KEY.findall(first("swarm", "update", "--autolock=true"))
     assert old in first("swarm", "unlock-key")
-    wait_until("keys are sealed", lambda: is_sealed(layout, "m2"))
+    wait_until("the keys are encrypted", lambda: has_encrypted_keys(layout, "m2"))
     assert "swarm is not locked" in unlock(second, old)
-    with asking(layout, "m2"):
+    with assert_no_outage(layout, "m2"):
         restart(layout, "m2")
         state = ("info", "--format", "{{.Swarm.LocalNodeState}}")
-        wait_until("it is locked", lambda: second(*state) == "locked")
+        wait_until("m2 is locked", lambda: second(*state) == "locked")
         assert "needs to be unlocked before it can be used" in second("node", "ls", code=1)
         assert "invalid key provided" in unlock(second, "SWMKEY-1-wrong")
         new = first("swarm", "unlock-key", "--rotate", "-q")
         assert "invalid key provided" in unlock(second, new)  # m2 was locked before the rotation
         assert unlock(second, old) == ""
-        wait_until("it manages", lambda: "m2" in managers(api_of(layout, "m2")))
+        wait_until("m2 is a manager", lambda: "m2" in managers(api_of(layout, "m2")))
     first("swarm", "update", "--autolock=false")
     lock = layout.data_root(layout.node("m2")) / "lock"
-    wait_until("keys are plain", lambda: not lock.exists())
+    wait_until("the keys are decrypted", lambda: not lock.exists())
     restart(layout, "m2")
-    wait_until("nobody is asked", lambda: len(managers(api_of(layout, "m2"))) == 3)
+    wait_until("m2 rejoins without a key", lambda: len(managers(api_of(layout, "m2"))) == 3)
 
 
 def test_locked_manager_can_leave_without_key(layout: Layout, tmp_path: Path) -> None:
     last = Docker(layout, 2, tmp_path)
     last("swarm", "update", "--autolock=true")
-    wait_until("keys are sealed", lambda: is_sealed(layout, "m3"))
+    wait_until("the keys are encrypted", lambda: has_encrypted_keys(layout, "m3"))
     restart(layout, "m3")
     last("swarm", "leave", "--force")
     assert last("info", "--format", "{{.Swarm.LocalNodeState}}") == "inactive"
-    wait_until("its tasks are gone", lambda: not list(layout.tasks(layout.node("m3")).iterdir()))
-    wait_until("others run them", lambda: len(api_of(layout, "m1").running("web")) == 3)
+    wait_until(
+        "the tasks of m3 are removed", lambda: not list(layout.tasks(layout.node("m3")).iterdir())
+    )
+    wait_until("the tasks are rescheduled", lambda: len(api_of(layout, "m1").running("web")) == 3)

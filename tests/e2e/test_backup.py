@@ -13,15 +13,15 @@ from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from deploy.demo.api import Api
 from tests.e2e.lab import (
-    answer_at,
     api_of,
     create_web,
     local_cluster,
+    responding_task,
     short_directory,
     states,
     wait_until,
 )
-from tests.e2e.test_lost_quorum import what_stays
+from tests.e2e.test_lost_quorum import preserved_state
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
 REPLICAS = 3
@@ -31,7 +31,7 @@ pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 def serves(layout: Layout, api: Api) -> bool:
     """Return whether the worker's published port reaches exactly the running tasks."""
     running = {task.id for task in api.running("web")}
-    asked = {answer_at(layout, layout.node("w1")) for _ in range(2 * REPLICAS)}
+    asked = {responding_task(layout, layout.node("w1")) for _ in range(2 * REPLICAS)}
     return len(running) == REPLICAS and asked == running
 
 
@@ -48,7 +48,7 @@ def test_only_manager_is_restored_on_another_host(tmp_path: Path) -> None:
 
     with local_cluster(short_directory(), managers=1, workers=2) as layout:
         create_web(api_of(layout, "m1"), replicas=REPLICAS, port=8080)
-        before = what_stays(api_of(layout, "m1"))
+        before = preserved_state(api_of(layout, "m1"))
         hivewire("w2", "leave")
         # A restored manager would wait three minutes for a node that is Ready in the backup.
         wait_until("w2 is down", lambda: states(api_of(layout, "m1"))["w2"] == "down")
@@ -59,6 +59,6 @@ def test_only_manager_is_restored_on_another_host(tmp_path: Path) -> None:
         send_request(layout.control_socket, ControlRequest(do="kill", node="m1", tasks=True))
         assert "is its only manager" in hivewire("w2", *restore)
         api = api_of(layout, "w2")
-        assert {**what_stays(api), "tasks": None} == {**before, "tasks": None}
+        assert {**preserved_state(api), "tasks": None} == {**before, "tasks": None}
         wait_until("the worker is back, too", lambda: states(api)["w1"] == "ready")
         wait_until("all replicas answer", lambda: serves(layout, api))

@@ -12,7 +12,7 @@ from cluster.local.control import ControlRequest, send_request
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import (
     api_of,
-    asking,
+    assert_no_outage,
     create_web,
     local_cluster,
     managers,
@@ -39,7 +39,7 @@ def test_ca_rotation_reissues_all_node_certificates(tmp_path: Path) -> None:
             }
             return len(roots) == 1 and roots.pop().strip() not in {first, ""}
 
-        def have_begun_anew() -> bool:
+        def has_dropped_old_root() -> bool:
             """Return whether all nodes have dropped the first root, which is the last step."""
             over = "previous root CA is no longer trusted"
             return all(over in layout.log(node).read_text() for node in layout.nodes)
@@ -47,10 +47,10 @@ def test_ca_rotation_reissues_all_node_certificates(tmp_path: Path) -> None:
         def trusted() -> str:
             return str(json.loads(api.call("GET", "/swarm"))["TLSInfo"]["TrustRoot"]).strip()
 
-        with asking(layout, "w1"):
+        with assert_no_outage(layout, "w1"):
             docker("swarm", "ca", "--rotate", "--quiet")
-            wait_until("it is replaced", is_done)
-            wait_until("all have begun anew", have_begun_anew)
+            wait_until("the root CA is replaced", is_done)
+            wait_until("all nodes have dropped the old root", has_dropped_old_root)
             assert docker("swarm", "join-token", "-q", "worker") != token
 
             root = new_root_ca(1.7e9)
@@ -65,9 +65,9 @@ def test_ca_rotation_reissues_all_node_certificates(tmp_path: Path) -> None:
                 send_request(layout.control_socket, ControlRequest(do="kill", node=name))
                 send_request(layout.control_socket, ControlRequest(do="start", node=name))
             send_request(layout.control_socket, ControlRequest(do="start", node="w1"))
-            wanted = root.certificate.decode().strip()
+            expected = root.certificate.decode().strip()
             # Poll the API, because `docker` would fail while m2 and m3 restart and no leader
             # exists.
-            wait_until("it is replaced", lambda: trusted() == wanted, seconds=60)
-        wait_until("all manage", lambda: managers(api) == {"m1", "m2", "m3"})
-        wait_until("all run", lambda: len(api.running("web")) == 3)
+            wait_until("the root CA is replaced", lambda: trusted() == expected, seconds=60)
+        wait_until("all managers are back", lambda: managers(api) == {"m1", "m2", "m3"})
+        wait_until("all replicas run", lambda: len(api.running("web")) == 3)

@@ -62,7 +62,7 @@ def in_terminal(docker: Docker, typed: str, *arguments: str) -> tuple[int, str]:
 
 
 def test_container_commands_work_on_tasks(docker: Docker) -> None:
-    wait_until("it is healthy", lambda: "(healthy)" in docker("ps"))
+    wait_until("the task is healthy", lambda: "(healthy)" in docker("ps"))
     container = docker("ps", "--quiet", "--filter", "name=web.")
     label = '{{index .Config.Labels "com.docker.swarm.service.name"}} {{.State.Health.Status}}'
     assert docker("inspect", "--format", label, container) == "web healthy"

@@ -51,39 +51,39 @@ def test_manager_stops_and_recovers_when_disk_reserve_is_exhausted(layout: Layou
         acknowledged.add(name)
         return True
 
-    def trouble() -> str:
+    def swarm_error() -> str:
         return str(json.loads(m1.call("GET", "/info"))["Swarm"]["Error"])
 
     write(m1, "before")
     ballast = lab.fill(layout.data_root(layout.node("m1")))
     numbers = itertools.count()
 
-    def a_write_ends_it() -> str:
+    def write_until_error() -> str:
         with suppress(ClusterError, OSError):
             write(m1, f"n{next(numbers)}")
             create_large_config(m1, f"c{next(numbers)}")  # the state outgrows the reserve
-        return trouble()
+        return swarm_error()
 
-    told = lab.wait_until("its manager has stopped", a_write_ends_it)
-    assert "No space left on device" in told
+    reported = lab.wait_until("the manager on m1 has stopped", write_until_error)
+    assert "No space left on device" in reported
     with pytest.raises(ClusterError, match="No space left on device"):
         m1.call("GET", "/nodes")
-    lab.wait_until("another one takes a write", lambda: write(m2, "meanwhile"))
+    lab.wait_until("m2 accepts a write", lambda: write(m2, "meanwhile"))
     assert lab.leader(m2) in {"m2", "m3"}
     assert acknowledged <= lab.networks(m2)
 
-    check_that_the_node_goes_on(layout, m2, before)
+    check_node_keeps_running(layout, m2, before)
 
     # The daemon also starts on a full disk. Its manager waits for free space.
     send_request(layout.control_socket, ControlRequest(do="kill", node="m1"))
     send_request(layout.control_socket, ControlRequest(do="start", node="m1"))
-    assert "No space left on device" in lab.wait_until("it says why", trouble)
+    assert "No space left on device" in lab.wait_until("m1 reports the cause", swarm_error)
     write(m2, "while-it-is-full")
 
     ballast.unlink()
-    lab.wait_until("it has all there is", lambda: acknowledged <= lab.networks(m1))
-    lab.wait_until("it takes a write", lambda: write(m1, "after"))
-    assert not trouble()
+    lab.wait_until("m1 has caught up", lambda: acknowledged <= lab.networks(m1))
+    lab.wait_until("m1 accepts a write", lambda: write(m1, "after"))
+    assert not swarm_error()
     assert acknowledged <= lab.networks(m2)
     reachable = json.loads(m2.call("GET", "/nodes"))
     assert {n["ManagerStatus"]["Reachability"] for n in reachable} == {"reachable"}
@@ -93,7 +93,7 @@ def test_manager_stops_and_recovers_when_disk_reserve_is_exhausted(layout: Layou
     assert "Traceback" not in log, log[log.find("Traceback") - 500 :]
 
 
-def check_that_the_node_goes_on(layout: Layout, other: Api, tasks: set[str]) -> None:
+def check_node_keeps_running(layout: Layout, other: Api, tasks: set[str]) -> None:
     """Check that m1 is still ready, and that its tasks, DNS and published port still work."""
     status = [sys.executable, "-m", "cluster.cli.main", "local", "status", "--dir"]
     shown = subprocess.run([*status, layout.directory], check=True, capture_output=True, text=True)
@@ -101,7 +101,7 @@ def check_that_the_node_goes_on(layout: Layout, other: Api, tasks: set[str]) -> 
     all_ready = dict.fromkeys((node.name for node in layout.nodes), "ready")
     lab.wait_until("all nodes are ready", lambda: lab.states(other) == all_ready)
     assert len(lab.resolve(layout, layout.node("m1"), "tasks.web")) == REPLICAS
-    assert lab.answer_at(layout, layout.node("m1"))
+    assert lab.responding_task(layout, layout.node("m1"))
     assert {task.id for task in other.running("web")} == tasks
 
 
@@ -151,13 +151,15 @@ def test_manager_keeps_working_while_a_task_fills_a_volume(single_manager: Layou
 def test_task_that_fills_its_layer_is_evicted(single_manager: Layout) -> None:
     api, root = lab.api_of(single_manager, "m1"), single_manager.directory / "m1"
     create_service(api, "innocent", "head -c 1M /dev/zero >/tmp/small")
-    (innocent,) = lab.wait_until("it runs", lambda: api.running("innocent"))
+    (innocent,) = lab.wait_until("the task runs", lambda: api.running("innocent"))
     create_service(api, "bytes", "head -c 100M /dev/zero >/tmp/fill")
-    lab.wait_until("it is evicted", lambda: b"low on disk space" in api.call("GET", "/tasks"))
-    lab.wait_until("its layer is deleted", lambda: shutil.disk_usage(root).free > 32 << 20)
+    lab.wait_until("the task is evicted", lambda: b"low on disk space" in api.call("GET", "/tasks"))
+    lab.wait_until("the task's layer is deleted", lambda: shutil.disk_usage(root).free > 32 << 20)
     create_service(api, "hosts", "head -c 100M /dev/zero >>/etc/hosts")
-    lab.wait_until("it is evicted", lambda: api.call("GET", "/tasks").count(b"on disk space") > 1)
+    lab.wait_until(
+        "the task is evicted", lambda: api.call("GET", "/tasks").count(b"on disk space") > 1
+    )
     lab.wait_until("the file is deleted", lambda: shutil.disk_usage(root).free > 32 << 20)
     create_service(api, "files", "cd /tmp; seq 3000 | xargs touch 2>&-")
-    lab.wait_until("it is evicted", lambda: b"low on inodes" in api.call("GET", "/tasks"))
+    lab.wait_until("the task is evicted", lambda: b"low on inodes" in api.call("GET", "/tasks"))
     assert [task.id for task in api.running("innocent")] == [innocent.id]

@@ -21,17 +21,19 @@ from tests.prerequisites import LOCAL_CLUSTER, LOOP_DEVICES, requires
 pytestmark = [requires(LOCAL_CLUSTER, LOOP_DEVICES), pytest.mark.timeout(180)]
 DISK_BYTES = 64 << 20
 REPLICAS = 4
-SENT_AWAY = "closing node sessions: error=failed to send the liveness report: this manager's disk"
+SESSIONS_CLOSED = (
+    "closing node sessions: error=failed to send the liveness report: this manager's disk"
+)
 
 
 @contextmanager
-def frozen(place: Path) -> Generator[None]:
+def frozen(mount_point: Path) -> Generator[None]:
     """Block all writes to a file system during the block."""
-    subprocess.run(["fsfreeze", "--freeze", place], check=True)
+    subprocess.run(["fsfreeze", "--freeze", mount_point], check=True)
     try:
         yield
     finally:
-        subprocess.run(["fsfreeze", "--unfreeze", place], check=True)
+        subprocess.run(["fsfreeze", "--unfreeze", mount_point], check=True)
 
 
 @pytest.fixture
@@ -60,13 +62,15 @@ def test_leader_is_replaced_and_recovers_when_its_disk_hangs(layout: Layout) -> 
 
     assert lab.leader(m1) == "m1"
     with frozen(layout.data_root(layout.node("m1"))):
-        lab.wait_until("another one takes a write", write)
+        lab.wait_until("m2 accepts a write", write)
         assert lab.leader(m2) in {"m2", "m3"}
-        lab.wait_until("it keeps no node from the others", lambda: SENT_AWAY in log.read_text())
+        lab.wait_until("m1 closes its sessions", lambda: SESSIONS_CLOSED in log.read_text())
         assert lab.states(m2) == all_ready
         m2.scale("web", 2 * REPLICAS)
-        lab.wait_until("it goes on forwarding", lambda: lab.answer_at(layout, layout.node("m1")))
-    lab.wait_until("it has all there is", lambda: "meanwhile" in lab.networks(m1))
+        lab.wait_until(
+            "m1 forwards requests", lambda: lab.responding_task(layout, layout.node("m1"))
+        )
+    lab.wait_until("m1 has caught up", lambda: "meanwhile" in lab.networks(m1))
     lab.wait_until("all replicas run", lambda: len(m1.running("web")) == 2 * REPLICAS)
     assert lab.states(m1) == all_ready
     assert before < {task.id for task in m1.running("web")}

@@ -16,10 +16,10 @@ from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
 from tests.e2e.lab import (
-    answer_at,
     create_web,
     daemon_of,
     local_cluster,
+    responding_task,
     short_directory,
     wait_until,
 )
@@ -68,10 +68,10 @@ def test_node_is_reachable_after_address_change(layout: Layout) -> None:
 
     for old, new in ((usual, other), (other, usual)):
         replace_address(layout, "w1", old, new)
-        wait_until("the managers know it", partial(has_address, new))
+        wait_until("the new address is registered", partial(has_address, new))
         wait_until(
             "every replica answers",
-            lambda: len({answer_at(layout, entry) for _ in range(REPLICAS)}) == REPLICAS,
+            lambda: len({responding_task(layout, entry) for _ in range(REPLICAS)}) == REPLICAS,
         )
     assert all_run(api)
 
@@ -80,8 +80,8 @@ def test_worker_with_tasks_leaves_and_rejoins(layout: Layout) -> None:
     api, worker = api_of(layout, "m1"), api_of(layout, "w1")
     token = json.loads(api.call("GET", "/swarm"))["JoinTokens"]["Worker"]
     worker.call("POST", "/swarm/leave")
-    wait_until("it is down", lambda: ("w1", "down") in states(api))
-    wait_until("its tasks run elsewhere", lambda: all_run(api))
+    wait_until("the node is down", lambda: ("w1", "down") in states(api))
+    wait_until("the tasks are rescheduled", lambda: all_run(api))
     assert not list(layout.tasks(layout.node("w1")).iterdir())
 
     join = {
@@ -92,25 +92,27 @@ def test_worker_with_tasks_leaves_and_rejoins(layout: Layout) -> None:
     with pytest.raises(ClusterError, match="truncated"):
         worker.call("POST", "/swarm/join", {**join, "JoinToken": token[:40]})
     worker.call("POST", "/swarm/join", {**join, "JoinToken": token})
-    wait_until("it is ready", lambda: ("w1", "ready") in states(api))
+    wait_until("w1 is ready", lambda: ("w1", "ready") in states(api))
 
 
 def test_force_removed_node_stops_its_tasks(layout: Layout) -> None:
     api, worker = api_of(layout, "m1"), api_of(layout, "w1")
     token = json.loads(api.call("GET", "/swarm"))["JoinTokens"]["Worker"]
     api.scale("web", 2 * REPLICAS)  # ensures that w1 gets tasks
-    wait_until("it has tasks", lambda: list(layout.tasks(layout.node("w1")).iterdir()))
+    wait_until("w1 has tasks", lambda: list(layout.tasks(layout.node("w1")).iterdir()))
     nodes = json.loads(api.call("GET", "/nodes"))
     up = [n["ID"] for n in nodes
           if n["Description"]["Hostname"] == "w1" and n["Status"]["State"] == "ready"]  # fmt: skip
     api.call("DELETE", f"/nodes/{up[0]}?force=1")
-    check_that_it_knows(layout, worker)
+    check_removal_is_detected(layout, worker)
     join_again(layout, api, worker, token)
 
 
-def check_that_it_knows(layout: Layout, worker: Api) -> None:
+def check_removal_is_detected(layout: Layout, worker: Api) -> None:
     """Check that w1 has stopped its tasks and reports its removal."""
-    wait_until("its tasks are stopped", lambda: not list(layout.tasks(layout.node("w1")).iterdir()))
+    wait_until(
+        "w1 has stopped its tasks", lambda: not list(layout.tasks(layout.node("w1")).iterdir())
+    )
     swarm = json.loads(worker.call("GET", "/info"))["Swarm"]
     assert swarm["LocalNodeState"] == "error"
     assert "was removed from the swarm" in swarm["Error"]
@@ -128,19 +130,19 @@ def join_again(layout: Layout, api: Api, worker: Api, token: str) -> None:
         "JoinToken": token,
     }
     worker.call("POST", "/swarm/join", join)
-    wait_until("it is ready again", lambda: ("w1", "ready") in states(api))
+    wait_until("w1 is ready again", lambda: ("w1", "ready") in states(api))
     api.scale("web", REPLICAS)
-    wait_until("as many run as before", lambda: all_run(api))
+    wait_until("the service is scaled down", lambda: all_run(api))
 
 
 def test_node_detects_removal_that_happened_while_it_was_down(layout: Layout) -> None:
     api, worker = api_of(layout, "m1"), api_of(layout, "w1")
     token = json.loads(api.call("GET", "/swarm"))["JoinTokens"]["Worker"]
     api.scale("web", 2 * REPLICAS)  # ensures that w1 gets tasks
-    wait_until("it has tasks", lambda: list(layout.tasks(layout.node("w1")).iterdir()))
+    wait_until("w1 has tasks", lambda: list(layout.tasks(layout.node("w1")).iterdir()))
     # The node's tasks keep running.
     send_request(layout.control_socket, ControlRequest(do="kill", node="w1"))
-    wait_until("it is down", lambda: ("w1", "ready") not in states(api))
+    wait_until("the node is down", lambda: ("w1", "ready") not in states(api))
     nodes = json.loads(api.call("GET", "/nodes"))
     for node in nodes:
         if node["Description"]["Hostname"] == "w1":
@@ -148,7 +150,7 @@ def test_node_detects_removal_that_happened_while_it_was_down(layout: Layout) ->
     assert list(layout.tasks(layout.node("w1")).iterdir())
 
     send_request(layout.control_socket, ControlRequest(do="start", node="w1"))
-    check_that_it_knows(layout, worker)
+    check_removal_is_detected(layout, worker)
     shown = subprocess.run(
         [sys.executable, "-m", "cluster.cli.main", "info"],
         env={**os.environ, "DOCKER_HOST": f"unix://{layout.socket(layout.node('w1'))}"},
@@ -168,7 +170,7 @@ def test_manager_that_leaves_is_down_and_removed_from_raft(layout: Layout) -> No
         shown = [n for n in nodes if n["Description"]["Hostname"] == "m3"]
         return sorted((n["Status"]["State"], "ManagerStatus" in n) for n in shown)
 
-    wait_until("it is down", lambda: standing() == [("down", False)])
+    wait_until("the node is down", lambda: standing() == [("down", False)])
     wait_until("all tasks run", lambda: all_run(api))
     join = {
         "ListenAddr": "0.0.0.0:2377",
@@ -177,7 +179,7 @@ def test_manager_that_leaves_is_down_and_removed_from_raft(layout: Layout) -> No
         "JoinToken": token,
     }
     leaver.call("POST", "/swarm/join", join)
-    wait_until("it manages again", lambda: standing() == [("down", False), ("ready", True)])
+    wait_until("m3 is a manager again", lambda: standing() == [("down", False), ("ready", True)])
 
 
 def test_write_fails_without_quorum(layout: Layout) -> None:

@@ -71,20 +71,20 @@ def test_unhealthy_replica_gets_no_requests_and_is_replaced(layout: Layout) -> N
     )  # fmt: skip
     nodes = cycle(layout.nodes)
 
-    def ask(path: str = "/") -> tuple[str, list[float], float]:
+    def get(path: str = "/") -> tuple[str, list[float], float]:
         with urlopen(f"http://{next(nodes).host_address}:{PORT}{path}", timeout=5) as answer:
             host, failed, at = json.load(answer)
         return host, failed, at
 
-    wait_until("both serve", lambda: len({ask()[0] for _ in range(4)}) == 2)
-    broken, _, _ = ask("/break")
+    wait_until("both replicas respond", lambda: len({get()[0] for _ in range(4)}) == 2)
+    broken, _, _ = get("/break")
     answers: list[tuple[str, list[float], float]] = []
 
     def is_replaced() -> bool:
-        answers.append(ask())
+        answers.append(get())
         return len({host for host, _, _ in answers[-8:]} - {broken}) == 2
 
-    wait_until("a third one serves", is_replaced)
+    wait_until("the replacement responds", is_replaced)
     late = [at - failed[RETRIES - 1] for _, failed, at in answers if len(failed) >= RETRIES]
     assert all(delay_s < REACTION_S for delay_s in late), late
 

@@ -42,7 +42,7 @@ def test_service_image_is_pinned_to_registry_digest(
         assert "is using its referenced image" in node("rmi", "nginx", code=1)
         assert "Total reclaimed space: 0B" in node("image", "prune", "--all", "--force")
     docker("service", "rm", "web")
-    wait_until("no task needs it", lambda: "Deleted" in worker("image", "prune", "-af"))
+    wait_until("the image is unused", lambda: "Deleted" in worker("image", "prune", "-af"))
     assert docker("images", "-q") == ""
 
 
@@ -53,7 +53,7 @@ def test_private_image_runs_only_with_registry_auth(docker: Docker, registry: Re
     assert "Login Succeeded" in docker("login", "-u", USER, "-p", PASSWORD, registry.address)
     docker("service", "create", "--name", "open", "--detach", image)
     wait_until(
-        "it is refused",
+        "the pull is denied",
         lambda: "pull access denied" in docker("service", "ps", "--no-trunc", "open"),
     )
     docker("service", "rm", "open")

@@ -94,25 +94,28 @@ def test_udp_reaches_the_replicas(layout: Layout) -> None:
 
     for node in layout.nodes:
         # With parallel pytest workers, no earlier test may have waited for the service.
-        wait_until("all take datagrams", lambda node=node: len({echo(node) for _ in range(4)}) == 4)  # type: ignore[misc]
+        wait_until(
+            "all replicas respond over UDP",
+            lambda node=node: len({echo(node) for _ in range(4)}) == 4,
+        )  # type: ignore[misc]
         assert len({echo(node) for _ in range(8)}) == 4
 
 
 def test_published_port_answers_on_the_host(layout: Layout) -> None:
-    def ask_udp() -> bool:
+    def query_udp() -> bool:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.settimeout(1.0)
             client.sendto(b"who?", (layout.nodes[1].host_address, PORT))
             return bool(json.loads(client.recv(4096))["task"])
 
-    def ask_host() -> bool:
+    def query_host() -> bool:
         for node in layout.nodes:
             with socket.create_connection((node.host_address, PORT), 5) as connection:
                 assert get(connection)["task"].startswith("web.")
         return True
 
-    wait_until("the forwarder listens", ask_host)
-    wait_until("the forwarder takes datagrams", ask_udp)
+    wait_until("the forwarder listens", query_host)
+    wait_until("the forwarder relays UDP", query_udp)
 
 
 def _tasks_of(layout: Layout) -> set[Path]:
@@ -135,17 +138,17 @@ def test_host_mode_port_answers_at_its_nodes_address(layout: Layout) -> None:
     }
     api.call("POST", "/services/create", spec)
 
-    def ask_host() -> bool:
+    def query_host() -> bool:
         with socket.create_connection((node.host_address, 8097), 5) as connection:
             return get(connection)["task"].startswith("edge.")
 
     try:
-        wait_until("the forwarder listens", ask_host)
+        wait_until("the forwarder listens", query_host)
         rows = local("status", layout.directory).stdout.splitlines()
         assert [row.split()[0] for row in rows if "8097/tcp" in row] == ["w1"]
     finally:
         api.call("DELETE", "/services/edge")
-    wait_until("its task is gone", lambda: _tasks_of(layout) == before)
+    wait_until("the task is removed", lambda: _tasks_of(layout) == before)
 
 
 def test_service_stays_available_during_update(layout: Layout) -> None:
@@ -162,7 +165,7 @@ def test_service_stays_available_during_update(layout: Layout) -> None:
     before = _tasks_of(layout)
     api.call("POST", "/services/create", spec)
 
-    def ask_all() -> set[str]:
+    def query_all_nodes() -> set[str]:
         answers = set[str]()
         for node in layout.nodes * 2:
             with connect(layout, node, port) as connection:
@@ -170,17 +173,17 @@ def test_service_stays_available_during_update(layout: Layout) -> None:
         return answers
 
     try:
-        wait_until("both answer", lambda: len(ask_all()) == 2)
-        old = ask_all()
+        wait_until("both replicas respond", lambda: len(query_all_nodes()) == 2)
+        old = query_all_nodes()
         version = json.loads(api.call("GET", "/services/slow"))["Version"]["Index"]
         spec["TaskTemplate"] = {"ContainerSpec": {**container, "Env": ["REV=2"]}}
         api.call("POST", f"/services/slow/update?version={version}", spec)
         deadline = time.monotonic() + WAIT_S
-        while len(ask_all() - old) < 2:  # a failed request raises an exception
+        while len(query_all_nodes() - old) < 2:  # a failed request raises an exception
             assert time.monotonic() < deadline
     finally:
         api.call("DELETE", "/services/slow")
-    wait_until("its tasks are gone", lambda: _tasks_of(layout) == before)
+    wait_until("the tasks are removed", lambda: _tasks_of(layout) == before)
 
 
 def test_neighbor_entries_between_nodes_are_permanent(layout: Layout) -> None:
@@ -217,7 +220,7 @@ def test_node_keeps_forwarding_without_its_daemon(layout: Layout) -> None:
     api, node = Api(layout.socket(layout.nodes[0])), layout.node("w1")
     wait_until("all replicas answer", lambda: has_all(layout, node))
     send_request(layout.control_socket, ControlRequest(do="kill", node="w1"))
-    wait_until("it is down", lambda: not _all_ready(api))
+    wait_until("w1 is down", lambda: not _all_ready(api))
     try:
         seen = {fetch(layout, node)["task"] for _ in range(8)}
         assert len(seen) == 4
@@ -252,7 +255,7 @@ def test_malformed_traffic_is_dropped(layout: Layout, port: int) -> None:
         connection.close()
 
     assert "Traceback" not in layout.log(node).read_text()
-    wait_until("junk is counted", lambda: metric(layout, node, BAD_PACKETS) >= 4)
+    wait_until("malformed packets are counted", lambda: metric(layout, node, BAD_PACKETS) >= 4)
     wait_until("all replicas answer", lambda: has_all(layout, node))
 
 
@@ -264,7 +267,7 @@ def metric(layout: Layout, node: LocalNode, name: str) -> float:
 
 
 @pytest.fixture
-def hostile_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def hostile_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Change to a directory that contains modules named like hivewire's packages."""
     for name in ("cluster", "gossip", "dataplane"):
         (tmp_path / f"{name}.py").write_text("open('executed', 'w')\nraise SystemExit(1)\n")
@@ -273,18 +276,18 @@ def hostile_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_down_cleans_up_after_supervisor_is_killed(hostile_folder: Path) -> None:
+def test_down_cleans_up_after_supervisor_is_killed(hostile_directory: Path) -> None:
     directory = short_directory()
     layout = start(directory, managers=1, workers=0, progress=lambda _: None)
     create_web(Api(layout.socket(layout.nodes[0])), replicas=1, port=PORT)
     holder = int((directory / "supervisor.pid").read_text().split()[0])
     os.kill(holder, signal.SIGKILL)
-    wait_until("all of it is dead", lambda: not _processes_of(directory))
+    wait_until("all processes have exited", lambda: not _processes_of(directory))
     stop(layout)
 
     assert not directory.exists()
     assert str(directory) not in Path("/proc/self/mountinfo").read_text()
-    assert not (hostile_folder / "executed").exists()
+    assert not (hostile_directory / "executed").exists()
 
 
 def test_interrupted_up_is_reported() -> None:
@@ -337,11 +340,11 @@ def test_second_cluster_uses_different_host_addresses(layout: Layout) -> None:
         create_web(Api(second.socket(second.nodes[0])), replicas=1, port=PORT)
         (node,) = second.nodes
 
-        def ask_host() -> bool:
+        def query_host() -> bool:
             with socket.create_connection((node.host_address, PORT), 5) as connection:
                 return get(connection)["task"] == fetch(second, node)["task"]
 
-        wait_until("the second cluster's forwarder listens", ask_host)
+        wait_until("the second cluster's forwarder listens", query_host)
         assert second.nodes[0].host_address != layout.nodes[0].host_address
 
 
@@ -356,22 +359,24 @@ def test_service_create_warns_about_rootless_limitations(layout: Layout) -> None
         "EndpointSpec": {"Ports": [{"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 80}]},
     }
     created = json.loads(api.call("POST", "/services/create", spec))
-    told = " ".join(created["Warnings"] or ())
+    reported = " ".join(created["Warnings"] or ())
     try:
         if lowest_port() > 80:
-            assert "port 80/tcp does not answer at this machine's 127.0.x.y addresses" in told
+            assert "port 80/tcp does not answer at this machine's 127.0.x.y addresses" in reported
             failed = f"failed to listen on port 80/tcp of {node.host_address}: Permission denied"
-            wait_until("status says so", lambda: failed in local("status", layout.directory).stderr)
+            wait_until(
+                "status shows the error", lambda: failed in local("status", layout.directory).stderr
+            )
         else:
-            assert "port 80/tcp" not in told
+            assert "port 80/tcp" not in reported
         has_limits = json.loads(api.call("GET", "/info"))["MemoryLimit"]
-        assert ("no effect on m1, w1" in told) is not has_limits
-        assert ("no node can run tasks as user 1" in told) is (
+        assert ("no effect on m1, w1" in reported) is not has_limits
+        assert ("no node can run tasks as user 1" in reported) is (
             user_namespace()[-1:] == ["--map-root-user"]
         )
     finally:
         api.call("DELETE", f"/services/{created['ID']}")
-    wait_until("status forgets it", lambda: not local("status", layout.directory).stderr)
+    wait_until("status clears the error", lambda: not local("status", layout.directory).stderr)
 
 
 def test_restarted_node_responds_immediately(layout: Layout) -> None:

@@ -14,7 +14,7 @@ from deploy.demo.api import Api
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import (
     api_of,
-    asking,
+    assert_no_outage,
     create_web,
     local_cluster,
     managers,
@@ -39,7 +39,7 @@ def running_tasks(api: Api) -> set[str]:
     return {it["ID"] for it in tasks if it["Status"]["State"] == it["DesiredState"] == "running"}
 
 
-def what_stays(api: Api) -> dict[str, object]:
+def preserved_state(api: Api) -> dict[str, object]:
     """Return the cluster state that a recovery must preserve."""
     swarm = json.loads(api.call("GET", "/swarm"))
     services = json.loads(api.call("GET", "/services"))
@@ -57,27 +57,29 @@ def test_force_new_cluster_recovers_from_lost_quorum(layout: Layout, tmp_path: P
     docker, api = Docker(layout, 0, tmp_path), api_of(layout, "m1")
     create_web(api, replicas=4, port=8080)
     api.call("POST", "/secrets/create", {"Name": "key", "Data": "YQ=="})
-    before = what_stays(api)
+    before = preserved_state(api)
     assert "a majority of managers is reachable" in docker(*FORCE, code=1)
     assert "this node is not a manager" in Docker(layout, 3, tmp_path)(*FORCE, code=1)
 
     for name in ("m2", "m3"):
         send_request(layout.control_socket, ControlRequest(do="kill", node=name))
     assert "does not have a leader" in docker("node", "ls", code=1)
-    with asking(layout, "w1"):
+    with assert_no_outage(layout, "w1"):
         docker(*FORCE)
-        assert what_stays(api) == before
+        assert preserved_state(api) == before
         docker("service", "scale", "--detach", "web=5")
-        wait_until("it works on", lambda: len(running_tasks(api)) == 5)
+        wait_until("the service is scaled", lambda: len(running_tasks(api)) == 5)
         wait_until("m2 and m3 are down", lambda: docker("node", "ls").count("Down") == 2)
         # After a loss of quorum, their replicas are on hold until the operator drains the nodes.
         for name in ("m2", "m3"):
             docker("node", "update", "--availability", "drain", name)
-        wait_until("the others run all", lambda: len(api.running("web")) == 5)
+        wait_until("all replicas are rescheduled", lambda: len(api.running("web")) == 5)
     assert managers(api) == {"m1"}
 
     for name in ("m2", "m3"):  # their Raft state still lists them as a majority
         send_request(layout.control_socket, ControlRequest(do="start", node=name))
-    wait_until("all manage again", lambda: managers(api_of(layout, "m2")) == {"m1", "m2", "m3"})
+    wait_until(
+        "all managers have rejoined", lambda: managers(api_of(layout, "m2")) == {"m1", "m2", "m3"}
+    )
     send_request(layout.control_socket, ControlRequest(do="kill", node="m1"))
-    wait_until("the others know all", lambda: what_stays(api_of(layout, "m3"))["secrets"])
+    wait_until("m3 has the cluster state", lambda: preserved_state(api_of(layout, "m3"))["secrets"])

@@ -58,7 +58,7 @@ async def main():
 asyncio.run(main())
 """
 COUNT = "i=0; while :; do echo $i; i=$((i+1)); sleep 0.02; done"
-BE_A_NAME_SERVER = """
+BIND_PORT_53 = """
 import socket
 udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 udp.bind(("", 53))
@@ -66,7 +66,7 @@ tcp = socket.create_server(("", 53))
 asking = socket.create_connection(("127.0.0.11", 53), 5)
 assert asking.getpeername() == ("127.0.0.11", 53)
 """
-LEAD_OUT = """
+ESCAPE_SYSCALLS = """
 import ctypes, errno, os
 libc = ctypes.CDLL(None, use_errno=True)
 NEW_USER = 0x10000000
@@ -103,7 +103,7 @@ def _namespaces() -> None:
 
 @pytest.fixture
 async def runtime(tmp_path: Path) -> AsyncIterator[SupervisedRuntime]:
-    shared = [Path(sys.prefix), Path(sys.base_prefix), shared_folder(tmp_path)]
+    shared = [Path(sys.prefix), Path(sys.base_prefix), shared_directory(tmp_path)]
     hidden = [tmp_path / "shared" / name for name in ("keys", "api.sock")]
     runtime = SupervisedRuntime(
         tmp_path / "tasks", images=DirectoryImages(), hidden=hidden, shared=shared
@@ -114,15 +114,15 @@ async def runtime(tmp_path: Path) -> AsyncIterator[SupervisedRuntime]:
     await runtime.close()
 
 
-def shared_folder(tmp_path: Path) -> Path:
+def shared_directory(tmp_path: Path) -> Path:
     """Create a directory that tasks may read, containing node files that must be hidden."""
-    folder = tmp_path / "shared"
-    (folder / "keys").mkdir(parents=True)
-    (folder / "keys/node.key").write_text("secret")
-    (folder / "page").write_text("hello\n")
+    directory = tmp_path / "shared"
+    (directory / "keys").mkdir(parents=True)
+    (directory / "keys/node.key").write_text("secret")
+    (directory / "page").write_text("hello\n")
     with socket.socket(socket.AF_UNIX) as api:
-        api.bind(str(folder / "api.sock"))
-    return folder
+        api.bind(str(directory / "api.sock"))
+    return directory
 
 
 @pytest.fixture
@@ -244,11 +244,13 @@ async def test_killed_zygote_is_replaced(tmp_path: Path) -> None:
 
 
 async def test_daemon_umask_does_not_hide_files_from_tasks(tmp_path: Path) -> None:
-    folder = shared_folder(tmp_path)
+    directory = shared_directory(tmp_path)
     umask = os.umask(0o077)
     try:
-        runtime = SupervisedRuntime(tmp_path / "tasks", images=DirectoryImages(), shared=[folder])
-        task = execution("cat", str(folder / "page"))
+        runtime = SupervisedRuntime(
+            tmp_path / "tasks", images=DirectoryImages(), shared=[directory]
+        )
+        task = execution("cat", str(directory / "page"))
         assert await run(runtime, task) == (Exit(0), ["hello"])
         await runtime.remove(task.task_id)
         await runtime.close()
@@ -395,7 +397,7 @@ async def test_names_are_resolved_in_the_sandbox(
     sockets = run_in_namespace(namespace, lambda: open_listening_sockets(RESOLVER_LISTENER))
     await server.serve("box", *sockets)
     _, lines = await run(runtime, script("getent hosts web nope"), namespace)
-    ended, _ = await run(runtime, execution(sys.executable, "-c", BE_A_NAME_SERVER), namespace)
+    ended, _ = await run(runtime, execution(sys.executable, "-c", BIND_PORT_53), namespace)
     server.close()
     assert [line.split() for line in lines] == [["10.0.0.2", "web"]]
     assert ended == Exit(0), "tasks must be able to bind port 53"
@@ -451,9 +453,9 @@ async def test_image_is_rejected_when_it_overlaps_private_paths(
 async def test_task_reads_shared_files_but_not_hidden_ones(
     tmp_path: Path, runtime: SupervisedRuntime
 ) -> None:
-    folder = tmp_path / "shared"
+    directory = tmp_path / "shared"
     text = (
-        f"exec 2>&1; cd {folder}; cat page keys/node.key; ls keys; test -S api.sock; echo $?; "
+        f"exec 2>&1; cd {directory}; cat page keys/node.key; ls keys; test -S api.sock; echo $?; "
         "echo x > page"
     )
     _, lines = await run(runtime, replace(script(text), user="0"))
@@ -461,7 +463,7 @@ async def test_task_reads_shared_files_but_not_hidden_ones(
     assert "No such file" in lines[1]
     assert lines[2] == "1", "the API socket must be hidden"
     assert "Read-only file system" in lines[3]
-    assert (folder / "page").read_text() == "hello\n"
+    assert (directory / "page").read_text() == "hello\n"
 
 
 async def test_task_cannot_modify_host(runtime: SupervisedRuntime) -> None:
@@ -516,7 +518,7 @@ async def test_task_modifies_host_when_host_is_writable(tmp_path: Path) -> None:
 
 
 async def test_seccomp_blocks_escape_syscalls(runtime: SupervisedRuntime) -> None:
-    ended, lines = await run(runtime, execution(sys.executable, "-I", "-S", "-c", LEAD_OUT))
+    ended, lines = await run(runtime, execution(sys.executable, "-I", "-S", "-c", ESCAPE_SYSCALLS))
     assert (ended, lines) == (Exit(0), [])
 
 
@@ -595,12 +597,12 @@ def test_abandoned_start_does_not_run_later(tmp_path: Path) -> None:
 class _SlowCgroups(Cgroups):
     """Simulates a slow kernel: cgroup operations block until the event is set."""
 
-    may: threading.Event = field(default_factory=threading.Event)
+    unblocked: threading.Event = field(default_factory=threading.Event)
 
     def create(
         self, name: str, *, memory_bytes_max: int, nano_cpus_max: int, pids_max: int
     ) -> None:
-        assert self.may.wait(10), "a cgroup operation blocked the event loop"
+        assert self.unblocked.wait(10), "a cgroup operation blocked the event loop"
         Cgroups.create(
             self,
             name,
@@ -610,7 +612,7 @@ class _SlowCgroups(Cgroups):
         )
 
     def remove(self, name: str) -> None:
-        assert self.may.wait(10), "a cgroup operation blocked the event loop"
+        assert self.unblocked.wait(10), "a cgroup operation blocked the event loop"
         Cgroups.remove(self, name)
 
 
@@ -620,7 +622,7 @@ async def test_slow_cgroup_operations_do_not_block_event_loop(tmp_path: Path) ->
     task = execution("true")
     await runtime.prepare(task)
     for step in (runtime.start(task, None), runtime.remove(task.task_id)):
-        cgroups.may.clear()
-        asyncio.get_running_loop().call_soon(cgroups.may.set)
+        cgroups.unblocked.clear()
+        asyncio.get_running_loop().call_soon(cgroups.unblocked.set)
         await step
     await runtime.close()

@@ -13,12 +13,12 @@ from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
-from tests.e2e import liar
+from tests.e2e import malicious_worker
 from tests.e2e.lab import (
-    answer_at,
-    broken_into,
+    compromised_node,
     create_web,
     local_cluster,
+    responding_task,
     short_directory,
     wait_until,
 )
@@ -75,12 +75,12 @@ def serves(layout: Layout) -> bool:
     """Return whether each manager's published port reaches exactly the running tasks."""
     running = {task.id for task in api_of(layout, "m1").running("web")}
     return len(running) == REPLICAS and all(
-        {answer_at(layout, layout.node(name)) for _ in range(2 * REPLICAS)} == running
+        {responding_task(layout, layout.node(name)) for _ in range(2 * REPLICAS)} == running
         for name in MANAGERS
     )
 
 
-def check_it_stays_out(layout: Layout, gone: str) -> None:
+def check_node_is_excluded(layout: Layout, gone: str) -> None:
     """Check for `WATCHED_S` that no manager shows the removed node, its tasks or its endpoints."""
     until = time.monotonic() + WATCHED_S
     while time.monotonic() < until:
@@ -90,7 +90,7 @@ def check_it_stays_out(layout: Layout, gone: str) -> None:
         running = {task.id: task.node for task in api_of(layout, "m1").running("web")}
         assert gone not in running.values()
         for name in MANAGERS:
-            assert answer_at(layout, layout.node(name)) in running
+            assert responding_task(layout, layout.node(name)) in running
 
 
 def test_removed_node_stays_excluded_until_it_rejoins(layout: Layout) -> None:
@@ -100,35 +100,39 @@ def test_removed_node_stays_excluded_until_it_rejoins(layout: Layout) -> None:
     networks = json.loads(api.call("GET", "/networks"))
     shop = next(n["Id"] for n in networks if n["Name"] == "shop")
     state = StateFile(layout.data_root(layout.node("w1")) / "worker")
-    wait_until("it is written", lambda: (kept := state.load().assignment) and kept.allocations)
+    wait_until(
+        "the assignment is saved", lambda: (kept := state.load().assignment) and kept.allocations
+    )
 
-    with broken_into(layout, "w1", liar.__name__, shop) as process:
-        wait_until("it is alive", lambda: members(layout, "m1")[gone] == "alive")
+    with compromised_node(layout, "w1", malicious_worker.__name__, shop) as process:
+        wait_until("w1 is alive", lambda: members(layout, "m1")[gone] == "alive")
         api.call("DELETE", f"/nodes/{gone}?force=1")
         for name in MANAGERS:
-            wait_until("gone", lambda name=name: gone not in members(layout, name))  # type: ignore[misc]
-        wait_until("others serve", lambda: serves(layout))
-        check_it_stays_out(layout, gone)
-        wait_until("it tries again and again", lambda: refused(layout) > 2)
+            wait_until(
+                "w1 is removed from gossip", lambda name=name: gone not in members(layout, name)
+            )  # type: ignore[misc]
+        wait_until("the other nodes serve all replicas", lambda: serves(layout))
+        check_node_is_excluded(layout, gone)
+        wait_until("packets from w1 are dropped", lambda: refused(layout) > 2)
 
         for name in MANAGERS:
             send_request(layout.control_socket, ControlRequest(do="kill", node=name))
         for name in MANAGERS:
             send_request(layout.control_socket, ControlRequest(do="start", node=name))
         for name in MANAGERS:
-            wait_until("it gossips", lambda name=name: members(layout, name))  # type: ignore[misc]
-        wait_until("they serve again", lambda: serves(layout))
-        check_it_stays_out(layout, gone)
-        wait_until("it tries again and again", lambda: refused(layout) > 2)
+            wait_until("gossip has started", lambda name=name: members(layout, name))  # type: ignore[misc]
+        wait_until("the managers serve all replicas", lambda: serves(layout))
+        check_node_is_excluded(layout, gone)
+        wait_until("packets from w1 are dropped", lambda: refused(layout) > 2)
         assert process.poll() is None
 
     # The real daemon restarts with the state that it had when it was killed.
     tasks = layout.tasks(layout.node("w1"))
-    wait_until("its tasks are stopped", lambda: not list(tasks.iterdir()))
+    wait_until("w1 has stopped its tasks", lambda: not list(tasks.iterdir()))
     swarm = json.loads(worker.call("GET", "/info"))["Swarm"]
     assert "was removed from the swarm: run `docker swarm leave --force`" in swarm["Error"]
-    wait_until("it says so in gossip", lambda: members(layout, "w1")[gone] == "left")
-    check_it_stays_out(layout, gone)
+    wait_until("w1 has left gossip", lambda: members(layout, "w1")[gone] == "left")
+    check_node_is_excluded(layout, gone)
 
     worker.call("POST", "/swarm/leave?force=1")
     join = {
@@ -141,10 +145,12 @@ def test_removed_node_stays_excluded_until_it_rejoins(layout: Layout) -> None:
     fresh = api.nodes()["w1"].id
     assert fresh != gone
     for name in (*MANAGERS, "w1"):
-        wait_until("it is back", lambda name=name: members(layout, name).get(fresh) == "alive")  # type: ignore[misc]
-    wait_until("it is ready", lambda: is_ready(api, fresh))
+        wait_until(
+            "w1 is alive again", lambda name=name: members(layout, name).get(fresh) == "alive"
+        )  # type: ignore[misc]
+    wait_until("w1 is ready", lambda: is_ready(api, fresh))
     api.scale("web", 2 * REPLICAS)
-    wait_until("it gets tasks", lambda: fresh in {task.node for task in api.running("web")})
+    wait_until("w1 gets tasks", lambda: fresh in {task.node for task in api.running("web")})
     with pytest.raises(ClusterError, match=f"node {gone} not found"):
         api.call("GET", f"/nodes/{gone}")
     for node in layout.nodes:

@@ -14,7 +14,7 @@ from cluster.local.layout import Layout
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import (
     api_of,
-    asking,
+    assert_no_outage,
     create_web,
     local_cluster,
     managers,
@@ -44,14 +44,14 @@ def has_secrets(layout: Layout, name: str) -> bool:
 def test_managers_are_replaced_one_by_one(layout: Layout, tmp_path: Path) -> None:
     """Promoting a worker and demoting the only other manager moves the cluster to another host."""
     first, second = Docker(layout, 0, tmp_path), Docker(layout, 1, tmp_path)
-    with asking(layout, "m1"):
+    with assert_no_outage(layout, "m1"):
         text = first("node", "demote", "m1", code=1)
         assert "attempting to demote the last manager of the swarm" in text
         assert first("node", "promote", "w1") == "Node w1 promoted to a manager in the swarm."
-        wait_until("w1 manages", lambda: managers(api_of(layout, "w1")) == {"m1", "w1"})
+        wait_until("w1 is a manager", lambda: managers(api_of(layout, "w1")) == {"m1", "w1"})
         second("node", "demote", "m1")
-        wait_until("m1 does not", lambda: managers(api_of(layout, "w1")) == {"w1"})
-        wait_until("it has forgotten all", lambda: not has_secrets(layout, "m1"))
+        wait_until("m1 is demoted", lambda: managers(api_of(layout, "w1")) == {"w1"})
+        wait_until("m1 has deleted its Raft state", lambda: not has_secrets(layout, "m1"))
     assert "This node is not a swarm manager" in first("node", "ls", code=1)
     assert len(api_of(layout, "w1").running("web")) == 3
 
@@ -69,7 +69,7 @@ def test_node_applies_role_change_made_while_it_was_down(layout: Layout) -> None
 
     for name in ("m1", "w2"):
         give_role(name, "manager")
-    wait_until("all manage", lambda: len(managers(api)) == 3)
+    wait_until("all nodes are managers", lambda: len(managers(api)) == 3)
     for roles in (("worker",), ("manager",), ("worker", "manager")):
         send_request(layout.control_socket, ControlRequest(do="kill", node="w2"))
         for role in roles:
@@ -77,7 +77,7 @@ def test_node_applies_role_change_made_while_it_was_down(layout: Layout) -> None
         send_request(layout.control_socket, ControlRequest(do="start", node="w2"))
         expected = (roles[-1] == "manager",) * 2
         wait_until(f"w2 is a {roles[-1]}", partial(is_as, expected))
-    wait_until("it knows all", lambda: len(managers(api_of(layout, "w2"))) == 3)
+    wait_until("w2 has caught up", lambda: len(managers(api_of(layout, "w2"))) == 3)
     client.close()
 
 
@@ -90,8 +90,8 @@ def test_dead_manager_is_removed(layout: Layout, tmp_path: Path) -> None:
     assert "must be demoted to worker" in docker("node", "rm", "m1", code=1)
     assert "loss of quorum" in docker("node", "demote", "w2", code=1)
     docker("node", "rm", "--force", "m1")
-    wait_until("two are left", lambda: managers(api) == {"w1", "w2"})
+    wait_until("two managers remain", lambda: managers(api) == {"w1", "w2"})
     send_request(layout.control_socket, ControlRequest(do="start", node="m1"))
-    wait_until("m1 has forgotten all", lambda: not has_secrets(layout, "m1"))
+    wait_until("m1 has deleted its Raft state", lambda: not has_secrets(layout, "m1"))
     text = Docker(layout, 0, tmp_path)("info", "--format", "{{.Swarm.Error}}")
     assert "was removed from the swarm" in text

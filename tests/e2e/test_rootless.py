@@ -18,7 +18,7 @@ from tests.prerequisites import LOCAL_CLUSTER, USER_NAMESPACES, program, require
 
 pytestmark = [requires(LOCAL_CLUSTER, USER_NAMESPACES, program("pasta")), pytest.mark.timeout(60)]
 # Root's daemon would use /var/lib/hivewire, so root takes another ID in a user namespace.
-_AS_ORDINARY_USER = [] if os.geteuid() else ["unshare", "--map-user=1000", "--map-group=1000"]
+_AS_UNPRIVILEGED_USER = [] if os.geteuid() else ["unshare", "--map-user=1000", "--map-group=1000"]
 
 
 def test_namespace_holder_runs_as_long_as_daemon() -> None:
@@ -27,7 +27,7 @@ def test_namespace_holder_runs_as_long_as_daemon() -> None:
     run = data / "run" / "hivewire"
     environment = {k: v for k, v in os.environ.items() if not k.startswith("XDG_")}
     daemon = subprocess.Popen(
-        [*_AS_ORDINARY_USER, sys.executable, "-m", "cluster.cli.main", "daemon"],
+        [*_AS_UNPRIVILEGED_USER, sys.executable, "-m", "cluster.cli.main", "daemon"],
         env={**environment, "HOME": str(home)},
     )
     try:
@@ -44,7 +44,7 @@ def test_namespace_holder_runs_as_long_as_daemon() -> None:
     finally:
         daemon.terminate()
         daemon.wait()
-    lab.wait_until("nobody holds the namespaces", lambda: not _lives(holder))
+    lab.wait_until("the namespace holder has exited", lambda: not _is_alive(holder))
     assert not (run / NODE_FILE).exists()
     shutil.rmtree(home)
 
@@ -53,5 +53,5 @@ def _holder(run: Path) -> Path:
     return Path("/proc") / (run / HOLDER_FILE).read_text()
 
 
-def _lives(process: Path) -> bool:
+def _is_alive(process: Path) -> bool:
     return process.exists() and " Z " not in (process / "stat").read_text()

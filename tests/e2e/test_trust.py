@@ -67,14 +67,14 @@ async def open_session(certified: Certified, manager: ManagerAddress) -> Channel
         return channel
 
 
-async def first_word(certified: Certified, manager: ManagerAddress) -> CloseCode:
+async def session_close_code(certified: Certified, manager: ManagerAddress) -> CloseCode:
     """Return the code with which a manager closes a session before the first message."""
     async with certified.peers() as peers:
         channel = await peers.open_session(manager)
-        with pytest.raises(ChannelClosedError) as told:
+        with pytest.raises(ChannelClosedError) as closed:
             await channel.receive()
         await channel.close(CloseCode.NORMAL, "")
-        return CloseCode(told.value.code or 0)
+        return CloseCode(closed.value.code or 0)
 
 
 async def test_closing_connection_has_no_identity(world: World, manager: Manager) -> None:
@@ -169,8 +169,8 @@ async def test_invalid_join_tokens_get_specific_errors(
         wrong_secret: "^A valid join token is necessary to join this cluster$",
         other: "^remote CA does not match fingerprint. Expected: [0-9a-f]{64}, got: .*another",
     }
-    for wrong, words in cases.items():
-        with pytest.raises(InvalidArgumentError, match=words) as caught:
+    for wrong, message in cases.items():
+        with pytest.raises(InvalidArgumentError, match=message) as caught:
             await join_with(world, [manager.address], wrong)
         assert wrong[-25:] not in str(caught.value) or wrong == "docker"
     assert len(world.snapshot().nodes) == 1
@@ -289,11 +289,11 @@ async def test_certificate_of_another_cluster_is_rejected(world: World, manager:
 
 async def test_session_of_removed_node_is_closed(world: World, manager: Manager) -> None:
     certified = world.certify(Role.WORKER)
-    assert await first_word(certified, manager.at) is CloseCode.REMOVED
+    assert await session_close_code(certified, manager.at) is CloseCode.REMOVED
     await world.add_node(certified, Role.WORKER)
     await open_session(certified, manager.at)
     await world.propose(DeleteNode(certified.node))
-    assert await first_word(certified, manager.at) is CloseCode.REMOVED
+    assert await session_close_code(certified, manager.at) is CloseCode.REMOVED
 
 
 async def test_manager_is_rejected_when_its_node_id_differs(world: World) -> None:
@@ -308,13 +308,13 @@ async def test_manager_is_rejected_when_its_node_id_differs(world: World) -> Non
 # Expired certificates.
 
 
-@pytest.mark.parametrize(("days", "words"), [(-10, "expired on"), (10, "not valid before")])
+@pytest.mark.parametrize(("days", "message"), [(-10, "expired on"), (10, "not valid before")])
 async def test_certificate_outside_validity_period_allows_only_renewal(
-    world: World, manager: Manager, days: int, words: str
+    world: World, manager: Manager, days: int, message: str
 ) -> None:
     expired = world.certify(Role.WORKER, now=real_clock() + days * 86400)
     await world.add_node(expired, Role.WORKER)
-    with pytest.raises(ForbiddenError, match=words):
+    with pytest.raises(ForbiddenError, match=message):
         await open_session(expired, manager.at)
     async with expired.peers() as peers:
         renewed = await peers.renew([manager.at], new_request().csr)
@@ -343,10 +343,10 @@ async def test_renewal_is_rejected_when_long_expired_or_not_a_member(
 ) -> None:
     ancient = world.certify(Role.WORKER, now=real_clock() - 3 * 365 * 86400)
     await world.add_node(ancient, Role.WORKER)
-    stranger = world.certify(Role.WORKER, now=real_clock() - 10 * 86400)
-    for certified, words in ((ancient, "hours ago"), (stranger, "is not a member")):
+    non_member = world.certify(Role.WORKER, now=real_clock() - 10 * 86400)
+    for certified, message in ((ancient, "hours ago"), (non_member, "is not a member")):
         async with certified.peers() as peers:
-            with pytest.raises(ForbiddenError, match=words):
+            with pytest.raises(ForbiddenError, match=message):
                 await peers.renew([manager.at], new_request().csr)
 
 
@@ -419,17 +419,17 @@ async def test_removed_node_is_rejected_with_remedy(world: World, manager: Manag
     certified = world.certify(Role.MANAGER)
     await world.add_node(certified, Role.MANAGER)
     await world.propose(DeleteNode(certified.node, timestamp=real_clock()))
-    words = f"node {certified.node} was removed .*`swarm leave --force` .* then join again"
+    message = f"node {certified.node} was removed .*`swarm leave --force` .* then join again"
     async with certified.peers() as peers:
-        with pytest.raises(ForbiddenError, match=words):
+        with pytest.raises(ForbiddenError, match=message):
             await peers.renew([manager.at], new_request().csr)
-        with pytest.raises(ForbiddenError, match=words):
+        with pytest.raises(ForbiddenError, match=message):
             await peers.raft_join(manager.at, "127.0.0.1:2377")
-        with pytest.raises(ForbiddenError, match=words):
+        with pytest.raises(ForbiddenError, match=message):
             await peers.report_liveness(manager.at, LivenessReport(()))
-        with pytest.raises(ForbiddenError, match=words):
+        with pytest.raises(ForbiddenError, match=message):
             await peers.connect_through(manager.at, manager.node)
-    assert await first_word(certified, manager.at) is CloseCode.REMOVED
+    assert await session_close_code(certified, manager.at) is CloseCode.REMOVED
     assert manager.raft_joins == []
 
 
@@ -454,7 +454,7 @@ async def test_manager_is_unavailable_until_caught_up(world: World) -> None:
 # Raft on the same port.
 
 
-async def speak_raft(manager: Manager, context: ssl.SSLContext) -> bytes:
+async def connect_as_raft_peer(manager: Manager, context: ssl.SSLContext) -> bytes:
     host, _, port = manager.address.rpartition(":")
     try:
         reader, writer = await asyncio.open_connection(
@@ -476,7 +476,9 @@ async def speak_raft(manager: Manager, context: ssl.SSLContext) -> bytes:
 async def test_raft_accepts_only_managers_with_valid_certificate(
     world: World, manager: Manager
 ) -> None:
-    assert await speak_raft(manager, world.certify(Role.MANAGER).contexts().raft) == b"raft"
+    assert (
+        await connect_as_raft_peer(manager, world.certify(Role.MANAGER).contexts().raft) == b"raft"
+    )
     refused = [
         world.certify(Role.WORKER),
         world.certify(Role.MANAGER, now=real_clock() - 10 * 86400),
@@ -484,10 +486,10 @@ async def test_raft_accepts_only_managers_with_valid_certificate(
         world.certify(Role.MANAGER, root=new_root_ca(real_clock())),
     ]
     for certified in refused:
-        assert await speak_raft(manager, certified.contexts().raft) == b""
+        assert await connect_as_raft_peer(manager, certified.contexts().raft) == b""
     anonymous = pinning_context()
     anonymous.set_alpn_protocols([ALPN_RAFT])
-    assert await speak_raft(manager, anonymous) == b""
+    assert await connect_as_raft_peer(manager, anonymous) == b""
     assert manager.port.stats().refused == 4
 
 

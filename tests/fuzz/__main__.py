@@ -27,11 +27,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="tests.fuzz", description=__doc__)
     parser.add_argument("targets", nargs="*", metavar="TARGET", help=", ".join(TARGETS))
     parser.add_argument("--seconds", type=int, default=_SECONDS, help="fuzzing time per target")
-    wanted = parser.parse_args()
-    unknown = set(wanted.targets) - TARGETS.keys()
+    arguments = parser.parse_args()
+    unknown = set(arguments.targets) - TARGETS.keys()
     if unknown:
         parser.error(f"no such target: {', '.join(sorted(unknown))}")
-    results = [_fuzz(name, wanted.seconds) for name in wanted.targets or TARGETS]
+    results = [_fuzz(name, arguments.seconds) for name in arguments.targets or TARGETS]
     return 0 if all(results) else 1
 
 
@@ -58,16 +58,16 @@ def _fuzz(name: str, seconds: int) -> bool:
     Path(log.name).unlink()
     runs = re.search(r"stat::number_of_executed_units: *(\d+)", text)
     if status == 0 and runs:
-        _say(f"{name}: no failure in {seconds} s, {int(runs[1]):,} runs")
+        _print(f"{name}: no failure in {seconds} s, {int(runs[1]):,} runs")
     else:
-        _say(text[-_REPORT_CHARS:])
-        _say(f"{name}: FAILED, see the output above and {found}")
+        _print(text[-_REPORT_CHARS:])
+        _print(f"{name}: FAILED, see the output above and {found}")
     if not any(found.iterdir()):
         found.rmdir()
     return status == 0
 
 
-def _say(text: str) -> None:
+def _print(text: str) -> None:
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
 

@@ -115,10 +115,10 @@ class Target:
 
 def _gossip_body(data: bytes) -> None:
     try:
-        said = gossip.unpack_untrusted(data)
+        messages = gossip.unpack_untrusted(data)
     except MalformedPacketError:
         return
-    assert gossip.unpack_untrusted(gossip.pack([gossip.encode(m) for m in said])) == said
+    assert gossip.unpack_untrusted(gossip.pack([gossip.encode(m) for m in messages])) == messages
 
 
 def _gossip_fields(data: bytes) -> None:
@@ -226,12 +226,12 @@ _PACKETS_MAX = 40
 
 def _agent_record(data: bytes) -> None:
     with contextlib.suppress(records.MalformedRecordError):
-        sealed = records.decode_untrusted(data)
-        again = records.encode(sealed.phase, sealed.body, sealed.token)
-        assert records.decode_untrusted(again) == sealed
-        record = records.decode_body_untrusted(sealed.body, sealed.phase)
+        signed = records.decode_untrusted(data)
+        again = records.encode(signed.phase, signed.body, signed.token)
+        assert records.decode_untrusted(again) == signed
+        record = records.decode_body_untrusted(signed.body, signed.phase)
         body = records.encode_body(record)
-        assert records.decode_body_untrusted(body, sealed.phase) == record
+        assert records.decode_body_untrusted(body, signed.phase) == record
     with contextlib.suppress(records.MalformedRecordError):
         decode_applied_untrusted(data)
 
@@ -420,7 +420,7 @@ _ROUTE = codec.pack_message(
     codec.Message(16, 0, b"\0" * 16 + codec.attribute_text(3, "eth0")), 1, 0
 )
 
-_SAID: tuple[Message, ...] = (
+_GOSSIP_MESSAGES: tuple[Message, ...] = (
     Ping(7),
     Ack(7),
     Hello(9, "10.0.0.1", 7946, "10.0.0.1", 2**64 - 1, 5),
@@ -449,7 +449,7 @@ TARGETS: Mapping[str, Target] = MappingProxyType(
     {
         "gossip_body": Target(
             _gossip_body,
-            tuple(gossip.pack([gossip.encode(message)]) for message in _SAID),
+            tuple(gossip.pack([gossip.encode(message)]) for message in _GOSSIP_MESSAGES),
         ),
         "gossip_fields": Target(_gossip_fields, (bytes(range(96)),)),
         "gossip_machine": Target(_gossip_machine, (bytes(range(256)),)),

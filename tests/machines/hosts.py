@@ -85,8 +85,8 @@ class Site:
             script = f"echo $$ >{group}/cgroup.procs; exec {boot}"
             outer = stack.enter_context(_process(*self._enter, "sh", "-ec", script))
             children = Path(f"/proc/{outer}/task/{outer}/children")
-            made = Host(name, address, int(wait_until("it starts", children.read_text)))
-            wait_until("it boots", Path(f"/proc/{made.pid}/root/run/booted").exists)
+            made = Host(name, address, int(wait_until("the host starts", children.read_text)))
+            wait_until("the host has booted", Path(f"/proc/{made.pid}/root/run/booted").exists)
             self.run(
                 f"ip link add {name} type veth peer name eth0 netns {made.pid};"
                 f" ip link set {name} master site up"
@@ -101,7 +101,9 @@ def running_site(directory: Path) -> Generator[Site]:
     memory = directory / "memory"
     memory.mkdir()
     with _process("unshare", "--net", "--mount", "sleep", "infinity") as pid:
-        wait_until("it has namespaces", lambda: Path(f"/proc/{pid}/comm").read_text() == "sleep\n")
+        wait_until(
+            "the namespaces exist", lambda: Path(f"/proc/{pid}/comm").read_text() == "sleep\n"
+        )
         site = Site(memory, pid)
         site.run(f"mount -t tmpfs none {memory}; ip link add site up type bridge")
         _make_layer(directory / "layer", directory / "debs")
@@ -145,7 +147,9 @@ def _cgroup() -> Generator[Path]:
     try:
         yield group
     finally:
-        wait_until("it is empty", lambda: "populated 0" in (group / "cgroup.events").read_text())
+        wait_until(
+            "the cgroup is empty", lambda: "populated 0" in (group / "cgroup.events").read_text()
+        )
         _output("find", group, "-type", "d", "-delete")
 
 

@@ -64,7 +64,7 @@ def serve_packages(host: Host) -> str:
     host.run("cat >/root/site.pem", stdin=(pair.chain + pair.key).decode())
     host.run("cat >>/etc/ssl/certs/ca-certificates.crt", stdin=authority().pem.decode())
     host.run(f"systemd-run --working-directory={PACKAGES} python3 -c '{FILE_SERVER}'")
-    wait_until("it listens", lambda: host.run("ss -Htln sport 443"))
+    wait_until("the file server listens", lambda: host.run("ss -Htln sport 443"))
     return "https://localhost"
 
 
@@ -87,7 +87,7 @@ def test_machine_is_added_runs_tasks_and_is_removed(site: Site, manager: Host) -
     with site.host("new") as new:
         new.run("sed -i '1i echo Welcome!' /home/deployer/.bashrc")
         add = f"hivewire machine add deployer@{new.address} --package {PACKAGES}"
-        said = manager.run(add)
+        output = manager.run(add)
         for step in (
             f"installed {VERSION}",
             "kernel",
@@ -95,11 +95,11 @@ def test_machine_is_added_runs_tasks_and_is_removed(site: Site, manager: Host) -
             "clocks are in sync",
             "1500 bytes pass",
         ):
-            assert step in said
+            assert step in output
         assert nodes(manager)["new"] == "Ready Active"
         commands = new.run("cat /var/log/sudo")
         assert "swarm join" in commands
-        assert "SWMTKN" not in commands + said
+        assert "SWMTKN" not in commands + output
 
         manager.run(f"hivewire service create --name web --replicas 2 -p 8080:8000 {WEB}")
         assert "web" in manager.run("hivewire node ps new")
@@ -199,8 +199,8 @@ def test_ansible_joins_hosts_and_is_idempotent(site: Site, manager: Host) -> Non
         play(manager, managers, [worker], "--check")
         play(manager, managers, [worker], "--limit fresh")
         play(manager, managers, [worker], f"-e hivewire_packages={serve_packages(worker)}")
-        wanted = {"fresh": "Ready Active Reachable", "worker": "Ready Active"}
-        wait_until("both are nodes", lambda: wanted.items() <= nodes(manager).items())
+        expected = {"fresh": "Ready Active Reachable", "worker": "Ready Active"}
+        wait_until("both hosts have joined", lambda: expected.items() <= nodes(manager).items())
         assert play(manager, managers, [worker]).count("changed=0") == 3
         for host in (fresh, worker):
             manager.run(f"hivewire machine rm {host.address}")
@@ -228,6 +228,6 @@ def test_cloud_init_joins_host(site: Site, manager: Host) -> None:
         }
         new.run("cat >/etc/cloud/cloud.cfg.d/99.cfg", stdin=json.dumps(settings))
         new.run("cloud-init init --local; cloud-init init; cloud-init modules --mode final")
-        wait_until("it is a node", lambda: nodes(manager).get("cloud") == "Ready Active")
+        wait_until("the host has joined", lambda: nodes(manager).get("cloud") == "Ready Active")
         new.run("test ! -e /root/hivewire-join")
         manager.run(f"hivewire machine rm {new.address}")

@@ -166,11 +166,11 @@ def clients(layout: Layout) -> dict[str, Callable[[LocalNode], bytes]]:
 @contextmanager
 def load(layout: Layout) -> Generator[Counter[str]]:
     """Send requests to all nodes during the block; count successes by client and failures by text."""
-    has_ended, outcomes = threading.Event(), Counter[str]()
+    stop_event, outcomes = threading.Event(), Counter[str]()
 
-    def ask_on(kind: str, client: Callable[[LocalNode], bytes]) -> None:
+    def send_requests(kind: str, client: Callable[[LocalNode], bytes]) -> None:
         for node in itertools.cycle(layout.nodes):
-            if has_ended.wait(PAUSE_S):
+            if stop_event.wait(PAUSE_S):
                 return
             try:
                 answer = client(node)
@@ -178,13 +178,15 @@ def load(layout: Layout) -> Generator[Counter[str]]:
                 answer = repr(error).encode()
             outcomes[kind if b'"task"' in answer else f"{kind} at {node.name}: {answer!r}"] += 1
 
-    threads = [threading.Thread(target=ask_on, args=each) for each in clients(layout).items()]
+    threads = [
+        threading.Thread(target=send_requests, args=each) for each in clients(layout).items()
+    ]
     for thread in threads:
         thread.start()
     try:
         yield outcomes
     finally:
-        has_ended.set()
+        stop_event.set()
         for thread in threads:
             thread.join()
 
@@ -193,10 +195,13 @@ def upgrade(layout: Layout, name: str) -> None:
     """Restart a daemon as systemd does, and wait until the managers report its new version."""
     os.kill(lab.daemon_of(layout, layout.node(name)), signal.SIGTERM)
     lab.wait_until(
-        "it starts",
+        "the daemon starts",
         lambda: send_request(layout.control_socket, ControlRequest(do="start", node=name)),
     )
-    lab.wait_until("it is back", lambda: versions(lab.api_of(layout, "m2"))[name] == VERSION)
+    lab.wait_until(
+        "the node reports the new version",
+        lambda: versions(lab.api_of(layout, "m2"))[name] == VERSION,
+    )
 
 
 def check_control_plane(layout: Layout, name: str) -> None:

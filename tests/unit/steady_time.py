@@ -29,11 +29,11 @@ class SteadyLoop(asyncio.SelectorEventLoop):
     """
 
     def __init__(self) -> None:
-        self._now = self._looked_at = time.monotonic()
+        self._now = self._read_at = time.monotonic()
         super().__init__(_Selector())
 
     def time(self) -> float:
-        looked_at = time.monotonic()
-        self._now += min(looked_at - self._looked_at, _STEP_S_MAX)
-        self._looked_at = looked_at
+        read_at = time.monotonic()
+        self._now += min(read_at - self._read_at, _STEP_S_MAX)
+        self._read_at = read_at
         return self._now

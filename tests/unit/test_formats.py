@@ -32,8 +32,8 @@ def test_every_format_version_is_documented() -> None:
     constant = re.compile(r"^(FORMAT|PROTOCOL|_MAGIC|ALPN_(?!HTTP)\w+) =", re.MULTILINE)
     found = {
         (".".join(path.relative_to(CHECKOUT).with_suffix("").parts), name)
-        for room in ("cluster", "gossip", "dataplane")
-        for path in (CHECKOUT / room).rglob("*.py")
+        for package in ("cluster", "gossip", "dataplane")
+        for path in (CHECKOUT / package).rglob("*.py")
         for name in constant.findall(path.read_text())
     }
     assert found

@@ -7,14 +7,14 @@ import pkgutil
 
 import pytest
 
-ROOMS = ("cluster", "gossip", "dataplane", "bench")
+ROOT_PACKAGES = ("cluster", "gossip", "dataplane", "bench")
 
 
 def packages() -> list[str]:
-    found: list[str] = [*ROOMS]
-    for room in ROOMS:
-        path = importlib.import_module(room).__path__
-        found += [m.name for m in pkgutil.walk_packages(path, f"{room}.") if m.ispkg]
+    found: list[str] = [*ROOT_PACKAGES]
+    for root in ROOT_PACKAGES:
+        path = importlib.import_module(root).__path__
+        found += [m.name for m in pkgutil.walk_packages(path, f"{root}.") if m.ispkg]
     return found
 
 

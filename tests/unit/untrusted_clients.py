@@ -7,7 +7,7 @@ import socket
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager, suppress
 
-CLIENT_HELLO_BEGINS = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(32)
+PARTIAL_CLIENT_HELLO = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(32)
 """The start of a 512-byte ClientHello, which makes the server wait for the rest."""
 REOPEN_S = 0.5
 """Delay before reconnecting. Without it, the clients would starve the server on the shared loop."""
@@ -28,7 +28,7 @@ async def half_open_connections(
                 made.setblocking(False)
                 made.bind((host, 0))
                 await loop.sock_connect(made, address)
-                await loop.sock_sendall(made, CLIENT_HELLO_BEGINS)
+                await loop.sock_sendall(made, PARTIAL_CLIENT_HELLO)
                 opened.add((host, number))
                 await loop.sock_recv(made, 1)
             await asyncio.sleep(REOPEN_S)

@@ -20,7 +20,7 @@ LOG = "/run/daemon.log"
 PORT = 8080
 WAIT_S = 300.0
 """Timeout for steps that take seconds on real hardware."""
-WHO = """\
+WHOAMI_SERVER = """\
 cd "$(mktemp -d)" && mkdir cgi-bin && cat >cgi-bin/who <<'END'
 #!/bin/busybox sh
 echo
@@ -34,10 +34,10 @@ busybox chmod +x cgi-bin/who && exec busybox httpd -f -p 0.0.0.0:8000
 class Cluster:
     """Two VMs with the same kernel. Tests may power `manager` and `worker` off and on."""
 
-    def __init__(self, directory: Path, kernel: Kernel, wire: int) -> None:
+    def __init__(self, directory: Path, kernel: Kernel, lan_port: int) -> None:
         """Create both VMs without booting them. The arguments are as for `Machine`."""
-        self.manager = Machine(1, directory, wire, kernel)
-        self.worker = Machine(2, directory, wire, kernel)
+        self.manager = Machine(1, directory, lan_port, kernel)
+        self.worker = Machine(2, directory, lan_port, kernel)
 
     def form(self) -> None:
         """Boot both VMs, join them into a cluster, and create a service with two replicas."""
@@ -54,13 +54,24 @@ class Cluster:
         docker(self.worker, "swarm", "join", "--token", token, f"{self.manager.address}:2377")
         docker(self.manager, "network", "create", "--driver", "overlay", "shop")
         service = ["--name", "web", "--replicas", "2", "--network", "shop", "-p", f"{PORT}:8000"]
-        docker(self.manager, "service", "create", "-q", "-d", *service, "host", "sh", "-c", WHO)
+        docker(
+            self.manager,
+            "service",
+            "create",
+            "-q",
+            "-d",
+            *service,
+            "host",
+            "sh",
+            "-c",
+            WHOAMI_SERVER,
+        )
 
     def start_daemon(self, machine: Machine, user: str = "root") -> None:
         """Start a node's daemon. If `user` is not root, create that user first."""
         daemon = f"{CHECKOUT}/.venv/bin/hivewire daemon --config /dev/null"
         if user != "root":
-            machine.run(f"useradd --create-home {user} && {_for_others()}")
+            machine.run(f"useradd --create-home {user} && {_grant_access_command()}")
             become = f"setpriv --reuid {user} --regid {user} --init-groups"
             daemon = f"{become} env -i PATH=$PATH HOME=/home/{user} {daemon}"
         machine.start(f"echo $$ >/run/daemon.pid; exec {daemon}", log=LOG)
@@ -68,7 +79,7 @@ class Cluster:
     def wait_for_daemon(self, machine: Machine, socket: str = SOCKET) -> None:
         """Wait until a node's API responds."""
         version = f"test -S {socket} && docker -H unix://{socket} version"
-        self.wait_until(f"{machine.name} answers", lambda: machine.try_(version)[0] == 0)
+        self.wait_until(f"{machine.name} answers", lambda: machine.try_run(version)[0] == 0)
 
     def close(self) -> None:
         """Power off both VMs."""
@@ -80,7 +91,7 @@ class Cluster:
         status = docker(self.manager, "node", "ls", "--format", "{{.Hostname}} {{.Status}}")
         return f"{machine.name} Ready" in status.splitlines()
 
-    def wait_until(self, what: str, condition: Callable[[], bool]) -> None:
+    def wait_until(self, description: str, condition: Callable[[], bool]) -> None:
         """Wait until `condition` is true.
 
         Raises:
@@ -89,18 +100,18 @@ class Cluster:
         deadline = time.monotonic() + WAIT_S
         while not condition():
             if time.monotonic() > deadline:
-                raise AssertionError(f"timed out waiting until {what}\n{self._logs()}")
+                raise AssertionError(f"timed out waiting until {description}\n{self._logs()}")
             time.sleep(0.5)
 
     def _logs(self) -> str:
         logs: list[str] = []
         for machine in (self.manager, self.worker):
             with suppress(OSError):  # the VM is powered off
-                logs += [machine.name, machine.try_(f"tail -n 40 {LOG}")[1]]
+                logs += [machine.name, machine.try_run(f"tail -n 40 {LOG}")[1]]
         return "\n".join(logs)
 
 
-def _for_others() -> str:
+def _grant_access_command() -> str:
     """Return a command that lets unprivileged users run the programs in this checkout."""
     places = {CHECKOUT, Path(sys.prefix), Path(sys.base_prefix)}
     parents = {f"{parent}" for place in places for parent in (place, *place.parents)}
@@ -112,7 +123,7 @@ def docker(machine: Machine, *arguments: str, socket: str = SOCKET) -> str:
     return machine.run(shlex.join(["docker", "-H", f"unix://{socket}", *arguments]))
 
 
-def question(entry: Machine) -> str:
+def request_command(entry: Machine) -> str:
     """Return a command that requests the published port of `entry` from another VM's external
     client.
 

@@ -61,9 +61,9 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
             skipped = pytest.param("", marks=requires(_VIRTUAL_MACHINES), id="no kernel")
             metafunc.parametrize(fixture, [skipped], indirect=True, scope="module")
             continue
-        offered = choices[fixture]()
-        wanted = offered if os.environ.get(ALL_KERNELS) == "all" else offered[:1]
-        metafunc.parametrize(fixture, wanted, indirect=True, scope="module")
+        available = choices[fixture]()
+        selected = available if os.environ.get(ALL_KERNELS) == "all" else available[:1]
+        metafunc.parametrize(fixture, selected, indirect=True, scope="module")
 
 
 @pytest.fixture(scope="module")
@@ -75,8 +75,8 @@ def cluster(
     parts = ("cluster", "gossip", "dataplane")
     subprocess.run([sys.executable, "-m", "compileall", "-q", *parts], check=True)
     kernel = kernels.fetch(str(request.param))
-    wire = random.randrange(20000, 60000)
-    made = Cluster(tmp_path_factory.mktemp("vm"), kernel, wire)
+    lan_port = random.randrange(20000, 60000)
+    made = Cluster(tmp_path_factory.mktemp("vm"), kernel, lan_port)
     try:
         made.form()
         yield made
@@ -92,8 +92,8 @@ def debian(
     suite = str(request.param)
     package = _build_package(suite)
     kernel = kernels.fetch(kernels.releases()[0])
-    wire = random.randrange(20000, 60000)
-    machine = Machine(1, tmp_path_factory.mktemp("vm"), wire, kernel, systems.fetch(suite))
+    lan_port = random.randrange(20000, 60000)
+    machine = Machine(1, tmp_path_factory.mktemp("vm"), lan_port, kernel, systems.fetch(suite))
     try:
         machine.power_on()
         machine.wait_until_booted()

@@ -46,7 +46,12 @@ class Machine:
     """One virtual machine, off until `power_on`."""
 
     def __init__(
-        self, number: int, directory: Path, wire: int, kernel: Kernel, system: Path | None = None
+        self,
+        number: int,
+        directory: Path,
+        lan_port: int,
+        kernel: Kernel,
+        system: Path | None = None,
     ) -> None:
         """Create the VM's disk.
 
@@ -61,7 +66,7 @@ class Machine:
         self.address = f"{SUBNET}.{number}"
         self.outside = f"{SUBNET}.1{number}"
         self._number = number
-        self._wire = wire
+        self._lan_port = lan_port
         self._kernel = kernel
         self._directory = directory / self.name
         self._directory.mkdir()
@@ -110,12 +115,12 @@ class Machine:
         Raises:
             MachineError: If the command fails.
         """
-        status, output = self.try_(command)
+        status, output = self.try_run(command)
         if status:
             raise MachineError(f"{self.name}: exit status {status} of: {command}\n{output}")
         return output
 
-    def try_(self, command: str) -> tuple[int, str]:
+    def try_run(self, command: str) -> tuple[int, str]:
         """Run a shell command as root, and return its exit status and output."""
         self._channel.settimeout(COMMAND_S)
         self._channel.sendall(base64.b64encode(command.encode()) + b"\n")
@@ -132,7 +137,7 @@ class Machine:
         """Start a background command, and append its output to the file `log` in the VM."""
         self.run(f"setsid sh -c {shlex.quote(command)} >>{log} 2>&1 &")
 
-    def processor_s(self) -> float:
+    def cpu_time_s(self) -> float:
         """Return the CPU time that QEMU has used since `power_on`, in seconds."""
         fields = Path(f"/proc/{self._processes['qemu'].pid}/stat").read_text().split()
         return (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")  # proc(5)
@@ -182,7 +187,7 @@ class Machine:
     def _qemu(self) -> list[str]:
         arguments = f"console=ttyS0 quiet panic=-1 mitigations=off {self._options}"
         arguments += f" machine={self._number}"
-        network = f"mcast=239.77.0.1:{self._wire},localaddr=127.0.0.1"
+        network = f"mcast=239.77.0.1:{self._lan_port},localaddr=127.0.0.1"
         return [
             "qemu-system-x86_64", "-accel", "tcg,thread=multi", "-cpu", CPU,
             "-M", "q35,memory-backend=ram", "-m", MEMORY,

@@ -10,7 +10,7 @@ import shlex
 
 import pytest
 
-from tests.vm.cluster import PORT, SOCKET, WHO, Cluster, docker, question
+from tests.vm.cluster import PORT, SOCKET, WHOAMI_SERVER, Cluster, docker, request_command
 from tests.vm.machine import Machine
 
 pytestmark = pytest.mark.timeout(1800)
@@ -26,27 +26,27 @@ def test_encrypted_network_uses_kernel_wireguard(cluster: Cluster) -> None:
     manager, worker = cluster.manager, cluster.worker
     docker(manager, "network", "create", "--driver", "overlay", "--opt", "encrypted", "safe")
     service = ["--name", "safe", "--mode", "global", "--network", "safe"]
-    docker(manager, "service", "create", "-q", "-d", *service, "host", "sh", "-c", WHO)
+    docker(manager, "service", "create", "-q", "-d", *service, "host", "sh", "-c", WHOAMI_SERVER)
     seen: set[str] = set()
 
     def has_seen_both() -> bool:
         container = docker(manager, "ps", "-q", "-f", "name=safe.").strip()
         if container:
-            ask = r"printf 'GET /cgi-bin/who HTTP/1.0\r\n\r\n' | busybox nc -w 20 safe 8000"
+            request = r"printf 'GET /cgi-bin/who HTTP/1.0\r\n\r\n' | busybox nc -w 20 safe 8000"
             command = shlex.join(
                 ["docker", "-H", f"unix://{SOCKET}", "exec", container, "sh", "-c"]
             )
-            _, answer = manager.try_(f"{command} {shlex.quote(ask)} | tail -n 1")
+            _, answer = manager.try_run(f"{command} {shlex.quote(request)} | tail -n 1")
             seen.update(answer.split()[1:])
         return len(seen) == 2
 
-    cluster.wait_until("a task reaches those of both machines", has_seen_both)
+    cluster.wait_until("a task reaches the replicas on both VMs", has_seen_both)
     assert seen == {manager.name, worker.name}
-    assert manager.try_("test -e /sys/module/wireguard")[0] == 0
-    told = manager.run(f"curl -s --unix-socket {SOCKET} http://localhost/metrics")
-    assert 'hivewire_tunnel_nodes{state="answered"} 1' in told
-    assert "hivewire_tunnel_by_kernel 1" in told
-    assert re.search(r"hivewire_tunnel_received_bytes_total{.*} (\d{3}|[\d.]+e\+)", told)
+    assert manager.try_run("test -e /sys/module/wireguard")[0] == 0
+    metrics = manager.run(f"curl -s --unix-socket {SOCKET} http://localhost/metrics")
+    assert 'hivewire_tunnel_nodes{state="answered"} 1' in metrics
+    assert "hivewire_tunnel_by_kernel 1" in metrics
+    assert re.search(r"hivewire_tunnel_received_bytes_total{.*} (\d{3}|[\d.]+e\+)", metrics)
     found = manager.run(f"curl -s --unix-socket {SOCKET} http://localhost/hivewire/doctor")
     assert "encrypted networks use kernel WireGuard" in found
     assert "bytes pass; the encrypted tunnel is open" in found
@@ -71,7 +71,7 @@ def test_kernel_table_limits_are_raised_and_monitored(cluster: Cluster) -> None:
     worker.run("ip -netns crowd neigh flush dev lan nud permanent")
     add_neighbors(2, "reachable")
     cluster.wait_until(
-        "the manager knows",
+        "the manager reports the condition",
         lambda: "NeighborPressure" in manager.run(f"curl -s --unix-socket {SOCKET} http://x/nodes"),
     )
     worker.run("ip netns delete crowd")
@@ -84,11 +84,13 @@ def test_kernel_table_limits_are_raised_and_monitored(cluster: Cluster) -> None:
 
 def test_connections_outlive_a_killed_daemon(cluster: Cluster) -> None:
     client, entry = cluster.manager, cluster.worker
-    asking = f"while test ! -e /run/enough; do {question(entry)} || echo lost; done"
-    client.start(asking, log="/run/answers")
+    request_loop = f"while test ! -e /run/enough; do {request_command(entry)} || echo lost; done"
+    client.start(request_loop, log="/run/answers")
     entry.run("kill -9 $(cat /run/daemon.pid); rm /run/hivewire/hivewire.sock")
     killed = len(answers(client))
-    cluster.wait_until("answers go on without it", lambda: len(answers(client)) > killed + 9)
+    cluster.wait_until(
+        "requests succeed without the daemon", lambda: len(answers(client)) > killed + 9
+    )
     # Check before the restart. The daemon will stop its replica, which has been replaced, and on
     # emulated CPUs draining takes longer than the allowed 2 s.
     assert "lost" not in answers(client)
@@ -101,7 +103,7 @@ def test_connections_outlive_a_killed_daemon(cluster: Cluster) -> None:
 def test_service_recovers_when_worker_loses_power(cluster: Cluster) -> None:
     rest, lost = cluster.manager, cluster.worker
     lost.power_off()
-    cluster.wait_until("the node is missed", lambda: not cluster.is_ready(lost))
+    cluster.wait_until("the node is down", lambda: not cluster.is_ready(lost))
     running = ("service", "ps", "web", "--filter", "desired-state=running", "--format")
     cluster.wait_until(
         "both replicas run on the other machine",
@@ -116,7 +118,7 @@ def test_service_recovers_when_worker_loses_power(cluster: Cluster) -> None:
 
 
 def test_rootless_node_joins_and_serves_encrypted_network(cluster: Cluster) -> None:
-    manager, machine, user = cluster.manager, cluster.worker, "somebody"
+    manager, machine, user = cluster.manager, cluster.worker, "alice"
     docker(manager, "service", "rm", "web")
     docker(machine, "swarm", "leave")
     machine.run("kill $(cat /run/daemon.pid)")
@@ -131,7 +133,7 @@ def test_rootless_node_joins_and_serves_encrypted_network(cluster: Cluster) -> N
     token = docker(manager, "swarm", "join-token", "-q", "worker").strip()
     docker(machine, "swarm", "join", "--token", token, f"{manager.address}:2377", socket=socket)
     service = ["--name", "web", "--mode", "global", "--network", "private", "-p", f"{PORT}:8000"]
-    docker(manager, "service", "create", "-q", "-d", *service, "host", "sh", "-c", WHO)
+    docker(manager, "service", "create", "-q", "-d", *service, "host", "sh", "-c", WHOAMI_SERVER)
     both = {manager.name, machine.name}
     wait_for_answers(cluster, manager, machine, both)
     wait_for_answers(cluster, machine, manager, both)
@@ -142,7 +144,7 @@ def wait_for_answers(cluster: Cluster, client: Machine, entry: Machine, replicas
     seen: set[str] = set()
 
     def is_complete() -> bool:
-        _, answer = client.try_(question(entry))
+        _, answer = client.try_run(request_command(entry))
         seen.update(answer.splitlines())
         return len(seen) >= len(replicas)
 

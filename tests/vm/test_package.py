@@ -31,10 +31,10 @@ TRACES = (
 
 def test_installation_starts_working_daemon(debian: Machine) -> None:
     debian.run(f"({TRACES}) >/before 2>&1")
-    begun, used = time.monotonic(), debian.processor_s()
+    begun, used = time.monotonic(), debian.cpu_time_s()
 
     def log(step: str) -> None:
-        spent = time.monotonic() - begun, debian.processor_s() - used
+        spent = time.monotonic() - begun, debian.cpu_time_s() - used
         logger.info("%s after %.0f s, %.0f s of QEMU's CPU time", step, *spent)
 
     debian.run(INSTALL)
@@ -54,7 +54,7 @@ def test_upgrade_keeps_tasks_and_connections(debian: Machine) -> None:
     daemon, task = pids(debian)
     debian.run(INSTALL)
     debian.run("echo after >>/asked")
-    wait_until("the connection goes on", lambda: "after" in debian.run("cat /answered"))
+    wait_until("the connection still works", lambda: "after" in debian.run("cat /answered"))
     upgraded, kept = pids(debian)
     assert kept == task
     assert upgraded != daemon
@@ -75,8 +75,8 @@ def test_purge_restores_host_state(debian: Machine) -> None:
 
 def has_answer(machine: Machine) -> bool:
     """Return whether the echo service responds."""
-    ask = f"echo hello | busybox nc -w 5 {machine.address} {PORT}"
-    return "hello" in machine.try_(ask)[1]
+    request = f"echo hello | busybox nc -w 5 {machine.address} {PORT}"
+    return "hello" in machine.try_run(request)[1]
 
 
 def pids(machine: Machine) -> tuple[str, str]:
@@ -85,7 +85,7 @@ def pids(machine: Machine) -> tuple[str, str]:
     return daemon, machine.run("busybox ps -o pid,args | grep '[n]c -ll'")
 
 
-def wait_until(what: str, condition: Callable[[], bool]) -> None:
+def wait_until(description: str, condition: Callable[[], bool]) -> None:
     """Wait until `condition` is true.
 
     Raises:
@@ -93,5 +93,7 @@ def wait_until(what: str, condition: Callable[[], bool]) -> None:
     """
     deadline = time.monotonic() + WAIT_S
     while not condition():
-        assert time.monotonic() < deadline, f"timed out after {WAIT_S} s waiting until {what}"
+        assert time.monotonic() < deadline, (
+            f"timed out after {WAIT_S} s waiting until {description}"
+        )
         time.sleep(0.5)

@@ -56,8 +56,8 @@ def machines(installed_system: Path, tmp_path: Path) -> Generator[list[Machine]]
     (units / "multi-user.target.wants/wire.service").symlink_to("../wire.service")
     (units / "hivewire-shutdown.service.d").mkdir()
     (units / "hivewire-shutdown.service.d/override.conf").write_text(SLOW_MOVES)
-    kernel, wire = kernels.fetch(kernels.releases()[0]), random.randrange(20000, 60000)
-    made = [Machine(number, tmp_path, wire, kernel, installed_system) for number in (1, 2)]
+    kernel, lan_port = kernels.fetch(kernels.releases()[0]), random.randrange(20000, 60000)
+    made = [Machine(number, tmp_path, lan_port, kernel, installed_system) for number in (1, 2)]
     with ExitStack() as stack:
         for machine in made:
             stack.callback(machine.power_off)
@@ -114,5 +114,5 @@ def deploy(manager: Machine, worker: Machine) -> None:
 
 
 def has_converged(manager: Machine) -> bool:
-    _, output = manager.try_(f"sleep 3; {DOCKER} service ls --format {{{{.Replicas}}}}")
+    _, output = manager.try_run(f"sleep 3; {DOCKER} service ls --format {{{{.Replicas}}}}")
     return output.split() == ["2/2", "2/2"]

@@ -152,20 +152,20 @@ def test_drain_stops_global_tasks_and_moves_replicas(clean: Docker) -> None:
     worker = clean("node", "ls", "--filter", "role=worker", "--format", "{{.Hostname}}")
     clean("node", "update", "--availability", "drain", worker)
     clean.wait_for("everywhere", "1/1")
-    wait_until("web has left", lambda: worker not in clean.nodes_of("web"))
+    wait_until("web has left the drained node", lambda: worker not in clean.nodes_of("web"))
     clean.wait_for("web", "4/4")
     clean("node", "update", "--availability", "active", worker)
     clean.wait_for("everywhere", "2/2")
 
 
 def test_service_logs_include_all_nodes(clean: Docker) -> None:
-    command = "echo from $HOSTNAME; echo trouble >&2; exec sleep 1000"
+    command = "echo from $HOSTNAME; echo warning >&2; exec sleep 1000"
     clean("service", "create", *FAST, "--name", "talk", "--mode", "global", "host", "sh", "-c",
           command)  # fmt: skip
     clean.wait_for("talk", "2/2")
     wait_until("logs are complete", lambda: len(clean("service", "logs", "talk").splitlines()) == 4)
     lines = clean("service", "logs", "talk").splitlines()
-    assert sum("trouble" in line for line in lines) == 2
+    assert sum("warning" in line for line in lines) == 2
     assert len({line.split("|")[0].split("@")[1].strip() for line in lines}) == 2
     assert len(clean("service", "logs", "--raw", "--tail", "1", "talk").splitlines()) == 2
 
@@ -174,21 +174,21 @@ def test_task_cannot_reach_its_nodes_api_socket(clean: Docker, layout: Layout) -
     look = f"ls -d {layout.socket(layout.nodes[0])} {layout.directory}; exec sleep 1000"
     clean("service", "create", *FAST, "--name", "thief", "--user", "root", "--constraint",
           "node.role==manager", "host", "sh", "-c", look)  # fmt: skip
-    wait_until("it has looked", lambda: clean("service", "logs", "thief").count("\n") == 1)
+    wait_until("the task has logged", lambda: clean("service", "logs", "thief").count("\n") == 1)
     assert clean("service", "logs", "thief").count("No such file") == 2
 
 
 def test_service_ps_shows_error_when_command_is_missing(clean: Docker) -> None:
     clean("service", "create", *FAST, "--name", "bad", "--restart-condition", "none", "host",
           "/no/such/command")  # fmt: skip
-    wait_until("it is refused", lambda: "ejected" in clean("service", "ps", "bad"))
+    wait_until("the task is rejected", lambda: "ejected" in clean("service", "ps", "bad"))
     assert "/no/such/command" in clean("service", "ps", "--no-trunc", "bad")
 
 
 def test_errors_match_docker_swarm(clean: Docker) -> None:
     clean("network", "create", "-d", "overlay", "shop")
     clean("service", "create", *FAST, "--name", "web", "--network", "shop", "-p", "8082:80", *SLEEP)
-    for arguments, words in (
+    for arguments, message in (
         (("service", "create", *FAST, "--name", "web", *SLEEP), "service web already exists"),
         (("service", "create", *FAST, "-p", "8082:80", *SLEEP), "port '8082' is already in use"),
         (("service", "create", *FAST, "Alpine", "top"), "must be lowercase"),
@@ -199,7 +199,7 @@ def test_errors_match_docker_swarm(clean: Docker) -> None:
         (("swarm", "init"), "already part of a swarm"),
         (("swarm", "leave"), "participating as a manager"),
     ):
-        assert words in clean(*arguments, code=1)
+        assert message in clean(*arguments, code=1)
     # Docker 20.10, which Debian 12 has, replaces the server's message with its own.
     error = clean("service", "create", *FAST, "--network", "no", *SLEEP, code=1)
     assert error.endswith(("network no not found", "No such network: no"))
@@ -227,12 +227,14 @@ def test_changing_host_port_replaces_task(clean: Docker) -> None:
 
     wait_until("another task runs", lambda: len(set(running(clean, "web")) - {first}) == 1)
     (second,) = set(running(clean, "web")) - {first}
-    wait_until("it has the port", lambda: clean("inspect", ports, second) == "8090 8091")
+    wait_until(
+        "the new task publishes the port", lambda: clean("inspect", ports, second) == "8090 8091"
+    )
 
 
 def running(docker: Docker, name: str) -> list[str]:
-    wanted = ("--no-trunc", "--quiet", "--filter", "desired-state=running")
-    return docker("service", "ps", *wanted, name).split()
+    expected = ("--no-trunc", "--quiet", "--filter", "desired-state=running")
+    return docker("service", "ps", *expected, name).split()
 
 
 def test_join_token_is_rotated_and_ca_is_printed(docker: Docker) -> None:

@@ -78,15 +78,15 @@ def test_sdk_creates_scales_updates_and_removes_service(client: docker.DockerCli
     assert spec["Mode"] == {"Replicated": {"Replicas": 2}}
     assert spec["UpdateConfig"]["Order"] == "start-first"
     assert "RollbackConfig" not in spec
-    wait_until("both run", lambda: states(client) == ["running"] * 2)
+    wait_until("two tasks run", lambda: states(client) == ["running"] * 2)
     assert service.scale(3)
-    wait_until("three run", lambda: states(client) == ["running"] * 3)
+    wait_until("three tasks run", lambda: states(client) == ["running"] * 3)
     service.reload()
     service.update(env=["B=2"])
     service.reload()
     assert service.attrs["Spec"]["TaskTemplate"]["ContainerSpec"]["Env"] == ["B=2"]
     assert service.attrs["PreviousSpec"]["TaskTemplate"]["ContainerSpec"]["Env"] == ["A=1"]
-    wait_until("it says hi", lambda: b"hi\n" in b"".join(service.logs(stdout=True)))
+    wait_until("the task has logged", lambda: b"hi\n" in b"".join(service.logs(stdout=True)))
     (listed,) = client.services.list(filters={"name": "web"}, status=True)
     assert listed.attrs["ServiceStatus"]["DesiredTasks"] == 3
     service.remove()

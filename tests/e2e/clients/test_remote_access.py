@@ -113,7 +113,7 @@ def test_cp_does_not_follow_task_symlinks_to_host(laptop: Laptop) -> None:
 
 
 def test_port_forward_reaches_task_loopback(laptop: Laptop) -> None:
-    said = laptop("""
+    output = laptop("""
         hivewire cp bulk web:/srv
         coproc { exec hivewire port-forward web 8000:80 8001:81; }
         trap 'kill $COPROC_PID' EXIT
@@ -121,7 +121,7 @@ def test_port_forward_reaches_task_loopback(laptop: Laptop) -> None:
         busybox wget -qO - http://127.0.0.1:8000/bulk | cmp - bulk
         ! busybox wget -q http://127.0.0.1:8001/
     """)
-    assert "no process is listening on port 81" in said
+    assert "no process is listening on port 81" in output
 
 
 def test_exec_is_killed_when_client_disconnects(laptop: Laptop) -> None:
@@ -130,7 +130,9 @@ def test_exec_is_killed_when_client_disconnects(laptop: Laptop) -> None:
         read -u ${COPROC[0]}
         kill -9 $COPROC_PID
     """)
-    lab.wait_until("it has ended", lambda: "sleep 999" not in laptop("docker top web.1"))
+    lab.wait_until(
+        "the exec process has exited", lambda: "sleep 999" not in laptop("docker top web.1")
+    )
 
 
 def test_read_only_role_applies_on_other_nodes(laptop: Laptop) -> None:
@@ -166,7 +168,8 @@ def test_global_task_is_found_by_name_from_service_ps(laptop: Laptop) -> None:
             --init busybox sleep 999
     """)
     lab.wait_until(
-        "it runs", lambda: "Running" in laptop("docker service ps agent --format {{.CurrentState}}")
+        "the task runs",
+        lambda: "Running" in laptop("docker service ps agent --format {{.CurrentState}}"),
     )
     name = laptop("docker service ps agent --format {{.Name}}")
     laptop(f"docker exec {name} true; hivewire logs {name}")
@@ -185,7 +188,7 @@ def test_port_forward_fails_when_process_has_left_its_namespaces(laptop: Laptop)
             manager.upgrade("/containers/ending.1/port-forward", {"port": "1"})
         return refused.value.reason
 
-    lab.wait_until("refused", lambda: "failed to enter" in refusal())
+    lab.wait_until("the request is rejected", lambda: "failed to enter" in refusal())
 
 
 def test_challenge_is_readable_only_on_the_node_that_received_it(laptop: Laptop) -> None:

@@ -45,7 +45,7 @@ class Load:
                 self.failures.append(f"{url}: {error}")
 
     @contextmanager
-    def flowing(self) -> Generator[None]:
+    def running(self) -> Generator[None]:
         thread = threading.Thread(target=self.run)
         thread.start()
         try:
@@ -61,7 +61,7 @@ def test_rolling_update_fails_no_request(docker: Docker, layout: Layout) -> None
         "--update-monitor", "1s", "nginx:1",
     )  # fmt: skip
     load = Load(layout, 8090)
-    with load.flowing():
+    with load.running():
         for release, order in (("2", "stop-first"), ("3", "start-first")):
             docker("service", "update", "--quiet", "--update-order", order, "--image",
                    f"nginx:{release}", "web")  # fmt: skip
@@ -136,7 +136,7 @@ def test_both_clients_produce_same_stack(docker: Docker, layout: Layout) -> None
     )  # fmt: skip
     assert {line.split()[0] for line in ours.stdout.splitlines()} == {"unchanged"}
     docker("stack", "rm", "blog")
-    wait_until("its networks are gone", lambda: "blog" not in docker("network", "ls"))
+    wait_until("the stack's networks are removed", lambda: "blog" not in docker("network", "ls"))
 
 
 def test_imported_stack_serves_requests(docker: Docker, layout: Layout, tmp_path: Path) -> None:

@@ -47,7 +47,7 @@ def test_certificate_is_issued_when_leader_dies_during_order(tmp_path: Path) -> 
             apis["m1"].call("POST", "/services/create", SERVICE)
         worker = layout.node("w1")
         with running_pebble(layout, worker, tmp_path, validation_s=VALIDATION_S) as pebble:
-            order_from(pebble, apis["m1"])
+            configure_acme(pebble, apis["m1"])
             # Nodes fetch challenges from each other; these requests must start with a PROXY header.
             nodes = ",".join(node.address for node in layout.nodes)
             labels = {**LABELS, "hivewire.https.balancers": nodes}
@@ -56,11 +56,11 @@ def test_certificate_is_issued_when_leader_dies_during_order(tmp_path: Path) -> 
             first = leader(apis["m1"])
             log = layout.log(layout.node(first))
             wait_until(
-                "the order is under way", lambda: "waiting for ACME validation" in log.read_text()
+                "the order is in progress", lambda: "waiting for ACME validation" in log.read_text()
             )
             send_request(layout.control_socket, ControlRequest(do="kill", node=first))
             other = next(apis[name] for name in ("m1", "m2", "m3") if name != first)
-            wait_until("it is issued", lambda: certificate(other)["State"] == "issued")
+            wait_until("the certificate is issued", lambda: certificate(other)["State"] == "issued")
             send_request(layout.control_socket, ControlRequest(do="start", node=first))
 
             # The new leader resumed the order instead of placing another.
@@ -79,23 +79,27 @@ def test_certificate_is_issued_when_leader_dies_during_order(tmp_path: Path) -> 
 def test_http_challenge_is_used_when_port_443_is_unreachable(tmp_path: Path) -> None:
     with local_cluster(short_directory(), managers=1, workers=1) as layout:
         manager, worker = layout.nodes
-        api, nobody = Api(layout.socket(manager)), 4443
-        with running_pebble(layout, worker, tmp_path, validation_s=0, tls_port=nobody) as pebble:
-            order_from(pebble, api)
+        api, closed_port = Api(layout.socket(manager)), 4443
+        with running_pebble(
+            layout, worker, tmp_path, validation_s=0, tls_port=closed_port
+        ) as pebble:
+            configure_acme(pebble, api)
             api.call("POST", "/services/create", SERVICE)
-            wait_until("it is issued", lambda: certificate(api)["State"] == "issued")
+            wait_until("the certificate is issued", lambda: certificate(api)["State"] == "issued")
             assert "failed to obtain certificate, retrying" in layout.log(manager).read_text()
             assert "validating anyway" not in layout.log(manager).read_text()
             trusted = ssl.create_default_context(cadata=pebble.root())
-            answer = wait_until("it is served", lambda: get(layout, worker, NAMES[0], trusted))
+            answer = wait_until(
+                "the certificate is served", lambda: get(layout, worker, NAMES[0], trusted)
+            )
             assert b"task" in answer
 
             old_key = public_key(layout, worker, trusted)
             api.call("POST", "/hivewire/tls-keys/rotate")
-            wait_until("the key is new", lambda: public_key(layout, worker, trusted) != old_key)
+            wait_until("the key is rotated", lambda: public_key(layout, worker, trusted) != old_key)
 
 
-def order_from(pebble: Pebble, api: Api) -> None:
+def configure_acme(pebble: Pebble, api: Api) -> None:
     """Configure Pebble as the cluster's ACME server."""
     swarm = json.loads(api.call("GET", "/swarm"))
     swarm["Spec"]["ACME"] = {

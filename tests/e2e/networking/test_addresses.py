@@ -32,7 +32,7 @@ pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 
 
 @contextmanager
-def off(layout: Layout, nodes: Sequence[LocalNode]) -> Generator[dict[str, list[str]]]:
+def daemons_stopped(layout: Layout, nodes: Sequence[LocalNode]) -> Generator[dict[str, list[str]]]:
     """Stop the nodes' daemons during the block, and yield each node's nsenter command."""
     kinds = ("net",) if os.geteuid() == 0 else ("user", "net")
     enter: dict[str, list[str]] = {}
@@ -40,8 +40,8 @@ def off(layout: Layout, nodes: Sequence[LocalNode]) -> Generator[dict[str, list[
     for node in nodes:
         opened = {k: os.open(f"/proc/{daemon_of(layout, node)}/ns/{k}", os.O_RDONLY) for k in kinds}
         held += opened.values()
-        ways = [f"--{kind}=/proc/{os.getpid()}/fd/{number}" for kind, number in opened.items()]
-        enter[node.name] = ["nsenter", "--preserve-credentials", *ways]
+        options = [f"--{kind}=/proc/{os.getpid()}/fd/{number}" for kind, number in opened.items()]
+        enter[node.name] = ["nsenter", "--preserve-credentials", *options]
     for node in nodes:
         send_request(layout.control_socket, ControlRequest(do="kill", node=node.name))
     try:
@@ -58,7 +58,7 @@ def move(layout: Layout, nodes: Sequence[LocalNode]) -> None:
     api = api_of(layout, "m1")
     create_web(api, replicas=3, port=8080)
     voters = managers(api)
-    with off(layout, nodes) as enter:
+    with daemons_stopped(layout, nodes) as enter:
         for number, node in enumerate(nodes, 41):
             for verb, address in (("del", node.address), ("add", f"198.18.0.{number}")):
                 change = ["ip", "address", verb, f"{address}/24", "dev", "eth0"]
@@ -68,9 +68,9 @@ def move(layout: Layout, nodes: Sequence[LocalNode]) -> None:
         found = [node["Status"]["Addr"] for node in json.loads(api.call("GET", "/nodes"))]
         return len(set(found) - {node.address for node in layout.nodes})
 
-    wait_until("they agree", lambda: managers(api) == voters)
-    wait_until("all have registered", lambda: moved() == len(nodes))
-    wait_until("all are ready", lambda: set(states(api).values()) == {"ready"})
+    wait_until("all managers are back", lambda: managers(api) == voters)
+    wait_until("all new addresses are registered", lambda: moved() == len(nodes))
+    wait_until("all nodes are ready", lambda: set(states(api).values()) == {"ready"})
 
 
 def test_cluster_recovers_when_all_managers_change_address() -> None:
@@ -89,7 +89,7 @@ def test_cluster_recovers_through_dns_name_when_all_nodes_change_address(tmp_pat
         for name, role in (("w1", "Worker"), ("w2", "Manager")):
             api_of(layout, name).call("POST", "/swarm/leave")
             api.call("DELETE", f"/nodes/{name}?force=1")
-            wish = {"RemoteAddrs": ["hive.test:2377"], "JoinToken": tokens[role]}
-            api_of(layout, name).call("POST", "/swarm/join", wish)
+            join_request = {"RemoteAddrs": ["hive.test:2377"], "JoinToken": tokens[role]}
+            api_of(layout, name).call("POST", "/swarm/join", join_request)
         hosts.write_text("198.18.0.41 hive.test\n")
         move(layout, layout.nodes)

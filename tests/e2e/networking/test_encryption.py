@@ -38,7 +38,9 @@ def test_service_is_reachable_on_encrypted_network(layout: Layout) -> None:
     lab.create_web(api, replicas=2, port=8080, network="safe")
     lab.wait_until(
         "both replicas answer at each node",
-        lambda: all(len({lab.answer_at(layout, n) for _ in range(2)}) == 2 for n in layout.nodes),
+        lambda: all(
+            len({lab.responding_task(layout, n) for _ in range(2)}) == 2 for n in layout.nodes
+        ),
     )
     arguments = [sys.executable, "-I", "-S", probe.__file__, "web", "80"]
     api.call("POST", "/services/create", {

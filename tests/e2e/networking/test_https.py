@@ -45,7 +45,7 @@ def exchange(layout: Layout, node: LocalNode, context: ssl.SSLContext, name: str
     return data
 
 
-def ask(layout: Layout, node: LocalNode, context: ssl.SSLContext) -> dict[str, str]:
+def get_whoami(layout: Layout, node: LocalNode, context: ssl.SSLContext) -> dict[str, str]:
     data = exchange(layout, node, context, NAME)
     if b" 200 " not in data[:20]:
         raise ConnectionError(data[:200])  # no replica is serving yet
@@ -84,7 +84,7 @@ def test_https_hostname_is_served_on_every_node(layout: Layout) -> None:
     context = ssl.create_default_context(cadata=authority().pem.decode())
 
     def names(node: LocalNode) -> set[str]:
-        answers = [ask(layout, node, context) for _ in range(4)]
+        answers = [get_whoami(layout, node, context) for _ in range(4)]
         assert {answer["client"] for answer in answers} == {UNDERLAY_CLIENTS[0]}
         return {answer["task"] for answer in answers}
 
@@ -134,7 +134,7 @@ def test_wrong_backend_port_is_reported(layout: Layout) -> None:
         return is_refused() and text in layout.log(node).read_text()
 
     lab.wait_until("clients are refused", is_refused)
-    lab.wait_until("the log says why", is_logged)
+    lab.wait_until("the cause is logged", is_logged)
 
 
 def test_daemon_starts_when_the_proxy_does_not_respond(layout: Layout) -> None:
@@ -148,6 +148,8 @@ def test_daemon_starts_when_the_proxy_does_not_respond(layout: Layout) -> None:
         proxy.listen(0)
         with connect(path):  # fills the backlog
             control.send_request(layout.control_socket, ControlRequest(do="start", node=node.name))
-            lab.wait_until("the daemon notices", lambda: "Errno 11" in layout.log(node).read_text())
+            lab.wait_until(
+                "the daemon logs the error", lambda: "Errno 11" in layout.log(node).read_text()
+            )
     assert "CRITICAL" not in layout.log(node).read_text()
     Api(layout.socket(node)).call("GET", "/info")

@@ -123,8 +123,8 @@ def probe(
     def seen() -> str:
         return api.call("GET", path).decode(errors="replace").partition("SEEN")[2]
 
-    said = json.loads(lab.wait_until("the probe has spoken", seen))
-    return said[0], said[1], said[2]
+    output = json.loads(lab.wait_until("the probe has logged its result", seen))
+    return output[0], output[1], output[2]
 
 
 @pytest.mark.parametrize(("own", "other"), [NETWORKS, NETWORKS[::-1]])
@@ -140,8 +140,8 @@ def test_networks_do_not_reach_each_other(
     assert {a for a, is_reached in reached.items() if is_reached} == set(addresses[own])
     vip, *tasks = addresses[own]
     for name in names:
-        wanted = [] if other in name else sorted(tasks) if name.startswith("tasks") else [vip]
-        assert found[name] == wanted, name
+        expected = [] if other in name else sorted(tasks) if name.startswith("tasks") else [vip]
+        assert found[name] == expected, name
 
 
 def test_task_on_both_networks_reaches_both(

@@ -16,9 +16,9 @@ from cluster.local.control import ControlRequest, send_request_with_socket
 from cluster.local.layout import Layout, LocalNode
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
-from tests.e2e import liar
+from tests.e2e import malicious_worker
 from tests.e2e.lab import (
-    broken_into,
+    compromised_node,
     create_web,
     local_cluster,
     short_directory,
@@ -82,23 +82,25 @@ def test_compromised_worker_can_publish_only_its_own_endpoints(layout: Layout) -
 
     # The worker saves its assignment within a second. The malicious worker reads that file.
     state = StateFile(layout.data_root(layout.node("w1")) / "worker")
-    wait_until("it is written", lambda: (kept := state.load().assignment) and kept.allocations)
+    wait_until(
+        "the assignment is saved", lambda: (kept := state.load().assignment) and kept.allocations
+    )
 
-    with broken_into(layout, "w1", liar.__name__, shop) as process:
+    with compromised_node(layout, "w1", malicious_worker.__name__, shop) as process:
         for node in honest:
             log = layout.log(node)
             wait_until(
-                "it is named",
+                "the forgery is logged",
                 lambda log=log: "without a valid manager signature" in log.read_text(),
             )  # type: ignore[misc]
             # The node's tasks are briefly withdrawn if the malicious worker was slow to start.
-            wait_until("its tasks serve", lambda node=node: answers(layout, node) == fair)  # type: ignore[misc]
+            wait_until("all replicas respond", lambda node=node: answers(layout, node) == fair)  # type: ignore[misc]
         until = time.monotonic() + WATCHED_S
         while time.monotonic() < until:
             for node in honest:
                 assert answers(layout, node) == fair
                 with pytest.raises((ClusterError, OSError, socket.timeout)):
-                    fetch(layout, node, liar.STOLEN_PORT)
+                    fetch(layout, node, malicious_worker.STOLEN_PORT)
         assert process.poll() is None
 
     assert len(api.running("web")) == REPLICAS

@@ -31,7 +31,7 @@ GROWTH_MB_MAX = 48
 """Allowed growth of the daemon's memory: 128 handshakes of 200 KB, plus asyncio's buffers."""
 STREAM_PORTS = (2377, 7946)
 DATAGRAM_PORTS = (7946, 4789)
-CLIENT_HELLO_BEGINS = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(32)
+PARTIAL_CLIENT_HELLO = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(32)
 """The start of a 512-byte ClientHello, which makes the server wait for the rest."""
 
 
@@ -54,9 +54,9 @@ def victim(layout: Layout) -> Generator[Api]:
     """Yield the first manager's API, and assert afterwards that the test had no lasting effect."""
     api = Api(layout.socket(layout.nodes[0]))
     lab.wait_until("all nodes are ready", lambda: states(api) == ["ready", "ready"])
-    before = memory_mb(layout), facts(api)
+    before = memory_mb(layout), cluster_state(api)
     yield api
-    assert facts(api) == before[1]
+    assert cluster_state(api) == before[1]
     assert memory_mb(layout) - before[0] < GROWTH_MB_MAX
     for node in layout.nodes:
         assert "Traceback" not in layout.log(node).read_text()
@@ -66,7 +66,7 @@ def states(api: Api) -> list[str]:
     return [node["Status"]["State"] for node in json.loads(api.call("GET", "/nodes"))]
 
 
-def facts(api: Api) -> list[object]:
+def cluster_state(api: Api) -> list[object]:
     """Return the state that must not change: nodes, services, cluster ID and running tasks."""
     nodes = json.loads(api.call("GET", "/nodes"))
     services = json.loads(api.call("GET", "/services"))
@@ -109,7 +109,9 @@ def restart_worker(layout: Layout, api: Api) -> None:
     begun = log.read_text().count("session opened")
     send_request(layout.control_socket, ControlRequest(do="kill", node="w1"))
     send_request(layout.control_socket, ControlRequest(do="start", node="w1"))
-    lab.wait_until("it has a session", lambda: log.read_text().count("session opened") > begun)
+    lab.wait_until(
+        "the worker has a new session", lambda: log.read_text().count("session opened") > begun
+    )
     lab.wait_until("all nodes are ready", lambda: states(api) == ["ready", "ready"])
 
 
@@ -122,7 +124,7 @@ def test_worker_reconnects_during_flood_of_half_open_connections(
             made = stack.enter_context(connect(layout, port, client=number % 5))
             if number % 2:
                 with suppress(OSError):  # the server has already dropped the connection
-                    made.sendall(CLIENT_HELLO_BEGINS)
+                    made.sendall(PARTIAL_CLIENT_HELLO)
             if number == CONNECTIONS // 2:
                 assert len(victim.running("web")) == 2
         restart_worker(layout, victim)

@@ -38,26 +38,26 @@ from gossip.core import GossipConfig
 from gossip.peer import Peer
 
 STOLEN_PORT = 9999
-LATER = 10**9
+FUTURE_ALLOCATION = 10**9
 
 
-def lies(
-    network: str, truth: dict[RecordKey, EndpointRecord]
+def forged_records(
+    network: str, genuine: dict[RecordKey, EndpointRecord]
 ) -> Iterator[tuple[str, EndpointRecord]]:
     """Yield the scope and content of each forged record, derived from the genuine records."""
-    own = next(r for p, r in truth.items() if p.scope == network)
-    offer = next(r for p, r in truth.items() if p.scope == INGRESS_SCOPE)
-    own = replace(own, allocation=LATER, service_allocation=LATER)
-    yield network, replace(own, task=TaskId("liar1"), address=IPv4Address("10.0.1.200"))
-    yield network, replace(own, task=TaskId("liar2"), vip=IPv4Address("10.0.1.201"))
+    own = next(r for p, r in genuine.items() if p.scope == network)
+    offer = next(r for p, r in genuine.items() if p.scope == INGRESS_SCOPE)
+    own = replace(own, allocation=FUTURE_ALLOCATION, service_allocation=FUTURE_ALLOCATION)
+    yield network, replace(own, task=TaskId("forged1"), address=IPv4Address("10.0.1.200"))
+    yield network, replace(own, task=TaskId("forged2"), vip=IPv4Address("10.0.1.201"))
     for last in range(2, 20):  # includes other tasks, the gateway and the VIP
         yield network, replace(own, task=TaskId(f"l{last}"), address=IPv4Address(f"10.0.1.{last}"))
     for port in (STOLEN_PORT, offer.ports[0].published):
         ports = (RecordPort(Protocol.TCP, port, 7),)
-        yield INGRESS_SCOPE, replace(offer, task=TaskId(f"liar-{port}"), ports=ports)
+        yield INGRESS_SCOPE, replace(offer, task=TaskId(f"forged-{port}"), ports=ports)
 
 
-async def lie(data_root: Path, network: str) -> None:
+async def impersonate_node(data_root: Path, network: str) -> None:
     """Impersonate the node in gossip until the process is killed."""
     record = state_file.load(data_root)
     state = StateFile(data_root / "worker").load()
@@ -77,11 +77,11 @@ async def lie(data_root: Path, network: str) -> None:
         client_ssl=lambda: contexts.gossip_client,
         node_of_untrusted=lambda der: node_of_untrusted(der, record.cluster),
     )
-    speak(peer, state.info, state.assignment, network)
+    publish_records(peer, state.info, state.assignment, network)
     await peer.run(("0.0.0.0", 7946), (record.address, 7946))
 
 
-def speak(peer: Peer, info: ClusterInfo, assignment: Assignment, network: str) -> None:
+def publish_records(peer: Peer, info: ClusterInfo, assignment: Assignment, network: str) -> None:
     phases = dict.fromkeys(assignment.allocations, Phase.SERVING)
     peer.set_members(gossip_keys.member_entries(info))
     for scope in (INGRESS_SCOPE, network):
@@ -89,11 +89,11 @@ def speak(peer: Peer, info: ClusterInfo, assignment: Assignment, network: str) -
     for place, value in endpoint_values(assignment, phases).items():
         peer.publish(place.scope, place.key, value)
     proof = next(a for given in assignment.allocations.values() for a in given)
-    for scope, wish in lies(network, endpoint_records(assignment, phases)):
+    for scope, forged in forged_records(network, endpoint_records(assignment, phases)):
         for token in (proof.token, bytes(TOKEN_BYTES), b""):
-            value = encode(Phase.SERVING, encode_body(wish), token)
-            peer.publish(scope, f"{wish.task}.{token[:1].hex()}{len(token)}", value)
+            value = encode(Phase.SERVING, encode_body(forged), token)
+            peer.publish(scope, f"{forged.task}.{token[:1].hex()}{len(token)}", value)
 
 
 if __name__ == "__main__":
-    asyncio.run(lie(Path(sys.argv[1]), sys.argv[2]))
+    asyncio.run(impersonate_node(Path(sys.argv[1]), sys.argv[2]))
