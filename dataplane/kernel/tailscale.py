@@ -94,8 +94,7 @@ def _finding(location: str, pool: IPv4Network, remedy: str) -> str:
     return (
         f'Tailscale\'s rule `iifname != "{_DEVICE}" ip saddr {SHARED_SPACE} drop` in chain '
         f"{location} drops packets from the cluster's gateway pool {pool}: this node cannot "
-        "reach "
-        "published ports, and tasks cannot reach this node. Set the Tailscale node attribute "
+        "reach published ports, and tasks cannot reach this node. Set the Tailscale node attribute "
         "disable-linux-cgnat-drop-rule for this host. For a workaround that lasts until "
         f"tailscaled restarts, run as root: {remedy}"
     )
