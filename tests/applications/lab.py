@@ -135,7 +135,7 @@ class Node:
         ]
 
     def wait_running(self, service: str, count: int) -> list[TaskRow]:
-        """Wait until exactly `count` tasks have actual and desired state running, and return them."""
+        """Wait for exactly `count` tasks with actual and desired state running; return them."""
 
         def running() -> list[TaskRow]:
             rows = [it for it in self.tasks(service) if it.state == it.desired_state == "running"]

@@ -29,9 +29,7 @@ class Disk:
     mount_point: Path
 
     def lose_power(self) -> None:
-        """Discard unflushed writes and remount the disk. Its users must have
-        exited.
-        """
+        """Discard unflushed writes and remount the disk. Its users must have exited."""
         directory = os.open(self.mount_point, os.O_RDONLY)
         try:
             fcntl.ioctl(directory, _EXT4_IOC_SHUTDOWN, _NO_LOG_FLUSH)

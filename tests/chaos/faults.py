@@ -116,7 +116,7 @@ def _choose_one(rng: random.Random, managers: list[str], workers: list[str]) -> 
 
 
 def _choose_partition(rng: random.Random, managers: list[str], workers: list[str]) -> Partition:
-    """Return a partition of one worker from the managers, or among managers, all nodes or a pair."""
+    """Partition one worker from the managers, or split the managers, all nodes or a pair."""
     is_symmetric = rng.random() < 0.6
     packets = "all" if rng.random() < 0.5 else rng.choice(list(_PACKETS))
     if rng.random() < 0.2:

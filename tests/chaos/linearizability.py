@@ -90,7 +90,7 @@ def apply(operation: Operation, value: str) -> str | None:
 
 
 def _after(ending: int, states: set[_State], open_calls: Mapping[int, Operation]) -> set[_State]:
-    """Return the states in which call `ending` has taken effect, after any other in-flight calls."""
+    """Return the states in which call `ending` took effect, after any other in-flight calls."""
     found: set[_State] = set()
     seen, stack = set(states), list(states)
     while stack:

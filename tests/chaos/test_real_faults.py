@@ -329,9 +329,7 @@ def repeat(step: Callable[[], None], pause_s: float, stopping: threading.Event) 
 
 
 def rounds(world: World) -> Generator[tuple[list[Fault], float, random.Random | None]]:
-    """Yield each round's faults, their duration in seconds, and the RNG for `request_change`, if
-    any.
-    """
+    """Yield each round's faults, duration in seconds, and optional RNG for `request_change`."""
     for faults, duration_s in FIRST_ROUNDS:
         yield faults, duration_s, None
     managers = [node.name for node in world.managers]
@@ -344,9 +342,7 @@ def rounds(world: World) -> Generator[tuple[list[Fault], float, random.Random | 
 def one_round(
     world: World, faults: list[Fault], duration_s: float, change_rng: random.Random | None
 ) -> float:
-    """Inject and revert faults, check the unaffected nodes, and return the recovery time in
-    seconds.
-    """
+    """Inject and revert faults, check unaffected nodes, and return the seconds to recover."""
     before = world.tasks()
     with world.faults.begin(faults):
         begun = time.monotonic()

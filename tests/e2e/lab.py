@@ -60,8 +60,8 @@ def mounted(mount_point: Path, mount_arguments: Sequence[str]) -> Generator[None
     """Mount a file system at a node's data root during the block.
 
     Args:
-        place: The data root. Its parent directory is deleted afterwards.
-        how: Arguments of mount(8), without the mount point.
+        mount_point: The data root. Its parent directory is deleted afterwards.
+        mount_arguments: Arguments of mount(8), without the mount point.
     """
     mount_point.mkdir(parents=True, mode=0o700)
     # Mark the directory as a previous cluster's, so that a new cluster may use it.
@@ -123,7 +123,7 @@ def assert_no_outage(layout: Layout, name: str) -> Generator[None]:
 
 
 def leader(api: Api) -> str:
-    """Return the leader's hostname as reported by a manager, or an empty string if there is none."""
+    """Return the leader's hostname according to a manager, or an empty string if none."""
     nodes = api.nodes()
     return next((n for n, v in nodes.items() if v.manager and v.manager.leader), "")
 
@@ -148,7 +148,7 @@ def wait_until(description: str, condition: Callable[[], T], *, seconds: float =
     """Poll `condition` and return its first true result, retrying on cluster and OS errors.
 
     Args:
-        what: Description of the condition, for the failure message.
+        description: The awaited state, for the failure message.
         condition: The function to poll.
         seconds: Timeout.
 
@@ -272,7 +272,7 @@ def process_of(matches: Callable[[bytes], bool], environment: bytes = b"") -> in
     """Return the PID of the only process that matches.
 
     Args:
-        is_wanted: Predicate on the command line, in which each argument ends with a NUL byte.
+        matches: Predicate on the command line, in which each argument ends with a NUL byte.
         environment: Bytes that the process's environment must contain.
     """
     found = [

@@ -362,7 +362,7 @@ def test_service_create_warns_about_rootless_limitations(layout: Layout) -> None
     reported = " ".join(created["Warnings"] or ())
     try:
         if lowest_port() > 80:
-            assert "port 80/tcp does not answer at this machine's 127.0.x.y addresses" in reported
+            assert "port 80/tcp is not reachable at this host's 127.0.x.y addresses" in reported
             failed = f"failed to listen on port 80/tcp of {node.host_address}: Permission denied"
             wait_until(
                 "status shows the error", lambda: failed in local("status", layout.directory).stderr

@@ -580,7 +580,10 @@ def test_abandoned_start_does_not_run_later(tmp_path: Path) -> None:
     ours, theirs = socket.socketpair()
     ours.sendall(encode(launch))
     ours.shutdown(socket.SHUT_WR)  # this is how the zygote sees a disconnected daemon
-    program = "import socket; from cluster.runtime.shim.zygote import serve; serve(socket.socket(fileno=0))"
+    program = (
+        "import socket; from cluster.runtime.shim.zygote import serve; "
+        "serve(socket.socket(fileno=0))"
+    )
     control, zygotes = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with zygotes:
         zygote = subprocess.Popen([sys.executable, "-c", program], stdin=zygotes.fileno(), cwd=ROOT)

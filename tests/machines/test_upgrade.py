@@ -165,7 +165,7 @@ def clients(layout: Layout) -> dict[str, Callable[[LocalNode], bytes]]:
 
 @contextmanager
 def load(layout: Layout) -> Generator[Counter[str]]:
-    """Send requests to all nodes during the block; count successes by client and failures by text."""
+    """Send requests during the block; count successes by client and failures by message."""
     stop_event, outcomes = threading.Event(), Counter[str]()
 
     def send_requests(kind: str, client: Callable[[LocalNode], bytes]) -> None:

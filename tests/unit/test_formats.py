@@ -50,7 +50,7 @@ def test_installation_files_use_current_version(path: str) -> None:
 
 
 def incompatible(old: Schema, new: Schema) -> set[str]:
-    """Return the names of all changed types and members, except new types and new optional fields."""
+    """Return the changed types and members, except new types and new optional fields."""
     found = old.keys() - new.keys()
     for kind in old.keys() & new.keys():
         before, now = old[kind], new[kind]

@@ -124,11 +124,11 @@ def docker(machine: Machine, *arguments: str, socket: str = SOCKET) -> str:
 
 
 def request_command(entry: Machine) -> str:
-    """Return a command that requests the published port of `entry` from another VM's external
-    client.
+    """Return a command for another VM that requests the published port of `entry`.
 
-    The command prints `ADDRESS MACHINE`: the client address that the service saw, and the VM on
-    which the replica runs. It uses `nc` because Debian's busybox has no working `wget`.
+    The request comes from that VM's external client. The command prints `ADDRESS MACHINE`: the
+    client address that the service saw, and the VM on which the replica runs. It uses `nc` because
+    Debian's busybox has no working `wget`.
     """
     request = r"printf 'GET /cgi-bin/who HTTP/1.0\r\n\r\n'"
     return (

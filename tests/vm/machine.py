@@ -58,7 +58,7 @@ class Machine:
         Args:
             number: Determines the VM's name and addresses.
             directory: Parent of the directory for the VM's disk, sockets and logs.
-            wire: UDP port of the emulated LAN. VMs with the same port can reach each other.
+            lan_port: UDP port of the emulated LAN. VMs with the same port can reach each other.
             kernel: The kernel to boot.
             system: A root file system with systemd and busybox, or None to use the host's.
         """
@@ -169,8 +169,7 @@ class Machine:
         return listener
 
     def _file_server(self, listener: int) -> list[str]:
-        """Return the virtiofsd command that serves the host's root file system without its
-        submounts.
+        """Return the virtiofsd command that serves the host's root without its submounts.
 
         The checkout, Python and the kernel modules are shared even if they are on other mounts. A
         private mount namespace makes the share read-only, regardless of the guest's mount options.

@@ -49,7 +49,7 @@ def test_encrypted_network_uses_kernel_wireguard(cluster: Cluster) -> None:
     assert re.search(r"hivewire_tunnel_received_bytes_total{.*} (\d{3}|[\d.]+e\+)", metrics)
     found = manager.run(f"curl -s --unix-socket {SOCKET} http://localhost/hivewire/doctor")
     assert "encrypted networks use kernel WireGuard" in found
-    assert "bytes pass; the encrypted tunnel is open" in found
+    assert "bytes pass; WireGuard tunnel is up" in found
     docker(manager, "service", "rm", "safe")
 
 
@@ -140,7 +140,7 @@ def test_rootless_node_joins_and_serves_encrypted_network(cluster: Cluster) -> N
 
 
 def wait_for_answers(cluster: Cluster, client: Machine, entry: Machine, replicas: set[str]) -> None:
-    """Wait for responses from exactly the VMs in `replicas`, which must see the client's address."""
+    """Wait for responses from exactly the VMs in `replicas`, each with the client's address."""
     seen: set[str] = set()
 
     def is_complete() -> bool:

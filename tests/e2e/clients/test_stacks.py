@@ -26,7 +26,7 @@ STACKS = Path(__file__).parents[2] / "data/stacks"
 
 
 class Load:
-    """Sends requests to all nodes in turn, counts the responses by release, and records failures."""
+    """Sends requests to all nodes in turn, and records responses by release and failures."""
 
     def __init__(self, layout: Layout, port: int) -> None:
         self._addresses = cycle([node.host_address for node in layout.nodes])

@@ -66,5 +66,5 @@ def test_service_is_reachable_on_encrypted_network(layout: Layout) -> None:
     for node, other in (layout.nodes, layout.nodes[::-1]):
         found = json.loads(Api(layout.socket(node)).call("GET", "/hivewire/doctor"))
         (link,) = [f["Text"] for f in found if f["Node"] == other.name]
-        assert "; 1500 bytes pass; the encrypted tunnel is open" in link
+        assert "; packets of 1500 bytes pass; WireGuard tunnel is up" in link
         assert not [finding for finding in found if finding["Verdict"] == "trouble"]
