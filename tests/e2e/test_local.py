@@ -96,8 +96,8 @@ def test_udp_reaches_the_replicas(layout: Layout) -> None:
         # With parallel pytest workers, no earlier test may have waited for the service.
         wait_until(
             "all replicas respond over UDP",
-            lambda node=node: len({echo(node) for _ in range(4)}) == 4,
-        )  # type: ignore[misc]
+            lambda node=node: len({echo(node) for _ in range(4)}) == 4,  # type: ignore[misc]
+        )
         assert len({echo(node) for _ in range(8)}) == 4
 
 

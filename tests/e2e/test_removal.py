@@ -109,8 +109,9 @@ def test_removed_node_stays_excluded_until_it_rejoins(layout: Layout) -> None:
         api.call("DELETE", f"/nodes/{gone}?force=1")
         for name in MANAGERS:
             wait_until(
-                "w1 is removed from gossip", lambda name=name: gone not in members(layout, name)
-            )  # type: ignore[misc]
+                "w1 is removed from gossip",
+                lambda name=name: gone not in members(layout, name),  # type: ignore[misc]
+            )
         wait_until("the other nodes serve all replicas", lambda: serves(layout))
         check_node_is_excluded(layout, gone)
         wait_until("packets from w1 are dropped", lambda: refused(layout) > 2)
@@ -146,8 +147,9 @@ def test_removed_node_stays_excluded_until_it_rejoins(layout: Layout) -> None:
     assert fresh != gone
     for name in (*MANAGERS, "w1"):
         wait_until(
-            "w1 is alive again", lambda name=name: members(layout, name).get(fresh) == "alive"
-        )  # type: ignore[misc]
+            "w1 is alive again",
+            lambda name=name: members(layout, name).get(fresh) == "alive",  # type: ignore[misc]
+        )
     wait_until("w1 is ready", lambda: is_ready(api, fresh))
     api.scale("web", 2 * REPLICAS)
     wait_until("w1 gets tasks", lambda: fresh in {task.node for task in api.running("web")})

@@ -130,7 +130,7 @@ def test_wrong_backend_port_is_reported(layout: Layout) -> None:
         return b"error=connection_refused" in exchange(layout, node, context, name)
 
     def is_logged() -> bool:
-        text = f"do not listen on the port of label hivewire.https.port: name={name}"
+        text = f"connection to task refused, check the label hivewire.https.port: name={name}"
         return is_refused() and text in layout.log(node).read_text()
 
     lab.wait_until("clients are refused", is_refused)

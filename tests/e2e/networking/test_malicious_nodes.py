@@ -91,8 +91,8 @@ def test_compromised_worker_can_publish_only_its_own_endpoints(layout: Layout) -
             log = layout.log(node)
             wait_until(
                 "the forgery is logged",
-                lambda log=log: "without a valid manager signature" in log.read_text(),
-            )  # type: ignore[misc]
+                lambda log=log: "without a valid manager signature" in log.read_text(),  # type: ignore[misc]
+            )
             # The node's tasks are briefly withdrawn if the malicious worker was slow to start.
             wait_until("all replicas respond", lambda node=node: answers(layout, node) == fair)  # type: ignore[misc]
         until = time.monotonic() + WATCHED_S
