@@ -1,39 +1,40 @@
-"""Agreement between managers: commands applied in one order, exactly once, and never lost.
+"""Raft consensus between managers: a durable, ordered log of commands applied exactly once.
 
-The rest of the cluster uses `node` (with `bootstrap`, `config` and `errors`) and `recovery`.
-PySyncObj is the Raft engine; it is not safe as it comes, and what makes it so is most of this
-package (see `raft` and `core`). In it, above to below: `node`; `membership` and `proposals` on
-`requests`; `driver` and `transport`; `core` and its parts (`follower`, `election`, `compaction`);
-`raft`; and the rest: files, codecs and decisions.
+Other packages use `node` (with `bootstrap`, `config` and `errors`) and `recovery`. PySyncObj
+provides the election and replication state machine. It is not safe without changes, so storage,
+transport and most safety checks are implemented here (see `raft` and `core`).
+
+The layers, from top to bottom, are `node`; `membership` and `proposals`; `requests`; `driver` and
+`network`; `core` with `follower`, `election` and `storage.compaction`; `raft`; and finally the
+files, codecs and pure logic.
+
+Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014), cited as "the dissertation".
 
 Modules:
-    adapters: Adapts our log, codec and transport to PySyncObj's journal, serializer and poller.
-    append_check: Checks an AppendEntries message against a follower's log (pure).
-    apply: Applies one entry of the log, whoever asks for it: a running manager, or a recovery
-        (pure).
-    bootstrap: Writes the first files of a manager.
-    config: Tunables of consensus, with the reason for each default (pure).
-    core: One manager's Raft: PySyncObj's engine, and everything it lacks.
-    deadlines: Time limits that share one timer.
-    driver: Runs the core on the event loop: ticks on input, or at its next deadline.
-    election: One manager's part in elections: pre-vote, votes, and handing over.
-    errors: Errors of consensus, split by who must act (pure).
-    follower: A follower's side of replication: takes entries and snapshots from the leader, and
-        replies.
-    interfaces: The core's interfaces: what it needs from around it, and what callers get back.
-    members: Derives the members of the cluster from the entries of the log (pure).
-    membership: Changes voters and hands over leadership: the leader's part that needs more than the
-        core.
-    messages: Messages between managers, and their wire form (pure).
+    adapters: Adapters for PySyncObj's journal, serializer, transport and poller interfaces.
+    append_check: The AppendEntries consistency check against a follower's log (pure).
+    apply: Applies one log entry, during normal operation or disaster recovery (pure).
+    bootstrap: Creates and loads a manager's Raft storage.
+    config: Raft settings and the reasons for their defaults (pure).
+    core: The Raft core of one manager, which combines the PySyncObj engine with the parts it lacks.
+    deadlines: Timeouts that share one event loop timer.
+    driver: Runs the Raft core on the event loop, ticking on input and at deadlines.
+    election: Leader election: PreVote, voting and leadership transfer.
+    errors: Consensus errors that are not caused by a request (pure).
+    follower: The follower side of log replication and snapshot installation.
+    interfaces: Interfaces that the Raft core depends on, and the results it reports to callers.
+    members: Log entry encodings, and the Raft membership derived from them (pure).
+    membership: The leader's handling of membership changes and leadership transfer requests.
+    messages: Raft protocol messages and their wire format (pure).
     network: TLS connections between managers.
-    node: Consensus as the rest of the cluster sees it: one manager's `RaftNode`.
-    proposals: Applies each of this manager's commands exactly once, however often it has to be
-        sent.
-    raft: The only door to PySyncObj: its engine with the faults overridden.
-    reads: Linearizable reads without writing: ReadIndex (pure; Ongaro 6.4).
-    recovery: Begins a group of managers anew from what one of them has, when the others are lost.
-    requests: Forwards requests to the leader, and answers those that other managers forward.
-    sessions: Detects repeated commands: a replicated table of the last command of each proposer.
+    node: `RaftNode`, the public interface to consensus on one manager.
+    proposals: Proposes commands in a client session, so that retries never apply a command twice.
+    raft: The PySyncObj wrapper, which overrides the library's unsafe behavior.
+    reads: Linearizable reads with the ReadIndex protocol (pure).
+    recovery: Recovers from a loss of quorum by creating a single-manager cluster from one manager's
+        data.
+    requests: Forwards requests to the leader, and serves requests forwarded by other managers.
+    sessions: Client sessions, which deduplicate retried commands in the replicated state machine.
     storage: Raft storage: the write-ahead log, snapshots and encryption at rest.
-    voters: Reads voters and learners from one manager's log (pure).
+    voters: Tracks the Raft configuration and the peers that a manager connects to (pure).
 """

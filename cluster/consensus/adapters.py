@@ -1,6 +1,6 @@
-"""Adapts our log, codec and transport to PySyncObj's journal, serializer and poller.
+"""Adapters for PySyncObj's journal, serializer, transport and poller interfaces.
 
-PySyncObj reaches these by its own names (hence the camel case), but nothing here imports it.
+The method names are camel case because PySyncObj calls them. This module does not import PySyncObj.
 """
 
 # ruff: noqa: N802, N815 - PySyncObj calls these methods
@@ -25,16 +25,19 @@ from cluster.consensus.storage.wal import Wal
 
 
 class HasId(Protocol):
-    """PySyncObj's node object."""
+    """The part of PySyncObj's `Node` class that the adapters use."""
 
     @property
     def id(self) -> str:
-        """The node's id."""
+        """The manager's node ID."""
         ...
 
 
 class JournalAdapter:
-    """The log, by position from its start as PySyncObj counts."""
+    """Presents the write-ahead log as a PySyncObj journal.
+
+    PySyncObj addresses entries by zero-based position in the retained log, not by Raft index.
+    """
 
     def __init__(self, wal: Wal) -> None:
         self._wal = wal
@@ -50,55 +53,80 @@ class JournalAdapter:
         return len(self._wal.entries)
 
     def add(self, content: bytes, index: int, term: int) -> None:
-        """Append an entry."""
+        """Append an entry to the write-ahead log without syncing it.
+
+        Args:
+            content: Encoded entry.
+            index: Raft index, which must directly follow the last one.
+            term: Term in which the leader created the entry.
+        """
         self._wal.append(content, index, term)
 
     def clear(self) -> None:
-        """PySyncObj clears and adds again, which a crash turns into loss."""
-        raise SafetyViolationError("the log is never cleared")
+        """Reject PySyncObj's attempt to clear the log.
+
+        PySyncObj clears the log and then adds entries again, so a crash in between would lose them.
+
+        Raises:
+            SafetyViolationError: Always.
+        """
+        raise SafetyViolationError(
+            "PySyncObj attempted to clear the Raft log, which could lose committed entries"
+        )
 
     def deleteEntriesFrom(self, position: int) -> None:
-        """Truncate."""
+        """Delete the entry at `position` and all later entries."""
         self._wal.truncate_from(self._wal.first_index + position)
 
     def deleteEntriesTo(self, position: int) -> None:
-        """Drop the front."""
+        """Delete all entries before `position`."""
         self._wal.drop_before(self._wal.first_index + position)
 
     def setRaftCommitIndex(self, index: int) -> None:
-        """Note the commit index."""
+        """Record the commit index in the write-ahead log."""
         self._wal.set_commit_index(index)
 
     def setCurrentTerm(self, term: int, voted_for: str | None) -> None:
-        """Save term and vote."""
+        """Persist the current term and the vote cast in it."""
         self._wal.save_vote(term, voted_for)
 
     def onOneSecondTimer(self) -> None:
-        """Do nothing: what must be durable already is."""
+        """Ignore PySyncObj's periodic flush, because the core syncs the log itself."""
 
     def _destroy(self) -> None:
         self._wal.close()
 
 
 class SnapshotAdapter:
-    """The snapshots to send. PySyncObj only asks for the next piece."""
+    """Supplies snapshot chunks to PySyncObj in place of its serializer."""
 
     def __init__(self, next_chunk: Callable[[str], SnapshotChunk | None]) -> None:
         self._next_chunk = next_chunk
 
     def getTransmissionData(self, node: HasId) -> tuple[SnapshotChunk, bool, bool] | None:
-        """Return the next piece, whether it is the first, and whether it is the last."""
+        """Return the next snapshot chunk for a follower.
+
+        Returns:
+            `(chunk, is_first, is_last)`, or None if no chunk can be sent now.
+        """
         chunk = self._next_chunk(node.id)
         if chunk is None:
             return None
         return chunk, chunk.offset == 0, chunk.offset + len(chunk.data) == chunk.total
 
     def cancelTransmisstion(self, node: HasId) -> None:
-        """Do nothing: a congested follower comes back. `core` knows when one is gone."""
+        """Ignore PySyncObj's request to cancel a snapshot transfer.
+
+        PySyncObj also calls this for a follower that is only congested. The core restarts the
+        transfer when the connection is really lost.
+        """
 
 
 class TransportAdapter:
-    """The way out. What comes in goes to the engine's `deliver`, not through here."""
+    """Passes PySyncObj's outgoing messages to the core.
+
+    Incoming messages bypass this adapter and go to `RaftCore.deliver`.
+    """
 
     ready = True
 
@@ -106,21 +134,21 @@ class TransportAdapter:
         self._send = send
 
     def send(self, node: HasId, message: dict[str, Any]) -> bool:
-        """Send PySyncObj's message."""
+        """Pass a PySyncObj message to the core for sending, and return True."""
         self._send(node.id, message)
         return True
 
     def addNode(self, node: HasId) -> None:
-        """Do nothing: the engine tells the wire all its peers whenever they change."""
+        """Ignore a new node, because the core updates the transport's peer list itself."""
 
     def dropNode(self, node: HasId) -> None:
-        """Do nothing, for the same reason."""
+        """Ignore a removed node, because the core updates the transport's peer list itself."""
 
     def destroy(self) -> None:
-        """Do nothing: the wire is not ours."""
+        """Ignore the shutdown request, because `RaftNode` owns the connections."""
 
     def _ignore(self, *_: object) -> None:
-        """Take callbacks that are never called: there are no read-only nodes and no utilities."""
+        """Discard a callback that PySyncObj registers. This transport never calls any."""
 
     setOnNodeConnectedCallback = _ignore
     setOnNodeDisconnectedCallback = _ignore
@@ -131,18 +159,30 @@ class TransportAdapter:
 
 
 class PollerAdapter:
-    """PySyncObj polls sockets at the end of a tick; there are none."""
+    """A no-op replacement for PySyncObj's socket poller, because asyncio handles all I/O."""
 
     def poll(self, timeout_s: float) -> None:
-        """Do nothing."""
+        """Return immediately, because PySyncObj has no sockets to poll."""
 
 
 def to_message(message: dict[str, Any], *, term: int, is_transfer: bool) -> EngineMessage:
-    """Return PySyncObj's message as ours."""
+    """Convert an outgoing PySyncObj message to a typed protocol message.
+
+    Args:
+        message: Dictionary that PySyncObj passed to its transport.
+        term: The sender's current term.
+        is_transfer: Whether the current election is part of a leadership transfer.
+
+    Raises:
+        SafetyViolationError: If the protocol has no equivalent of the message.
+    """
     match message["type"]:
         case "append_entries" if "prevLogIdx" in message:
             if "transmission" in message or message["prevLogIdx"] is None:
-                raise SafetyViolationError("entry too large, or a follower beyond the leader's log")
+                raise SafetyViolationError(
+                    "failed to send AppendEntries: an entry exceeds the batch size, or the "
+                    "follower's next index is past the end of the leader's log"
+                )
             entries: tuple[Entry, ...] = tuple(message["entries"])
             return AppendEntries(
                 term,
@@ -163,4 +203,4 @@ def to_message(message: dict[str, Any], *, term: int, is_transfer: bool) -> Engi
         case "timeout_now":
             return TimeoutNow(term)
         case other:
-            raise SafetyViolationError(f"PySyncObj wants to send {other}")
+            raise SafetyViolationError(f"unsupported PySyncObj message type {other!r}")

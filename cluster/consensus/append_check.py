@@ -1,9 +1,11 @@
-"""Checks an AppendEntries message against a follower's log (pure).
+"""The AppendEntries consistency check against a follower's log (pure).
 
-PySyncObj truncates everything after `prevLogIdx` before it appends, even entries that match, and
-acknowledges and commits up to its own end of log; a delayed message thereby takes back what was
-acknowledged. So a message is trimmed first: to the entries that are new, from where they differ,
-and with an acknowledgement and a commit index that end where the message's own evidence ends.
+PySyncObj truncates everything after `prevLogIdx` before it appends, including matching entries, and
+acknowledges and commits up to the end of its own log. A delayed message could therefore remove
+acknowledged entries. To prevent this, each message is first trimmed to the entries that the
+follower lacks, and the acknowledgment and commit index are capped at the last index that the
+message verifies.
+
 Source: Ongaro's dissertation, figure 3.1, AppendEntries receiver, steps 2 to 5.
 """
 
@@ -19,35 +21,38 @@ from cluster.consensus.storage.wal import Wal
 
 @dataclass(frozen=True, slots=True)
 class TrimmedAppend:
-    """The part that may be appended."""
+    """An AppendEntries message reduced to the entries that the follower lacks."""
 
     previous_index: int
     previous_term: int
     entries: tuple[Entry, ...]
     commit_index: int
     verified_index: int
-    """The log equals the leader's up to here once `entries` are appended."""
+    """Highest index known to match the leader's log once `entries` are appended."""
 
 
 @dataclass(frozen=True, slots=True)
 class LogMismatch:
-    """Nothing may: the logs differ before it."""
+    """A failed consistency check: the follower's log lacks the message's previous entry."""
 
     retry_from: int
-    """The leader should send from here."""
+    """Index from which the leader should resend entries."""
 
 
 def trim(message: AppendEntries, log: Wal) -> TrimmedAppend | LogMismatch:
-    """Return what of `message` may be appended to `log`.
+    """Check an AppendEntries message against the log, and remove entries that are already stored.
+
+    Returns:
+        The part that is safe to append, or a `LogMismatch` if the consistency check fails.
 
     Raises:
-        SafetyViolation: it contradicts a committed entry.
+        SafetyViolationError: If the message conflicts with a committed entry.
     """
     if message.previous_index > log.last_index:
         return LogMismatch(log.last_index + 1)
     previous, entries = message.previous_index, message.entries
     verified = previous + len(entries)
-    if previous < log.first_index:  # what is before that is in a snapshot, hence committed
+    if previous < log.first_index:  # earlier entries are in a snapshot, so committed
         entries = entries[log.first_index - previous :]
         previous = min(log.first_index, log.last_index)
     elif log.entry(previous)[2] != message.previous_term:
@@ -64,7 +69,9 @@ def trim(message: AppendEntries, log: Wal) -> TrimmedAppend | LogMismatch:
     else:
         previous = new[0][1] - 1
         if new[0][1] <= log.commit_index:
-            raise SafetyViolationError(f"the leader contradicts the committed entry {new[0][1]}")
+            raise SafetyViolationError(
+                f"the leader's log conflicts with committed entry {new[0][1]}"
+            )
     return TrimmedAppend(
         previous_index=previous,
         previous_term=log.entry(previous)[2],
@@ -75,9 +82,12 @@ def trim(message: AppendEntries, log: Wal) -> TrimmedAppend | LogMismatch:
 
 
 def _mismatch(index: int, log: Wal) -> LogMismatch:
-    """Return the first index of the term that differs: one round per term, not per entry."""
+    """Return a mismatch that points to the first uncommitted entry of the conflicting term.
+
+    The leader then needs one round trip per term instead of one per entry.
+    """
     if index <= log.commit_index:
-        raise SafetyViolationError(f"the leader contradicts the committed entry {index}")
+        raise SafetyViolationError(f"the leader's log conflicts with committed entry {index}")
     term = log.entry(index)[2]
     while index > log.first_index and log.entry(index - 1)[2] == term:
         index -= 1

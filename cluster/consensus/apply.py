@@ -1,4 +1,4 @@
-"""Applies one entry of the log, whoever asks for it: a running manager, or a recovery (pure)."""
+"""Applies one log entry, during normal operation or disaster recovery (pure)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,17 @@ from cluster.consensus.voters import Voters
 
 
 def apply_entry(index: int, content: bytes, sessions: Sessions, voters: Voters) -> ApplyResult:
-    """Apply a committed entry and return its outcome."""
+    """Apply a committed log entry and return its result.
+
+    Args:
+        index: Raft index of the entry.
+        content: Encoded entry, starting with its `EntryKind` byte.
+        sessions: Session table and state machine that receive commands.
+        voters: Raft configuration that receives membership and address changes.
+
+    Raises:
+        SafetyViolationError: If the entry kind is unknown.
+    """
     match content[0]:
         case EntryKind.COMMAND:
             return sessions.apply(index, decode_command(content))
@@ -20,5 +30,8 @@ def apply_entry(index: int, content: bytes, sessions: Sessions, voters: Voters) 
         case EntryKind.NO_OP:
             pass
         case other:
-            raise SafetyViolationError(f"entry {index} is of unknown kind {other}: older version?")
+            raise SafetyViolationError(
+                f"failed to apply Raft log entry {index}: unknown entry kind {other}; check "
+                "whether this manager needs an upgrade"
+            )
     return ApplyResult(ApplyStatus.APPLIED, b"")

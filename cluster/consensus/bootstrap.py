@@ -1,8 +1,9 @@
-"""Writes the first files of a manager.
+"""Creates and loads a manager's Raft storage.
 
-The founder of a cluster begins with a snapshot of the empty state in which it is the only member; a
-joiner with an empty log that no leader's can continue, so that it gets a snapshot first. Hence
-every configuration is that of some snapshot plus the changes in the log after it.
+The first manager of a cluster starts with a snapshot of the empty state, in which it is the only
+member. A joining manager starts with a log that no leader can append to, so it always receives a
+snapshot first. Every configuration is therefore that of a snapshot plus the later changes in the
+log.
 """
 
 from __future__ import annotations
@@ -23,12 +24,17 @@ from cluster.model.errors import InvalidArgumentError
 
 @dataclass(frozen=True, slots=True)
 class Bootstrap:
-    """Begin a new cluster, alone."""
+    """Startup mode that creates a new cluster with this manager as its only member."""
 
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """Wait to be added by the leader; until then hear only these managers."""
+    """Startup mode in which this manager waits for the leader to add it.
+
+    Attributes:
+        members: Addresses of the existing managers, by node ID. Only these managers can connect
+            until this one receives a configuration.
+    """
 
     members: Mapping[str, Address]
 
@@ -37,7 +43,7 @@ InitialState = Bootstrap | Join
 
 
 def new_disk_id() -> str:
-    """Return the name of a new log's disk."""
+    """Return a random ID that distinguishes a new Raft log from the node's earlier ones."""
     return secrets.token_hex(8)
 
 
@@ -52,25 +58,37 @@ def initialize_storage(
     sessions: Sessions,
     data_key: bytes,
 ) -> None:
-    """Write the first files into an empty directory.
+    """Write the initial Raft log, and for a new cluster the initial snapshot.
+
+    Args:
+        initial: Whether to create a cluster or join one.
+        directory: Raft directory, which must not contain a log.
+        node_id: This manager's node ID.
+        cluster_id: ID of the cluster.
+        disk_id: ID of the new log, from `new_disk_id`.
+        address: Address at which other managers reach this one.
+        sessions: Initial state to store in a new cluster's snapshot.
+        data_key: 32-byte key for encryption at rest.
 
     Raises:
-        Invalid: it is not empty.
+        InvalidArgumentError: If the directory already contains a log.
+        StorageError: If it contains a snapshot without a log, or a write fails.
     """
     if wal.exists(directory):
         raise InvalidArgumentError(
-            "this manager has a log already: start it without bootstrap or join"
+            "failed to initialize Raft storage: a log already exists; start this manager "
+            "without creating or joining a cluster"
         )
     if snapshots.newest_index(directory) > BOOTSTRAP_LOG[-1][1]:
-        raise StorageError("there is a snapshot but no log: this directory is damaged")
-    snapshots.remove_all(directory)  # of a bootstrap that was cut off
+        raise StorageError("the Raft directory is corrupt: it contains a snapshot but no log")
+    snapshots.remove_all(directory)  # left by an interrupted bootstrap
     match initial:
         case Bootstrap():
             me = Member(node_id, *address, disk_id)
             previous, last = BOOTSTRAP_LOG
             store = SnapshotStore(directory, data_key=data_key, chunk_bytes=1)
             store.publish(store.write(Snapshot(last, previous, (me,), sessions.dump()())))
-            # The log comes last: it is what makes the directory a manager's.
+            # Write the log last, because its presence marks the directory as initialized.
             identity, entries = Identity(node_id, cluster_id, disk_id, 0, ()), BOOTSTRAP_LOG
         case Join(members=members):
             contacts = tuple(Member(i, *a) for i, a in members.items() if i != node_id)
@@ -79,15 +97,21 @@ def initialize_storage(
 
 
 def load_wal(directory: Directory, *, node_id: str, cluster_id: str, data_key: bytes) -> Wal:
-    """Return the log of this manager.
+    """Open this manager's write-ahead log and verify its owner.
+
+    Args:
+        directory: Raft directory.
+        node_id: Node ID that the log must belong to.
+        cluster_id: Cluster ID that the log must belong to.
+        data_key: 32-byte key for encryption at rest.
 
     Raises:
-        StorageFailure: there is none, it is damaged, or another manager's.
+        StorageError: If the log is missing, is corrupt or belongs to another manager.
     """
     log = Wal(directory, data_key=data_key)
     if (log.identity.node_id, log.identity.cluster_id) != (node_id, cluster_id):
         raise StorageError(
-            f"the log is of {log.identity.node_id} in cluster {log.identity.cluster_id},"
-            f" not of {node_id} in {cluster_id}"
+            f"the Raft log belongs to node {log.identity.node_id} in cluster "
+            f"{log.identity.cluster_id}: expected node {node_id} in cluster {cluster_id}"
         )
     return log

@@ -1,4 +1,4 @@
-"""Tunables of consensus, with the reason for each default (pure)."""
+"""Raft settings and the reasons for their defaults (pure)."""
 
 from __future__ import annotations
 
@@ -7,53 +7,71 @@ from dataclasses import dataclass
 MEBIBYTE = 1024 * 1024
 
 COMMAND_BYTES_MAX = 1280 * 1024
-"""Largest command: the largest config, and the services that change with it. Half of a batch, so
-that PySyncObj never splits an entry (and pickles it)."""
+"""Maximum size of a command, enough for the largest config and the services updated with it.
+
+This is half of a batch, so PySyncObj never splits an entry, which would use pickle.
+"""
 
 PROPOSALS_MAX = 1024
-"""Proposals of one manager in flight; also how many results its session keeps."""
+"""Maximum number of proposals that one manager can have in flight."""
 
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """How one manager behaves. All managers of a cluster should have the same."""
+    """Raft timing and size limits. All managers of a cluster should use the same values."""
 
     election_timeout_s_min: float = 0.8
-    """Three heartbeats and a bit. A stall of 100 ms (a dump of 100k objects) is far below it; a
-    killed leader is replaced within 2 s or so."""
+    """Lower bound of the randomized election timeout.
+
+    The default is just over three heartbeats. It tolerates event loop stalls of about 100 ms, and a
+    failed leader is replaced in about 2 seconds.
+    """
     election_timeout_s_max: float = 1.6
-    """Also how long a leader may go without a majority before it steps down."""
+    """Upper bound of the election timeout. A leader also steps down after this long without a
+    quorum.
+    """
     heartbeat_s: float = 0.25
-    """What an idle manager mostly does; PySyncObj demands that three fit in the shortest election
-    timeout."""
+    """Interval between the leader's heartbeats, which are most of an idle manager's work.
+
+    PySyncObj requires the minimum election timeout to exceed three intervals.
+    """
     commit_notice_s: float = 0.005
-    """How long followers may stay behind what was committed, if no new entries tell them."""
+    """Maximum delay before followers are sent a new commit index when there are no new entries."""
     snapshot_entries: int = 10_000
-    """Applied entries between snapshots (swarmkit: SnapshotInterval)."""
+    """Number of applied entries between snapshots (SwarmKit's `SnapshotInterval`)."""
     snapshot_log_bytes: int = 64 * MEBIBYTE
-    """A log of large commands is compacted earlier than `snapshot_entries` says."""
+    """Log size that triggers a snapshot before `snapshot_entries` is reached."""
     trailing_entries: int = 500
-    """Kept after a snapshot for slow followers (swarmkit: LogEntriesForSlowFollowers)."""
+    """Number of entries kept after a snapshot (SwarmKit's `LogEntriesForSlowFollowers`)."""
     trailing_bytes: int = 8 * MEBIBYTE
-    """A bound on the same, and so on the time that rewriting the log stalls the loop."""
+    """Maximum size of the entries kept after a snapshot.
+
+    This limits how long rewriting the log blocks the event loop.
+    """
     batch_bytes: int = 2 * COMMAND_BYTES_MAX
-    """Commands in one AppendEntries message; at least twice the largest command."""
+    """Size limit for the entries in one AppendEntries message, at least twice the largest command.
+    """
     chunk_bytes: int = 256 * 1024
-    """Snapshot bytes in one message."""
+    """Maximum amount of snapshot data in one message."""
     snapshot_window_bytes: int = MEBIBYTE
-    """Snapshot bytes waiting for one follower; below `congested_bytes`, so entries still go."""
+    """Send queue size above which no more snapshot chunks are queued for a follower.
+
+    It is below `congested_bytes`, so that log entries can still be sent.
+    """
     congested_bytes: int = 4 * MEBIBYTE
-    """A follower with more than this waiting gets no entries until it has taken some."""
+    """Send queue size above which replication to a follower pauses until the queue drains."""
     sessions_max: int = 1024
-    """Proposing managers (lives of a daemon) whose results are remembered."""
+    """Maximum number of client sessions kept for deduplication. Each manager run opens one."""
 
     def __post_init__(self) -> None:
         if self.election_timeout_s_min <= 3 * self.heartbeat_s:
             raise ValueError(
-                f"election_timeout_s_min {self.election_timeout_s_min} must be more than three"
-                f" heartbeats of {self.heartbeat_s} s"
+                f"invalid election_timeout_s_min {self.election_timeout_s_min}: must be "
+                f"greater than three heartbeat intervals of {self.heartbeat_s} s"
             )
         if self.election_timeout_s_max <= self.election_timeout_s_min:
-            raise ValueError("election_timeout_s_max must be more than election_timeout_s_min")
+            raise ValueError("election_timeout_s_max must be greater than election_timeout_s_min")
         if self.snapshot_entries < 1 or self.trailing_entries < 0:
-            raise ValueError("snapshot_entries must be positive, trailing_entries not negative")
+            raise ValueError(
+                "snapshot_entries must be at least 1 and trailing_entries must be at least 0"
+            )

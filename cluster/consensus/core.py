@@ -1,14 +1,16 @@
-"""One manager's Raft: PySyncObj's engine, and everything it lacks.
+"""The Raft core of one manager, which combines the PySyncObj engine with the parts it lacks.
 
-Driven by `deliver` (a message came), `submit`, `request_read_index`, `change_members`, `transfer_leadership`, and
-`tick`: after any of these, and when `next_deadline` has come. One thread, but for what `begin_tick`
-yields; nothing else changes state.
+The inputs are `deliver`, `submit`, `request_read_index`, `change_members` and
+`transfer_leadership`. The caller must run `tick` after each input and when `next_deadline` is
+reached. Nothing else changes state. All code runs on one thread, except for the disk writes that
+`begin_tick` yields.
 
 Invariants:
-    no message but AppendEntries leaves before what it speaks of is durable (`_flush`);
-    a leader counts itself only for durable entries (`tick` syncs first);
-    at most one membership entry is uncommitted;
-    a manager that is not in its own configuration, with its own disk, never campaigns.
+
+- Except for AppendEntries, no message is sent before the state it reports is durable (`_flush`).
+- A leader counts itself toward a quorum only for durable entries (`tick` syncs first).
+- At most one membership entry is uncommitted.
+- A manager campaigns only if its configuration contains its own node ID and disk ID.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ _NEVER = float("inf")
 
 @dataclass(frozen=True, slots=True)
 class CoreStats:
-    """What one manager's Raft looks like now, and counters since its start."""
+    """A manager's current Raft state, and counters since it started."""
 
     term: int
     commit_index: int
@@ -72,7 +74,7 @@ class CoreStats:
 
 
 class RaftCore:
-    """Raft for one manager; the hooks of its engine."""
+    """The Raft state machine of one manager. Implements `EngineHooks`."""
 
     def __init__(
         self,
@@ -86,10 +88,20 @@ class RaftCore:
         rng: Random,
         address: Address,
     ) -> None:
-        """Restore from snapshot and log.
+        """Restore the Raft state from the snapshot and the log.
+
+        Args:
+            config: Timing and size limits.
+            wal: Open write-ahead log.
+            snapshots: Open snapshot store.
+            sessions: State machine that receives committed commands.
+            sender: Transport to the other managers.
+            background: Runs snapshot writes off the event loop.
+            rng: Random source for election timeouts.
+            address: Address at which other managers reach this one.
 
         Raises:
-            StorageFailure: they do not fit together.
+            StorageError: If the snapshot and the log are inconsistent.
         """
         self.voters = Voters(
             Member(wal.identity.node_id, *address, wal.identity.disk_id),
@@ -104,14 +116,14 @@ class RaftCore:
         self._rng = rng
         self._outbox: list[tuple[str, EngineMessage]] = []
         self._nodes: dict[str, MemberNode] = {}
-        """The other voters."""
+        """The other voting members, by node ID."""
         self._peers: dict[str, MemberNode] = {}
         self._reads = ReadRounds(repeat_s=config.heartbeat_s)
         self._ticks = 0
         self._commit_notice_at = _NEVER
-        """When the followers must be told of what was committed."""
+        """Monotonic time at which the new commit index must be sent to the followers."""
         self._is_notice_urgent = False
-        """Whether a follower waits for that."""
+        """Whether a follower is waiting for the new commit index."""
         self._engine = Engine(config=config, wal=wal, hooks=self)
         self._election = Election(
             engine=self._engine,
@@ -142,17 +154,17 @@ class RaftCore:
 
     @property
     def is_leader(self) -> bool:
-        """Whether this manager leads, as far as it knows."""
+        """Whether this manager considers itself the leader. The value can be stale."""
         return self._engine.is_leader()
 
     @property
     def leader_id(self) -> str | None:
-        """Who leads, as far as this manager knows."""
+        """Node ID of the current leader, or None if it is unknown."""
         return self._engine.leader_id()
 
     @property
     def term(self) -> int:
-        """The current term."""
+        """The current Raft term."""
         return self._engine.term()
 
     @property
@@ -162,12 +174,12 @@ class RaftCore:
 
     @property
     def is_changing_members(self) -> bool:
-        """Whether a change of members is in the log but not committed."""
+        """Whether the log contains an uncommitted membership change."""
         uncommitted = self._wal.entries_from(self._engine.commit_index() + 1)
         return any(is_membership(content) for content, _, _ in uncommitted)
 
     def stats(self) -> CoreStats:
-        """Return what it looks like now."""
+        """Return the current Raft state and counters."""
         stored = self._snapshots.current
         return CoreStats(
             term=self.term,
@@ -185,49 +197,65 @@ class RaftCore:
         )
 
     def submit(self, content: bytes, done: SubmitDone) -> None:
-        """Append an entry at the next tick, if this manager leads then."""
+        """Queue an entry for appending, and report its result to `done`.
+
+        The result is `LOST` if this manager is not the leader when the queue is processed.
+        """
         self._engine.submit(content, done)
 
     def change_members(self, change: MemberChange, done: SubmitDone) -> None:
-        """Append a change of members, if this manager leads and may."""
+        """Queue a membership or address change, and report its result to `done`."""
         self.submit(encode_change(change), done)
 
     def request_read_index(self, done: ReadDone) -> None:
-        """Find the index that a linearizable read must wait for, if this manager leads."""
+        """Start a ReadIndex request for a linearizable read.
+
+        `done` receives the index that must be applied before reading, or None if this manager is
+        not the leader.
+        """
         self._reads.enqueue(done)
 
     def transfer_leadership(self, target: str = "") -> None:
-        """Let `target`, or whoever has everything, lead; try for one election timeout."""
+        """Start a leadership transfer, which is abandoned after one election timeout.
+
+        Args:
+            target: Node ID of the new leader, or "" for any up-to-date follower.
+        """
         self._election.transfer_leadership(target)
 
     def record_address(self, member: Member) -> None:
-        """Have all managers learn where a member is now; if another one leads, it does that.
+        """Record a member's current address and, on the leader, replicate it if it has changed.
 
-        Should that leader fail before it is committed, the next one does it (`won_election`).
+        If the leader fails before the change is committed, the next leader proposes it again in
+        `won_election`.
         """
         if self.voters.record_address(member) and self.is_leader:
             self.change_members(MemberChange("move", member), _ignore)
 
     def responsive_members(self) -> set[str]:
-        """See `Election.responsive_members`."""
+        """Return the other voters that responded to this leader within one election timeout."""
         return self._election.responsive_members()
 
     def disconnected(self, node_id: str) -> None:
-        """Note that the session to a peer ended: what was under way to it may be lost."""
+        """Restart any snapshot transfer to a disconnected peer, as chunks may have been lost."""
         self._snapshots.restart_sending(node_id)
 
     def next_deadline(self) -> float:
-        """Return when `tick` must be called even if nothing happens, by the engine's clock."""
+        """Return the time, in monotonic seconds, at which `tick` is due even without input."""
         if not self.is_leader:
             return self._election.next_deadline()
         return min(self._engine.next_deadline(), self._commit_notice_at)
 
     def expedite_commit_notice(self) -> None:
-        """Tell the followers with the next tick what was committed: one of them waits for it."""
+        """Send the new commit index in the next tick, because a follower is waiting for it."""
         self._is_notice_urgent = True
 
     def tick(self) -> bool:
-        """Do all that is due; return whether there may be more at once."""
+        """Run all pending Raft work, blocking on disk writes.
+
+        Returns:
+            Whether another tick should run immediately.
+        """
         steps = self.begin_tick()
         while True:
             try:
@@ -236,10 +264,16 @@ class RaftCore:
                 return bool(end.value)
 
     def begin_tick(self) -> Generator[Callable[[], None], None, bool]:
-        """Do what `tick` does, but leave to the caller what waits for the disk.
+        """Run one tick as a generator, so that the caller can perform the disk writes.
 
-        Yields that, to be called in any thread; the tick goes on once it has returned, and ends
-        here if it raises. Until the tick has ended, nothing may be delivered.
+        No message may be delivered until the generator has finished.
+
+        Yields:
+            Blocking writes, which can run in any thread. Resume the generator after each write
+            returns. If a write raises, abandon the tick.
+
+        Returns:
+            Whether another tick should run immediately.
         """
         self._ticks += 1
         yield from self._flush()
@@ -261,9 +295,10 @@ class RaftCore:
         return self.is_leader and has_appended and not self._nodes
 
     def deliver(self, node_id: str, message: EngineMessage) -> bool:
-        """Handle a message from a peer; return whether there is something to do in a tick.
+        """Handle a Raft message from a peer. Replies are sent in the next tick.
 
-        Replies leave with the next tick.
+        Returns:
+            Whether a tick is needed.
         """
         node = self._peers.get(node_id)
         if node is None:
@@ -282,7 +317,7 @@ class RaftCore:
 
     @property
     def _is_settled(self) -> bool:
-        """Whether one more acknowledgement can change nothing: most only say that a peer is up."""
+        """Whether this leader has no pending work that another acknowledgment could advance."""
         is_committed = self._engine.commit_index() == self._wal.last_index
         return self.is_leader and is_committed and not self._election.is_transferring
 
@@ -292,13 +327,15 @@ class RaftCore:
         wal = self._wal
         if snapshot is None:
             if wal.last_index > 0:
-                raise StorageError("the log has no snapshot to stand on")
+                raise StorageError(
+                    "the Raft directory is corrupt: it contains log entries but no snapshot"
+                )
             self._update_peers()
             return
         if wal.first_index >= snapshot.index:
             raise StorageError(
-                f"entries between the snapshot at {snapshot.index} and the log's first at"
-                f" {wal.first_index} are missing"
+                "the Raft log is missing entries: the snapshot ends at index "
+                f"{snapshot.index}, but the log starts at index {wal.first_index}"
             )
         self._restore(snapshot)
         if self.voters.is_voter and not self._nodes:
@@ -308,7 +345,9 @@ class RaftCore:
         wal, index = self._wal, snapshot.index
         if not wal.holds(index) or wal.entry(index)[2] != snapshot.last[2]:
             if wal.commit_index >= index:
-                raise StorageError(f"log and snapshot contradict each other at {index}")
+                raise StorageError(
+                    f"the Raft log conflicts with the snapshot at committed index {index}"
+                )
             wal.reset([snapshot.previous, snapshot.last])
         self._sessions.restore(snapshot.state)
         self._engine.jump_to(index)
@@ -326,18 +365,21 @@ class RaftCore:
         if reply.term > self.term:
             self._election.follow_newer_term(reply.term)
         if reply.term != self.term or not self.is_leader:
-            return  # of an earlier term: it may speak of entries that were replaced since
+            return  # a stale reply may refer to entries that have since been replaced
         if not self.voters.is_voting_peer(node.id):
             return
         end = self._wal.last_index + 1
         next_index = reply.next_index
         if reply.reset:
-            # Never forward: a second message that was under way may find the log too short, at a
-            # place beyond the one where it differs, and both would be sent forever.
+            # A rejection never advances nextIndex. A second in-flight message can be rejected at an
+            # index past the real conflict, and the leader would then resend both forever.
             next_index = min(next_index, end, self._engine.next_index(node))
             next_index = max(next_index, self._engine.match_index(node) + 1)
         elif reply.success and next_index > end:
-            raise SafetyViolationError(f"{node.id} acknowledges {next_index - 1}, beyond {end - 1}")
+            raise SafetyViolationError(
+                f"follower {node.id} acknowledged index {next_index - 1}, but the leader's log "
+                f"ends at index {end - 1}"
+            )
         self._engine.receive(
             node,
             {
@@ -349,10 +391,10 @@ class RaftCore:
         )
 
     def _send_entries(self, has_appended: bool, *, has_committed: bool) -> None:
-        """Send what was appended; and what was committed, with the next entries or a bit later.
+        """Send new entries now, and a new commit index with later entries or after a delay.
 
-        Told at once, each commit of a lone client would cost the followers a second message, and
-        this leader their replies to it.
+        Sending each commit index immediately would double the messages and replies for a client
+        that writes sequentially.
         """
         now = engine_clock()
         if has_committed:
@@ -386,41 +428,40 @@ class RaftCore:
             self._post(node.id, ReadProbeReply(self.term, message.round))
 
     def may_campaign(self) -> bool:
-        """See `raft.EngineHooks`."""
+        """Return whether to start an election now, and start a PreVote round otherwise."""
         return self._election.may_campaign()
 
     def won_election(self) -> None:
-        """See `raft.EngineHooks`."""
+        """Record the election win and propose any address changes that are not committed yet."""
         self._election.win()
         for member in (self.voters.me, *self.voters.moved):
             self.record_address(member)
 
     def election_timeout(self) -> float:
-        """See `raft.EngineHooks`."""
+        """Return a random election timeout within the configured range, in seconds."""
         config = self._config
         return self._rng.uniform(config.election_timeout_s_min, config.election_timeout_s_max)
 
     def may_change_members(self, change: MemberChange) -> bool:
-        """See `raft.EngineHooks`."""
+        """Return whether no other change is pending and this one is not about the leader."""
         return not self.is_changing_members and change.member.node_id != self._me
 
     def member_changed(self, change: MemberChange, *, is_undone: bool) -> None:
-        """See `raft.EngineHooks`."""
+        """Update the voters and peers after a membership entry was appended or truncated."""
         self.voters.append(change, is_undone=is_undone)
         self._update_peers()
 
     def may_append(self) -> bool:
-        """See `raft.EngineHooks`.
+        """Return whether the leader may append queued entries now.
 
-        Group commit: while entries are on their way to a majority, what comes waits and shares the
-        next sync and message. Appended one by one, as requests come in over a network, each would
-        cost both.
+        This implements group commit: while earlier entries are uncommitted, new ones wait and then
+        share one sync and one message. Nothing is appended during a leadership transfer.
         """
         is_round_over = self._engine.commit_index() >= self._wal.last_index
         return is_round_over and not self._election.is_transferring
 
     def apply(self, index: int, content: bytes) -> ApplyResult:
-        """See `raft.EngineHooks`."""
+        """Apply a committed entry, and update the peers if it changes the configuration."""
         known = self.voters.version
         outcome = apply_entry(index, content, self._sessions, self.voters)
         if self.voters.version != known:
@@ -428,17 +469,17 @@ class RaftCore:
         return outcome
 
     def compact(self) -> None:
-        """See `raft.EngineHooks`."""
+        """Start a background snapshot if the log has reached a compaction threshold."""
         self._compaction.step(self.applied_index)
 
     def next_chunk(self, node_id: str) -> SnapshotChunk | None:
-        """See `raft.EngineHooks`."""
+        """Return a follower's next snapshot chunk, or None if its send queue is full."""
         if self._sender.waiting_bytes(node_id) > self._config.snapshot_window_bytes:
             return None
         return self._snapshots.next_chunk(node_id, term=self.term)
 
     def send_engine_message(self, node_id: str, message: dict[str, Any]) -> None:
-        """See `raft.EngineHooks`."""
+        """Send a PySyncObj message. All except AppendEntries wait for the next log sync."""
         ours = to_message(message, term=self.term, is_transfer=self._election.is_transfer_election)
         if message["type"] != "append_entries":
             self._post(node_id, ours)
@@ -448,7 +489,7 @@ class RaftCore:
             self._engine.disconnect(self._nodes[node_id])
 
     def send_reply(self, node_id: str) -> None:
-        """See `raft.EngineHooks`."""
+        """Queue the reply to the AppendEntries message that the engine is handling."""
         self._follower.send_reply(node_id)
 
     def _post(self, node_id: str, message: EngineMessage) -> None:
@@ -458,7 +499,7 @@ class RaftCore:
         return self._sender.waiting_bytes(node_id) > self._config.congested_bytes
 
     def _flush(self) -> Generator[Callable[[], None]]:
-        """Let AppendEntries go, make everything durable, then let the rest go."""
+        """Send queued AppendEntries messages, sync the log, and then send all other messages."""
         self._sender.flush()
         outbox, self._outbox = self._outbox, []
         write = self._wal.begin_sync()
@@ -466,11 +507,11 @@ class RaftCore:
             yield write
         if outbox:
             for node_id, message in outbox:
-                # A newer leader's message may have come after what this one acknowledges.
+                # Drop replies from an earlier term: a newer leader may have replaced the entries.
                 if not isinstance(message, AppendReply) or message.term == self.term:
                     self._sender.send(node_id, message)
             self._sender.flush()
 
 
 def _ignore(result: SubmitResult, index: int, outcome: ApplyResult) -> None:
-    """Take the fate of an entry that nobody waits for."""
+    """Discard the result of an entry that has no waiting caller."""

@@ -1,8 +1,8 @@
-"""Time limits that share one timer.
+"""Timeouts that share one event loop timer.
 
-`asyncio.timeout` sets and cancels a timer for each, and most of ours never run out: that is a
-tenth of what a proposal costs. Here a limit is an entry in a table; one timer waits for the
-earliest.
+`asyncio.timeout` creates and cancels a timer for each call, which is a noticeable part of the cost
+of a proposal, although few proposals time out. Here each deadline is a table entry, and one timer
+waits for the earliest.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ _T = TypeVar("_T")
 
 
 _Limit = tuple[float, asyncio.Task[Any]]
-"""When, by the loop's clock, and what to cancel."""
+"""A deadline on the event loop's clock, and the task to cancel when it expires."""
 
 
 class Deadlines:
-    """The limits of one manager's calls."""
+    """Enforces the timeouts of many concurrent calls with one timer."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -28,14 +28,15 @@ class Deadlines:
         self._timer: asyncio.TimerHandle | None = None
 
     async def run(self, work: Coroutine[None, None, _T], timeout_s: float) -> _T:
-        """Return what `work` returns.
+        """Await `work` with a timeout and return its result.
 
         Raises:
-            TimeoutError: it took longer than `timeout_s` and was cancelled.
+            TimeoutError: If `work` was canceled because it took longer than `timeout_s`.
+            RuntimeError: If called outside an asyncio task.
         """
         task = asyncio.current_task()
         if task is None:
-            raise RuntimeError("time limits are for tasks")
+            raise RuntimeError("Deadlines.run must be called from an asyncio task")
         self._number += 1
         number = self._number
         at = self._loop.time() + timeout_s

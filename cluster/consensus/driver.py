@@ -1,10 +1,10 @@
-"""Runs the core on the event loop: ticks on input, or at its next deadline.
+"""Runs the Raft core on the event loop, ticking on input and at deadlines.
 
-There is no polling: an idle follower ticks once per heartbeat. The first exception out of the core
-stops everything, because what it left behind is not known; it is `failure`.
+There is no polling: an idle follower ticks once per heartbeat. Any exception from the core stops
+the driver, because the core's state is then undefined. The exception is reported through `failure`.
 
-What waits for the disk does so in a thread: where that takes long, names, gossip and the API go on
-meanwhile. The core does not: what comes for it enters once the tick has ended.
+Log writes run in a thread, so a slow disk does not block DNS, gossip or the API. Input for the core
+is queued until the tick has finished.
 """
 
 from __future__ import annotations
@@ -16,21 +16,25 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from cluster.consensus.core import RaftCore
 
 WAITING_MAX = 64
-"""With so much waiting for a tick to end, peers are held back. What they have sent before is at
-most what one read of each session takes."""
+"""Number of inputs queued during a tick at which reading from peers is paused.
+
+The queue can exceed this by at most one socket read per connection.
+"""
 _BLOCKING_WAIT_S = 0.002
-"""For so long the loop does wait for the disk: to come back later costs 0.1 ms or so, as much as a
-good disk takes."""
+"""Time for which the event loop blocks on a log write before it continues asynchronously.
+
+Resuming asynchronously costs about as much as a sync on a fast disk.
+"""
 _DEADLINE_MARGIN_S = 0.0005
-"""The engine compares strictly: at its deadline exactly, it does nothing."""
+"""Delay added to timers, because the engine acts only strictly after its deadline."""
 _SLEEP_S_MAX = 3600.0
 
 Tick = Generator[Callable[[], None], None, bool]
-"""See `RaftCore.begin_tick`."""
+"""A tick in progress, as returned by `RaftCore.begin_tick`."""
 
 
 class Driver:
-    """One core's ticks."""
+    """Schedules the ticks of a `RaftCore` and performs its log writes in a thread."""
 
     def __init__(
         self,
@@ -39,9 +43,15 @@ class Driver:
         pause_reading: Callable[[], None],
         resume_reading: Callable[[], None],
     ) -> None:
-        """`pause_reading` and `resume_reading`: what peers send."""
+        """Create a driver on the running event loop.
+
+        Args:
+            after_tick: Called after each tick.
+            pause_reading: Stops reading from peers while too much input is queued.
+            resume_reading: Resumes reading from peers.
+        """
         self.failure: asyncio.Future[Exception] = asyncio.get_running_loop().create_future()
-        """Set when the core must not be used any more."""
+        """Resolves to the fatal error, after which the core must not be used."""
         self._loop = asyncio.get_running_loop()
         self._core: RaftCore | None = None
         self._after_tick = after_tick
@@ -51,24 +61,24 @@ class Driver:
         self._timer: asyncio.TimerHandle | None = None
         self._disk = ThreadPoolExecutor(1, "raft-log")
         self._tick: Tick | None = None
-        """The one that has not ended: it waits for `_write`."""
+        """The tick in progress, which is waiting for `_write`."""
         self._write: Future[None] | None = None
         self._writes_since = 0.0
-        """Loop time."""
+        """Start of the current write, on the event loop's clock."""
         self._waiting: list[Callable[[], bool]] = []
 
     @property
     def disk_wait_s(self) -> float:
-        """For how long the disk has not answered."""
+        """Duration of the log write in progress, in seconds, or 0 if there is none."""
         return 0.0 if self._write is None else self._loop.time() - self._writes_since
 
     def start(self, core: RaftCore) -> None:
-        """Begin to tick."""
+        """Start driving `core` and schedule its first tick."""
         self._core = core
         self.kick()
 
     def stop(self) -> None:
-        """Do not tick any more. On return, nothing is being written."""
+        """Stop ticking, and block until any log write in progress has finished."""
         self._core = self._tick = self._write = None
         self._waiting = []
         if self._timer is not None:
@@ -77,14 +87,14 @@ class Driver:
         self._disk.shutdown()
 
     def kick(self) -> None:
-        """Tick soon: with whatever else the loop has ready by then, in one sync."""
+        """Schedule a tick. Inputs that arrive before it runs share one log sync."""
         if not self._is_kicked and self._core is not None:
             self._is_kicked = True
             if self._tick is None:
                 self._loop.call_soon(self._begin_tick)
 
     def guard(self, call: Callable[[], None]) -> None:
-        """Do something that enters the core, then tick soon."""
+        """Run a function that modifies the core, as `enter` does, and always schedule a tick."""
 
         def whole() -> bool:
             call()
@@ -93,9 +103,10 @@ class Driver:
         self.enter(whole)
 
     def enter(self, call: Callable[[], bool]) -> None:
-        """Do something that enters the core, and tick soon if it returns that it should.
+        """Run a function that modifies the core, and schedule a tick if it returns True.
 
-        While a tick waits for the disk, it is done later, in the order of the calls.
+        While a tick is waiting for the disk, calls are queued and run afterward in order. An
+        exception from the function stops the driver.
         """
         if self._core is None:
             return
@@ -106,14 +117,17 @@ class Driver:
             return
         try:
             is_tick_due = call()
-        except Exception as error:  # noqa: BLE001 - the outermost shell: see `fail`
+        except Exception as error:  # noqa: BLE001 - reported through `failure`
             self.fail(error)
             return
         if is_tick_due:
             self.kick()
 
     def fail(self, error: Exception) -> None:
-        """Stop for good: nothing is sent and nothing answered; other managers will lead."""
+        """Stop permanently and report `error` through `failure`.
+
+        This manager no longer sends Raft messages, so the others elect a new leader if necessary.
+        """
         self.stop()
         if not self.failure.done():
             self.failure.set_result(error)
@@ -131,7 +145,7 @@ class Driver:
             except StopIteration as end:
                 self._end_tick(core, has_more=bool(end.value))
                 return
-            except Exception as error:  # noqa: BLE001 - the outermost shell: see `fail`
+            except Exception as error:  # noqa: BLE001 - reported through `failure`
                 self.fail(error)
                 return
             self._write, self._writes_since = self._disk.submit(write), self._loop.time()
@@ -142,7 +156,7 @@ class Driver:
                 return
 
     def _on_write_done(self, write: Future[None]) -> None:
-        """Have the loop go on: called in the thread."""
+        """Resume the tick on the event loop. Called from the writer thread."""
         self._loop.call_soon_threadsafe(self._written, write)
 
     def _written(self, write: Future[None]) -> None:
@@ -152,7 +166,7 @@ class Driver:
             self._advance(core, tick)
 
     def _finish_write(self, failure: BaseException | None) -> None:
-        """Take note of a write that is done."""
+        """Clear the completed write, and stop the driver if it failed."""
         self._write = None
         if isinstance(failure, Exception):
             self.fail(failure)
@@ -162,10 +176,10 @@ class Driver:
         try:
             self._after_tick()
             deadline = core.next_deadline()
-        except Exception as error:  # noqa: BLE001 - the outermost shell: see `fail`
+        except Exception as error:  # noqa: BLE001 - reported through `failure`
             self.fail(error)
             return
-        if self._is_kicked:  # while it went on
+        if self._is_kicked:  # requested during this tick
             self._loop.call_soon(self._begin_tick)
         elif has_more:
             self.kick()
@@ -178,7 +192,10 @@ class Driver:
             self._wake_at(deadline)
 
     def _wake_at(self, deadline: float) -> None:
-        """Look again at the deadline, or before: deadlines move away with every message."""
+        """Arm the timer for `deadline` unless it is already set to fire earlier.
+
+        Most messages postpone the deadline, so an early timer is kept and rearmed when it fires.
+        """
         due = min(deadline + _DEADLINE_MARGIN_S, self._loop.time() + _SLEEP_S_MAX)
         if self._timer is not None:
             if self._timer.when() <= due:

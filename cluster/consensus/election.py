@@ -1,9 +1,10 @@
-"""One manager's part in elections: pre-vote, votes, and handing over.
+"""Leader election: PreVote, voting and leadership transfer.
 
-PySyncObj asks `may_campaign` when its election deadline has passed. Here a member first asks the
-others whether it would win (pre-vote, Ongaro 9.6), so one that was cut off does not depose a
-working leader when it comes back; and nobody votes while it hears a leader, except where that
-leader asked for it.
+PySyncObj calls `may_campaign` when the election timeout expires. The manager first checks that it
+could win (PreVote), so a manager that returns from a partition does not disrupt a healthy leader.
+Vote requests are ignored while a leader is active, except during a leadership transfer.
+
+Source: Ongaro's dissertation, sections 9.6, 4.2.3 and 3.10.
 """
 
 from __future__ import annotations
@@ -33,31 +34,31 @@ _NEVER = float("-inf")
 
 @dataclass(slots=True)
 class PreVote:
-    """The rounds of one member that hears no leader."""
+    """State of the PreVote round that a manager runs after losing contact with the leader."""
 
     term: int = 0
-    """The term that the running round proposes; 0 if none runs."""
+    """Term proposed in the current round, or 0 if no round is in progress."""
     repeat_at: float = _NEVER
-    """When to ask again."""
+    """Time at which to start another round, in monotonic seconds."""
     _granted: set[str] = field(default_factory=set[str])
 
     def start(self, term: int, *, repeat_at: float) -> None:
-        """Begin a round; answers to the last one do not count."""
+        """Start a round for `term` and discard the pre-votes of the previous round."""
         self.term = term
         self.repeat_at = repeat_at
         self._granted.clear()
 
     def stop(self) -> None:
-        """End the round."""
+        """End the current round and discard its pre-votes."""
         self.start(0, repeat_at=_NEVER)
 
     def grant(self, node_id: str, term: int) -> None:
-        """Take a yes."""
+        """Record a peer's pre-vote if it is for the term of the current round."""
         if self.term and term == self.term:
             self._granted.add(node_id)
 
     def has_won(self, term: int, others: set[str]) -> bool:
-        """Tell whether a majority of `others` and this member want `term`."""
+        """Return whether a majority, including this manager, granted a pre-vote for `term`."""
         if term != self.term:
             return False
         return is_majority(len(self._granted & others) + 1, len(others) + 1)
@@ -66,13 +67,13 @@ class PreVote:
 @dataclass(slots=True)
 class _LeadershipTransfer:
     target: str
-    """Empty: whoever has everything."""
+    """Node ID of the new leader, or "" for any up-to-date follower."""
     deadline: float
     is_sent: bool = False
 
 
 class Election:
-    """One manager's part in elections."""
+    """Handles PreVote, vote messages and leadership transfer for one manager."""
 
     def __init__(
         self,
@@ -88,7 +89,7 @@ class Election:
         self.elections_won = 0
         self.prevotes_started = 0
         self.is_transfer_election = False
-        """Whether the votes asked for now are at the old leader's wish."""
+        """Whether the current election was started by a leadership transfer."""
         self._engine = engine
         self._wal = wal
         self._voters = voters
@@ -102,16 +103,19 @@ class Election:
         self._transfer: _LeadershipTransfer | None = None
 
     def next_deadline(self) -> float:
-        """Return when a follower must tick."""
+        """Return the time of the next election timeout or PreVote retry, in monotonic seconds."""
         return max(self._engine.next_deadline(), self._prevote.repeat_at)
 
     def record_leader_contact(self) -> None:
-        """Note that the leader of this or a newer term has spoken."""
+        """Record a message from the current leader, and cancel any PreVote round."""
         self._leader_contact_at = engine_clock()
         self._prevote.stop()
 
     def is_leader_alive(self) -> bool:
-        """Tell whether there is a leader, this manager or another, that works."""
+        """Return whether a leader was active within the minimum election timeout.
+
+        On the leader itself, this requires responses from a quorum.
+        """
         since = engine_clock() - self._config.election_timeout_s_min
         if self._engine.is_leader():
             voters = len(self._voters.others) + 1
@@ -119,11 +123,15 @@ class Election:
         return self._leader_contact_at > since
 
     def responsive_members(self) -> set[str]:
-        """Return the other voters that this leader heard from within an election timeout."""
+        """Return the other voters that responded to this leader within one election timeout."""
         return self._engine.responded_since(engine_clock() - self._config.election_timeout_s_max)
 
     def may_campaign(self) -> bool:
-        """Decide on an election; the deadline has passed. If not yet, ask the others."""
+        """Return whether to start an election now that the election timeout has expired.
+
+        A voter may campaign if it won the PreVote round, is the only voter, or is the target of a
+        leadership transfer. Otherwise, this starts or repeats a PreVote round.
+        """
         others = set(self._voters.others)
         term, now = self._engine.term() + 1, engine_clock()
         is_voter = self._voters.is_voter
@@ -134,7 +142,7 @@ class Election:
             self._prevote.stop()
             return True
         if self._prevote.term != term or now >= self._prevote.repeat_at:
-            # Who has no vote asks too: it may be told whom else it should hear.
+            # Non-voters also send the request, because the reply can be a leader hint.
             self._engine.forget_leader()
             self.prevotes_started += 1
             self._prevote.start(term, repeat_at=now + self._timeout_s() / 2)
@@ -146,12 +154,12 @@ class Election:
         return False
 
     def win(self) -> None:
-        """Note that this manager leads."""
+        """Count an election win and clear any earlier leadership transfer."""
         self.elections_won += 1
         self._transfer = None
 
     def on_message(self, node: MemberNode, message: ElectionMessage) -> None:
-        """Handle a message about elections, except an introduction."""
+        """Handle a vote, PreVote, newer-term, TimeoutNow or leader hint message from a peer."""
         match message:
             case VoteRequest():
                 self._on_vote_request(node, message)
@@ -171,29 +179,38 @@ class Election:
                     self._voters_changed()
 
     def follow_newer_term(self, term: int) -> None:
-        """Follow, if that term is newer."""
+        """Become a follower in `term` if it is higher than the current term."""
         if term > self._engine.term():
             self._engine.step_down(term)
 
     def transfer_leadership(self, target: str) -> None:
-        """Let `target`, or whoever has everything, lead; try for one election timeout."""
+        """Start a leadership transfer, which is abandoned after one election timeout.
+
+        Args:
+            target: Node ID of the new leader, or "" for any up-to-date follower.
+        """
         deadline = engine_clock() + self._config.election_timeout_s_max
         self._transfer = _LeadershipTransfer(target, deadline)
 
     @property
     def is_transferring(self) -> bool:
-        """Whether this leader appends nothing, so that its successor can catch up."""
+        """Whether a leadership transfer is in progress, during which appends are paused."""
         return self._transfer is not None
 
     def step_leader(self, nodes: dict[str, MemberNode], connected: set[str]) -> None:
-        """Hand over as soon as the successor has everything."""
+        """Advance a leadership transfer by sending TimeoutNow once the target has caught up.
+
+        Args:
+            nodes: The other voters, by node ID.
+            connected: Node IDs of the voters that have an open connection.
+        """
         transfer = self._transfer
         if transfer is None:
             return
         if engine_clock() > transfer.deadline:
             self._transfer = None
             return
-        # One that stands still is connected and has everything, too.
+        # A frozen follower can be connected and up to date, so also require a recent response.
         responsive = self.responsive_members()
         for node_id, node in nodes.items():
             is_ready = (
@@ -205,11 +222,11 @@ class Election:
                 self._engine.send_timeout_now(node)
 
     def step_follower(self) -> None:
-        """Forget what only a leader does."""
+        """Cancel any leadership transfer, because this manager is not the leader."""
         self._transfer = None
 
     def _is_up_to_date(self, last_term: int, last_index: int) -> bool:
-        """Tell whether a log that ends there is at least as up to date as this one."""
+        """Return whether a log with this last entry is at least as up to date as ours."""
         _, index, term = self._wal.entries[-1]
         return (last_term, last_index) >= (term, index)
 

@@ -1,30 +1,29 @@
-"""Errors of consensus, split by who must act (pure).
+"""Consensus errors that are not caused by a request (pure).
 
-Requests fail with the cluster's own `Invalid`, `FailedPrecondition` and `Unavailable`; the classes
-here are the ones that no request causes.
+Requests fail with the errors in `cluster.model.errors` instead.
 """
 
 from __future__ import annotations
 
 
 class StorageError(Exception):
-    """The disk lost or refused something: this manager must stop, so that another can lead.
+    """Raft storage failed or is corrupt, so this manager must stop and let another one lead.
 
-    The rest of its node goes on (`cluster.node.manager.supervisor`), and the manager begins again once the
-    disk takes data. One whose files are damaged must be removed and join again.
+    The rest of the node keeps running, and `cluster.node.manager.supervisor` restarts the manager
+    once the disk accepts writes. A manager with corrupt files must be removed and then rejoin.
     """
 
 
 class VoterRemovedError(Exception):
-    """This manager is none any more: what it has of the cluster is over.
+    """This manager was removed from the Raft configuration, so its stored state is obsolete.
 
-    Should the cluster still wish it to manage, it begins anew, with an empty disk.
+    If the node still has the manager role, it rejoins with an empty Raft directory.
     """
 
 
 class SafetyViolationError(AssertionError):
-    """What Raft promises does not hold here: a bug. Stop before it spreads."""
+    """A Raft safety invariant was violated. This is a bug, and the manager must stop."""
 
 
 class MalformedMessageError(Exception):
-    """A peer sent bytes that are no message: drop its session and count it."""
+    """A peer sent data that is not a valid Raft message. Its connection must be closed."""

@@ -1,6 +1,6 @@
-"""A follower's side of replication: takes entries and snapshots from the leader, and replies.
+"""The follower side of log replication and snapshot installation.
 
-Invariant: an acknowledgement reaches no further than the message that it answers has proved.
+Invariant: a reply acknowledges only the entries that the leader's message has verified.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from cluster.consensus.storage.wal import Wal
 
 
 class Follower:
-    """One manager as a follower."""
+    """Handles AppendEntries and snapshot messages from the leader."""
 
     def __init__(
         self,
@@ -49,13 +49,20 @@ class Follower:
     def on_message(
         self, node: MemberNode, message: AppendEntries | SnapshotChunk | SnapshotPending
     ) -> None:
-        """Handle a message that only a leader sends."""
+        """Handle an AppendEntries or snapshot message, and queue the reply.
+
+        Raises:
+            SafetyViolationError: If this manager is the leader of the same term, or the message
+                conflicts with a committed entry.
+        """
         term = self._engine.term()
         if message.term < term:
             self._post(node.id, NewerTerm(term))
             return
         if message.term == term and self._engine.is_leader():
-            raise SafetyViolationError(f"{node.id} and this manager lead in term {term}")
+            raise SafetyViolationError(
+                f"two leaders in term {term}: node {node.id} and this manager"
+            )
         self._election.record_leader_contact()
         if isinstance(message, AppendEntries):
             self._on_append_entries(node, message)
@@ -67,7 +74,8 @@ class Follower:
         received: dict[str, Any] = {"type": "append_entries", "term": message.term}
         if isinstance(part, LogMismatch):
             self._reply = AppendReply(message.term, part.retry_from, reset=True, success=False)
-            # A place beyond the log: the engine notes the leader, appends and commits nothing.
+            # With an index past the end of the log, the engine records the leader but does not
+            # append or commit anything.
             received |= {
                 "commit_index": 0,
                 "entries": (),
@@ -87,8 +95,8 @@ class Follower:
         self._engine.receive(node, received)
 
     def _on_snapshot(self, node: MemberNode, message: SnapshotChunk | SnapshotPending) -> None:
-        # The engine only notes the leader. A chunk says nothing of this log, so its commit index
-        # must not move; PySyncObj would commit what was never compared.
+        # Let the engine record the leader only. A chunk verifies no log entries, so the commit
+        # index must not advance, although PySyncObj would advance it.
         self._engine.receive(
             node,
             {
@@ -106,13 +114,19 @@ class Follower:
                 self._restore(snapshot)
                 self.snapshots_installed += 1
             if covered or snapshot is not None:
-                # Not further than the snapshot: what follows in this log was not compared.
+                # Acknowledge only the snapshot, because later entries have not been verified.
                 reply = AppendReply(message.term, message.index + 1, reset=False, success=True)
         self._post(node.id, reply)
 
     def send_reply(self, node_id: str) -> None:
-        """Answer the AppendEntries message that the engine is handling."""
+        """Queue the prepared reply to the AppendEntries message that the engine is handling.
+
+        Raises:
+            SafetyViolationError: If no such message is being handled.
+        """
         if self._reply is None:
-            raise SafetyViolationError("a reply to nothing")
+            raise SafetyViolationError(
+                "the Raft engine sent a reply without an AppendEntries request"
+            )
         self._post(node_id, self._reply)
         self._reply = None

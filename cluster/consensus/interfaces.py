@@ -1,4 +1,4 @@
-"""The core's interfaces: what it needs from around it, and what callers get back."""
+"""Interfaces that the Raft core depends on, and the results it reports to callers."""
 
 from __future__ import annotations
 
@@ -14,49 +14,53 @@ _T = TypeVar("_T")
 
 
 class MessageSender(Protocol):
-    """Sessions to the peers."""
+    """The transport through which the Raft core sends messages to other managers."""
 
     def set_peers(self, peers: Mapping[str, Member]) -> None:
-        """Keep a session to each of these and to nobody else."""
+        """Maintain connections to exactly these managers, keyed by node ID."""
         ...
 
     def send(self, node_id: str, message: EngineMessage) -> None:
-        """Send in order, or not at all if there is no session."""
+        """Queue a message for in-order delivery, or drop it if the peer is not connected."""
         ...
 
     def flush(self) -> None:
-        """Let go of what was given to `send`."""
+        """Write all queued messages to their connections."""
         ...
 
     def is_connected(self, node_id: str) -> bool:
-        """Tell whether there is a session."""
+        """Return whether the outgoing connection to a peer is open."""
         ...
 
     def waiting_bytes(self, node_id: str) -> int:
-        """Return how much is queued for a peer."""
+        """Return the number of bytes in a peer's send queue."""
         ...
 
 
 class BackgroundRunner(Protocol):
-    """Runs slow work off the loop."""
+    """Runs blocking work in a thread, off the event loop."""
 
     def __call__(self, job: Callable[[], _T], done: Callable[[_T], None], /) -> None:
-        """Call `job` in a thread, then `done` with its result on the loop, unless stopped."""
+        """Run `job` in a thread and pass its result to `done` on the event loop.
+
+        `done` is not called if the manager has stopped.
+        """
         ...
 
 
 class SubmitResult(Enum):
-    """What became of a submitted entry."""
+    """The result of submitting an entry to the Raft log."""
 
     APPLIED = "applied"
     LOST = "lost"
-    """Not appended here, or overwritten by another leader."""
+    """The entry was not appended, or another leader overwrote it."""
     DENIED = "denied"
-    """A change of members that is not allowed now."""
+    """The entry is a membership change that is not currently allowed."""
 
 
 SubmitDone = Callable[[SubmitResult, int, ApplyResult], None]
-"""Called at most once, with the index and the outcome of an applied entry.
+"""Callback that receives a submitted entry's result and, if applied, its index and response.
 
-Never called if this manager loses leadership and learns of the entry's fate by a snapshot.
+It is called at most once. It is never called if this manager loses leadership and then installs a
+snapshot that covers the entry's index.
 """

@@ -1,8 +1,8 @@
-"""Derives the members of the cluster from the entries of the log (pure).
+"""Log entry encodings, and the Raft membership derived from them (pure).
 
-Every entry starts with one byte. PySyncObj knows 0 (command), 1 (no-op) and 2 (membership); the
-others are ours and ordinary entries to it. A membership entry counts as soon as it is in the log;
-everything else when it is applied.
+The first byte of an entry is its kind. PySyncObj defines 0 (command), 1 (no-op) and 2 (membership),
+and treats the other kinds as ordinary entries. A membership entry takes effect as soon as it is
+appended. All other entries take effect when they are applied.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ Address = tuple[str, int]
 """Host (a name or an IP address) and TCP port."""
 
 Entry = tuple[bytes, int, int]
-"""Content, index, term: PySyncObj's order."""
+"""A log entry as `(content, index, term)`, the order that PySyncObj uses."""
 
 
 class EntryKind(IntEnum):
-    """The first byte of an entry."""
+    """The type of a log entry, stored in its first byte."""
 
     COMMAND = 0
     NO_OP = 1
     MEMBERSHIP = 2
     MOVE = 4
-    """A member has another address now."""
+    """Changes a member's address."""
     OPEN_SESSION = 5
-    """Whoever proposes this gets a session, named after the index of this entry."""
+    """Opens a client session, whose ID is the index of this entry."""
 
 
 NO_OP = bytes([EntryKind.NO_OP])
@@ -41,30 +41,33 @@ _COMMAND_HEADER = struct.Struct(">BQQQ")
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
-    """One voting manager."""
+    """A voting manager in the Raft configuration."""
 
     node_id: str
     host: str
     port: int
     disk_id: str = ""
-    """Made when its log was. An emptied disk has another: its votes and acknowledgements are lost,
-    so it must not speak for this member. Empty: not known (a joiner's first contacts)."""
+    """Random ID generated with the manager's log, or "" if unknown (a joining manager's contacts).
+
+    A wiped manager gets a new ID. It has lost its votes and acknowledged entries, so it must not
+    act as the same member.
+    """
 
     @property
     def address(self) -> Address:
-        """Where it listens."""
+        """The host and port on which the manager accepts Raft connections."""
         return self.host, self.port
 
 
 class MemberChange(msgspec.Struct, frozen=True, array_like=True):
-    """A membership or a move entry, without its first byte."""
+    """The payload of a log entry that adds a member, removes one or changes its address."""
 
     verb: str
-    """`add` or `rem` (PySyncObj's words) or `move`."""
+    """The operation: `add` or `rem` (as in PySyncObj), or `move` for an address change."""
     member: Member
 
     def apply(self, members: dict[str, Member]) -> None:
-        """Change `members` as this entry says."""
+        """Apply this change in place to `members`, which is keyed by node ID."""
         if self.verb == "rem":
             members.pop(self.member.node_id, None)
         elif self.verb == "add" or self.member.node_id in members:
@@ -72,12 +75,12 @@ class MemberChange(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CommandEntry(NamedTuple):
-    """A command with what makes it apply only once."""
+    """A state machine command with the session ID and sequence number that deduplicate it."""
 
     session: int
     sequence: int
     lowest: int
-    """The proposer no longer waits for sequence numbers below this."""
+    """Lowest sequence number for which the proposer is still waiting for a response."""
     command: bytes
 
 
@@ -86,35 +89,38 @@ _decode_change = msgspec.msgpack.Decoder(MemberChange).decode
 
 
 def encode_change(change: MemberChange) -> bytes:
-    """Return the entry for a change of members."""
+    """Encode a membership or address change as a log entry."""
     kind = EntryKind.MOVE if change.verb == "move" else EntryKind.MEMBERSHIP
     return bytes([kind]) + _encode(change)
 
 
 def decode_change(entry: bytes) -> MemberChange:
-    """Return what `encode_change` was given."""
+    """Decode a log entry that contains a membership or address change."""
     return _decode_change(entry[1:])
 
 
 def is_membership(entry: bytes) -> bool:
-    """Tell whether an entry changes who votes."""
+    """Return whether an encoded log entry adds or removes a voter."""
     return entry[0] == EntryKind.MEMBERSHIP
 
 
 def encode_command(command: CommandEntry) -> bytes:
-    """Return the entry for a command."""
+    """Encode a command and its session header as a log entry."""
     session, sequence, lowest, payload = command
     return _COMMAND_HEADER.pack(EntryKind.COMMAND, session, sequence, lowest) + payload
 
 
 def decode_command(entry: bytes) -> CommandEntry:
-    """Return what `encode_command` was given."""
+    """Decode a log entry that contains a command."""
     _, session, sequence, lowest = _COMMAND_HEADER.unpack_from(entry)
     return CommandEntry(session, sequence, lowest, entry[_COMMAND_HEADER.size :])
 
 
 def is_forwardable(entry: bytes) -> bool:
-    """Tell whether a follower may ask the leader to append this: only commands and sessions."""
+    """Return whether a follower may forward this entry to the leader.
+
+    Only commands within the size limit and open-session entries are allowed.
+    """
     if entry[:1] == OPEN_SESSION:
         return len(entry) == 1
     size_bytes = len(entry) - _COMMAND_HEADER.size
@@ -122,7 +128,7 @@ def is_forwardable(entry: bytes) -> bool:
 
 
 def effective_members(applied: Mapping[str, Member], later: Iterable[Entry]) -> dict[str, Member]:
-    """Return who votes, given the applied members and the entries after them."""
+    """Return the voters in `applied`, updated by the membership entries in `later`."""
     members = dict(applied)
     for content, _, _ in later:
         if is_membership(content):
@@ -131,5 +137,5 @@ def effective_members(applied: Mapping[str, Member], later: Iterable[Entry]) -> 
 
 
 def is_majority(count: int, voters: int) -> bool:
-    """Tell whether `count` of `voters` are more than half."""
+    """Return whether `count` is more than half of `voters`."""
     return 2 * count > voters

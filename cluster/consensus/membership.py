@@ -1,7 +1,8 @@
-"""Changes voters and hands over leadership: the leader's part that needs more than the core.
+"""The leader's handling of membership changes and leadership transfer requests.
 
-One change at a time. A joiner is added only when this leader has a session with it, because from
-then on its vote may be needed; a member is removed only if the others can still agree without it.
+Only one change is in progress at a time. A manager is added only after the leader has connected to
+it, because its vote may be needed immediately. A member is removed only if the remaining members
+still have a quorum.
 """
 
 from __future__ import annotations
@@ -27,14 +28,14 @@ from cluster.model.errors import (
 )
 
 _JOINER_S = 5.0
-"""How long a joiner may take to answer."""
+"""Timeout for connecting to a joining manager."""
 _CHANGE_S = 8.0
-"""How long a majority may take to commit a change."""
+"""Timeout for committing a membership change."""
 _decode_member = msgspec.msgpack.Decoder(Member).decode
 
 
 class Membership:
-    """One manager's service to those who change members, while it leads."""
+    """Serves requests to add or remove members and to transfer leadership, on the leader."""
 
     def __init__(self, *, node_id: str, core: RaftCore, mesh: Mesh, driver: Driver) -> None:
         self._me = node_id
@@ -45,16 +46,22 @@ class Membership:
         self._session_waiters: set[asyncio.Event] = set()
 
     def start(self, group: TaskGroup) -> None:
-        """Serve with tasks of `group`."""
+        """Start accepting requests, and run each one as a task in `group`."""
         self._group = group
 
     def session_changed(self) -> None:
-        """Look again whether a joiner has connected."""
+        """Wake the requests that are waiting for a joining manager to connect."""
         for event in self._session_waiters:
             event.set()
 
     def serve(self, kind: RequestKind, payload: bytes, reply: Reply) -> None:
-        """Do what is asked and reply."""
+        """Handle a membership or leadership transfer request in a background task.
+
+        Args:
+            kind: `ADD_MEMBER`, `REMOVE_MEMBER` or `TRANSFER`.
+            payload: Encoded argument, as described in `RequestKind`.
+            reply: Callback that receives the result.
+        """
         if self._group is not None:
             self._group.create_task(self._serve(kind, payload, reply))
 
@@ -83,14 +90,18 @@ class Membership:
             if known.address == member.address:
                 return self._committed_index()
             raise InvalidArgumentError(
-                f"{member.node_id} is a member at {known.host}:{known.port}; it moves when it is"
-                " started with another address"
+                f"node {member.node_id} is already a Raft member at "
+                f"{known.host}:{known.port}; to change its address, restart it with the new "
+                "address"
             )
         self._mesh.add_candidate(member)
         try:
             disk_id = await self._disk_of(member)
             if self._core.voters.was_removed(disk_id):
-                raise FailedPreconditionError(f"{member.node_id} was removed: it must begin anew")
+                raise FailedPreconditionError(
+                    f"node {member.node_id} was removed from Raft and must rejoin with an empty "
+                    "Raft directory"
+                )
             member = msgspec.structs.replace(member, disk_id=disk_id)
             return await self._change(MemberChange("add", member))
         finally:
@@ -107,7 +118,8 @@ class Membership:
                 return disk_id
         except TimeoutError:
             raise FailedPreconditionError(
-                f"{member.node_id} does not answer at {member.host}:{member.port}"
+                f"failed to connect to joining manager {member.node_id} at "
+                f"{member.host}:{member.port}; check that the leader can reach this address"
             ) from None
         finally:
             self._session_waiters.discard(changed)
@@ -119,27 +131,31 @@ class Membership:
             return self._committed_index()
         if node_id == self._me:
             if len(members) == 1:
-                raise FailedPreconditionError(f"{node_id} is the last manager")
+                raise FailedPreconditionError(
+                    f"failed to remove node {node_id} from Raft: it is the last manager"
+                )
             self._core.transfer_leadership()
-            raise UnavailableError("leadership is being handed over")
+            raise UnavailableError("a leadership transfer is in progress; retry later")
         left = members.keys() - {node_id}
         alive = (self._core.responsive_members() | {self._me}) & left
         if not is_majority(len(alive), len(left)):
             raise FailedPreconditionError(
-                f"without {node_id} the managers would have no majority:"
-                f" only {len(alive)} of {len(left)} others are reachable"
+                f"removing manager {node_id} would cause a loss of quorum: only {len(alive)} "
+                f"of the {len(left)} remaining managers are reachable"
             )
         return await self._change(MemberChange("rem", member))
 
     def _committed_index(self) -> int:
-        """Return an index by which the members are what they are here.
+        """Return a log index at which the current configuration is committed.
 
         Raises:
-            Unavailable: their last change is not committed. It may be the one that is asked for
-                again, because the leader that made it has failed.
+            UnavailableError: If the latest membership change is uncommitted. The caller may be
+                retrying that same change after a leader failure.
         """
         if self._core.is_changing_members:
-            raise UnavailableError("the last change of managers is not committed yet")
+            raise UnavailableError(
+                "the previous Raft membership change is not committed yet; retry later"
+            )
         return self._core.applied_index
 
     async def _change(self, change: MemberChange) -> int:
@@ -154,24 +170,32 @@ class Membership:
             async with asyncio.timeout(_CHANGE_S):
                 result, index = await done
         except TimeoutError:
-            raise UnavailableError("the change may still be made") from None
+            raise UnavailableError(
+                "timed out waiting for the Raft membership change; it may still be committed"
+            ) from None
         match result:
             case SubmitResult.APPLIED:
                 return index
             case SubmitResult.LOST:
-                raise UnavailableError("not the leader any more")
+                raise UnavailableError(
+                    "this manager lost leadership during the Raft membership change"
+                )
             case SubmitResult.DENIED if not self._core.is_changing_members:
-                raise UnavailableError("the leader is new")
+                raise UnavailableError(
+                    "the new leader has not committed an entry in its term yet; retry later"
+                )
             case SubmitResult.DENIED:
                 raise FailedPreconditionError(
-                    "another change of managers is under way: retry when it is done"
+                    "another Raft membership change is in progress; retry when it has finished"
                 )
 
     def _transfer(self, target: str) -> int:
         if target == self._me:
             return self._core.applied_index
         if target and target not in self._core.voters.members:
-            raise InvalidArgumentError(f"{target} is not a manager")
+            raise InvalidArgumentError(
+                f"failed to transfer leadership: node {target} is not a manager"
+            )
         if len(self._core.voters.members) > 1:
             self._core.transfer_leadership(target)
         return self._core.applied_index

@@ -1,12 +1,12 @@
-"""Messages between managers, and their wire form (pure).
+"""Raft protocol messages and their wire format (pure).
 
-A frame is a 4-byte big-endian length and a msgpack array whose first element is the message's tag.
-A session starts with `Hello` from who dialled and `Welcome` or `Refused` from who was dialled;
-after that the dialler sends the other messages and the dialled side sends nothing. `term` is the
-sender's when it decided to send.
+A frame is a 4-byte big-endian length followed by a msgpack array whose first element is the
+message's tag. The dialing manager sends `Hello`, and the accepting manager replies with `Welcome`
+or `Refused`. After this handshake, only the dialing manager sends. Each `term` field is the
+sender's term when it created the message.
 
 Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014): AppendEntries and RequestVote
-(3.10), pre-vote (9.6), ReadIndex (6.4), TimeoutNow (3.10).
+(figure 3.1), TimeoutNow (3.10), ReadIndex (6.4) and PreVote (9.6).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from cluster.consensus.members import Member
 
 PROTOCOL = 1
 FRAME_BYTES_MAX = 8 * 1024 * 1024
-"""Largest message: a batch of `batch_bytes` commands plus one, and their indexes."""
+"""Maximum message size, enough for a full batch plus one command and their metadata."""
 
 _LENGTH = struct.Struct(">I")
 _Natural = Annotated[int, msgspec.Meta(ge=0)]
@@ -30,7 +30,7 @@ _WireEntry = tuple[Annotated[bytes, msgspec.Meta(min_length=1)], _Natural, _Natu
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """Who dials; its certificate must say the same."""
+    """Handshake request that identifies the dialing manager. It must match the certificate."""
 
     protocol: int
     node_id: str
@@ -38,17 +38,19 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
     host: str
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
     epoch: tuple[_Natural, _Natural]
-    """Grows with each session of this node: the newest one wins."""
+    """The sender's `(start count, dial count)`. A connection with a higher epoch replaces an older
+    one.
+    """
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The session is open."""
+    """Handshake reply that accepts the connection and gives the accepting manager's disk ID."""
 
     disk_id: str
 
 
 class RefusalReason(IntEnum):
-    """Why a session was not opened."""
+    """The reason for rejecting a Raft connection during the handshake."""
 
     PROTOCOL = 1
     IDENTITY = 2
@@ -59,13 +61,13 @@ class RefusalReason(IntEnum):
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The session is not open; the connection closes."""
+    """Handshake reply that rejects the connection, which is then closed."""
 
     reason: RefusalReason
 
 
 class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    """Leader to follower: entries after `previous_index`, or none (a heartbeat)."""
+    """The leader's request to append entries after `previous_index`. A heartbeat has no entries."""
 
     term: _Natural
     commit_index: _Natural
@@ -75,7 +77,11 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=10):
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=11):
-    """Leader to follower: a piece of a snapshot of everything up to (index, last_term)."""
+    """One chunk of a snapshot that the leader sends to a follower (InstallSnapshot).
+
+    The snapshot covers the log up to `index`, whose term is `last_term`. `offset` and `total` are
+    in bytes.
+    """
 
     term: _Natural
     index: _Natural
@@ -86,13 +92,17 @@ class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=11):
 
 
 class SnapshotPending(msgspec.Struct, frozen=True, array_like=True, tag=12):
-    """Leader to follower: you need a snapshot; the next piece cannot be sent yet."""
+    """Heartbeat for a follower that needs a snapshot, sent while no chunk can be queued."""
 
     term: _Natural
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=13):
-    """Follower to leader: durable up to `next_index - 1` (success), or send from there (reset)."""
+    """A follower's reply to an AppendEntries or snapshot message.
+
+    If `success` is set, the entries before `next_index` are durable. If `reset` is set, the leader
+    must resend from `next_index`.
+    """
 
     term: _Natural
     next_index: Annotated[int, msgspec.Meta(ge=1)]
@@ -101,23 +111,24 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=13):
 
 
 class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=20):
-    """Candidate to voter."""
+    """A candidate's request for a vote (RequestVote)."""
 
     term: _Natural
     last_index: _Natural
     last_term: _Natural
     is_transfer: bool
-    """The leader asked for this election: do not protect it."""
+    """Whether this is a leadership transfer, in which case voters respond despite an active leader.
+    """
 
 
 class VoteGranted(msgspec.Struct, frozen=True, array_like=True, tag=21):
-    """Voter to candidate: my durable vote in `term` is yours."""
+    """A vote for the candidate in `term`, sent after the voter has persisted it."""
 
     term: _Natural
 
 
 class PreVoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=22):
-    """Asks whether the receiver would vote for the sender in `proposed_term`."""
+    """A request to check whether the receiver would vote for the sender in `proposed_term`."""
 
     term: _Natural
     proposed_term: _Natural
@@ -126,62 +137,63 @@ class PreVoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=22):
 
 
 class PreVoteGranted(msgspec.Struct, frozen=True, array_like=True, tag=23):
-    """The sender would."""
+    """A reply confirming that the sender would vote for the requester in `proposed_term`."""
 
     term: _Natural
     proposed_term: _Natural
 
 
 class NewerTerm(msgspec.Struct, frozen=True, array_like=True, tag=24):
-    """Your term is over."""
+    """A reply that rejects a message from a stale term and gives the sender's current term."""
 
     term: _Natural
 
 
 class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=25):
-    """Leader to follower: start an election, you are to lead."""
+    """The leader's instruction to start an election immediately, used to transfer leadership."""
 
     term: _Natural
 
 
 class LeaderHint(msgspec.Struct, frozen=True, array_like=True, tag=26):
-    """To a member that hears no leader: this one leads, and the sender hears it."""
+    """A reply to a PreVote request that identifies the active leader."""
 
     term: _Natural
     leader: Member
 
 
 class ReadProbe(msgspec.Struct, frozen=True, array_like=True, tag=30):
-    """Leader to follower: asks whether the sender still leads."""
+    """The leader's request that a follower confirm its leadership for a ReadIndex round."""
 
     term: _Natural
     round: _Natural
 
 
 class ReadProbeReply(msgspec.Struct, frozen=True, array_like=True, tag=31):
-    """Follower to leader: it does."""
+    """A follower's confirmation of the leader for a ReadIndex round."""
 
     term: _Natural
     round: _Natural
 
 
 class RequestKind(IntEnum):
-    """What a follower asks of the leader."""
+    """The type of request that a follower forwards to the leader."""
 
     APPEND = 1
-    """Payload: a command or open-session entry."""
+    """Append the payload, which is a command or open-session entry."""
     READ = 2
-    """Empty payload."""
+    """Return the index for a linearizable read. The payload is empty."""
     ADD_MEMBER = 3
-    """Payload: a Member."""
+    """Add a voter. The payload is a msgpack-encoded `Member`."""
     REMOVE_MEMBER = 4
-    """Payload: a node id, UTF-8."""
+    """Remove a voter. The payload is its node ID in UTF-8."""
     TRANSFER = 5
-    """Payload: a node id, UTF-8, or nothing for any."""
+    """Transfer leadership. The payload is the target's node ID in UTF-8, or empty for any follower.
+    """
 
 
 class ForwardedRequest(msgspec.Struct, frozen=True, array_like=True, tag=40):
-    """Follower to leader: do this for me."""
+    """A request that a follower forwards to the leader. `number` identifies the response."""
 
     number: _Natural
     kind: RequestKind
@@ -189,24 +201,24 @@ class ForwardedRequest(msgspec.Struct, frozen=True, array_like=True, tag=40):
 
 
 class ResponseStatus(IntEnum):
-    """How a request ended."""
+    """The status of a request that was forwarded to the leader."""
 
     DONE = 0
     RETRY = 1
-    """Not the leader, or no longer: the outcome is unknown."""
+    """The request must be retried, for example after a leader change. It may have taken effect."""
     DENIED = 2
-    """Nothing has changed; the payload says why."""
+    """A precondition failed and nothing was changed. The payload is the error message."""
     INVALID = 3
-    """It makes no sense; the payload says why."""
+    """The request is invalid. The payload is the error message."""
 
 
 class ForwardedResponse(msgspec.Struct, frozen=True, array_like=True, tag=41):
-    """Leader to follower: how request `number` ended."""
+    """The leader's response to the forwarded request with the same `number`."""
 
     number: _Natural
     status: ResponseStatus
     index: _Natural
-    """Done: what the follower must have applied to see the effect."""
+    """On success, the log index that the follower must apply to observe the request's effect."""
     payload: bytes
 
 
@@ -223,7 +235,7 @@ ElectionMessage = (
 ReadMessage = ReadProbe | ReadProbeReply
 EngineMessage = ReplicationMessage | ElectionMessage | ReadMessage
 PeerMessage = EngineMessage | ForwardedRequest | ForwardedResponse
-"""What a session carries after its greeting."""
+"""Any message that can be sent after the handshake."""
 Message = PeerMessage | Hello | Welcome | Refused
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -231,44 +243,49 @@ _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
 def encode(message: Message) -> bytes:
-    """Return the frame of a message."""
+    """Encode a message as a length-prefixed frame."""
     body = _encode(message)
     return _LENGTH.pack(len(body)) + body
 
 
 def decode_untrusted(body: bytes) -> Message:
-    """Return the message in a frame's body.
+    """Decode and validate the body of a frame.
 
     Raises:
-        MalformedMessageError: it holds none, or one that contradicts itself.
+        MalformedMessageError: If the body is not a valid message or its fields are inconsistent.
     """
     try:
         message = _decoder.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise MalformedMessageError(f"no message: {error}") from error
+        raise MalformedMessageError(f"invalid Raft message: {error}") from error
     if isinstance(message, AppendEntries):
         index = message.previous_index
         for _, entry_index, _ in message.entries:
             index += 1
             if entry_index != index:
-                raise MalformedMessageError(f"entry {entry_index} where {index} must stand")
+                raise MalformedMessageError(
+                    f"invalid entry index {entry_index} in AppendEntries: expected {index}"
+                )
     elif isinstance(message, SnapshotChunk) and message.offset + len(message.data) > message.total:
-        raise MalformedMessageError("snapshot chunk reaches beyond its snapshot")
+        raise MalformedMessageError(
+            "invalid snapshot chunk: it extends past the end of the snapshot"
+        )
     return message
 
 
 class FrameBuffer:
-    """Cuts a byte stream into frames. Holds at most one unfinished frame."""
+    """Splits a byte stream into length-prefixed frames, buffering at most one incomplete frame."""
 
     def __init__(self, *, frame_bytes_max: int = FRAME_BYTES_MAX) -> None:
         self._buffer = bytearray()
         self._max = frame_bytes_max
 
     def feed_untrusted(self, data: bytes) -> list[bytes]:
-        """Return the bodies of the frames that `data` completes.
+        """Add received bytes and return the bodies of all frames that are now complete.
 
         Raises:
-            MalformedMessageError: a frame is longer than allowed; the stream is of no more use.
+            MalformedMessageError: If a frame exceeds the size limit. The connection must then be
+                closed.
         """
         buffer = self._buffer
         buffer += data
@@ -277,7 +294,9 @@ class FrameBuffer:
         while len(buffer) - start >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(buffer, start)
             if length > self._max:
-                raise MalformedMessageError(f"frame of {length} bytes; at most {self._max}")
+                raise MalformedMessageError(
+                    f"invalid frame length {length}: expected at most {self._max} bytes"
+                )
             end = start + _LENGTH.size + length
             if len(buffer) < end:
                 break

@@ -1,11 +1,10 @@
-"""Consensus as the rest of the cluster sees it: one manager's `RaftNode`.
+"""`RaftNode`, the public interface to consensus on one manager.
 
-Create it with what the manager is to begin with (`Bootstrap`, `Join`, or None to load what is on
-disk), `run` it, and give connections that negotiated `transport.ALPN` a protocol from
-`protocol_factory`.
-Everything else may be called on any manager: what only the leader can do is forwarded to it.
+Create a node with `Bootstrap`, `Join` or None (to load existing state), and call `run`. Use
+`protocol_factory` for incoming connections that negotiated `transport.ALPN`. All operations work on
+any manager, because requests are forwarded to the leader.
 
-Invariant: a call that returns has taken effect, and this manager has applied it.
+Invariant: when an operation returns, it has taken effect and this manager has applied it.
 """
 
 from __future__ import annotations
@@ -61,24 +60,24 @@ _STOPPED = "consensus has stopped on this manager"
 
 
 class _StoppedError(Exception):
-    """The core failed: ends the task group."""
+    """Raised to exit the task group after the core has failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeStats:
-    """What `RaftNode.stats` tells."""
+    """A manager's Raft status, with its log and connection statistics."""
 
     is_leader: bool
     leader_id: str | None
     members: int
     disk_id: str
-    """Of this manager's log: a member is known by it, so an emptied disk is another member."""
+    """Random ID of this manager's log. A wiped manager has a new ID and counts as a new member."""
     core: CoreStats
     mesh: MeshStats
 
 
 class RaftNode:
-    """One manager's consensus. Must be created on the event loop that will run it."""
+    """One manager's Raft node. It must be created on the event loop that will run it."""
 
     def __init__(
         self,
@@ -95,18 +94,27 @@ class RaftNode:
         rng: Random | None = None,
         locate: Callable[[str], str] = lambda _: "",
     ) -> None:
-        """Write the first files if `initial` says so, and restore from disk.
+        """Restore the node from disk, after initializing the storage if `initial` is given.
 
-        `address` is where the other managers reach this one; `client_context` makes what is dialled
-        with: mutual TLS with ALPN `transport.ALPN`; `data_key` has 32 bytes; `locate` returns the
-        host where others have seen a node, or nothing.
+        Args:
+            node_id: This manager's node ID.
+            cluster_id: ID of the cluster.
+            directory: Directory for the log and snapshots.
+            address: Address at which other managers reach this one.
+            machine: State machine that receives committed commands.
+            client_context: Returns a mutual TLS client context that offers `transport.ALPN`.
+            data_key: 32-byte key for encryption at rest.
+            initial: `Bootstrap` or `Join` for a new manager, or None to load existing state.
+            config: Timing and size limits, or None for the defaults.
+            rng: Random source for timeouts and jitter.
+            locate: Returns the host at which other nodes last saw a node, or "" if unknown.
 
         Raises:
-            Invalid: `initial` is given but the directory has a log.
-            StorageFailure: the files are missing, damaged, or another manager's.
+            InvalidArgumentError: If `initial` is given but the directory already contains a log.
+            StorageError: If the files are missing, are corrupt or belong to another manager.
         """
         config = config or RaftConfig()
-        rng = rng or Random(secrets.randbits(64))  # noqa: S311 - timing, not secrecy
+        rng = rng or Random(secrets.randbits(64))  # noqa: S311 - used only for timing
         disk = DiskDirectory(directory) if isinstance(directory, Path) else directory
         sessions = Sessions(machine, sessions_max=config.sessions_max)
         if initial is not None:
@@ -165,12 +173,14 @@ class RaftNode:
         self._order = itertools.count()
 
     async def run(self) -> None:
-        """Take part, until cancelled.
+        """Participate in the Raft cluster until canceled.
+
+        No write is in progress when this method exits.
 
         Raises:
-            StorageFailure: the disk failed: another manager leads. Nothing is being written any
-                more; a new `RaftNode` may begin with what is on the disk.
-            VoteTakenBack: likewise, but a new one must begin with an empty directory.
+            StorageError: If the disk failed. A new `RaftNode` can start from the same directory.
+            VoterRemovedError: If this manager was removed. A new `RaftNode` needs an empty
+                directory.
         """
         try:
             async with TaskGroup() as group:
@@ -191,51 +201,51 @@ class RaftNode:
 
     @property
     def is_leader(self) -> bool:
-        """Whether this manager leads, as far as it knows."""
+        """Whether this manager considers itself the leader. The value can be stale."""
         return self._core.is_leader
 
     @property
     def leader_id(self) -> str | None:
-        """Who leads, as far as this manager knows."""
+        """Node ID of the current leader, or None if it is unknown."""
         return self._core.leader_id
 
     @property
     def term(self) -> int:
-        """The current term: it grows with each election."""
+        """The current Raft term, which increases with each election."""
         return self._core.term
 
     @property
     def applied_index(self) -> int:
-        """Index of the last command that this manager has applied."""
+        """Index of the last log entry that this manager has applied."""
         return self._core.applied_index
 
     @property
     def is_member(self) -> bool:
-        """Whether this manager has a vote, as far as it knows; not yet for a joiner."""
+        """Whether this manager is a voter according to its own log. False while it is joining."""
         return self._core.voters.is_voter
 
     @property
     def disk_wait_s(self) -> float:
-        """For how many seconds the disk has not answered; until it does, nothing goes on."""
+        """Duration of the log write in progress, in seconds. Raft is blocked until it completes."""
         return self._driver.disk_wait_s
 
     @property
     def was_removed(self) -> bool:
-        """Whether a member said that this manager was removed: it has stopped."""
+        """Whether Raft has stopped because a peer reported that this manager was removed."""
         return self._was_removed
 
     def members(self) -> Mapping[str, Address]:
-        """Return all managers and where they listen; empty for a joiner."""
+        """Return the address of every voter by node ID. The result is empty while joining."""
         return {node_id: member.address for node_id, member in self._core.voters.members.items()}
 
     def recovered_state(self) -> RecoveredState:
-        """Return what another life of this group would need to know, besides the state."""
+        """Return the Raft metadata that a backup needs in order to restore the cluster."""
         voters = self._core.voters
         disks = (*voters.removed, *(member.disk_id for member in voters.members.values()))
         return RecoveredState(self.applied_index, self.term, disks)
 
     def stats(self) -> NodeStats:
-        """Return what it looks like now."""
+        """Return the current Raft status, with log and connection statistics."""
         return NodeStats(
             is_leader=self.is_leader,
             leader_id=self.leader_id,
@@ -247,7 +257,7 @@ class RaftNode:
 
     @contextmanager
     def watch_leadership(self) -> Generator[asyncio.Event]:
-        """Lend an event that is set when leader, term or members change."""
+        """Yield an event that is set whenever the leader, the term or the membership changes."""
         changed = asyncio.Event()
         self._watchers.add(changed)
         try:
@@ -256,19 +266,25 @@ class RaftNode:
             self._watchers.discard(changed)
 
     async def propose(self, command: bytes, *, timeout_s: float = PROPOSE_S) -> bytes:
-        """Return the state machine's answer to `command`, applied exactly once, here too.
+        """Replicate a command exactly once, and wait until this manager has applied it.
+
+        Returns:
+            The state machine's response.
 
         Raises:
-            Invalid: it is too large.
-            Unavailable: no leader in time; it may or may not have been applied, once at most.
+            InvalidArgumentError: If the command is too large or the state machine fails on it.
+            UnavailableError: If the timeout expires or Raft stops. The command may still be
+                applied, but at most once.
         """
         return await self._with_timeout(self._propose(command), timeout_s)
 
     async def read_barrier(self, *, timeout_s: float = READ_S) -> None:
-        """Return when this manager has applied all that was committed when this was called.
+        """Wait until this manager has applied every entry committed before this call.
+
+        A local read after this call is linearizable.
 
         Raises:
-            Unavailable: no leader with a majority in time.
+            UnavailableError: If no leader with a quorum responds before the timeout.
         """
 
         async def wait() -> None:
@@ -280,27 +296,32 @@ class RaftNode:
     async def add_member(
         self, node_id: str, address: Address, *, timeout_s: float = CHANGE_S
     ) -> None:
-        """Make a manager a member. Again: no effect.
+        """Add a manager as a voter. Does nothing if it is already a member.
 
-        It must be running with `Join`, with the leader among its contacts.
+        Args:
+            node_id: The new manager, which must be running in `Join` mode with the leader among its
+                contacts.
+            address: Address at which the new manager accepts Raft connections.
+            timeout_s: Time allowed for the whole operation.
 
         Raises:
-            Invalid: it is a member at another address.
-            FailedPrecondition: it does not answer, or another change is under way.
-            Unavailable: no leader in time.
+            InvalidArgumentError: If it is already a member at another address.
+            FailedPreconditionError: If it is unreachable, or another change is in progress.
+            UnavailableError: If no leader responds before the timeout.
         """
         payload = msgspec.msgpack.encode(Member(node_id, *address))
         await self._with_timeout(self._change(RequestKind.ADD_MEMBER, payload), timeout_s)
 
     async def remove_member(self, node_id: str, *, timeout_s: float = CHANGE_S) -> None:
-        """Take a manager's vote away; the leader hands over first. Again: no effect.
+        """Remove a voter. Does nothing if the node is not a member.
 
-        Of itself, a manager learns by the answer, or by being refused: whoever is no member has no
-        sessions, and is not told what the others commit.
+        A leader transfers leadership before it is removed. A removed manager receives no more
+        entries, so a manager that removes itself detects success from the leader's response or from
+        a rejected connection.
 
         Raises:
-            FailedPrecondition: the others have no majority, or another change is under way.
-            Unavailable: no leader in time.
+            FailedPreconditionError: If quorum would be lost, or another change is in progress.
+            UnavailableError: If no leader responds before the timeout.
         """
         payload = node_id.encode()
         try:
@@ -312,11 +333,15 @@ class RaftNode:
     async def transfer_leadership(
         self, to: str | None = None, *, timeout_s: float = READ_S
     ) -> None:
-        """Return when another manager (`to`, or any) leads; nothing happens if there is no other.
+        """Transfer leadership and wait for the new leader. Does nothing with a single manager.
+
+        Args:
+            to: Node ID of the new leader, or None for any up-to-date follower.
+            timeout_s: Time allowed for the transfer.
 
         Raises:
-            Invalid: `to` is not a manager.
-            Unavailable: not in time.
+            InvalidArgumentError: If `to` is not a manager.
+            UnavailableError: If the transfer does not complete before the timeout.
         """
 
         async def transfer() -> None:
@@ -328,31 +353,31 @@ class RaftNode:
             with self.watch_leadership() as changed:
                 while not is_done():
                     await self._change(RequestKind.TRANSFER, (to or "").encode())
-                    if len(self._core.voters.members) < 2:  # noqa: PLR2004 - nobody else
+                    if len(self._core.voters.members) < 2:  # noqa: PLR2004 - single manager
                         return
                     changed.clear()
                     while not is_done():
                         await changed.wait()
                         changed.clear()
-                        if self.leader_id is not None:  # else who is asked next is the new one
+                        if self.leader_id is not None:  # never retry against the next leader
                             break
 
         await self._with_timeout(transfer(), timeout_s)
 
-    # What the mesh tells.
+    # MeshEvents implementation.
 
     def message_received(self, node_id: str, message: PeerMessage) -> None:
-        """See `transport.MeshEvents`."""
+        """Route a peer's message to the request forwarder or the Raft core."""
         match message:
             case ForwardedRequest():
                 self._driver.guard(lambda: self._forwarder.on_request(node_id, message))
             case ForwardedResponse():
-                self._forwarder.on_answer(node_id, message)
+                self._forwarder.on_response(node_id, message)
             case _:
                 self._driver.enter(lambda: self._core.deliver(node_id, message))
 
     def session_changed(self, node_id: str) -> None:
-        """See `transport.MeshEvents`."""
+        """Retry pending work after the outgoing connection to a peer opened or closed."""
         if not self._mesh.is_connected(node_id):
             self._core.disconnected(node_id)
         self._forwarder.session_changed(node_id)
@@ -360,20 +385,24 @@ class RaftNode:
         self._driver.kick()
 
     def address_seen(self, member: Member) -> None:
-        """See `transport.MeshEvents`."""
+        """Record the address that a peer advertised in its handshake."""
         self._driver.guard(lambda: self._core.record_address(member))
 
     def was_refused(self, node_id: str, reason: RefusalReason) -> None:
-        """See `transport.MeshEvents`."""
+        """Stop this node if a peer rejected its connection because it was removed."""
         if reason is RefusalReason.REMOVED and not self._was_removed:
             self._was_removed = True
-            self._driver.fail(VoterRemovedError(f"{node_id} says that this manager was removed"))
+            self._driver.fail(
+                VoterRemovedError(
+                    f"this manager was removed from Raft, as reported by node {node_id}"
+                )
+            )
 
     def is_removed(self, disk_id: str) -> bool:
-        """See `transport.MeshEvents`."""
+        """Return whether a disk ID belongs to a member whose removal is committed."""
         return self._core.voters.was_removed(disk_id)
 
-    # Inside.
+    # Internal helpers.
 
     async def _until_failure(self) -> None:
         await self._driver.failure
@@ -389,9 +418,11 @@ class RaftNode:
             return await self._deadlines.run(work, timeout_s)
         except TimeoutError:
             leader = self.leader_id
-            what = "no leader" if leader is None else f"no answer from the leader {leader}"
+            cause = "no leader" if leader is None else f"no response from leader {leader}"
             outcome = "nothing was read" if is_read else "the outcome is unknown"
-            raise UnavailableError(f"{what} within {timeout_s:g} s; {outcome}") from None
+            raise UnavailableError(
+                f"Raft request timed out after {timeout_s:g} s: {cause}; {outcome}"
+            ) from None
 
     async def _propose(self, command: bytes) -> bytes:
         index, response = await self._proposer.propose(command)
@@ -439,7 +470,7 @@ class RaftNode:
             try:
                 result = await asyncio.shield(working)
             except asyncio.CancelledError:
-                # The next node on this disk must not meet a thread that still writes.
+                # Wait for the thread, so that it cannot write while a new node uses the directory.
                 await asyncio.wait([working])
                 raise
             except StorageError as failure:
@@ -457,7 +488,7 @@ class RaftNode:
         self._fail_all(_STOPPED)
 
     def _fail_all(self, reason: str) -> None:
-        """Let nobody wait any more."""
+        """Fail all pending requests and index waiters with `UnavailableError`."""
         self._forwarder.fail_all(reason)
         waiting, self._waiting_to_apply = self._waiting_to_apply, []
         for _, _, future in waiting:

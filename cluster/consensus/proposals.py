@@ -1,7 +1,7 @@
-"""Applies each of this manager's commands exactly once, however often it has to be sent.
+"""Proposes commands in a client session, so that retries never apply a command twice.
 
-Invariant: a sequence number is used for one command only, and counts as waited for until its
-proposer has the answer or has given up.
+Invariant: a sequence number identifies one command, and stays pending until the caller has received
+the response or has given up.
 """
 
 from __future__ import annotations
@@ -17,33 +17,40 @@ from cluster.consensus.sessions import ApplyStatus
 from cluster.model.errors import InvalidArgumentError, UnavailableError
 
 _WINDOW = 8 * PROPOSALS_MAX
-"""How far the newest proposal may run ahead of the oldest that waits: bounds a session's table."""
+"""Maximum gap between the newest and oldest pending sequence numbers.
+
+This limits the number of responses that a session stores.
+"""
 
 
 class Proposer:
-    """One life of a manager as a proposer."""
+    """Assigns session sequence numbers to this manager's commands and sends them to the leader."""
 
     def __init__(self, forwarder: RequestForwarder) -> None:
         self._forwarder = forwarder
         self._freed = asyncio.Event()
-        """Set when a proposal ends."""
+        """Set when a proposal finishes and frees a slot."""
         self._opening = asyncio.Lock()
         self._session = 0
-        """Its name; 0 if none is open."""
+        """ID of the client session, or 0 if none is open."""
         self._sequence = 0
         self._waiting: dict[int, None] = {}
-        """Sequence numbers, oldest first."""
+        """Sequence numbers of the pending proposals, oldest first."""
 
     async def propose(self, command: bytes) -> tuple[int, bytes]:
-        """Return the index by which `command` was applied, and its answer.
+        """Send a command to the leader and wait until the leader has applied it.
+
+        Returns:
+            A log index at which the command has been applied, and the state machine's response.
 
         Raises:
-            Invalid: it is too large, or the state machine failed on it.
-            Unavailable: whether it was applied is not known.
+            InvalidArgumentError: If the command is too large or the state machine fails on it.
+            UnavailableError: If it is unknown whether the command was applied.
         """
         if len(command) > COMMAND_BYTES_MAX:
             raise InvalidArgumentError(
-                f"the command has {len(command)} bytes; at most {COMMAND_BYTES_MAX} are allowed"
+                f"the change is too large for the Raft log: {len(command)} bytes exceeds the "
+                f"limit of {COMMAND_BYTES_MAX}"
             )
         while len(self._waiting) >= PROPOSALS_MAX:
             self._freed.clear()
@@ -62,7 +69,10 @@ class Proposer:
             session = self._session or await self._open_session()
             lowest = next(iter(self._waiting))
             if sequence - lowest > _WINDOW:
-                raise UnavailableError("an older proposal has been waiting too long: retry later")
+                raise UnavailableError(
+                    "too many Raft proposals are queued behind one that has not completed; retry "
+                    "later"
+                )
             entry = encode_command(CommandEntry(session, sequence, lowest, command))
             result = await self._forwarder.call(RequestKind.APPEND, entry)
             status, response = _read(result)
@@ -70,16 +80,22 @@ class Proposer:
                 case ApplyStatus.APPLIED:
                     return result.response.index, response
                 case ApplyStatus.FAILED:
-                    raise InvalidArgumentError(f"the command failed: {response.decode()}")
+                    raise InvalidArgumentError(
+                        f"failed to apply the Raft command: {response.decode()}"
+                    )
                 case ApplyStatus.STALE:
                     raise SafetyViolationError(
-                        f"proposal {sequence} is stale while it is waited for"
+                        f"Raft proposal {sequence} was rejected as stale although it is still "
+                        "pending"
                     )
                 case ApplyStatus.EXPIRED:
                     if self._session == session:
                         self._session = 0
                     if result.attempts > 1:  # an earlier copy may have been applied
-                        raise UnavailableError("the session expired: the outcome is unknown")
+                        raise UnavailableError(
+                            "the Raft client session expired during a retry; the change may or "
+                            "may not have been applied"
+                        )
 
     async def _open_session(self) -> int:
         async with self._opening:
@@ -93,6 +109,6 @@ def _read(result: LeaderResponse) -> tuple[ApplyStatus, bytes]:
     response = result.response
     if response.status is not ResponseStatus.DONE or not response.payload:
         raise InvalidArgumentError(
-            f"the leader refused: {response.payload.decode(errors='replace')}"
+            f"the leader rejected the proposal: {response.payload.decode(errors='replace')}"
         )
     return ApplyStatus(response.payload[0]), response.payload[1:]

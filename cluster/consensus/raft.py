@@ -1,14 +1,17 @@
-"""The only door to PySyncObj: its engine with the faults overridden.
+"""The PySyncObj wrapper, which overrides the library's unsafe behavior.
 
-PySyncObj 0.3.17 as it comes loses acknowledged writes. No fork is needed: its private methods are
-overridden by their mangled names, and log, snapshots and transport are ours. This module holds the
-overrides and gives names to the state that `core` needs; what to do is decided there. A test holds
-a digest of all that is overridden or relied on (`tests/unit/consensus/test_pysyncobj_source.py`),
-so that another version cannot slip in.
+Unmodified, PySyncObj 0.3.17 can lose acknowledged writes. Instead of forking it, this module
+overrides its private methods by their mangled names and replaces its log, snapshots and transport.
+It also exposes the state that `core` needs, and leaves all decisions to `core`. No other module
+imports PySyncObj.
+
+`tests/unit/consensus/test_pysyncobj_source.py` checks a digest of every method that is overridden
+or relied on, so a library upgrade cannot change them unnoticed.
 
 Invariants:
-    pickle is never reached;
-    nothing runs but what `core` calls: no thread, no timer, no socket.
+
+- pickle is never used.
+- The engine runs only when `core` calls it. It has no threads, timers or sockets.
 """
 
 # ruff: noqa: N802, N803 - the names are PySyncObj's
@@ -41,79 +44,80 @@ from cluster.consensus.sessions import ApplyResult, ApplyStatus
 from cluster.consensus.storage.wal import Wal
 
 _FOLLOWER = 0
-"""PySyncObj's number of the state."""
+"""PySyncObj's constant for the follower state."""
 _NOTHING = ApplyResult(ApplyStatus.APPLIED, b"")
 
 
 class _NoPickle:
-    """Stands where PySyncObj imported pickle."""
+    """Replaces the `pickle` module inside PySyncObj, and raises on any use."""
 
     def __getattr__(self, name: str) -> object:
-        raise SafetyViolationError(f"PySyncObj reaches for pickle.{name}")
+        raise SafetyViolationError(
+            f"PySyncObj attempted to use pickle.{name}, which is disabled for security"
+        )
 
 
-# PySyncObj's module looks these two names up; replacing them is the point of having one door. Its
-# own clock is MONOTONIC_RAW, which drifts from the event loop's: a timer set by one and read by the
-# other fires early and spins.
+# Patch two globals of PySyncObj's module. Its own clock is CLOCK_MONOTONIC_RAW, which drifts from
+# the event loop's clock, so timers would fire early and cause a busy loop.
 pysyncobj_module.pickle = _NoPickle()
 pysyncobj_module.monotonicTime = time.monotonic
 
 
 def engine_clock() -> float:
-    """Return the engine's time, in seconds."""
+    """Return the current time on the Raft engine's clock, in monotonic seconds."""
     return pysyncobj_module.monotonicTime()
 
 
 class EngineHooks(Protocol):
-    """What the engine asks and tells."""
+    """Callbacks through which the PySyncObj engine delegates decisions and I/O to the core."""
 
     def send_engine_message(self, node_id: str, message: dict[str, Any]) -> None:
-        """Send PySyncObj's message."""
+        """Send a message in PySyncObj's dictionary format to a peer."""
         ...
 
     def send_reply(self, node_id: str) -> None:
-        """Answer the AppendEntries message that is being handled."""
+        """Reply to the AppendEntries message that the engine is handling."""
         ...
 
     def next_chunk(self, node_id: str) -> SnapshotChunk | None:
-        """Return the next piece of a snapshot for a follower, if it can be sent now."""
+        """Return a follower's next snapshot chunk, or None if none can be sent now."""
         ...
 
     def may_campaign(self) -> bool:
-        """Decide on an election; the deadline has passed."""
+        """Return whether to start an election now that the election timeout has expired."""
         ...
 
     def won_election(self) -> None:
-        """Note it."""
+        """Handle this manager becoming the leader."""
         ...
 
     def may_change_members(self, change: MemberChange) -> bool:
-        """Decide on a change, on the leader, before it is appended."""
+        """Return whether the leader may append this membership change."""
         ...
 
     def member_changed(self, change: MemberChange, *, is_undone: bool) -> None:
-        """Note that a membership entry came into the log, or left it."""
+        """Handle a membership entry that was appended or, if `is_undone`, truncated."""
         ...
 
     def may_append(self) -> bool:
-        """Decide whether waiting entries may be appended now; asked on the leader."""
+        """Return whether the leader may append queued entries now."""
         ...
 
     def apply(self, index: int, content: bytes) -> ApplyResult:
-        """Apply a committed entry."""
+        """Apply a committed entry to the state machine and return its result."""
         ...
 
     def compact(self) -> None:
-        """Take a snapshot if it is time."""
+        """Start a snapshot if the log has reached a compaction threshold."""
         ...
 
     def election_timeout(self) -> float:
-        """Return a random one, in seconds."""
+        """Return a randomized election timeout, in seconds."""
         ...
 
 
 class MemberNode(Node):
-    """PySyncObj's node, equal by id."""
+    """A Raft member wrapped as a PySyncObj node. Instances are compared by node ID."""
 
     def __init__(self, member: Member) -> None:
         super().__init__(member.node_id)
@@ -121,12 +125,16 @@ class MemberNode(Node):
         self._hash = crc32(member.node_id.encode())
 
     def __hash__(self) -> int:
-        # Not the string's: PySyncObj sends in the order of a set, and runs must be repeatable.
+        # String hashes vary between processes. PySyncObj sends in set order, and simulations must
+        # be reproducible.
         return self._hash
 
 
 class Engine(SyncObj):
-    """PySyncObj's Raft. It has no properties, because PySyncObj's constructor evaluates them."""
+    """PySyncObj's Raft state machine, with its unsafe methods overridden.
+
+    Accessors are methods, because PySyncObj's constructor evaluates all properties.
+    """
 
     def __init__(self, *, config: RaftConfig, wal: Wal, hooks: EngineHooks) -> None:
         self._hooks = hooks
@@ -149,18 +157,18 @@ class Engine(SyncObj):
         self._SyncObj__raftCommitIndex = wal.commit_index
         self._SyncObj__raftLastApplied = wal.first_index
 
-    # What core looks at.
+    # State accessors for the core.
 
     def term(self) -> int:
-        """Return the current term."""
+        """Return the current Raft term."""
         return self._SyncObj__raftCurrentTerm
 
     def is_leader(self) -> bool:
-        """Tell whether this manager leads, as far as it knows."""
+        """Return whether this manager is in the leader state."""
         return self._isLeader()
 
     def leader_id(self) -> str | None:
-        """Return who leads, as far as this manager knows."""
+        """Return the node ID of the current leader, or None if it is unknown."""
         leader: MemberNode | None = self._SyncObj__raftLeader
         return None if leader is None else leader.id
 
@@ -173,93 +181,96 @@ class Engine(SyncObj):
         return self._SyncObj__raftLastApplied
 
     def others(self) -> dict[str, MemberNode]:
-        """Return the other voters by id."""
+        """Return the voters other than this manager, by node ID."""
         return {node.id: node for node in self._SyncObj__otherNodes}
 
     def has_committed_in_term(self) -> bool:
-        """Tell whether this leader has committed an entry of its own term."""
+        """Return whether this leader has committed an entry in its current term."""
         no_op = self._SyncObj__noopIDx
         return no_op is not None and self.commit_index() >= no_op
 
     def match_index(self, node: MemberNode) -> int:
-        """Return up to where a follower's log is known to equal this leader's."""
+        """Return the highest log index known to be replicated on a follower (`matchIndex`)."""
         return self._SyncObj__raftMatchIndex.get(node, 0)
 
     def next_index(self, node: MemberNode) -> int:
-        """Return the first entry that a follower is to be sent."""
+        """Return the index of the next entry to send to a follower (`nextIndex`)."""
         return self._SyncObj__raftNextIndex[node]
 
     def responded_since(self, time_s: float) -> set[str]:
-        """Return the voters that answered this leader after `time_s`."""
+        """Return the voters that responded to this leader after `time_s`, in monotonic seconds."""
         times = self._SyncObj__lastResponseTime
         return {n.id for n in self._SyncObj__otherNodes if times.get(n, 0.0) > time_s}
 
     def next_deadline(self) -> float:
-        """Return when the engine must tick: for a heartbeat or an election."""
+        """Return the time of the next heartbeat or election timeout, in monotonic seconds."""
         if self._isLeader():
             return self._SyncObj__newAppendEntriesTime
         return self._SyncObj__raftElectionDeadline
 
     def is_transfer_target(self) -> bool:
-        """Tell whether the leader is handing over to this manager."""
+        """Return whether the leader has sent TimeoutNow to transfer leadership to this manager."""
         return self._SyncObj__transferInProgress
 
-    # What core does.
+    # Operations for the core.
 
     def tick(self) -> None:
-        """Campaign, commit, apply, send and append what is due."""
+        """Check the election timer, and then commit, apply, send and append entries."""
         if self._isLeader():
             self._commit()
         self._onTick(0.0)
 
     def receive(self, node: MemberNode, message: dict[str, Any]) -> None:
-        """Handle one of PySyncObj's messages, checked and trimmed before."""
+        """Pass a message to PySyncObj. The caller must already have validated and trimmed it."""
         super()._SyncObj__onMessageReceived(node, message)
 
     def submit(self, content: bytes, done: SubmitDone) -> None:
-        """Append an entry at the next tick, if this manager leads then."""
+        """Queue an entry for appending, and report its result to `done`.
+
+        The result is `LOST` if this manager is not the leader when the queue is processed.
+        """
         self._submitted.append((content, done))
 
     def send_append_entries(self) -> None:
-        """Send every follower what it lacks."""
+        """Send each connected follower its missing entries, or a heartbeat if it is up to date."""
         self._SyncObj__sendAppendEntries()
 
     def send_timeout_now(self, node: MemberNode) -> None:
-        """Tell a follower that has everything to take over."""
+        """Send TimeoutNow to an up-to-date follower, so that it starts an election immediately."""
         self.transferLeadership(node)
 
     def campaign_now(self) -> None:
-        """Let the election deadline pass."""
+        """Expire the election timer, so that the next tick can start an election."""
         self._SyncObj__raftElectionDeadline = 0.0
 
     def step_down(self, term: int) -> None:
-        """Follow: there is a newer term."""
+        """Become a follower in a newer term and reset the election timer."""
         self._SyncObj__setCurrentTerm(term, None)
         self._SyncObj__setState(_FOLLOWER)
         self._SyncObj__raftLeader = None
         self._SyncObj__raftElectionDeadline = engine_clock() + self._hooks.election_timeout()
 
     def forget_leader(self) -> None:
-        """Know no leader: it has not been heard for an election timeout."""
+        """Mark the leader as unknown after an election timeout without contact."""
         self._SyncObj__raftLeader = None
 
     def set_connected(self, node_ids: Iterable[str]) -> None:
-        """Set whom to send to."""
+        """Set the voters to which the engine sends AppendEntries messages."""
         connected = set(node_ids)
         self._SyncObj__connectedNodes = {
             node for node in self._SyncObj__otherNodes if node.id in connected
         }
 
     def disconnect(self, node: MemberNode) -> None:
-        """Stop sending to a node until `set_connected` says otherwise."""
+        """Stop replicating to a node until the next `set_connected` call includes it."""
         self._SyncObj__connectedNodes.discard(node)
 
     def replace_members(self, others: Iterable[Member]) -> None:
-        """Replace all other voters."""
+        """Replace the set of voters other than this manager."""
         self._SyncObj__updateClusterConfiguration([MemberNode(member) for member in others])
 
     def jump_to(self, index: int) -> None:
-        """Have everything up to `index` applied and committed: a snapshot was restored."""
+        """Mark all entries up to `index` as committed and applied after restoring a snapshot."""
         self._SyncObj__raftLastApplied = index
         if self._SyncObj__raftCommitIndex < index:
             self._SyncObj__raftCommitIndex = index
@@ -268,10 +279,10 @@ class Engine(SyncObj):
         for passed in [i for i in waiting if i <= index]:
             del waiting[passed]
 
-    # What PySyncObj calls.
+    # Overrides of PySyncObj's methods.
 
     def _SyncObj__connectedToAnyone(self) -> bool:
-        # Only `_onTick` asks, when the election deadline has passed: the place for a pre-vote.
+        # Only `_onTick` calls this, when the election timeout expires, so PreVote hooks in here.
         return self._hooks.may_campaign()
 
     def _SyncObj__onBecomeLeader(self) -> None:
@@ -285,20 +296,20 @@ class Engine(SyncObj):
         nextNodeIdx: int | None = None,  # noqa: ARG002
         success: bool = False,  # noqa: ARG002
     ) -> None:
-        # PySyncObj acknowledges up to its own end of log, whatever the message proved.
+        # Use the follower's reply, which acknowledges only the entries that the message verified.
         self._hooks.send_reply(node.id)
 
     def _SyncObj__parseChangeClusterRequest(
         self, command: bytes
     ) -> tuple[str, str, MemberNode] | None:
-        # PySyncObj unpickles here.
+        # The original uses pickle.
         if not is_membership(command):
             return None
         change = decode_change(command)
         return change.verb, change.member.node_id, MemberNode(change.member)
 
     def _SyncObj__changeCluster(self, request: tuple[str, str, MemberNode]) -> bool:
-        # PySyncObj's guard against a second uncommitted change is never set.
+        # PySyncObj has a guard against a second uncommitted change, but never sets it.
         verb, _, node = request
         if not self._hooks.may_change_members(MemberChange(verb, node.member)):
             return False
@@ -316,23 +327,26 @@ class Engine(SyncObj):
         return changed
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> tuple[int, ApplyResult]:
-        # PySyncObj unpickles here too. What this returns goes to the submitter's callback.
+        # The original uses pickle. The return value is passed to the submitter's callback.
         index = self.applied_index() + 1
         return index, self._hooks.apply(index, command)
 
     def _SyncObj__tryLogCompaction(self) -> None:
-        # PySyncObj forks, renames in the child, and clears the log before it adds what is left.
+        # The original is not crash-safe: it forks, renames the snapshot in the child, and clears
+        # the log before it adds the remaining entries again.
         self._hooks.compact()
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: ARG002
-        raise SafetyViolationError("snapshots are restored by core")
+        raise SafetyViolationError(
+            "PySyncObj attempted to load a snapshot, which only RaftCore may do"
+        )
 
     def _SyncObj__generateRaftTimeout(self) -> float:
         return self._hooks.election_timeout()
 
     def _checkCommandsToApply(self) -> None:
-        # A follower's PySyncObj forwards commands and forgets them when the leader changes; its
-        # queue takes a lock for each.
+        # The original forwards a follower's commands, abandons them when the leader changes, and
+        # takes a lock for each queued command.
         submitted = self._submitted
         if not self._isLeader():
             while submitted:
@@ -354,7 +368,10 @@ class Engine(SyncObj):
         self._SyncObj__commandsWaitingCommit[index].append((term, partial(_finish, done)))
 
     def _commit(self) -> None:
-        """Commit what a majority has; `_onTick` would count for each entry in turn."""
+        """Advance the commit index to the quorum's match index in one step.
+
+        PySyncObj's `_onTick` would count the replicas of each entry in turn.
+        """
         matches = self._SyncObj__raftMatchIndex
         held = [matches.get(node, 0) for node in self._SyncObj__otherNodes]
         index = majority_index([*held, self._wal.last_index])
@@ -363,17 +380,21 @@ class Engine(SyncObj):
             self._wal.set_commit_index(index)
 
     def setCodeVersion(self, newVersion: int, callback: Any = None) -> None:  # noqa: ANN401, ARG002
-        """Refuse: the state machine's commands carry their own version."""
-        raise SafetyViolationError("code versions are not replicated")
+        """Reject PySyncObj's code versioning, because commands carry their own version.
+
+        Raises:
+            SafetyViolationError: Always.
+        """
+        raise SafetyViolationError("PySyncObj's code versioning is not supported")
 
 
 def majority_index(held: list[int]) -> int:
-    """Return up to where most voters have the log, given up to where each has it."""
+    """Return the highest log index stored on a majority, given each voter's match index."""
     return sorted(held)[(len(held) - 1) // 2]
 
 
 def _finish(done: SubmitDone, result: tuple[int, ApplyResult] | None, reason: int) -> None:
-    """Be PySyncObj's callback."""
+    """Translate PySyncObj's completion callback into a `SubmitDone` call."""
     if reason == FAIL_REASON.SUCCESS and result is not None:
         done(SubmitResult.APPLIED, *result)
     else:
@@ -387,8 +408,8 @@ def _pysyncobj_conf(config: RaftConfig) -> SyncObjConf:
         raftMinTimeout=config.election_timeout_s_min,
         raftMaxTimeout=config.election_timeout_s_max,
         appendEntriesPeriod=config.heartbeat_s,
-        leaderFallbackTimeout=config.election_timeout_s_max,  # a leader cut off steps down
-        connectionTimeout=max(3.5, config.election_timeout_s_max),  # not used, but checked
+        leaderFallbackTimeout=config.election_timeout_s_max,  # CheckQuorum timeout
+        connectionTimeout=max(3.5, config.election_timeout_s_max),  # unused, but validated
         appendEntriesUseBatch=True,
         appendEntriesBatchSizeBytes=config.batch_bytes,
         commandsWaitLeader=False,

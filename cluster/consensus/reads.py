@@ -1,10 +1,12 @@
-"""Linearizable reads without writing: ReadIndex (pure; Ongaro 6.4).
+"""Linearizable reads with the ReadIndex protocol (pure).
 
-A read is right if it sees everything that was committed when it was asked. The leader notes its
-commit index and asks the others whether it still leads; when a majority says so, the index is the
-answer. All reads that wait share one round, and those that come during a round share the next.
+A linearizable read must observe every entry committed before it started. The leader records its
+commit index and confirms its leadership with a quorum, and then returns that index. All waiting
+reads share one round. Reads that arrive during a round share the next one.
 
-Invariant: a round only counts replies to its own number and term, which arrive after it began.
+Invariant: a round counts only replies with its own number and term, which were sent after it began.
+
+Source: Ongaro's dissertation, section 6.4.
 """
 
 from __future__ import annotations
@@ -15,17 +17,19 @@ from dataclasses import dataclass, field
 from cluster.consensus.members import is_majority
 
 ReadDone = Callable[[int | None], None]
-"""Called with the index to wait for, or None: not the leader (any more)."""
+"""Callback that receives the read index, or None if this manager is not the leader."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaderView:
-    """What a leader knows of itself."""
+    """The leader state that a ReadIndex round depends on."""
 
     term: int
     commit_index: int
     has_committed_in_term: bool
-    """Before its first commit, a leader does not know what its predecessors committed."""
+    """Whether the leader has committed an entry in its term. Until then, its commit index may be
+    stale.
+    """
     others: frozenset[str]
 
 
@@ -40,7 +44,7 @@ class _Round:
 
 
 class ReadRounds:
-    """The reads of one manager."""
+    """Batches linearizable reads into rounds of leadership confirmation (ReadIndex)."""
 
     def __init__(self, *, repeat_s: float) -> None:
         self._repeat_s = repeat_s
@@ -49,11 +53,11 @@ class ReadRounds:
         self._number = 0
 
     def enqueue(self, done: ReadDone) -> None:
-        """Answer a read when it is safe."""
+        """Queue a read for the next round, which passes the read index to `done`."""
         self._waiting.append(done)
 
     def fail(self) -> None:
-        """Tell everyone who waits that this is not the leader."""
+        """Complete all pending reads with None, because this manager is not the leader."""
         waiting, self._waiting = self._waiting, []
         if self._round is not None:
             waiting = self._round.waiting + waiting
@@ -62,12 +66,26 @@ class ReadRounds:
             done(None)
 
     def confirm(self, node_id: str, *, number: int, term: int) -> None:
-        """Take a yes."""
+        """Record a follower's confirmation if it belongs to the current round.
+
+        Args:
+            node_id: Follower that replied.
+            number: Round number in the reply.
+            term: Term in the reply.
+        """
         if self._round is not None and (number, term) == (self._round.number, self._round.term):
             self._round.confirmed.add(node_id)
 
     def step(self, view: LeaderView, *, now: float) -> tuple[int, frozenset[str]]:
-        """Finish and begin what can be; return a round's number and whom to ask (maybe nobody)."""
+        """Complete the current round if it has a quorum, and start another if reads are waiting.
+
+        Args:
+            view: Current state of the leader.
+            now: Current time, in monotonic seconds.
+
+        Returns:
+            The round number and the followers to probe now, which may be none.
+        """
         if self._round is not None and self._round.term != view.term:
             self.fail()
         if self._round is not None:
@@ -89,7 +107,7 @@ class ReadRounds:
         return self._number, view.others
 
     def _advance(self, round_: _Round, view: LeaderView, now: float) -> frozenset[str] | None:
-        """Return whom to ask again, or None if the round is won."""
+        """Return the followers to probe again, or None if the round has a quorum."""
         if is_majority(len(round_.confirmed & view.others) + 1, len(view.others) + 1):
             return None
         if now < round_.repeat_at:

@@ -1,14 +1,14 @@
-"""Begins a group of managers anew from what one of them has, when the others are lost.
+"""Recovers from a loss of quorum by creating a single-manager cluster from one manager's data.
 
-`replay_log` brings a state machine up to the end of a manager's log, committed or not: whatever was
-acknowledged while this manager was part of the majority is in there. `write_recovery_snapshot` makes this manager
-the only member. It writes one snapshot, far beyond the end of the log: it counts as soon as it is
-there, and what a manager loads beside it, it drops.
+`replay_log` applies the whole log, including uncommitted entries, so the state contains every write
+that this manager acknowledged. `write_recovery_snapshot` then makes this manager the only member by
+writing one snapshot with an index far past the end of the log. The change is atomic: once the
+snapshot exists, the old log is discarded on startup.
 
-Invariant: the disks of all others are remembered as removed. Should they come back, even as a
-majority of the old group, they learn that it is over as soon as they reach this manager.
+Invariant: the disk IDs of all other managers are recorded as removed. If those managers return,
+even as a majority of the old cluster, they stop as soon as they connect to this one.
 
-Used while no `RaftNode` runs on the directory.
+No `RaftNode` may be running on the directory during recovery.
 """
 
 from __future__ import annotations
@@ -26,34 +26,49 @@ from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore
 from cluster.consensus.voters import REMOVED_MAX, Voters
 
 RECOVERY_INDEX_GAP = 1_000_000_000
-"""By how much the index grows at least: what the lost managers committed, and told to nodes,
-without this one was at lower indexes."""
+"""Minimum increase of the log index during recovery.
+
+The new index must exceed any index that the lost managers committed and published to nodes.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class RecoveredState:
-    """What one manager knew of its group, besides the state."""
+    """The Raft metadata that is needed, besides the state machine, to restore a cluster."""
 
     index: int
-    """Of the last entry."""
+    """Index of the last entry included in the state."""
     term: int
     disks: tuple[str, ...]
-    """Of all managers, and of those removed before."""
+    """Disk IDs of all current and previously removed managers."""
 
 
 def replay_log(
     directory: Directory, *, node_id: str, cluster_id: str, data_key: bytes, machine: StateMachine
 ) -> RecoveredState:
-    """Bring `machine` up to the last entry that this manager has.
+    """Load the snapshot and all log entries, including uncommitted ones, into a state machine.
+
+    Args:
+        directory: Raft directory of a stopped manager.
+        node_id: This manager's node ID.
+        cluster_id: ID of the cluster.
+        data_key: 32-byte key for encryption at rest.
+        machine: State machine to restore in place.
+
+    Returns:
+        The metadata to pass to `write_recovery_snapshot`.
 
     Raises:
-        StorageFailure: it has no state, or a damaged one.
+        StorageError: If the log or the snapshot is missing or corrupt.
     """
     wal = load_wal(directory, node_id=node_id, cluster_id=cluster_id, data_key=data_key)
     wal.close()
     snapshot = SnapshotStore(directory, data_key=data_key, chunk_bytes=1).opened
     if snapshot is None:
-        raise StorageError("this manager was never told the cluster's state")
+        raise StorageError(
+            "failed to recover the cluster: this manager never received a snapshot of the "
+            "cluster state"
+        )
     sessions = Sessions(machine, sessions_max=RaftConfig().sessions_max)
     sessions.restore(snapshot.state)
     voters = Voters(Member(node_id, "", 0, wal.identity.disk_id), contacts=())
@@ -77,14 +92,22 @@ def write_recovery_snapshot(
     command: bytes,
     now: float,
 ) -> None:
-    """Make this manager, which has a log in `directory`, the only one, with the machine's state.
+    """Write a snapshot of `machine` in which this manager is the only Raft member.
 
-    `command` is applied first, so that the state itself is newer than what the others had. now:
-    unix time, seconds. Its milliseconds are an index, too: one state may be revived twice, and
-    nodes must not take the second for the older one.
+    Args:
+        directory: Raft directory, which must contain this manager's log.
+        recovered: Metadata of the old cluster.
+        node_id: This manager's node ID.
+        cluster_id: ID of the cluster.
+        data_key: 32-byte key for encryption at rest.
+        address: Address at which other managers will reach this one.
+        machine: State machine that holds the recovered state.
+        command: Command applied first, so that the state is newer than any the old managers had.
+        now: Current Unix time, in seconds. The new index is at least this time in milliseconds, so
+            a second recovery from the same state gets a higher index than the first.
 
     Raises:
-        StorageFailure: the disk failed; nothing has changed.
+        StorageError: If the disk fails. The stored state is then unchanged.
     """
     wal = load_wal(directory, node_id=node_id, cluster_id=cluster_id, data_key=data_key)
     wal.close()

@@ -1,8 +1,8 @@
-"""Forwards requests to the leader, and answers those that other managers forward.
+"""Forwards requests to the leader, and serves requests forwarded by other managers.
 
-A request goes to the leader's core directly or over the mesh; both ends look the same. It is asked
-again, unchanged, when leadership changes or no answer comes; whether that is safe is the matter of
-who asks (commands carry a session and a sequence number).
+A request goes directly to the local core on the leader, and over the mesh on a follower. It is
+resent unchanged after a leader change or a timeout, so callers must make their requests idempotent.
+Commands do this with a session ID and a sequence number.
 """
 
 from __future__ import annotations
@@ -27,39 +27,41 @@ from cluster.consensus.sessions import ApplyResult
 from cluster.model.errors import UnavailableError
 
 _RETRY_S = 2.0
-"""An answer that takes longer was lost with its session, or waits for a majority that is not there;
-asking again is harmless."""
+"""Time after which an unanswered append or read is resent.
+
+By then, either the response was lost or the leader has no quorum. A retry is safe in both cases.
+"""
 _RETRY_CHANGE_S = 15.0
-"""The same for changes of members, which wait for a joiner to answer."""
+"""Retry timeout for membership changes, which may have to wait for a joining manager."""
 _SWEEP_S = 0.25
-"""How often unanswered requests are looked for: cheaper than a timer for each."""
+"""Interval between scans for overdue requests, which is cheaper than one timer per request."""
 _NO_LEADER_S = 0.05
-"""Pause before asking a leader again that said it is none."""
+"""Delay before resending a request after a `RETRY` response."""
 _SERVED_MAX = 8192
-"""Requests of others that this leader works on."""
+"""Maximum number of forwarded requests that the leader handles concurrently."""
 
 Reply = Callable[[ResponseStatus, int, bytes], None]
 ServeOther = Callable[[RequestKind, bytes, Reply], None]
-"""Serves the kinds that take more than the core: changes of members and leadership."""
+"""Handler for membership changes and leadership transfers, which the core does not serve alone."""
 
 
 class LeaderResponse(NamedTuple):
-    """The leader's answer."""
+    """The leader's final response to a request, and the number of attempts made."""
 
     response: ForwardedResponse
     attempts: int
-    """How many copies of the request may have been received."""
+    """Number of times the request was sent. The leader may have received every copy."""
 
 
 class _PendingRequest(NamedTuple):
     leader: str
     future: asyncio.Future[ForwardedResponse]
     retry_at: float
-    """When no answer is expected any more, by the loop's clock."""
+    """Time at which to resend the request, on the event loop's clock."""
 
 
 class RequestForwarder:
-    """One manager's requests to the leader, and the others' to it."""
+    """Sends this manager's requests to the leader and, on the leader, serves forwarded ones."""
 
     def __init__(
         self, *, core: RaftCore, mesh: Mesh, driver: Driver, serve_other: ServeOther
@@ -75,10 +77,16 @@ class RequestForwarder:
         self._served = 0
         self._changed: set[asyncio.Future[None]] = set()
         self._failure = ""
-        """Why nobody will answer any more; empty: somebody may."""
+        """The reason why Raft has stopped, or "" while it is running."""
 
     async def call(self, kind: RequestKind, payload: bytes) -> LeaderResponse:
-        """Return the leader's answer, which is not RETRY; wait for a leader if there is none."""
+        """Send a request to the leader, and retry until the response status is not `RETRY`.
+
+        If there is no leader, this waits for one without a timeout.
+
+        Raises:
+            UnavailableError: If Raft has stopped on this manager.
+        """
         attempts = 0
         while True:
             leader = self._leader() or await self._reachable_leader()
@@ -89,7 +97,7 @@ class RequestForwarder:
             await self._leadership_change(timeout_s=_NO_LEADER_S)
 
     def leadership_changed(self) -> None:
-        """Have everything asked again: the old leader will not answer."""
+        """Retry all pending requests, because the previous leader will not respond."""
         for number in list(self._pending):
             self._complete(number, _retry(number))
         changed, self._changed = self._changed, set()
@@ -98,7 +106,7 @@ class RequestForwarder:
                 future.set_result(None)
 
     def fail_all(self, reason: str) -> None:
-        """Let nobody wait any more, now or later: nobody will answer."""
+        """Fail all pending and future requests with an `UnavailableError` that gives `reason`."""
         self._failure = reason
         for request in self._pending.values():
             fail(request.future, reason)
@@ -106,18 +114,18 @@ class RequestForwarder:
             fail(changed, reason)
 
     def raise_if_stopped(self) -> None:
-        """Find out whether waiting makes sense; call it before each wait.
+        """Check that Raft is still running. Call this before each wait.
 
-        `fail_all` does not reach those who have been woken, and go on to wait for something else.
+        `fail_all` cannot reach a task that has already been woken and is about to wait again.
 
         Raises:
-            Unavailable: nobody will answer any more.
+            UnavailableError: If `fail_all` has been called.
         """
         if self._failure:
             raise UnavailableError(self._failure)
 
     def session_changed(self, node_id: str) -> None:
-        """Have what was asked of this peer asked again; its answers may be lost."""
+        """Retry the requests sent to a peer whose connection changed, as responses may be lost."""
         for number, request in list(self._pending.items()):
             if request.leader == node_id:
                 self._complete(number, _retry(number))
@@ -125,7 +133,7 @@ class RequestForwarder:
             self.leadership_changed()
 
     def retry_overdue(self) -> None:
-        """Have asked again what was not answered in time; may be called as often as one likes."""
+        """Retry timed-out requests. Scans are rate-limited, so frequent calls are cheap."""
         now = self._loop.time()
         if now < self._sweep_at:
             return
@@ -133,19 +141,19 @@ class RequestForwarder:
         for number in [n for n, request in self._pending.items() if request.retry_at < now]:
             self._complete(number, _retry(number))
 
-    def on_answer(self, node_id: str, response: ForwardedResponse) -> None:
-        """Take an answer of a peer."""
+    def on_response(self, node_id: str, response: ForwardedResponse) -> None:
+        """Complete the pending request that matches a peer's response, if there is one."""
         request = self._pending.get(response.number)
         if request is not None and request.leader == node_id:
             self._complete(response.number, response)
 
     def on_request(self, node_id: str, request: ForwardedRequest) -> None:
-        """Serve a peer."""
+        """Serve a request that a peer forwarded, and send the response when it completes."""
         if self._served >= _SERVED_MAX:
             self._mesh.send(node_id, _retry(request.number))
             return
         self._served += 1
-        # Entries whose fate this manager never learns are never answered: see `SubmitDone`.
+        # `SubmitDone` is not always called, so a timer guarantees a response.
         timer = self._loop.call_later(
             _retry_timeout_s(request.kind), lambda: reply(ResponseStatus.RETRY, 0, b"")
         )
@@ -174,7 +182,7 @@ class RequestForwarder:
             reply(ResponseStatus.INVALID, 0, b"only commands may be forwarded")
 
     def _leader(self) -> str | None:
-        """Return who leads, if it can be asked."""
+        """Return the leader's node ID, or None if it is unknown or not connected."""
         leader = self._core.leader_id
         is_reachable = leader is not None and (
             self._core.is_leader or self._mesh.is_connected(leader)
@@ -232,7 +240,7 @@ class RequestForwarder:
 
 
 def fail(future: asyncio.Future[Any], reason: str) -> None:
-    """Tell whoever waits that it is in vain."""
+    """Fail a pending future with an `UnavailableError` that gives `reason`."""
     if not future.done():
         future.set_exception(UnavailableError(reason))
 

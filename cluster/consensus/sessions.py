@@ -1,14 +1,17 @@
-"""Detects repeated commands: a replicated table of the last command of each proposer.
+"""Client sessions, which deduplicate retried commands in the replicated state machine.
 
-A proposer opens a session by an entry of its own; the session is named after that entry's index, so
-all managers agree on it. Each command carries the session, a sequence number, and the lowest number
-whose answer the proposer still waits for: answers from there on are kept, and a command that was
-applied before gets its old answer. Source: Lee et al., "Implementing Linearizability at Large Scale
-and Low Latency" (RIFL, 2015); Ongaro's dissertation, section 6.3.
+A proposer opens a session with a log entry whose index becomes the session ID, so all managers
+agree on it. Each command carries the session ID, a sequence number, and the lowest sequence number
+that is still pending. Responses from that number onward are kept, and a duplicate command receives
+the stored response.
 
 Invariants:
-    everything here is a function of the log: no clock, no randomness;
-    a command whose session is gone, or whose number is below the lowest, is not applied.
+
+- All state is determined by the log. No clock or randomness is used.
+- A command is not applied if its session has expired or its number is below the lowest pending one.
+
+Source: Lee et al., "Implementing Linearizability at Large Scale and Low Latency" (RIFL, 2015);
+Ongaro's dissertation, section 6.3.
 """
 
 from __future__ import annotations
@@ -27,35 +30,38 @@ _log = logging.getLogger(__name__)
 
 
 class StateMachine(Protocol):
-    """What consensus replicates."""
+    """The deterministic state machine that Raft replicates."""
 
     def apply(self, index: int, command: bytes) -> bytes:
-        """Apply one committed command and return the answer for its proposer. Never raises."""
+        """Apply a committed command and return the response for its proposer. Must not raise."""
         ...
 
     def dump(self) -> Callable[[], bytes]:
-        """Return what encodes the whole state as it is now; it may run later, and in a thread."""
+        """Capture the current state and return a function that serializes it.
+
+        The function may be called later and from another thread.
+        """
         ...
 
     def restore(self, data: bytes) -> None:
-        """Become what was encoded."""
+        """Replace the current state with one that was serialized by `dump`."""
         ...
 
 
 class ApplyStatus(IntEnum):
-    """What became of a command."""
+    """The status of a committed command after the session's duplicate check."""
 
     APPLIED = 0
     EXPIRED = 1
-    """The session is not known (any more): this copy of the command was not applied."""
+    """The session is unknown or was evicted, so this copy of the command was not applied."""
     STALE = 2
-    """The proposer had given up on it: this copy was not applied."""
+    """The proposer was no longer waiting for the command, so this copy was not applied."""
     FAILED = 3
-    """The state machine raised, which it must not; the answer says what."""
+    """The state machine raised an exception, which is a bug. The response describes it."""
 
 
 class ApplyResult(NamedTuple):
-    """The answer to one entry."""
+    """The status and state machine response of an applied log entry."""
 
     status: ApplyStatus
     response: bytes
@@ -69,20 +75,22 @@ class _Session(msgspec.Struct, array_like=True):
 
 class _Dump(msgspec.Struct, frozen=True, array_like=True):
     sessions: list[tuple[int, _Session]]
-    """Least recently used first."""
+    """Pairs of session ID and session, least recently used first."""
     state: bytes
 
 
 _PRUNE_AT = 512
-"""How many outcomes a session keeps before those that nobody waits for are thrown away, all at
-once: it costs a scan."""
+"""Number of stored responses at which a session discards those that are no longer needed.
+
+Pruning is batched because it scans the whole table.
+"""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decoder = msgspec.msgpack.Decoder(_Dump)
 
 
 class Sessions:
-    """A state machine that applies each command once."""
+    """Wraps a state machine so that each command is applied at most once."""
 
     def __init__(self, machine: StateMachine, *, sessions_max: int) -> None:
         self._machine = machine
@@ -90,14 +98,14 @@ class Sessions:
         self._sessions: dict[int, _Session] = {}
 
     def open(self, index: int) -> ApplyResult:
-        """Open the session named `index`; the least recently used one may have to go."""
+        """Open a session with ID `index`, evicting the least recently used one if necessary."""
         if len(self._sessions) >= self._max:
             del self._sessions[next(iter(self._sessions))]
         self._sessions[index] = _Session(1, {}, _PRUNE_AT)
         return ApplyResult(ApplyStatus.APPLIED, b"")
 
     def apply(self, index: int, entry: CommandEntry) -> ApplyResult:
-        """Apply a command, unless that was done before, and return its outcome."""
+        """Apply a command and return its result, or return the stored result of a duplicate."""
         session = self._sessions.pop(entry.session, None)
         if session is None:
             return ApplyResult(ApplyStatus.EXPIRED, b"")
@@ -117,27 +125,33 @@ class Sessions:
         return outcome
 
     def dump(self) -> Callable[[], bytes]:
-        """Return what encodes sessions and state as they are now (see `StateMachine.dump`)."""
-        sessions = msgspec.Raw(_encode(list(self._sessions.items())))  # they change, and are few
+        """Capture the sessions and the state, and return a function that serializes them."""
+        sessions = msgspec.Raw(_encode(list(self._sessions.items())))  # mutable, so encode now
         state = self._machine.dump()
         return lambda: _encode((sessions, state()))
 
     def restore(self, data: bytes) -> None:
-        """Become what was encoded."""
+        """Replace the sessions and the state with those serialized by `dump`.
+
+        Raises:
+            StorageError: If the data cannot be decoded.
+        """
         try:
             dump = _decoder.decode(data)
         except msgspec.MsgspecError as error:
-            raise StorageError(f"the snapshot's state cannot be read: {error}") from error
+            raise StorageError(
+                f"failed to decode the state in the Raft snapshot: {error}"
+            ) from error
         self._machine.restore(dump.state)
         self._sessions = dict(dump.sessions)
 
     def _apply_new(self, index: int, command: bytes) -> ApplyResult:
-        # A machine that raises is a bug, but the same one on every manager: stopping would stop
-        # the whole cluster, again after each restart. MemoryError is this manager's own trouble.
+        # An exception is a bug that occurs on every manager, so stopping would take down the whole
+        # cluster, again after each restart. MemoryError is local to this manager.
         try:
             return ApplyResult(ApplyStatus.APPLIED, self._machine.apply(index, command))
         except MemoryError:
             raise
         except Exception as error:  # noqa: BLE001
-            _log.exception("command failed index=%d", index)
+            _log.exception("failed to apply Raft command: index=%d", index)
             return ApplyResult(ApplyStatus.FAILED, f"{type(error).__name__}: {error}".encode())

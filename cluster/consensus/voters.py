@@ -1,8 +1,9 @@
-"""Reads voters and learners from one manager's log (pure).
+"""Tracks the Raft configuration and the peers that a manager connects to (pure).
 
 Invariants:
-    `members` is `applied` plus the membership entries in the log after it;
-    whoever votes is heard; who is heard need not vote.
+
+- `members` equals `applied` plus the membership entries that are appended but not yet applied.
+- Every other voter is a peer, but a peer is not necessarily a voter.
 """
 
 from __future__ import annotations
@@ -12,49 +13,51 @@ from collections.abc import Iterable
 from cluster.consensus.members import Entry, Member, MemberChange, effective_members
 
 REMOVED_MAX = 256
-"""Disks of removed managers that are remembered, to tell them that it is over. Then the one removed
-first is forgotten: nobody speaks with that manager."""
+"""Maximum number of removed managers' disk IDs that are kept to notify them of their removal.
+
+The oldest ID is dropped first. That manager is then rejected as an unknown peer.
+"""
 
 
 class Voters:
-    """One manager's view of the cluster's managers."""
+    """One manager's view of the Raft configuration."""
 
     def __init__(self, me: Member, *, contacts: Iterable[Member]) -> None:
         self.me = me
         self.members: dict[str, Member] = {}
-        """Who votes, by the log as it stands here; empty for a joiner."""
+        """The voters according to the whole local log. Empty while this manager is joining."""
         self.applied: dict[str, Member] = {}
-        """Who votes, by what was applied."""
+        """The voters according to the applied entries only."""
         self.version = 0
-        """Grows whenever `members` or `peers` may have changed."""
+        """Incremented whenever `members` or `peers` may have changed."""
         self._contacts = {member.node_id: member for member in contacts}
         self._hinted_leader: Member | None = None
         self._removed: dict[str, None] = {}
-        """Disks that had a vote and will not have one again, by what was applied."""
+        """Disk IDs of the members whose removal has been applied."""
         self._moved: dict[str, Member] = {}
-        """Voters that are not where the log says, as they said themselves."""
+        """Voters whose advertised address differs from the one in the log."""
 
     @property
     def is_voter(self) -> bool:
-        """Whether this manager has a vote.
+        """Whether this manager is a voter in the latest configuration.
 
-        Not if the member of its name has another disk: that is an earlier life of this manager,
-        which was removed, and of which the log as far as it has come may still speak.
+        The disk ID must match too. A partly replicated log can still list an earlier, removed
+        member with the same node ID.
         """
         member = self.members.get(self.me.node_id)
         return member is not None and member.disk_id == self.me.disk_id
 
     @property
     def others(self) -> dict[str, Member]:
-        """The other voters."""
+        """The voters other than this manager, by node ID."""
         return {i: m for i, m in self.members.items() if i != self.me.node_id}
 
     @property
     def peers(self) -> dict[str, Member]:
-        """Whom to have sessions with; any of them may be who leads.
+        """The managers to stay connected to, by node ID. Any of them may be the leader.
 
-        The voters; those whose removal is not committed, for it may be taken back; the leader whom
-        a peer introduced; and, before this manager votes, its first contacts.
+        They are the voters, the members whose removal is uncommitted and could be rolled back, the
+        leader from a leader hint and, until this manager is a voter, its initial contacts.
         """
         known = ({} if self.is_voter else self._contacts) | self.applied | self.members
         if self._hinted_leader is not None:
@@ -62,7 +65,7 @@ class Voters:
         return {i: m for i, m in known.items() if i != self.me.node_id}
 
     def is_voting_peer(self, node_id: str) -> bool:
-        """Tell whether what is heard under a name is the voter of that name, with its disk."""
+        """Return whether the peer with this node ID is a voter and has that voter's disk ID."""
         voter, hinted = self.others.get(node_id), self._hinted_leader
         if hinted is None or voter is None or hinted.node_id != node_id:
             return voter is not None
@@ -74,7 +77,7 @@ class Voters:
         return tuple(self._moved.values())
 
     def record_address(self, member: Member) -> bool:
-        """Note where a voter is now; return whether the log has another address of it."""
+        """Record a voter's advertised address, and return whether it differs from the log's."""
         known = self.members.get(member.node_id)
         has_moved = (
             known is not None
@@ -89,13 +92,19 @@ class Voters:
 
     @property
     def removed(self) -> tuple[str, ...]:
-        """The disks that had a vote and will not have one again; the first removed first."""
+        """Disk IDs of the removed members, oldest first. They can never vote again."""
         return tuple(self._removed)
 
     def restore(
         self, applied: Iterable[Member], removed: Iterable[str], later: Iterable[Entry]
     ) -> None:
-        """Take a snapshot's members and removed disks, and the entries after it."""
+        """Rebuild the configuration from a snapshot and the log entries after it.
+
+        Args:
+            applied: Voters stored in the snapshot.
+            removed: Disk IDs of removed members stored in the snapshot.
+            later: Log entries that follow the snapshot.
+        """
         self._removed = dict.fromkeys(removed)
         self.applied = {member.node_id: member for member in applied}
         self.members = effective_members(self.applied, later)
@@ -103,7 +112,7 @@ class Voters:
         self.version += 1
 
     def append(self, change: MemberChange, *, is_undone: bool) -> None:
-        """Note that a membership entry came into the log, or left it."""
+        """Update the voters after a membership entry was appended or truncated (`is_undone`)."""
         self._clear_leader_hint(change)
         if is_undone:
             change = MemberChange("add" if change.verb == "rem" else "rem", change.member)
@@ -111,7 +120,7 @@ class Voters:
         self.version += 1
 
     def commit(self, change: MemberChange) -> None:
-        """Note that a membership or move entry was applied."""
+        """Update the applied configuration for a committed membership or address change."""
         change.apply(self.applied)
         node_id = change.member.node_id
         if change.verb == "rem" or change.member == self._moved.get(node_id):
@@ -126,11 +135,11 @@ class Voters:
         self.version += 1
 
     def accept_leader_hint(self, leader: Member) -> bool:
-        """Hear this leader, because a peer does; return whether that is news.
+        """Add the leader that a peer reported to `peers`, and return whether anything changed.
 
-        A manager that was away may not know a newer member, or may know it with an older disk. It
-        is heard, but its vote does not count before the log says so. A peer that knows it only as
-        its own first contact knows no disk of it, and says nothing new of one that is known.
+        A manager that was offline may not know the leader, or may know it by an older disk ID. The
+        hinted leader can connect, but its vote does not count until it appears in the log. A hint
+        without a disk ID, which comes from a peer's initial contacts, never replaces a known peer.
         """
         known = self.peers.get(leader.node_id)
         if leader in {self._hinted_leader, known} or (known is not None and not leader.disk_id):
@@ -140,11 +149,11 @@ class Voters:
         return True
 
     def was_removed(self, disk_id: str) -> bool:
-        """Tell whether a disk was a member's, and the removal of that member is committed."""
+        """Return whether a disk ID belongs to a member whose removal is committed."""
         return disk_id in self._removed
 
     def _clear_leader_hint(self, change: MemberChange) -> None:
-        """Prefer what the log says of an introduced manager."""
+        """Discard the leader hint if this log entry supersedes it."""
         hinted, member = self._hinted_leader, change.member
         if hinted is not None and hinted.node_id == member.node_id:
             is_known = change.verb == "add" or hinted.disk_id == member.disk_id

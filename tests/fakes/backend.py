@@ -154,7 +154,7 @@ class MemoryBackend:
 
     async def fresh_snapshot(self) -> Snapshot:
         if not self.has_leader:
-            raise UnavailableError("no leader within 5 s; nothing was read")
+            raise UnavailableError("Raft request timed out after 5 s: no leader; nothing was read")
         return self.snapshot()
 
     def watch(self) -> AbstractContextManager[asyncio.Event]:

@@ -1,4 +1,4 @@
-"""A directory in memory that forgets what was not synced, and can break at any operation."""
+"""An in-memory directory that loses unsynced data and can fail at any operation."""
 
 from __future__ import annotations
 
@@ -11,27 +11,27 @@ SECTOR = 512
 
 
 class PowerCut(BaseException):
-    """The machine stopped in the middle of an operation. Nothing may catch this."""
+    """A simulated power loss during a disk operation. Product code must not catch it."""
 
 
 @dataclass(eq=False, slots=True)
 class SimFile:
-    """A file's content, by what would survive."""
+    """An in-memory file that tracks its synced and unsynced contents separately."""
 
     disk: SimDirectory
     zero_fill_bytes: int = 0
     synced: bytes = b""
     written: bytearray = field(default_factory=bytearray)
     zero_fill_end: int = 0
-    """Up to where zeros follow what was written."""
+    """Offset at which the zeros after the written data end."""
     synced_zero_fill_end: int = 0
 
     def content(self) -> bytes:
-        """Return what can be read."""
+        """Return the written data followed by the zero fill."""
         return bytes(self.written.ljust(self.zero_fill_end, b"\0"))
 
     def append(self, data: bytes) -> None:
-        """See `files.AppendFile`."""
+        """Append data, or only part of it if a power loss is injected."""
         end = len(self.written) + len(data)
         if end > self.zero_fill_end:
             self.zero_fill_end = end + self.zero_fill_bytes
@@ -45,38 +45,38 @@ class SimFile:
         self.written += data
 
     def sync(self) -> None:
-        """See `files.AppendFile`."""
+        """Mark the written data as durable, unless a power loss is injected."""
         if self.disk.step("sync") is not None:
             raise PowerCut
         self.synced = bytes(self.written)
         self.synced_zero_fill_end = self.zero_fill_end
 
     def close(self) -> None:
-        """See `files.AppendFile`."""
+        """Do nothing, because the file holds no resources."""
 
 
 class SimDirectory:
-    """See `files.Directory`."""
+    """An in-memory `files.Directory` with injectable power loss and disk-full errors."""
 
     def __init__(self, rng: Random) -> None:
         self.log: list[str] = []
-        """Operations done, in order."""
+        """Names of the completed operations, in order."""
         self.cut_after: int | None = None
-        """How many operations are left before the power is cut."""
+        """Number of operations remaining before a power loss."""
         self.cut_after_create: int | None = None
-        """The same, counted from when the next file is created: a snapshot, or the log anew."""
+        """Like `cut_after`, but counted from the next snapshot or log rewrite."""
         self.fail_after: int | None = None
-        """How many operations are left before the disk is full."""
+        """Number of operations remaining before the disk is full."""
         self._rng = rng
         self._files: dict[str, SimFile] = {}
         self._durable: dict[str, SimFile] = {}
 
     def step(self, name: str) -> float | None:
-        """Count an operation; return how much of it is done if the power is cut in it."""
+        """Count an operation. Return its completed fraction if a power loss interrupts it."""
         if self.fail_after is not None:
             self.fail_after -= 1
             if self.fail_after < 0:
-                raise StorageError("cannot write: no space left on device")
+                raise StorageError("failed to write: no space left on device")
         if name == "create" and self.cut_after_create is not None:
             self.cut_after, self.cut_after_create = self.cut_after_create, None
         if self.cut_after is not None:
@@ -87,15 +87,15 @@ class SimDirectory:
         return None
 
     def names(self) -> list[str]:
-        """See `files.Directory`."""
+        """Return the sorted file names."""
         return sorted(self._files)
 
     def read(self, name: str) -> bytes:
-        """See `files.Directory`."""
+        """Return a file's contents, including unsynced data."""
         return self._files[name].content()
 
     def create(self, name: str, *, zero_fill_bytes: int = 0) -> SimFile:
-        """See `files.Directory`."""
+        """Create an empty file whose name is not durable until the next rename."""
         if self.step("create") is not None:
             raise PowerCut
         file = SimFile(self, zero_fill_bytes)
@@ -103,7 +103,7 @@ class SimDirectory:
         return file
 
     def replace(self, old: str, new: str) -> None:
-        """See `files.Directory`."""
+        """Rename a file and make all file names durable."""
         done = self.step("replace")
         if done is not None and done < 0.5:
             raise PowerCut
@@ -113,13 +113,13 @@ class SimDirectory:
         self._durable = dict(self._files)
 
     def remove(self, name: str) -> None:
-        """See `files.Directory`."""
+        """Delete a file without making the deletion durable."""
         if self.step("remove") is not None:
             raise PowerCut
         self._files.pop(name, None)
 
     def restart(self, *, power_loss: bool) -> None:
-        """Come back after the process ended, or after the whole machine did."""
+        """Simulate a restart after a process crash or, with `power_loss`, a host crash."""
         self.cut_after = self.cut_after_create = self.fail_after = None
         if not power_loss:
             return
@@ -130,7 +130,7 @@ class SimDirectory:
         self._durable = dict(self._files)
 
     def _tear(self, file: SimFile) -> None:
-        """Keep what was synced, and of the rest any sectors up to some length."""
+        """Keep the synced data and a random subset of the unsynced sectors."""
         unsynced = bytes(file.written[len(file.synced) :])
         start = len(file.synced)
         end = start + self._rng.randint(0, len(unsynced))

@@ -1,7 +1,8 @@
-"""Managers in virtual time: the real core, log and codecs over links and disks in memory.
+"""A Raft simulator that runs the real core, log and codecs on in-memory networks and disks.
 
-One seed decides everything. `World.run` makes trouble, then heals all of it and waits; what must
-hold is checked after every tick (`Checker`), and at the end.
+Time is virtual, and one seed determines the whole run. `World.run` injects faults, repairs them and
+waits for convergence. `Checker` verifies the safety invariants after every tick, and the final
+state is checked at the end.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ _T = TypeVar("_T")
 
 
 class ViolationError(Exception):
-    """Something that must never happen did."""
+    """The simulation violated a safety or liveness property."""
 
 
 @dataclass(slots=True)
@@ -75,21 +76,21 @@ class Ledger:
     commands: list[bytes] = field(default_factory=list[bytes])
 
     def apply(self, index: int, command: bytes) -> bytes:  # noqa: ARG002
-        """Keep it; the answer is its place."""
+        """Record a command and return its one-based position."""
         self.commands.append(command)
         return b"%d" % len(self.commands)
 
     def dump(self) -> Callable[[], bytes]:
-        """Return what gives all."""
+        """Return a function that serializes the commands applied so far."""
         return partial(b" ".join, tuple(self.commands))
 
     def restore(self, data: bytes) -> None:
-        """Become `dump`'s."""
+        """Replace the commands with those serialized by `dump`."""
         self.commands = data.split()
 
 
 class SimNode:
-    """One life of one manager; also its wire."""
+    """One run of a simulated manager, from start to crash. Also acts as its `MessageSender`."""
 
     def __init__(self, world: World, node_id: str, initial: InitialState | None) -> None:
         self.world = world
@@ -97,7 +98,7 @@ class SimNode:
         self.ledger = Ledger()
         self.peers: dict[str, Member] = {}
         self.epochs: dict[str, int] = {}
-        """Open sessions to peers."""
+        """Epoch of each open outgoing connection, by peer."""
         self.in_flight: Counter[str] = Counter()
         self.is_paused = False
         self.held: list[Callable[[], object]] = []
@@ -133,7 +134,7 @@ class SimNode:
         self.checked_members = set(self.core.voters.members)
 
     def holds_durably(self, entry: Entry) -> bool:
-        """Tell whether a power loss now would leave an entry here."""
+        """Return whether this manager would still have the entry after a power loss."""
         _, index, _ = entry
         wal, stats = self.wal, self.core.stats()
         if index <= max(stats.snapshot_index, wal.first_index):
@@ -142,13 +143,13 @@ class SimNode:
 
     @property
     def is_running(self) -> bool:
-        """Whether this life is not over."""
+        """Whether this run of the manager has not crashed."""
         return self.world.nodes.get(self.node_id) is self
 
-    # Wire.
+    # MessageSender implementation.
 
     def set_peers(self, peers: Mapping[str, Member]) -> None:
-        """See `ports.Wire`."""
+        """Drop connections to removed peers and schedule connections to the others."""
         self.peers = dict(peers)
         for node_id in [n for n in self.epochs if n not in peers]:
             del self.epochs[node_id]
@@ -156,32 +157,32 @@ class SimNode:
             self.world.later(self.world.rng.uniform(0.01, 0.1), self.world.connect, self, node_id)
 
     def send(self, node_id: str, message: EngineMessage) -> None:
-        """See `ports.Wire`."""
+        """Check a message against the invariants, and transmit it if the peer is connected."""
         self.world.checker.check_message(self, message)
         if node_id in self.epochs:
             self.world.transmit(self, node_id, encode(message))
 
     def flush(self) -> None:
-        """See `ports.Wire`."""
+        """Do nothing, because `send` transmits immediately."""
 
     def is_connected(self, node_id: str) -> bool:
-        """See `ports.Wire`."""
+        """Return whether the outgoing connection to a peer is open."""
         return node_id in self.epochs
 
     def waiting_bytes(self, node_id: str) -> int:
-        """See `ports.Wire`."""
+        """Return the number of bytes in flight to a peer."""
         return self.in_flight[node_id]
 
     # Driver.
 
     def kick(self) -> None:
-        """Tick soon."""
+        """Schedule a tick unless one is already scheduled."""
         if not self.is_kicked:
             self.is_kicked = True
             self.world.later(self.world.rng.choice((0.0, 0.001, 0.004)), self.tick)
 
     def enter(self, call: Callable[[], object]) -> None:
-        """Do something in this life, unless it is over; later, while it is paused."""
+        """Run a call on this manager. It is deferred while paused and dropped after a crash."""
         if not self.is_running:
             return
         if self.is_paused:
@@ -197,11 +198,11 @@ class SimNode:
             self.world.crash(self.node_id)
 
     def tick(self) -> None:
-        """See `driver.Driver`."""
+        """Run one tick of the core and check the invariants."""
         self.enter(self._tick)
 
     def resume(self) -> None:
-        """Continue after a pause: what came meanwhile comes now."""
+        """End a pause and run the calls that were deferred during it."""
         self.is_paused = False
         held, self.held = self.held, []
         for call in held:
@@ -209,7 +210,7 @@ class SimNode:
         self.kick()
 
     def in_background(self, job: Callable[[], _T], done: Callable[[_T], None]) -> None:
-        """See `ports.Background`."""
+        """Run a job and then its callback, each after a random delay."""
 
         def run() -> None:
             result = job()
@@ -242,15 +243,15 @@ class SimNode:
 
 
 class Checker:
-    """What must hold in every run."""
+    """Checks Raft's safety invariants across all simulated managers."""
 
     def __init__(self) -> None:
         self.leaders: dict[int, str] = {}
         self.applied: dict[int, tuple[Entry, str, int]] = {}
-        """By index: the entry, who applied it first, and in which term, so not committed later."""
+        """The entry at each index, the first node that applied it, and that node's term then."""
         self.complete: set[tuple[str, int]] = set()
         self.latest_runs: dict[str, SimNode] = {}
-        """The newest life of each manager, whether over or not."""
+        """The latest run of each manager, even if it has crashed."""
 
     def check(self, node: SimNode) -> None:
         """Check one manager after a tick."""
@@ -275,7 +276,7 @@ class Checker:
             )
 
     def check_message(self, node: SimNode, message: EngineMessage) -> None:
-        """Check a message before it leaves."""
+        """Check that an outgoing message reports only durable and verified state."""
         wal = node.wal
         if isinstance(message, AppendEntries | SnapshotChunk | SnapshotPending):
             return
@@ -318,14 +319,14 @@ class Checker:
         self.complete.add((node.node_id, term))
         for index, (entry, who, committed_by) in self.applied.items():
             if index <= node.wal.first_index + 1 or committed_by >= term:
-                continue  # the leader of an older term, which learns late that it has won
+                continue  # compacted, or committed no earlier than this leader's term
             if not node.wal.holds(index) or node.wal.entry(index) != entry:
                 raise ViolationError(f"leader {node.node_id} lacks {entry}, applied by {who}")
 
 
 @dataclass(slots=True)
 class Client:
-    """Proposes one command after another, each until it is acknowledged."""
+    """A client that proposes commands sequentially and retries each until it is acknowledged."""
 
     world: World
     name: str
@@ -335,7 +336,7 @@ class Client:
     attempt: int = 0
 
     def step(self) -> None:
-        """Begin the next command."""
+        """Start proposing the next command."""
         if self.world.is_quiet:
             return
         self.sequence += 1
@@ -343,7 +344,7 @@ class Client:
         self.attempt_command()
 
     def attempt_command(self) -> None:
-        """Send the command, or the opening of a session, to who seems to lead."""
+        """Send the current command, or an open-session entry, to a manager in the leader state."""
         if self.is_done:
             return
         world = self.world
@@ -366,12 +367,12 @@ class Client:
         world.later(world.rng.uniform(0.3, 1.5), self.on_timeout, attempt)
 
     def on_timeout(self, attempt: int) -> None:
-        """Try again."""
+        """Retry the command unless a newer attempt has started."""
         if attempt == self.attempt:
             self.attempt_command()
 
     def on_session(self, result: SubmitResult, index: int, outcome: ApplyResult) -> None:
-        """Have a session."""
+        """Store the ID of the new session and send the pending command."""
         del outcome
         if result is SubmitResult.APPLIED and not self.session:
             self.session = index
@@ -380,7 +381,7 @@ class Client:
     def on_outcome(
         self, node: SimNode, sequence: int, result: SubmitResult, index: int, outcome: ApplyResult
     ) -> None:
-        """Take the acknowledgement."""
+        """Record an acknowledged command, check its durability and schedule the next one."""
         if result is not SubmitResult.APPLIED or self.is_done or sequence != self.sequence:
             return
         if outcome.status != 0:
@@ -392,7 +393,7 @@ class Client:
 
 
 class World:
-    """Managers `n0` to `n<size - 1>`, of which the first three or five begin as members."""
+    """A simulated cluster of managers `n0` to `n<size - 1>`, of which `voters` start as members."""
 
     def __init__(
         self, seed: int, *, size: int = 5, voters: int = 3, power_loss: bool = True
@@ -416,20 +417,20 @@ class World:
         self._clients = [Client(self, f"c{i}") for i in range(3)]
 
     def next_number(self) -> int:
-        """Return a number that was not returned before."""
+        """Return a unique, increasing number."""
         self._number += 1
         return self._number
 
     def later(self, delay_s: float, call: Callable[..., None], *arguments: object) -> None:
-        """Call something at a later time."""
+        """Schedule a call after `delay_s` seconds of virtual time."""
         heapq.heappush(
             self._queue, (self.now + delay_s, self.next_number(), lambda: call(*arguments))
         )
 
-    # Lives.
+    # Starts and crashes.
 
     def boot(self, node_id: str, initial: InitialState | None = None) -> None:
-        """Start a manager; it may not survive even that."""
+        """Start a manager, and retry later if a power loss interrupts its startup."""
         if node_id in self.nodes:
             return
         if initial is not None:
@@ -447,7 +448,7 @@ class World:
             self.later(self.rng.uniform(0.01, 0.1), self.connect, node, other.node_id)
 
     def crash(self, node_id: str) -> None:
-        """End a life; another begins later."""
+        """Crash a manager, and schedule its restart unless it was removed."""
         self.nodes.pop(node_id)
         self.counts["crashes"] += 1
         for other in self.nodes.values():
@@ -456,10 +457,10 @@ class World:
         if node_id not in self.removed:
             self.later(self.rng.uniform(0.05, 2.5), self.boot, node_id)
 
-    # Links.
+    # Network.
 
     def connect(self, node: SimNode, node_id: str) -> None:
-        """Open a session from `node` to another, if both want it and it is possible."""
+        """Connect `node` to a peer if each accepts the other and no fault prevents it."""
         peer = self.nodes.get(node_id)
         if not node.is_running or peer is None or node_id in node.epochs:
             return
@@ -480,14 +481,14 @@ class World:
             self.later(self.rng.uniform(0.2, 0.6), self.connect, node, node_id)
 
     def disconnect(self, node: SimNode, node_id: str) -> None:
-        """Break a session; what is under way is lost, and the sender learns of it sometime."""
+        """Close a connection, drop its in-flight messages and schedule a reconnection."""
         if node.epochs.pop(node_id, None) is not None:
             node.enter(lambda: node.core.disconnected(node_id))
             node.kick()
             self.later(self.rng.choice((0.05, 0.3, 1.0)), self.connect, node, node_id)
 
     def transmit(self, node: SimNode, node_id: str, frame: bytes) -> None:
-        """Carry a frame, in order within its session."""
+        """Deliver a frame after a random delay, preserving the order within its connection."""
         epoch = node.epochs[node_id]
         delay_s = self.rng.choice((0.0005, 0.001, 0.005, 0.02, 0.08))
         pair = (node.node_id, node_id)
@@ -513,10 +514,10 @@ class World:
         peer.enter(lambda: peer.core.deliver(sender, message))
         peer.kick()
 
-    # Trouble.
+    # Fault injection.
 
     def inject_fault(self) -> None:
-        """Do one bad thing, and another later."""
+        """Inject one random fault and schedule the next."""
         if self.is_quiet:
             return
         kinds = (
@@ -607,10 +608,10 @@ class World:
             leader.kick()
 
     def add(self, leader: SimNode, node_id: str) -> None:
-        """Start a joiner, and have it added."""
+        """Start a joining manager and propose adding it on `leader`."""
         joiner = self.nodes.get(node_id)
         if joiner is not None and joiner.core.voters.members:
-            return  # a member that does not know yet that it was removed
+            return  # a removed member that has not detected its removal yet
         if joiner is None:
             if node_id in self.disks and node_id not in self.removed:
                 return
@@ -630,7 +631,7 @@ class World:
         leader.kick()
 
     def _on_removed(self, node_id: str, result: SubmitResult) -> None:
-        """Wipe the removed manager's machine; with a new disk it may join again."""
+        """Schedule the shutdown of a removed manager, which can rejoin later with a new disk."""
         self._count(f"remove {result.value}")
         if result is SubmitResult.APPLIED:
             self.removed.add(node_id)
@@ -644,14 +645,14 @@ class World:
     def _count(self, name: str) -> None:
         self.counts[name] += 1
 
-    # A run.
+    # Running a simulation.
 
     def acknowledge(self, client: Client, index: int) -> None:
-        """Note what may never be lost."""
+        """Record an acknowledged command, which must never be lost."""
         self.acknowledged[f"{client.name}.{client.sequence}".encode()] = index
 
     def request_read_index(self) -> None:
-        """Ask for a linearizable read; it must see all that was acknowledged before."""
+        """Start a linearizable read and check that it covers all acknowledged commands."""
         if self.is_quiet:
             return
         self.later(self.rng.uniform(0.1, 0.5), self.request_read_index)
@@ -670,7 +671,7 @@ class World:
         node.kick()
 
     def start(self) -> None:
-        """Bring up a cluster, and clients that use it."""
+        """Start the cluster and its clients."""
         self.boot(self.names[0], Bootstrap())
         self._play(1.0, lambda: self.nodes["n0"].core.is_leader)
         for node_id in self.names[1 : self._voters]:
@@ -681,11 +682,11 @@ class World:
         self.later(0.1, self.request_read_index)
 
     def play(self, seconds: float) -> None:
-        """Let time pass."""
+        """Advance virtual time by `seconds`."""
         self._play(self.now + seconds, lambda: False)
 
     def settle(self, heal_s: float = 25.0) -> None:
-        """Heal everything, and check that all is as it should be, and soon."""
+        """Repair all faults and check that the cluster converges within `heal_s` seconds."""
         self._heal()
         if not self._play(self.now + heal_s, self._is_settled):
             raise ViolationError(
@@ -694,7 +695,7 @@ class World:
         self._check_end()
 
     def run(self, faults_s: float) -> None:
-        """Start, make trouble for some time, and settle."""
+        """Start the cluster, inject faults for `faults_s` seconds, and check convergence."""
         self.start()
         self.later(0.3, self.inject_fault)
         self.play(faults_s)
@@ -727,7 +728,7 @@ class World:
                 self.later(0.1, self.boot, node_id)
 
     def leader(self) -> SimNode | None:
-        """Return who leads in the newest term."""
+        """Return the leader with the highest term, or None if there is no leader."""
         leaders = [n for n in self.nodes.values() if n.core.is_leader]
         return max(leaders, key=lambda n: n.core.term, default=None)
 
@@ -763,4 +764,6 @@ class World:
             raise ViolationError(f"{len(lost)} acknowledged commands are lost, {min(lost)!r} first")
         for node_id in leader.core.voters.members:
             if self.nodes[node_id].ledger.commands != final:
-                raise ViolationError(f"{node_id} has another state than {leader.node_id}")
+                raise ViolationError(
+                    f"the state of {node_id} differs from that of leader {leader.node_id}"
+                )

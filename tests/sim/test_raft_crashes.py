@@ -1,4 +1,4 @@
-"""The power is cut, or the disk is full, at each step of storage: nothing acknowledged is lost."""
+"""Acknowledged writes survive a power loss or a full disk at every storage operation."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import pytest
 from tests.sim.raft_world import CONFIG, SimNode, World
 
 FRAME_STEPS = 8
-"""Two syncs and more: append and sync, each."""
+"""Number of disk operations to test, covering several frames of one append and one sync each."""
 REWRITE_STEPS = 14
-"""A snapshot (create, append, sync, replace, remove) and the log after it, and beyond."""
+"""Number of disk operations to test, covering a snapshot, the log rewrite and later appends."""
 
 
 def started(monkeypatch: pytest.MonkeyPatch, seed: int, *, size: int = 3) -> World:
@@ -28,14 +28,14 @@ def leader_of(world: World) -> SimNode:
 
 
 def victim(world: World, *, is_leader: bool) -> str:
-    """Return the manager to strike."""
+    """Return the node ID of the leader or of a follower, as the target of a fault."""
     leader = leader_of(world).node_id
     return leader if is_leader else next(n for n in world.nodes if n != leader)
 
 
 @pytest.mark.parametrize("is_leader", [True, False])
 @pytest.mark.parametrize("step", range(FRAME_STEPS))
-def test_power_cut_while_a_frame_is_written(
+def test_writes_survive_power_loss_during_frame_write(
     monkeypatch: pytest.MonkeyPatch, step: int, *, is_leader: bool
 ) -> None:
     world = started(monkeypatch, step)
@@ -50,7 +50,7 @@ def test_power_cut_while_a_frame_is_written(
 
 @pytest.mark.parametrize("is_leader", [True, False])
 @pytest.mark.parametrize("step", range(REWRITE_STEPS))
-def test_power_cut_during_snapshot_and_compaction(
+def test_writes_survive_power_loss_during_compaction(
     monkeypatch: pytest.MonkeyPatch, step: int, *, is_leader: bool
 ) -> None:
     world = started(monkeypatch, step)
@@ -64,7 +64,7 @@ def test_power_cut_during_snapshot_and_compaction(
 
 
 @pytest.mark.parametrize("step", range(REWRITE_STEPS))
-def test_power_cut_while_a_joiner_installs_a_snapshot(
+def test_join_completes_after_power_loss_during_snapshot_install(
     monkeypatch: pytest.MonkeyPatch, step: int
 ) -> None:
     world = started(monkeypatch, step, size=4)
@@ -80,19 +80,23 @@ def test_power_cut_while_a_joiner_installs_a_snapshot(
 
 
 @pytest.mark.parametrize("step", range(4))
-def test_full_disk_of_the_leader(monkeypatch: pytest.MonkeyPatch, step: int) -> None:
+def test_leader_is_replaced_when_its_disk_is_full(
+    monkeypatch: pytest.MonkeyPatch, step: int
+) -> None:
     world = started(monkeypatch, step)
     world.disks[victim(world, is_leader=True)].fail_after = step
 
     world.play(4.0)
 
     assert world.counts["crashes"] >= 1
-    assert len(world.checker.leaders) >= 2, "another took over"
+    assert len(world.checker.leaders) >= 2, "a new leader must be elected"
     world.settle()
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_power_cut_of_all_at_once(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_writes_survive_power_loss_on_all_managers(
+    monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
     world = started(monkeypatch, seed)
     for _ in range(3):
         world.play(2.0)

@@ -1,6 +1,6 @@
-"""Managers in trouble, over many seeds: nothing acknowledged is lost, and they recover.
+"""Under random faults, no acknowledged write is lost and the cluster converges.
 
-`HIVEWIRE_SEEDS` sets how many runs of each kind; a failure names its seed.
+`HIVEWIRE_SEEDS` sets the number of runs. The ID of a failed test contains its seed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ def play(monkeypatch: pytest.MonkeyPatch, world: World, faults_s: float) -> Worl
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_nothing_acknowledged_is_lost(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_acknowledged_writes_survive_random_faults(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     world = World(seed, voters=3 + 2 * (seed % 2), power_loss=seed % 3 != 0)
 
     play(monkeypatch, world, FAULTS_S)
@@ -31,7 +33,7 @@ def test_nothing_acknowledged_is_lost(seed: int, monkeypatch: pytest.MonkeyPatch
     assert world.acknowledged
 
 
-def test_same_seed_same_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_is_deterministic_for_a_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     first, second = (play(monkeypatch, World(7), 3.0) for _ in range(2))
 
     assert first.counts == second.counts

@@ -1,7 +1,7 @@
 """TLS connections between managers.
 
 Modules:
-    connections: The two ends of a session between managers: asyncio protocols over TLS.
+    connections: The asyncio protocols for the two ends of a TLS connection between managers.
     identity: Reads a manager's identity from the certificate of its TLS connection.
-    transport: The mesh of sessions between managers, and who may have one.
+    transport: Maintains and authorizes the full mesh of Raft connections between managers.
 """

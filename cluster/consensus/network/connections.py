@@ -1,11 +1,12 @@
-"""The two ends of a session between managers: asyncio protocols over TLS.
+"""The asyncio protocols for the two ends of a TLS connection between managers.
 
-The dialling end says hello and then only sends; the accepting end answers the hello and then only
-receives. Neither decides who may speak: that is the `Mesh`.
+After the handshake, the dialing end only sends and the accepting end only receives. `Mesh` decides
+which peers are authorized.
 
 Invariants:
-    nothing is delivered before the hello was accepted, or after the link began to close;
-    frames, waiting bytes and the time to greet are bounded.
+
+- No message is delivered before the handshake succeeds or after the connection starts to close.
+- Frame size, send queue size and handshake duration are limited.
 """
 
 from __future__ import annotations
@@ -30,24 +31,29 @@ from cluster.consensus.messages import (
 from cluster.consensus.network.identity import CertificateIdentity, certificate_identity
 
 WAITING_BYTES_MAX = 16 * 1024 * 1024
-"""A peer that lets more than this wait is cut off."""
+"""Send buffer size above which a slow peer is disconnected."""
 HANDSHAKE_TIMEOUT_S = 5.0
-"""How long a connection may take to say hello."""
+"""Time allowed for an incoming connection to send `Hello`."""
 _USER_TIMEOUT_MS = 3000
-"""A peer that has not acknowledged TCP data for so long is cut off (TCP_USER_TIMEOUT): otherwise a
-session that a partition killed would wait out the kernel's retransmissions after it healed."""
+"""Time after which a connection with unacknowledged data is closed (`TCP_USER_TIMEOUT`).
+
+Without it, a connection would stall in the kernel's retransmission backoff after a partition heals.
+"""
 _KEEPALIVE_IDLE_S, _KEEPALIVE_INTERVAL_S, _KEEPALIVE_COUNT = 2, 1, 3
 
 
 class OutgoingConnection(asyncio.Protocol):
-    """The end that dialled. `handshake_reply` and `closed` tell how far it is."""
+    """The dialing end of a Raft connection, which sends messages to one peer.
+
+    The `handshake_reply` and `closed` futures report its progress.
+    """
 
     def __init__(
         self, *, hello: Hello, is_expected: Callable[[CertificateIdentity | None], bool]
     ) -> None:
         loop = asyncio.get_running_loop()
         self.handshake_reply: asyncio.Future[Welcome | Refused | None] = loop.create_future()
-        """The answer to the hello; None if the connection ended before."""
+        """Resolves to the peer's reply to `Hello`, or None if the connection closed first."""
         self.closed: asyncio.Future[None] = loop.create_future()
         self._hello = hello
         self._is_expected = is_expected
@@ -57,7 +63,7 @@ class OutgoingConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Say hello, if this is who was dialled."""
+        """Send `Hello` if the certificate identifies the expected peer, and abort otherwise."""
         self._transport = cast("asyncio.Transport", transport)
         set_dead_peer_timeouts(transport)
         if not self._is_expected(certificate_identity(transport)):
@@ -66,7 +72,7 @@ class OutgoingConnection(asyncio.Protocol):
         self._transport.write(encode(self._hello))
 
     def data_received(self, data: bytes) -> None:
-        """Take the answer to the hello; there is nothing else to receive."""
+        """Process the handshake reply, and abort the connection on any other message."""
         try:
             for body in self._frames.feed_untrusted(data):
                 self._handle_reply(decode_untrusted(body))
@@ -74,7 +80,7 @@ class OutgoingConnection(asyncio.Protocol):
             self.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
-        """Tell whoever waits."""
+        """Resolve the `handshake_reply` and `closed` futures if they are still pending."""
         if not self.handshake_reply.done():
             self.handshake_reply.set_result(None)
         if not self.closed.done():
@@ -82,14 +88,14 @@ class OutgoingConnection(asyncio.Protocol):
 
     @property
     def waiting_bytes(self) -> int:
-        """How much was sent to this link and has not reached the kernel."""
+        """Number of queued bytes that have not been passed to the kernel yet."""
         if self._transport is None:
             return 0
         return self._queued_bytes + self._transport.get_write_buffer_size()
 
     @property
     def is_open(self) -> bool:
-        """Whether something sent now may arrive."""
+        """Whether the connection is established and not closing."""
         return self._transport is not None and not self._transport.is_closing()
 
     def send(self, frame: bytes) -> None:
@@ -98,7 +104,7 @@ class OutgoingConnection(asyncio.Protocol):
         self._queued_bytes += len(frame)
 
     def flush(self) -> None:
-        """Write what is queued."""
+        """Write the queued frames, and abort if the send buffer exceeds its limit."""
         queue, self._queue = self._queue, []
         self._queued_bytes = 0
         if queue and self._transport is not None and not self._transport.is_closing():
@@ -107,49 +113,52 @@ class OutgoingConnection(asyncio.Protocol):
                 self.abort()
 
     def abort(self) -> None:
-        """Close at once; what waits is lost."""
-        # A closing one may have let go of its TLS already; CPython 3.11.2 then fails to abort.
+        """Close the connection immediately and discard unsent data."""
+        # On CPython 3.11.2, abort() fails if a closing transport has released its TLS state.
         if self._transport is not None and not self._transport.is_closing():
             self._transport.abort()
 
     def _handle_reply(self, message: Message) -> None:
         if self.handshake_reply.done() or not isinstance(message, Welcome | Refused):
-            raise MalformedMessageError("only one answer to the hello may come")
+            raise MalformedMessageError(
+                "unexpected message on an outgoing Raft connection: expected a single handshake "
+                "reply"
+            )
         self.handshake_reply.set_result(message)
 
 
 class IncomingHandler(Protocol):
-    """Who decides about incoming links."""
+    """Authorizes incoming Raft connections and receives their messages."""
 
     def handshake(self, connection: IncomingConnection, hello: Hello) -> Welcome | Refused:
-        """Decide on a link whose certificate and hello are in order."""
+        """Accept or reject a connection whose `Hello` matches its certificate."""
         ...
 
     def may_connect(
         self, connection: IncomingConnection, identity: CertificateIdentity | None
     ) -> bool:
-        """Decide, by its certificate, whether a connection may say hello."""
+        """Return whether a connection with this certificate identity may start the handshake."""
         ...
 
     def receive(self, connection: IncomingConnection, message: PeerMessage) -> None:
-        """Take a message."""
+        """Handle a message received on an established connection."""
         ...
 
     def lost(self, connection: IncomingConnection) -> None:
-        """Forget a link."""
+        """Remove all references to a closed connection."""
         ...
 
     def count_malformed(self) -> None:
-        """Count a link that sent something else than messages."""
+        """Count a connection that was closed because it sent a malformed message."""
         ...
 
 
 class IncomingConnection(asyncio.Protocol):
-    """The end that was dialled."""
+    """The accepting end of a Raft connection, which receives messages from one peer."""
 
     def __init__(self, handler: IncomingHandler) -> None:
         self.node_id = ""
-        """By its certificate."""
+        """The peer's node ID, taken from its certificate."""
         self.epoch = (0, 0)
         self._handler = handler
         self._frames = FrameBuffer()
@@ -158,7 +167,7 @@ class IncomingConnection(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Wait for the hello."""
+        """Check the peer's certificate and start the handshake timer."""
         self._transport = cast("asyncio.Transport", transport)
         set_dead_peer_timeouts(transport)
         identity = certificate_identity(transport)
@@ -169,7 +178,7 @@ class IncomingConnection(asyncio.Protocol):
         self._timer = asyncio.get_running_loop().call_later(HANDSHAKE_TIMEOUT_S, self.abort)
 
     def data_received(self, data: bytes) -> None:
-        """Take the hello, then messages."""
+        """Decode and dispatch received messages, and abort the connection if one is malformed."""
         try:
             for body in self._frames.feed_untrusted(data):
                 if self._transport is None or self._transport.is_closing():
@@ -180,24 +189,24 @@ class IncomingConnection(asyncio.Protocol):
             self.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
-        """Tell the owner."""
+        """Cancel the handshake timer and notify the handler."""
         self._stop_timer()
         self._handler.lost(self)
 
     def pause_reading(self) -> None:
-        """Receive nothing more for now."""
+        """Stop reading from the socket until `resume_reading` is called."""
         if self._transport is not None and not self._transport.is_closing():
             self._transport.pause_reading()
 
     def resume_reading(self) -> None:
-        """Go on to receive."""
+        """Resume reading from the socket after `pause_reading`."""
         if self._transport is not None and not self._transport.is_closing():
             self._transport.resume_reading()
 
     def abort(self) -> None:
-        """Close at once."""
+        """Close the connection immediately."""
         self._stop_timer()
-        # A closing one may have let go of its TLS already; CPython 3.11.2 then fails to abort.
+        # On CPython 3.11.2, abort() fails if a closing transport has released its TLS state.
         if self._transport is not None and not self._transport.is_closing():
             self._transport.abort()
 
@@ -205,7 +214,9 @@ class IncomingConnection(asyncio.Protocol):
         if isinstance(message, Welcome | Refused) or (
             isinstance(message, Hello) is self._is_established
         ):
-            raise MalformedMessageError("a hello must come first, and once")
+            raise MalformedMessageError(
+                "invalid Raft handshake: expected exactly one Hello, as the first message"
+            )
         if isinstance(message, Hello):
             self._handshake(message, transport)
         else:
@@ -231,7 +242,7 @@ class IncomingConnection(asyncio.Protocol):
 
 
 def set_dead_peer_timeouts(transport: asyncio.BaseTransport) -> None:
-    """Have the kernel end a connection whose peer is gone."""
+    """Enable TCP keepalive and `TCP_USER_TIMEOUT`, so that the kernel detects a dead peer."""
     sock = transport.get_extra_info("socket")
     if sock is None or sock.family not in {socket.AF_INET, socket.AF_INET6}:
         return

@@ -11,7 +11,7 @@ ROLE_MANAGER_OU = "hivewire-manager"
 
 @dataclass(frozen=True, slots=True)
 class CertificateIdentity:
-    """What a peer's verified certificate says."""
+    """The node ID, role and cluster ID in a peer's verified certificate."""
 
     node_id: str
     role: str
@@ -19,7 +19,7 @@ class CertificateIdentity:
 
 
 def certificate_identity(transport: asyncio.BaseTransport) -> CertificateIdentity | None:
-    """Return the identity of a connection's peer, or None if it showed no certificate."""
+    """Return the identity of a connection's peer, or None if it presented no certificate."""
     certificate: dict[str, Any] | None = transport.get_extra_info("peercert")
     if not certificate:
         return None
@@ -32,7 +32,7 @@ def certificate_identity(transport: asyncio.BaseTransport) -> CertificateIdentit
 
 
 def is_manager_of(identity: CertificateIdentity | None, cluster_id: str) -> bool:
-    """Tell whether this is a manager of the cluster."""
+    """Return whether a certificate identity belongs to a manager of the given cluster."""
     return (
         identity is not None
         and identity.role == ROLE_MANAGER_OU

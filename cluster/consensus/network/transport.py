@@ -1,11 +1,14 @@
-"""The mesh of sessions between managers, and who may have one.
+"""Maintains and authorizes the full mesh of Raft connections between managers.
 
-Every pair of managers has two sessions, one dialled by each side, and each carries messages only
-from who dialled: order is kept per direction, and the newest session of a peer replaces its older
-one. Who speaks is what the certificate says (common name: node id, organizational unit: role,
-organization: cluster); it must be a current member, with the disk that it joined with.
+Each pair of managers has two connections (sessions), one dialed by each side. Only the dialing side
+sends, so messages are ordered per direction. A peer's newest connection replaces its older one.
 
-Driven by `run`, which dials; by asyncio, for links from `accept`; and by the core, as a `Wire`.
+The certificate identifies the peer: the common name is the node ID, the organizational unit is the
+role, and the organization is the cluster ID. The peer must be a current member and have the disk ID
+with which it joined.
+
+`run` dials the peers, `accept` creates protocols for incoming connections, and the core sends
+through the `MessageSender` methods.
 """
 
 from __future__ import annotations
@@ -37,53 +40,57 @@ from cluster.consensus.storage.wal import Identity
 ALPN = "hivewire-raft/1"
 
 _DIAL_S = 2.0
-"""From the first packet to the answer to the hello. Below the second SYN retransmission, so that
-a peer behind a healed partition is reached soon."""
+"""Timeout for connecting and completing the handshake.
+
+It expires before the second SYN retransmission, so a peer is reached soon after a partition heals.
+"""
 _REDIAL_S_MIN, _REDIAL_S_MAX = 0.1, 1.0
 _HANDSHAKES_MAX = 64
-"""Connections that have not said hello yet."""
+"""Maximum number of incoming connections that have not sent `Hello` yet."""
 
 _log = logging.getLogger(__name__)
 
 
 class MeshEvents(Protocol):
-    """What the mesh tells."""
+    """Callbacks through which the mesh reports messages and connection changes."""
 
     def message_received(self, node_id: str, message: PeerMessage) -> None:
-        """Take a message from a member."""
+        """Handle a message from an authenticated peer."""
         ...
 
     def session_changed(self, node_id: str) -> None:
-        """Note that a session to a peer began or ended."""
+        """Handle the opening or closing of the outgoing connection to a peer."""
         ...
 
     def address_seen(self, member: Member) -> None:
-        """Note where a member says it is."""
+        """Handle the address that a peer advertised in its handshake."""
         ...
 
     def was_refused(self, node_id: str, reason: RefusalReason) -> None:
-        """Note that a peer does not want a session."""
+        """Handle a peer's rejection of this manager's connection."""
         ...
 
     def is_removed(self, disk_id: str) -> bool:
-        """Tell whether a disk was a member's and is no more."""
+        """Return whether a disk ID belongs to a member that was removed."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class MeshStats:
-    """Counters since start, and the sessions now."""
+    """The currently connected peers, and connection counters since startup."""
 
     sessions_out: tuple[str, ...]
     sessions_in: tuple[str, ...]
     dials_failed: int
     malformed: int
     refused: Mapping[str, int]
-    """By reason; `CERTIFICATE` for those that could not even say hello."""
+    """Number of rejected connections by reason. `CERTIFICATE` counts rejections before the
+    handshake.
+    """
 
 
 class Mesh:
-    """This manager's sessions."""
+    """This manager's Raft connections to and from all other managers."""
 
     def __init__(
         self,
@@ -95,7 +102,16 @@ class Mesh:
         rng: Random,
         locate: Callable[[str], str] = lambda _: "",
     ) -> None:
-        """locate: returns the host where others have seen a node; empty: none has."""
+        """Create a mesh that has no peers yet.
+
+        Args:
+            identity: This manager's node, cluster and disk IDs.
+            address: Address to advertise to peers.
+            client_context: Returns the TLS context for an outgoing connection.
+            events: Receiver of messages and connection events.
+            rng: Random source for reconnection jitter.
+            locate: Returns the host at which other nodes last saw a node, or "" if unknown.
+        """
         self._identity = identity
         self._address = address
         self._client_context = client_context
@@ -120,7 +136,7 @@ class Mesh:
         self._refused: Counter[str] = Counter()
 
     async def run(self) -> None:
-        """Keep a session to every peer, until cancelled."""
+        """Maintain a connection to every peer until canceled, and then close all connections."""
         try:
             async with TaskGroup() as group:
                 self._group = group
@@ -138,7 +154,7 @@ class Mesh:
         return IncomingConnection(self)
 
     def stats(self) -> MeshStats:
-        """Return sessions and counters."""
+        """Return the connected peers and the connection counters."""
         return MeshStats(
             sessions_out=tuple(sorted(self._out)),
             sessions_in=tuple(sorted(self._in)),
@@ -147,10 +163,10 @@ class Mesh:
             refused=dict(self._refused),
         )
 
-    # Wire: what the core uses.
+    # MessageSender implementation.
 
     def set_peers(self, peers: Mapping[str, Member]) -> None:
-        """See `ports.Wire`."""
+        """Replace the peer list, dialing new peers and disconnecting removed ones."""
         for node_id, member in peers.items():
             old = self._peers.get(node_id)
             if old is not None and old.address != member.address:
@@ -159,62 +175,62 @@ class Mesh:
         self._reconcile()
 
     def send(self, node_id: str, message: PeerMessage) -> None:
-        """See `ports.Wire`."""
+        """Queue a message until `flush`, or drop it if the peer is not connected."""
         connection = self._out.get(node_id)
         if connection is not None and connection.is_open:
             connection.send(encode(message))
             self._unflushed.add(connection)
 
     def flush(self) -> None:
-        """See `ports.Wire`."""
+        """Write all queued messages to their connections."""
         unflushed, self._unflushed = self._unflushed, set()
         for connection in unflushed:
             connection.flush()
 
     def is_connected(self, node_id: str) -> bool:
-        """See `ports.Wire`."""
+        """Return whether the outgoing connection to a peer is open."""
         connection = self._out.get(node_id)
         return connection is not None and connection.is_open
 
     def waiting_bytes(self, node_id: str) -> int:
-        """See `ports.Wire`."""
+        """Return the number of bytes in a peer's send queue, or 0 if it is not connected."""
         connection = self._out.get(node_id)
         return 0 if connection is None else connection.waiting_bytes
 
     def pause_reading(self) -> None:
-        """Take nothing from peers until `resume_reading`: their kernels, then they, hold it."""
+        """Stop reading from all peers until `resume_reading`, which applies TCP backpressure."""
         self._is_paused = True
         for connection in self._in.values():
             connection.pause_reading()
 
     def resume_reading(self) -> None:
-        """Go on to take what peers send."""
+        """Resume reading from all peers."""
         self._is_paused = False
         for connection in self._in.values():
             connection.resume_reading()
 
-    # Joiners.
+    # Joining managers.
 
     def add_candidate(self, member: Member) -> None:
-        """Keep a session with a manager that is to become a member."""
+        """Connect to a joining manager, and accept its connections, before it becomes a member."""
         self._candidates[member.node_id] = member
         self._reconcile()
 
     def remove_candidate(self, node_id: str) -> None:
-        """Stop that; if it has become a member, its sessions stay."""
+        """Undo `add_candidate`. The connections stay open if the manager has become a member."""
         self._candidates.pop(node_id, None)
         self._reconcile()
 
     def disk_of(self, node_id: str) -> str | None:
-        """Return the disk id that a connected peer stated."""
+        """Return the disk ID from a peer's handshake reply, or None if it is not connected."""
         return self._disks.get(node_id) if self.is_connected(node_id) else None
 
-    # IncomingOwner: what links ask.
+    # IncomingHandler implementation.
 
     def may_connect(
         self, connection: IncomingConnection, identity: CertificateIdentity | None
     ) -> bool:
-        """See `links.IncomingOwner`."""
+        """Return whether the peer is a manager of this cluster and a handshake slot is free."""
         if len(self._handshaking) >= _HANDSHAKES_MAX or not is_manager_of(
             identity, self._identity.cluster_id
         ):
@@ -224,7 +240,7 @@ class Mesh:
         return True
 
     def handshake(self, connection: IncomingConnection, hello: Hello) -> Welcome | Refused:
-        """See `links.IncomingOwner`."""
+        """Accept or reject a `Hello`. An accepted connection replaces the peer's older one."""
         self._handshaking.discard(connection)
         reason = self._reason_to_refuse(hello)
         if reason is not None:
@@ -241,22 +257,22 @@ class Mesh:
         self._events.address_seen(Member(hello.node_id, *address, hello.disk_id))
         wake = self._wakes.get(hello.node_id)
         if wake is not None:
-            wake.set()  # it is up: dial it now
+            wake.set()  # the peer is up, so skip the reconnection delay
         return Welcome(self._identity.disk_id)
 
     def receive(self, connection: IncomingConnection, message: PeerMessage) -> None:
-        """See `links.IncomingOwner`."""
+        """Deliver a message unless a newer connection from the same peer has replaced this one."""
         if self._in.get(connection.node_id) is connection:
             self._events.message_received(connection.node_id, message)
 
     def lost(self, connection: IncomingConnection) -> None:
-        """See `links.IncomingOwner`."""
+        """Remove a closed incoming connection."""
         self._handshaking.discard(connection)
         if self._in.get(connection.node_id) is connection:
             del self._in[connection.node_id]
 
     def count_malformed(self) -> None:
-        """See `links.IncomingOwner`."""
+        """Count a connection that was closed because it sent a malformed message."""
         self._malformed += 1
 
     def _reason_to_refuse(self, hello: Hello) -> RefusalReason | None:
@@ -274,7 +290,7 @@ class Mesh:
             return RefusalReason.STALE
         return None
 
-    # Dialling.
+    # Outgoing connections.
 
     def _reconcile(self) -> None:
         desired = self._peers.keys() | self._candidates.keys()
@@ -308,9 +324,14 @@ class Mesh:
                 pass
 
     async def _dial(self, node_id: str, *, use_locator: bool) -> bool:
-        """Hold a session for as long as it lasts; return whether there was one.
+        """Connect to a peer and wait until the connection closes.
 
-        is_again: it does not answer where it was, so it is looked for where others have seen it.
+        Args:
+            node_id: Peer to connect to.
+            use_locator: Whether to try the host that `locate` returns, in case the peer has moved.
+
+        Returns:
+            Whether the handshake succeeded.
         """
         member = self._peers.get(node_id) or self._candidates[node_id]
         host, port = self._seen_at.get(node_id, member.address)
@@ -342,7 +363,7 @@ class Mesh:
             self._events.session_changed(node_id)
             await connection.closed
         except (OSError, TimeoutError) as error:
-            _log.debug("dial failed peer=%s error=%s", node_id, error)
+            _log.debug("failed to connect to Raft peer: peer=%s error=%s", node_id, error)
             return False
         finally:
             connection.abort()
@@ -362,7 +383,13 @@ class Mesh:
         match reply:
             case Welcome(disk_id=disk_id):
                 if member.disk_id not in {"", disk_id}:
-                    _log.error("peer lost its disk peer=%s: remove it", node_id)
+                    _log.error(
+                        (
+                            "Raft peer has lost its stored state and must be removed from the "
+                            "cluster: peer=%s"
+                        ),
+                        node_id,
+                    )
                     return False
                 self._disks[node_id] = disk_id
                 return True

@@ -1,4 +1,4 @@
-"""Decides when to take a snapshot, and how much of the log to keep after it."""
+"""Log compaction: takes snapshots and discards the log entries that they cover."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cluster.consensus.voters import Voters
 
 
 class Compaction:
-    """One manager's snapshots of its own state."""
+    """Takes snapshots of the local state in the background and then compacts the log."""
 
     def __init__(
         self,
@@ -32,7 +32,7 @@ class Compaction:
         self._is_writing = False
 
     def step(self, applied_index: int) -> None:
-        """Begin a snapshot of the state at `applied_index`, if it is time."""
+        """Start a snapshot at `applied_index` if a threshold is reached and none is in progress."""
         if self._is_writing or not self._is_due(applied_index):
             return
         last, previous = self._wal.entry(applied_index), self._wal.entry(applied_index - 1)
@@ -59,8 +59,8 @@ class Compaction:
             self._wal.drop_before(self._keep_from(stored.index))
 
     def _keep_from(self, index: int) -> int:
-        """Return the first entry to keep for slow followers, if the snapshot ends at `index`."""
-        keep = index - 1  # the engine's log begins with the entry before the snapshot's last
+        """Return the first log index to keep for slow followers after a snapshot at `index`."""
+        keep = index - 1  # PySyncObj needs the entry before the snapshot's last one
         oldest = max(self._wal.first_index, index - self._config.trailing_entries)
         kept_bytes = 0
         while keep > oldest:

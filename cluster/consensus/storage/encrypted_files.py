@@ -1,4 +1,4 @@
-"""Files that are sealed as a whole: a header, and all of the content under one salt."""
+"""Files that consist of a header and a single encrypted block."""
 
 from __future__ import annotations
 
@@ -12,23 +12,45 @@ _TAG_BYTES = 16
 
 
 def encrypt_file(kind: FileKind, key: bytes, content: bytes) -> bytes:
-    """Return a file that only this key opens, 32 bytes."""
+    """Return the bytes of an encrypted file: a header with a new salt, then the ciphertext.
+
+    Args:
+        kind: File type, which is stored in the header and used in key derivation.
+        key: 32-byte encryption key.
+        content: Plaintext to encrypt.
+    """
     salt = fresh_salt()
     return encode_header(kind, salt) + _cipher(kind, key, salt).encrypt(0, content)
 
 
 def decrypt_file(kind: FileKind, key: bytes, name: str, data: bytes) -> bytes:
-    """Return what was sealed. name: what messages call the file.
+    """Authenticate and decrypt a file that `encrypt_file` produced, and return the plaintext.
+
+    Args:
+        kind: Expected file type.
+        key: 32-byte encryption key.
+        name: Name of the file in error messages.
+        data: Complete contents of the file.
 
     Raises:
-        StorageFailure: another key, another kind of file, or damage.
+        StorageError: If the key, file type or format version is wrong, or the file is corrupt.
     """
     salt = read_header(kind, name, data)
     return _cipher(kind, key, salt).decrypt(0, data[HEADER_BYTES:])
 
 
 def decrypt_padded_file(kind: FileKind, key: bytes, name: str, data: bytes) -> bytes:
-    """Like `decrypt_file`, for a reused file that may have zeros after its content."""
+    """Decrypt a recycled file that may have trailing zeros, and return the plaintext.
+
+    Args:
+        kind: Expected file type.
+        key: 32-byte encryption key.
+        name: Name of the file in error messages.
+        data: Complete contents of the file, including any padding.
+
+    Raises:
+        StorageError: If the key, file type or format version is wrong, or the file is corrupt.
+    """
     end = len(data.rstrip(b"\0"))
     # The authentication tag comes last, and may itself end in zeros.
     for length in range(end, min(len(data), end + _TAG_BYTES)):

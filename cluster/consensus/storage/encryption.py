@@ -1,8 +1,10 @@
-"""Encryption at rest: AES-256-GCM under a key of each file's own.
+"""Encryption at rest with AES-256-GCM and a separate key for each file.
 
-Every file has a random salt; its key is HKDF-SHA256(data key, salt, purpose). Pieces of a file are
-numbered and the number is the nonce, so no nonce is used twice: the log is rewritten under a new
-salt whenever it is opened, before anything is appended. Source: NIST SP 800-38D, RFC 5869.
+Each file has a random salt, and its key is HKDF-SHA256(data key, salt, purpose). The blocks of a
+file are numbered, and the number is the nonce. A nonce is never reused, because the log is
+rewritten with a new salt each time it is opened, before anything is appended.
+
+Source: NIST SP 800-38D, RFC 5869.
 """
 
 from __future__ import annotations
@@ -22,24 +24,26 @@ _NONCE_BYTES = 12
 
 
 class FileCipher:
-    """Seals the pieces of one file."""
+    """Encrypts and decrypts the numbered blocks of one file."""
 
     def __init__(self, data_key: bytes, *, salt: bytes, purpose: bytes) -> None:
         if len(data_key) != DATA_KEY_BYTES:
-            raise ValueError(f"the data key must have {DATA_KEY_BYTES} bytes, not {len(data_key)}")
+            raise ValueError(
+                f"invalid data key length {len(data_key)}: expected {DATA_KEY_BYTES} bytes"
+            )
         key = HKDF(algorithm=SHA256(), length=32, salt=salt, info=b"hivewire " + purpose)
         self._cipher = AESGCM(key.derive(data_key))
         self._purpose = purpose
 
     def encrypt(self, number: int, data: bytes) -> bytes:
-        """Return `data` encrypted as piece `number`; each number may be used once."""
+        """Encrypt one block. `number` is the nonce, so it must never be reused within a file."""
         return self._cipher.encrypt(number.to_bytes(_NONCE_BYTES, "big"), data, self._purpose)
 
     def decrypt(self, number: int, ciphertext: bytes) -> bytes:
-        """Return what was sealed as piece `number`.
+        """Authenticate and decrypt the block with the given number.
 
         Raises:
-            StorageFailure: another key, another piece, or damage.
+            StorageError: If the key or the block number is wrong, or the data is corrupt.
         """
         try:
             return self._cipher.decrypt(
@@ -47,10 +51,10 @@ class FileCipher:
             )
         except InvalidTag:
             raise StorageError(
-                f"the {self._purpose.decode()} cannot be decrypted: wrong key, or damaged"
+                f"failed to decrypt the {self._purpose.decode()}: wrong key, or damaged file"
             ) from None
 
 
 def fresh_salt() -> bytes:
-    """Return a new file's salt."""
+    """Return a random salt for a new file."""
     return os.urandom(SALT_BYTES)

@@ -1,7 +1,8 @@
-"""The directory that consensus keeps, as the few operations that it needs.
+"""The file system operations that Raft storage uses.
 
-Tests put a directory in its place that records, fails, or forgets what was never synced.
-Invariant: after `replace` returns, the new name is durable; nothing else is before `sync`.
+Tests substitute a directory that records operations, injects failures or drops unsynced data.
+
+Invariant: a rename is durable when `replace` returns. Data is durable only after `sync`.
 """
 
 from __future__ import annotations
@@ -15,54 +16,56 @@ from cluster.linux.atomic_file import sync_directory
 
 
 class AppendFile(Protocol):
-    """A file open for writing at its end. Every method raises StorageFailure if the disk does."""
+    """A file opened for appending. Methods raise `StorageError` on I/O errors."""
 
     def append(self, data: bytes) -> None:
-        """Write all of `data`."""
+        """Append all of `data` to the file without syncing it."""
         ...
 
     def sync(self) -> None:
-        """Make all that was written durable."""
+        """Flush all appended data to stable storage."""
         ...
 
     def close(self) -> None:
-        """Close without syncing; a second time does nothing."""
+        """Close the file without syncing it. Repeated calls do nothing."""
         ...
 
 
 class Directory(Protocol):
-    """A flat directory. Every method raises StorageFailure if the disk does."""
+    """A directory without subdirectories. Methods raise `StorageError` on I/O errors."""
 
     def names(self) -> list[str]:
         """Return the names of the files, sorted."""
         ...
 
     def read(self, name: str) -> bytes:
-        """Return a file's content."""
+        """Return the complete contents of a file."""
         ...
 
     def create(self, name: str, *, zero_fill_bytes: int = 0) -> AppendFile:
-        """Open an empty file for writing, 0600; what it held is gone.
+        """Create a file with mode 0600 for appending, discarding any previous contents.
 
-        The file may read back with trailing zeros (see `reserve`).
+        The file may have trailing zeros when it is read back (see `reserve`).
 
-        room_bytes: zeros are written so far ahead of what is appended, and read back after it. A
-        sync within them writes data only; one that lengthens the file waits for the file system's
-        journal too (ext4: 0.18 ms instead of 0.11, and half as much processor time again).
+        Args:
+            name: File name within the directory.
+            zero_fill_bytes: Number of zeros to write ahead of the appended data. A sync within that
+                range is faster, because it does not extend the file and so does not wait for the
+                file system's journal.
         """
         ...
 
     def replace(self, old: str, new: str) -> None:
-        """Rename durably, over `new` if it exists."""
+        """Rename a file atomically and durably, replacing `new` if it exists."""
         ...
 
     def remove(self, name: str) -> None:
-        """Delete a file; whether that is durable does not matter."""
+        """Delete a file. The deletion does not have to be durable."""
         ...
 
 
 class DiskFile:
-    """A file on disk."""
+    """An `AppendFile` backed by a file descriptor."""
 
     def __init__(self, path: Path, descriptor: int, *, zero_fill_bytes: int) -> None:
         self._path = path
@@ -71,7 +74,7 @@ class DiskFile:
         self._fd = descriptor
 
     def append(self, data: bytes) -> None:
-        """See `AppendFile`."""
+        """Append `data`, and write more zeros ahead of it once the zero-filled range is used up."""
         end = self._end + len(data)
         if end > self._zero_fill_end:
             self._write(data + bytes(self._zero_fill_bytes))
@@ -81,14 +84,18 @@ class DiskFile:
         self._end = end
 
     def sync(self) -> None:
-        """See `AppendFile`."""
+        """Flush the appended data to disk with fdatasync(2).
+
+        Raises:
+            StorageError: If the sync fails.
+        """
         try:
             os.fdatasync(self._fd)
         except OSError as error:
             raise _failure("sync", self._path, error) from error
 
     def close(self) -> None:
-        """See `AppendFile`."""
+        """Close the file descriptor without syncing. Repeated calls do nothing."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
@@ -104,7 +111,7 @@ class DiskFile:
 
 
 class DiskDirectory:
-    """A directory on disk, 0700; made if it is missing."""
+    """A `Directory` on the local file system, created with mode 0700 if it does not exist."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -113,21 +120,29 @@ class DiskDirectory:
             sync_directory(path.parent)
             sync_directory(path)  # the last process may have died between a rename and its sync
         except OSError as error:
-            raise _failure("make", path, error) from error
+            raise _failure("create", path, error) from error
 
     def names(self) -> list[str]:
-        """See `Directory`."""
+        """Return the sorted names of the regular files in the directory."""
         return sorted(entry.name for entry in self._path.iterdir() if entry.is_file())
 
     def read(self, name: str) -> bytes:
-        """See `Directory`."""
+        """Return the complete contents of a file.
+
+        Raises:
+            StorageError: If the file cannot be read.
+        """
         try:
             return (self._path / name).read_bytes()
         except OSError as error:
             raise _failure("read", self._path / name, error) from error
 
     def create(self, name: str, *, zero_fill_bytes: int = 0) -> DiskFile:
-        """See `Directory`."""
+        """Create or empty a file and open it for appending (see `Directory.create`).
+
+        Raises:
+            StorageError: If the file cannot be created.
+        """
         try:
             path = self._path / name
             return DiskFile(path, self._open_empty(path), zero_fill_bytes=zero_fill_bytes)
@@ -135,14 +150,22 @@ class DiskDirectory:
             raise _failure("create", self._path / name, error) from error
 
     def replace(self, old: str, new: str) -> None:
-        """See `Directory`."""
+        """Rename a file, replacing `new` if it exists, and sync the directory.
+
+        Raises:
+            StorageError: If the rename or the sync fails.
+        """
         try:
             self._rename(self._path / old, self._path / new)
         except OSError as error:
             raise _failure("rename", self._path / old, error) from error
 
     def remove(self, name: str) -> None:
-        """See `Directory`."""
+        """Delete a file if it exists.
+
+        Raises:
+            StorageError: If the file cannot be deleted.
+        """
         try:
             self._delete(self._path / name)
         except OSError as error:
@@ -160,4 +183,4 @@ class DiskDirectory:
 
 
 def _failure(verb: str, path: Path, error: OSError) -> StorageError:
-    return StorageError(f"cannot {verb} {path}: {error.strerror or error}")
+    return StorageError(f"failed to {verb} {path}: {error.strerror or error}")

@@ -1,14 +1,16 @@
-"""The log's file format: numbered, checksummed frames, and telling a torn end from damage (pure).
+"""The log's frame format, and the detection of torn writes and corruption (pure).
 
-A file is a header (see `headers`), then frames: length, CRC-32 of the payload, number, CRC-32 of
-these three (little-endian, 4 bytes each), payload, padding to a multiple of 8 bytes; then zeros,
-which later frames will overwrite. One frame is written per sync, so only the last can be
-half-written: a *torn* frame was never acknowledged and is dropped. Anything else that does not
-check is *damage*: it may have been acknowledged, so reading it refuses.
+A file consists of a header (see `headers`), frames, and zeros that later frames overwrite. A frame
+holds four little-endian 32-bit fields (payload length, payload CRC-32, frame number, and the CRC-32
+of those three), the payload, and padding to a multiple of 8 bytes.
 
-A disk writes sectors; in a torn frame the sectors that were not written are missing or zero. This
-is how etcd tells the two apart (`server/storage/wal/decoder.go`, isTornEntry); the padding makes
-every sector's share of a frame long enough that zeros there are no chance.
+One frame is written per sync, so only the last frame can be partially written. Such a torn frame
+was never acknowledged and is discarded. Any other invalid frame is corruption. It may have been
+acknowledged, so reading fails.
+
+Disks write whole sectors, so the unwritten sectors of a torn frame are missing or zero. etcd uses
+the same test (`isTornEntry` in `server/storage/wal/decoder.go`). The padding makes each sector's
+part of a frame long enough that it is unlikely to be all zeros by chance.
 """
 
 from __future__ import annotations
@@ -26,21 +28,21 @@ _SECTOR_BYTES = 512
 _ALIGNMENT_BYTES = 8
 _PADDING_BYTE = b"\xff"
 _LOOK_AHEAD = 8
-"""How many frame numbers to look for behind a bad frame."""
+"""Number of subsequent frame numbers to search for after an invalid frame."""
 
 
 def encode_frame(number: int, payload: bytes) -> bytes:
-    """Return frame `number`."""
+    """Encode a payload as a checksummed log frame with the given sequence number."""
     header = _HEADER.pack(len(payload), zlib.crc32(payload), number & 0xFFFFFFFF)
     padding = _PADDING_BYTE * (-len(payload) % _ALIGNMENT_BYTES)
     return header + _CRC.pack(zlib.crc32(header)) + payload + padding
 
 
 def read_frames(data: bytes, start: int) -> Iterator[tuple[int, bytes]]:
-    """Yield (number, payload) of each frame of a file's content from offset `start`.
+    """Yield `(number, payload)` for each frame from byte offset `start`, ignoring a torn last one.
 
     Raises:
-        StorageFailure: damage; frames before it have been yielded.
+        StorageError: If a frame is corrupt. All earlier frames have been yielded by then.
     """
     offset = start
     number = 0
@@ -56,7 +58,7 @@ def read_frames(data: bytes, start: int) -> Iterator[tuple[int, bytes]]:
 
 
 def _length_at(data: bytes, offset: int, number: int) -> int | None:
-    """Return the payload length that a sound header of frame `number` states."""
+    """Return the payload length of frame `number` at `offset`, or None if its header is invalid."""
     end = offset + _HEADER.size
     if end + _CRC.size > len(data):
         return None
@@ -92,8 +94,8 @@ def _require_torn(data: bytes, offset: int, number: int) -> None:
         torn = end > len(data) or _has_unwritten_sector(data, header_end, end)
     if not torn or _has_later_frame(data, offset + 1, number):
         raise StorageError(
-            f"the log is damaged at byte {offset} of {len(data)}: refusing to start, because"
-            " acknowledged writes may be lost; remove this manager and let it join again"
+            f"the Raft log is corrupt at byte {offset} of {len(data)}, so acknowledged writes "
+            "may be lost; remove this manager from the cluster and join it again"
         )
 
 

@@ -1,7 +1,7 @@
-"""The first bytes of a file: what it is, the version of its format, and its salt (pure).
+"""The file header, which holds the file type, format version and encryption salt (pure).
 
-A file of another version is not damaged, and must not look so: who goes back to an older program,
-or skips one, is told which it needs.
+An unsupported format version is reported separately from corruption, so that an operator who
+downgrades or skips a release gets an accurate error.
 """
 
 from __future__ import annotations
@@ -13,15 +13,16 @@ from cluster.consensus.errors import StorageError
 from cluster.consensus.storage.encryption import SALT_BYTES
 
 FORMAT = 1
-"""Raise it when frames, records, entries, or what a snapshot holds get another meaning."""
+"""On-disk format version. Increment it when frames, records, entries or snapshots change meaning.
+"""
 
 _START = struct.Struct(">8sQ")
-"""With the salt a multiple of 8 bytes, so that the log's frames are aligned."""
+"""Magic bytes and version. With the salt, the size is a multiple of 8, which aligns log frames."""
 HEADER_BYTES = _START.size + SALT_BYTES
 
 
 class FileKind(Enum):
-    """What a file is; the value stands at its beginning."""
+    """The type of an encrypted file. The value is the magic number at the start of the file."""
 
     LOG = b"HWRAFT-L"
     SNAPSHOT = b"HWRAFT-S"
@@ -30,22 +31,30 @@ class FileKind(Enum):
 
 
 def encode_header(kind: FileKind, salt: bytes) -> bytes:
-    """Return the beginning of a file of this version."""
+    """Return a file header for the current format version."""
     return _START.pack(kind.value, FORMAT) + salt
 
 
 def read_header(kind: FileKind, name: str, data: bytes) -> bytes:
-    """Return the salt of a file, given its content.
+    """Validate a file's header and return its salt.
+
+    Args:
+        kind: Expected file type.
+        name: Name of the file in error messages.
+        data: Contents of the file.
 
     Raises:
-        StorageFailure: it is not of this kind, or of another version.
+        StorageError: If the file has another type or an unsupported format version.
     """
     if len(data) < HEADER_BYTES or not data.startswith(kind.value):
-        raise StorageError(f"{name} is damaged: it does not begin like a {kind.name.lower()}")
+        raise StorageError(
+            f"{name} is corrupt: it does not start with a valid {kind.name.lower()} header"
+        )
     _, version = _START.unpack_from(data)
     if version != FORMAT:
         raise StorageError(
-            f"{name} has format {version}, this program reads format {FORMAT}: run a version that"
-            " knows it, or remove this manager and let it join again"
+            f"{name} has format version {version}, but this release supports only version "
+            f"{FORMAT}; run a release that supports the file, or remove this manager from the "
+            "cluster and join it again"
         )
     return data[_START.size : HEADER_BYTES]

@@ -1,4 +1,4 @@
-"""Reserves disk space for the Raft log and snapshots, so that a full disk does not stop them.
+"""Reserves disk space so that Raft can keep writing when the disk is full.
 
 Deleting a ballast file on demand would not work: the task that fills the disk would take the freed
 blocks first. Instead, the log and the snapshot each alternate between two preallocated files. The
@@ -6,6 +6,7 @@ one not in use is the spare. While the disk is nearly full, no block or inode is
 
 Invariants: a file becomes a spare only after its replacement is durable; a file never has two
 names; a reused file contains only zeros after the new data.
+
 Source: fallocate(2), renameat2(2); PostgreSQL recycles its WAL segments in a similar way.
 """
 
@@ -40,10 +41,11 @@ class ReservedDirectory(DiskDirectory):
     """A Raft directory that preallocates its files and reuses them."""
 
     def __init__(self, path: Path) -> None:
-        """Open or create the directory.
+        """Open or create the directory, and reserve space for its existing files.
 
         Raises:
-            StorageFailure, OSError: If the directory is not usable.
+            StorageError: If the directory cannot be created.
+            OSError: If the directory or its file system cannot be inspected.
         """
         super().__init__(path)
         share_bytes = int(shutil.disk_usage(path).total * LOG_RESERVE_SHARE_MAX)
@@ -87,7 +89,7 @@ class ReservedDirectory(DiskDirectory):
         self._reserve(new)
 
     def _delete(self, path: Path) -> None:
-        """Make a file the spare, unless the present spare is larger."""
+        """Keep a deleted file as the spare, unless the current spare is at least as large."""
         spare = _spare_of(path)
         with self._lock, contextlib.suppress(FileNotFoundError):
             if spare.exists() and spare.stat().st_blocks >= path.stat().st_blocks:

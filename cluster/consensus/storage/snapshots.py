@@ -1,14 +1,17 @@
-"""Stores snapshots, and sends them to followers in pieces.
+"""Stores Raft snapshots and transfers them to followers in chunks.
 
-A snapshot is one file, `snapshot-<index>`, written beside the old one, synced and renamed; older
-ones are deleted after that. Encoding and writing happen in a job that the caller runs off the loop.
-The *image* of a snapshot is what is sent: SHA-256, then compressed content. On disk the image is
-sealed with this manager's own key, so the receiver seals it again.
+A snapshot is one file, `snapshot-<index>`. It is written under a temporary name, synced and
+renamed, and then older snapshots are deleted. The caller runs the encoding and writing off the
+event loop.
+
+Followers receive the snapshot's *image*, which is a SHA-256 digest followed by the compressed
+content. Each manager encrypts the image on disk with its own key.
 
 Invariants:
-    the current snapshot never gets older: a local one that finishes after a newer one was
-    installed is thrown away;
-    nothing is installed that does not match its digest.
+
+- The current snapshot is never replaced by an older one. A local snapshot that finishes after a
+  newer one was installed is discarded.
+- A snapshot is installed only if it matches its digest.
 """
 
 from __future__ import annotations
@@ -27,9 +30,9 @@ from cluster.consensus.storage.files import Directory
 from cluster.consensus.storage.headers import FileKind
 
 IMAGE_BYTES_MAX = 256 * 1024 * 1024
-"""Largest snapshot that is accepted from a leader."""
+"""Maximum compressed size of a snapshot received from the leader."""
 CONTENT_BYTES_MAX = 1024 * 1024 * 1024
-"""Largest content that an image may unpack to."""
+"""Maximum decompressed size of a snapshot."""
 
 _PREFIX = "snapshot-"
 _NEW_SUFFIX = ".new"
@@ -37,26 +40,26 @@ _DIGEST_BYTES = hashlib.sha256().digest_size
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True):
-    """Everything up to and including the entry `last`."""
+    """The replicated state and Raft configuration after applying the log up to entry `last`."""
 
     last: Entry
     previous: Entry
-    """The entry before `last`: PySyncObj's log always begins with it."""
+    """The entry before `last`, which PySyncObj requires at the start of its log."""
     members: tuple[Member, ...]
-    """As of `last`, not the latest."""
+    """The voters as of entry `last`, excluding any later changes."""
     state: bytes
     removed: tuple[str, ...] = ()
-    """Disks of managers that were removed (see `Roster`)."""
+    """Disk IDs of removed managers (see `Voters.removed`)."""
 
     @property
     def index(self) -> int:
-        """Index of the last entry it stands for."""
+        """Index of the last log entry included in the snapshot."""
         return self.last[1]
 
 
 @dataclass(frozen=True, slots=True)
 class StoredSnapshot:
-    """A snapshot that is on disk, without its state."""
+    """A snapshot that was written to disk, in the encoded form that is sent to followers."""
 
     index: int
     term: int
@@ -68,13 +71,13 @@ _decoder = msgspec.msgpack.Decoder(Snapshot)
 
 
 def encode_image(snapshot: Snapshot) -> bytes:
-    """Return the image of a snapshot."""
+    """Serialize and compress a snapshot, and prefix the result with its SHA-256 digest."""
     content = zlib.compress(_encode(snapshot), level=1)
     return hashlib.sha256(content).digest() + content
 
 
 def decode_image_untrusted(image: bytes) -> Snapshot | None:
-    """Return the snapshot of an image, or None if it is damaged."""
+    """Verify and decode a snapshot image. Return None if it is corrupt or too large."""
     content = image[_DIGEST_BYTES:]
     if hashlib.sha256(content).digest() != image[:_DIGEST_BYTES]:
         return None
@@ -87,13 +90,18 @@ def decode_image_untrusted(image: bytes) -> Snapshot | None:
 
 
 class SnapshotStore:
-    """The snapshots of one manager: at most one on disk, at most one arriving."""
+    """Manages the current snapshot on disk and the snapshot transfers to and from this manager."""
 
     def __init__(self, directory: Directory, *, data_key: bytes, chunk_bytes: int) -> None:
-        """Open the newest snapshot in `directory`.
+        """Load the newest snapshot, and delete older and incomplete ones.
+
+        Args:
+            directory: Raft directory.
+            data_key: 32-byte key for encryption at rest.
+            chunk_bytes: Maximum size of a chunk sent to a follower.
 
         Raises:
-            StorageFailure: it is damaged, or the key is not its key.
+            StorageError: If the snapshot is corrupt or the key is wrong.
         """
         self._directory = directory
         self._data_key = data_key
@@ -102,7 +110,7 @@ class SnapshotStore:
         self._arriving: tuple[SnapshotChunk, list[bytes]] | None = None
         self.current: StoredSnapshot | None = None
         self.opened: Snapshot | None = None
-        """What was found on opening, with its state."""
+        """The decoded snapshot that was loaded on startup, if any."""
         for name in directory.names():
             if name.startswith(_PREFIX) and name.endswith(_NEW_SUFFIX):
                 directory.remove(name)
@@ -112,11 +120,15 @@ class SnapshotStore:
             self._remove_others(_name(newest))
 
     def write(self, snapshot: Snapshot) -> StoredSnapshot:
-        """Write a snapshot under a temporary name; may run in a thread. `publish` comes next."""
+        """Write a snapshot under a temporary name, ready for `publish`. Can run in a thread."""
         return self._write_image(snapshot, encode_image(snapshot))
 
     def publish(self, stored: StoredSnapshot) -> bool:
-        """Make what `write` returned current; return False if something newer is."""
+        """Make a snapshot from `write` the current one, and delete older snapshots.
+
+        Returns:
+            False if it was discarded because the current snapshot is at least as new.
+        """
         name = _name(stored.index)
         if self.current is not None and self.current.index >= stored.index:
             self._directory.remove(name + _NEW_SUFFIX)
@@ -127,10 +139,13 @@ class SnapshotStore:
         return True
 
     def receive_untrusted(self, chunk: SnapshotChunk) -> Snapshot | None:
-        """Take a chunk; return the snapshot, by then current, when this one completes it.
+        """Add a chunk from the leader, and store the snapshot once it is complete.
 
-        A chunk that does not continue the last one, or a snapshot that does not check, is dropped
-        with all that came before: the leader will find the log too short and start again.
+        An out-of-order chunk or a failed verification discards the whole transfer. The leader then
+        finds that the follower is still behind, and starts again.
+
+        Returns:
+            The snapshot if this chunk completed it, and None otherwise.
         """
         if chunk.total > IMAGE_BYTES_MAX:
             self._arriving = None
@@ -155,9 +170,9 @@ class SnapshotStore:
         return snapshot
 
     def next_chunk(self, node_id: str, *, term: int) -> SnapshotChunk | None:
-        """Return the next piece of the snapshot for a follower, or None if there is no snapshot.
+        """Return the next snapshot chunk for a follower, or None if there is no snapshot.
 
-        After the last piece it would start again.
+        After the last chunk, the next call starts a new transfer.
         """
         stored, offset = self._sending.get(node_id, (self.current, 0))
         if stored is None:
@@ -171,7 +186,7 @@ class SnapshotStore:
         return SnapshotChunk(term, stored.index, stored.term, offset, len(stored.image), data)
 
     def restart_sending(self, node_id: str) -> None:
-        """Begin again with the next piece for this follower: it may not have got the last ones."""
+        """Restart the snapshot transfer to a follower from the first chunk."""
         self._sending.pop(node_id, None)
 
     def _write_image(self, snapshot: Snapshot, image: bytes) -> StoredSnapshot:
@@ -189,7 +204,8 @@ class SnapshotStore:
         snapshot = decode_image_untrusted(image)
         if snapshot is None or _name(snapshot.index) != name:
             raise StorageError(
-                f"{name} is damaged: refusing to start; remove this manager and let it join again"
+                f"Raft snapshot {name} is corrupt; remove this manager from the cluster and "
+                "join it again"
             )
         self.opened = snapshot
         self.current = StoredSnapshot(snapshot.index, snapshot.last[2], image)
@@ -201,13 +217,13 @@ class SnapshotStore:
 
 
 def newest_index(directory: Directory) -> int:
-    """Return the index of the newest snapshot in `directory`, by its name; 0 if there is none."""
+    """Return the highest log index among the snapshot file names, or 0 if there are none."""
     names = (name.removeprefix(_PREFIX) for name in directory.names() if name.startswith(_PREFIX))
     return max((int(index) for index in names if index.isdigit()), default=0)
 
 
 def remove_all(directory: Directory) -> None:
-    """Delete every snapshot."""
+    """Delete all snapshot files in a directory, including incomplete ones."""
     for name in directory.names():
         if name.startswith(_PREFIX):
             directory.remove(name)
@@ -218,7 +234,7 @@ def _name(index: int) -> str:
 
 
 def _continues(first: SnapshotChunk, received_bytes: int, chunk: SnapshotChunk) -> bool:
-    """Tell whether `chunk` is the next one of the snapshot that `first` began."""
+    """Return whether `chunk` is the next chunk of the transfer that started with `first`."""
     return (chunk.index, chunk.last_term, chunk.total, chunk.offset) == (
         first.index,
         first.last_term,

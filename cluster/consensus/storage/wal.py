@@ -1,15 +1,15 @@
-"""The write-ahead log: entries, term and vote, and the commit index, durable before they count.
+"""The write-ahead log (WAL), which persists entries, the term and vote, and the commit index.
 
-Everything is a record; `sync` seals the records since the last one into one frame, appends and
-syncs it. The engine calls `sync` before any message that speaks of its state leaves and before it
-counts itself towards a majority. Dropping the front of the log rewrites the file.
+Each change is a record. `sync` encrypts the pending records into one frame, appends it and syncs
+the file. The core syncs before it sends a message that reports its state, and before it counts
+itself toward a quorum. Compacting the log rewrites the file.
 
 Invariants:
-    entries are contiguous; the commit index is never beyond them;
-    what `sync` returned from survives a power loss, what it did not may be lost but only from the
-    end, never from the middle;
-    after one failure nothing is written any more: a failed fsync may have dropped what it covered
-    (Rebello et al., "Can Applications Recover from fsync Failures?", 2020).
+
+- Entries are contiguous, and the commit index never exceeds the last one.
+- Synced records survive a power loss. Unsynced records may be lost, but only from the end.
+- Nothing is written after a failure, because a failed fsync may have dropped data (Rebello et al.,
+  "Can Applications Recover from fsync Failures?", 2020).
 """
 
 from __future__ import annotations
@@ -32,20 +32,20 @@ FILE_NAME = "log"
 _NEW_NAME = "log.new"
 _REWRITE_FRAME_BYTES = 1024 * 1024
 _ZERO_FILL_BYTES = 256 * 1024
-"""Zeros ahead of the frames: enough for hundreds of syncs, and written in less than one takes."""
+"""Number of zeros written ahead of the frames, enough for hundreds of syncs at little cost."""
 _PURPOSE = b"log"
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """Whose log this is."""
+    """The log record that identifies the node, cluster and disk that a log belongs to."""
 
     node_id: str
     cluster_id: str
     disk_id: str
     boots: int
-    """How often the log was opened: orders the sessions of this node's lives."""
+    """Number of times the log has been opened, used to order connections across restarts."""
     contacts: tuple[Member, ...]
-    """A joiner hears only these managers until it has a configuration."""
+    """The managers that a joining manager connects to before it is a voter."""
 
 
 class _Append(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -73,14 +73,14 @@ _encode = msgspec.msgpack.Encoder().encode
 _decoder: msgspec.msgpack.Decoder[list[_Record]] = msgspec.msgpack.Decoder(list[_Record])
 
 JOINER_LOG: tuple[Entry, ...] = ((NO_OP, 0, 0),)
-"""No leader's log reaches back to index 0, so a joiner always gets a snapshot first."""
+"""Initial log of a joining manager. No leader has index 0, so it must send a snapshot first."""
 BOOTSTRAP_LOG: tuple[Entry, ...] = ((NO_OP, 1, 0), (NO_OP, 2, 0))
-"""What the founder's first snapshot, at index 2, stands on."""
+"""Initial log of a new cluster, which matches its first snapshot at index 2."""
 
 
 @dataclass(slots=True)
 class _Replay:
-    """What the records of a file say."""
+    """The state rebuilt by replaying the records of a log file."""
 
     identity: Identity | None = None
     entries: list[Entry] | None = None
@@ -99,10 +99,16 @@ class _Replay:
                 elif index == entries[-1][1] + 1:
                     entries.append((content, index, term))
                 else:
-                    raise StorageError(f"the log jumps from {entries[-1][1]} to {index}")
+                    raise StorageError(
+                        f"the Raft log is corrupt: entry {entries[-1][1]} is followed by entry "
+                        f"{index}"
+                    )
             case _Truncate(index=index):
                 if not entries or not entries[0][1] < index <= entries[-1][1]:
-                    raise StorageError(f"the log is truncated at {index}, outside its entries")
+                    raise StorageError(
+                        "the Raft log is corrupt: a truncation record has out-of-range index "
+                        f"{index}"
+                    )
                 del entries[index - entries[0][1] :]
             case _Vote(term=term, voted_for=voted_for):
                 self.term, self.voted_for = term, voted_for
@@ -111,28 +117,28 @@ class _Replay:
 
 
 class Wal:
-    """One manager's log, held in memory and on disk."""
+    """A manager's Raft log, held in memory and persisted in a write-ahead log file."""
 
     def __init__(self, directory: Directory, *, data_key: bytes) -> None:
-        """Open the log in `directory`, and rewrite it under a new salt.
+        """Load the log in `directory`, and rewrite it with a new encryption salt.
 
         Raises:
-            StorageFailure: there is none, it is damaged, or the key is not its key.
+            StorageError: If the log is missing or corrupt, the key is wrong, or the rewrite fails.
         """
         replay = _load(directory, data_key)
         if replay.identity is None or not replay.entries:
-            raise StorageError("the log has no beginning")
+            raise StorageError("the Raft log is corrupt: it has no identity record or no entries")
         if replay.commit_index > replay.entries[-1][1]:
             raise StorageError(
-                f"the log ends at {replay.entries[-1][1]}, before its commit index"
-                f" {replay.commit_index}"
+                f"the Raft log is corrupt: it ends at index {replay.entries[-1][1]}, before "
+                f"its commit index {replay.commit_index}"
             )
         self.identity = msgspec.structs.replace(replay.identity, boots=replay.identity.boots + 1)
         self.entries = replay.entries
         self.term, self.voted_for = replay.term, replay.voted_for
         self.commit_index = replay.commit_index
         self.entry_bytes = sum(len(content) for content, _, _ in self.entries)
-        """Size of all entries held."""
+        """Total size of the retained entries."""
         self.syncs = 0
         self.sync_seconds = 0.0
         self._directory = directory
@@ -144,7 +150,7 @@ class Wal:
 
     @property
     def first_index(self) -> int:
-        """Index of the oldest entry held."""
+        """Index of the oldest entry that has not been compacted."""
         return self.entries[0][1]
 
     @property
@@ -154,39 +160,56 @@ class Wal:
 
     @property
     def has_unsynced(self) -> bool:
-        """Whether something was recorded that is not durable."""
+        """Whether any records have not been synced to disk yet."""
         return bool(self._records)
 
     @property
     def unsynced_from(self) -> int:
-        """Index of the first entry that is not durable; one past the last if all are."""
+        """Index of the first entry that is not durable, or `last_index + 1` if all are."""
         indexes = (r.index for r in self._records if isinstance(r, _Append | _Truncate))
         return min(indexes, default=self.last_index + 1)
 
     def entry(self, index: int) -> Entry:
-        """Return the entry at `index`, which must be held."""
+        """Return the entry at `index`, which must be between `first_index` and `last_index`."""
         return self.entries[index - self.entries[0][1]]
 
     def entries_from(self, index: int) -> list[Entry]:
-        """Return the entries held from `index` on."""
+        """Return the retained entries whose index is at least `index`."""
         return self.entries[max(0, index - self.entries[0][1]) :]
 
     def holds(self, index: int) -> bool:
-        """Tell whether there is an entry at `index`."""
+        """Return whether the log contains an entry at `index`."""
         return self.entries[0][1] <= index <= self.entries[-1][1]
 
     def append(self, content: bytes, index: int, term: int) -> None:
-        """Add the next entry."""
+        """Append an entry, which becomes durable at the next `sync`.
+
+        Args:
+            content: Encoded entry.
+            index: Raft index of the entry.
+            term: Term in which the leader created the entry.
+
+        Raises:
+            SafetyViolationError: If `index` is not `last_index + 1`.
+        """
         if index != self.entries[-1][1] + 1:
-            raise SafetyViolationError(f"entry {index} appended after {self.entries[-1][1]}")
+            raise SafetyViolationError(
+                f"invalid Raft log index {index}: expected {self.entries[-1][1] + 1}"
+            )
         self.entries.append((content, index, term))
         self.entry_bytes += len(content)
         self._records.append(_Append(index, term, content))
 
     def truncate_from(self, index: int) -> None:
-        """Forget the entries from `index` on."""
+        """Delete the entry at `index` and all later entries.
+
+        Raises:
+            SafetyViolationError: If this would delete a committed entry.
+        """
         if index <= self.commit_index or index <= self.first_index:
-            raise SafetyViolationError(f"truncation at committed index {index}")
+            raise SafetyViolationError(
+                f"attempted to truncate the Raft log at committed index {index}"
+            )
         position = index - self.entries[0][1]
         if position >= len(self.entries):
             return
@@ -195,12 +218,12 @@ class Wal:
         self._records.append(_Truncate(index))
 
     def drop_before(self, index: int) -> None:
-        """Forget the entries before `index`; a snapshot stands for them. Rewrites the file."""
+        """Delete the entries before `index`, which a snapshot must cover, and rewrite the file."""
         if index > self.first_index:
             self.reset(self.entries[index - self.first_index :])
 
     def reset(self, entries: list[Entry]) -> None:
-        """Become `entries`. Rewrites the file."""
+        """Replace the whole log with `entries` and rewrite the file."""
         self._refuse_after_failure()
         self._file.close()
         self.entries = list(entries)
@@ -209,37 +232,38 @@ class Wal:
         self._rewrite()
 
     def save_vote(self, term: int, voted_for: str | None) -> None:
-        """Set term and vote; durable on return."""
+        """Set the current term and vote, and sync them to disk before returning."""
         self.term, self.voted_for = term, voted_for
         self._records.append(_Vote(term, voted_for))
         self.sync()
 
     def set_commit_index(self, index: int) -> None:
-        """Set the commit index. It may be lost, so it rides along with the next frame."""
+        """Set the commit index. It is safe to lose, so it is written only with the next frame."""
         if index != self.commit_index:
             self.commit_index = index
             self._is_commit_recorded = False
 
     def set_contacts(self, contacts: tuple[Member, ...]) -> None:
-        """Set whom a joiner hears; durable on return."""
+        """Set the managers that a joining manager connects to, and sync them to disk."""
         self.identity = msgspec.structs.replace(self.identity, contacts=contacts)
         self._records.append(self.identity)
         self.sync()
 
     def sync(self) -> None:
-        """Make all that was recorded durable; cheap if nothing was.
+        """Write all pending records to disk and sync the file. Does nothing if there are none.
 
         Raises:
-            StorageFailure: it is not durable; neither is anything from now on.
+            StorageError: If the write fails. All later writes then fail too.
         """
         write = self.begin_sync()
         if write is not None:
             write()
 
     def begin_sync(self) -> Callable[[], None] | None:
-        """Return the part of `sync` that waits for the disk; None if nothing was recorded.
+        """Prepare a sync and return its blocking part, or None if no records are pending.
 
-        It may be called in any thread, once; until it has returned, the log must only be read.
+        Call the returned function once, from any thread. The log must not be modified until it
+        returns.
         """
         if not self._records:
             return None
@@ -251,7 +275,7 @@ class Wal:
         return partial(self._write, encode_frame(self._number, payload))
 
     def close(self) -> None:
-        """Close the file. What was not synced is lost."""
+        """Close the file and discard any unsynced records."""
         self._has_failed = True
         self._file.close()
 
@@ -269,7 +293,7 @@ class Wal:
         self._records = []
 
     def _rewrite(self) -> None:
-        self._has_failed = True  # until the new file is in place, there is none to append to
+        self._has_failed = True  # blocks appends unless the rewrite succeeds
         self._file, self._cipher, self._number = _write_new(
             self._directory, self._data_key, self._as_records()
         )
@@ -289,11 +313,13 @@ class Wal:
 
     def _refuse_after_failure(self) -> None:
         if self._has_failed:
-            raise StorageError("the log failed before, or is closed")
+            raise StorageError(
+                "failed to write the Raft log: it is closed, or an earlier write failed"
+            )
 
 
 def exists(directory: Directory) -> bool:
-    """Tell whether `directory` has a log."""
+    """Return whether `directory` contains a Raft log."""
     return FILE_NAME in directory.names()
 
 
@@ -304,7 +330,14 @@ def create_log(
     entries: tuple[Entry, ...],
     data_key: bytes,
 ) -> None:
-    """Write the log of a new manager."""
+    """Write and sync the initial log of a new manager.
+
+    Args:
+        directory: Raft directory.
+        identity: Owner of the log.
+        entries: Initial entries, which are marked as committed.
+        data_key: 32-byte key for encryption at rest.
+    """
     records: list[_Record] = [identity]
     records += [_Append(index, term, content) for content, index, term in entries]
     records += [_Vote(0, None), _Commit(entries[-1][1])]
@@ -314,15 +347,19 @@ def create_log(
 
 def _load(directory: Directory, data_key: bytes) -> _Replay:
     if not exists(directory):
-        raise StorageError("this manager has no log")
+        raise StorageError("failed to load the Raft state: this manager has no log file")
     data = directory.read(FILE_NAME)
-    cipher = FileCipher(data_key, salt=read_header(FileKind.LOG, "the log", data), purpose=_PURPOSE)
+    cipher = FileCipher(
+        data_key, salt=read_header(FileKind.LOG, "the Raft log", data), purpose=_PURPOSE
+    )
     replay = _Replay()
     for number, payload in read_frames(data, HEADER_BYTES):
         try:
             records = _decoder.decode(cipher.decrypt(number, payload))
         except msgspec.MsgspecError as error:
-            raise StorageError(f"frame {number} of the log holds no records") from error
+            raise StorageError(
+                f"the Raft log is corrupt: frame {number} cannot be decoded"
+            ) from error
         for record in records:
             replay.apply(record)
     return replay
@@ -331,7 +368,11 @@ def _load(directory: Directory, data_key: bytes) -> _Replay:
 def _write_new(
     directory: Directory, data_key: bytes, records: list[_Record]
 ) -> tuple[AppendFile, FileCipher, int]:
-    """Write `records` to a new file in place of the old; return what appending to it needs."""
+    """Atomically replace the log file with one that contains `records`.
+
+    Returns:
+        The open file, its cipher and the number of the next frame.
+    """
     salt = fresh_salt()
     cipher = FileCipher(data_key, salt=salt, purpose=_PURPOSE)
     file = directory.create(_NEW_NAME, zero_fill_bytes=_ZERO_FILL_BYTES)

@@ -1,4 +1,4 @@
-"""Certificates for tests: one authority, managers, workers and impostors."""
+"""A test CA that issues valid and invalid node certificates."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Authority:
         subject: str | None = None,
         is_expired: bool = False,
     ) -> Path:
-        """Return a file with a certificate for `node_id` (as DNS name) and its key."""
+        """Write a key and a certificate for DNS name `node_id`, and return the file's path."""
         key = ec.generate_private_key(ec.SECP256R1())
         certificate = (
             x509.CertificateBuilder()
@@ -91,14 +91,14 @@ class Authority:
 
 
 def client_context(authority: Authority, certificate: Path | None) -> ssl.SSLContext:
-    """Return what a manager dials with."""
+    """Return the TLS context for a manager's outgoing connections."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = True
     return _finish(context, authority, certificate)
 
 
 def server_context(authority: Authority, certificate: Path) -> ssl.SSLContext:
-    """Return what a manager accepts with."""
+    """Return the TLS context for a manager's incoming connections."""
     return _finish(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), authority, certificate)
 
 

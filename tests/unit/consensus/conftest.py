@@ -1,4 +1,4 @@
-"""No pickle in any test of consensus; and a busy machine costs its managers no time."""
+"""Fixtures that forbid pickle and keep host load from triggering Raft timeouts."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def pytest_asyncio_loop_factories() -> dict[str, type[SteadyLoop]]:
 
 @pytest.fixture(autouse=True)
 def _one_clock(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have the engine read the loop's clock, as its driver does."""
+    """Make the engine use the event loop's clock, as the driver does."""
     monkeypatch.setattr(
         pysyncobj.syncobj, "monotonicTime", lambda: asyncio.get_running_loop().time()
     )

@@ -1,4 +1,4 @@
-"""One core of three members, with a clock, a disk and a wire that a test controls."""
+"""A single Raft core in a three-member cluster, with a fake clock, disk and transport."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _T = TypeVar("_T")
 
 
 class Echo:
-    """A state machine that keeps its commands and answers with them."""
+    """A state machine that records each command and returns it as the response."""
 
     def __init__(self) -> None:
         self.commands: list[bytes] = []
@@ -59,7 +59,7 @@ class Echo:
 
 
 class LoneCore:
-    """`n0`, whose peers are whoever writes the test. Entries 1 and 2 are in its snapshot."""
+    """The core of `n0`, whose peers are played by the test. Its snapshot covers entries 1 and 2."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class LoneCore:
         self.config = config or RaftConfig()
         self.sent: list[tuple[str, EngineMessage]] = []
         self.unsynced_sends: list[EngineMessage] = []
-        """What was sent while something was not durable."""
+        """Messages that were sent while the log had unsynced records."""
         self.peers: dict[str, Member] = {}
         self.jobs: list[Callable[[], None]] = []
         previous, last = BOOTSTRAP_LOG
@@ -90,7 +90,7 @@ class LoneCore:
         self.boot()
 
     def boot(self) -> None:
-        """Begin a life, from what is on disk."""
+        """Start or restart the core from the simulated disk."""
         self.machine = Echo()
         self.wal = Wal(self.disk, data_key=KEY)
         self.core = RaftCore(
@@ -104,7 +104,7 @@ class LoneCore:
             address=("host0", 2377),
         )
 
-    # Wire.
+    # MessageSender implementation.
 
     def set_peers(self, peers: Mapping[str, Member]) -> None:
         self.peers = dict(peers)
@@ -126,21 +126,21 @@ class LoneCore:
     def in_background(self, job: Callable[[], _T], done: Callable[[_T], None]) -> None:
         self.jobs.append(lambda: done(job()))
 
-    # What tests do.
+    # Test actions.
 
     def deliver(self, node_id: str, *messages: EngineMessage) -> None:
-        """Deliver, and tick."""
+        """Deliver messages from a peer and then tick."""
         for message in messages:
             self.core.deliver(node_id, message)
         self.tick()
 
     def tick(self) -> None:
-        """Tick until there is nothing more to do at once."""
+        """Tick until the core has no immediate work left."""
         while self.core.tick():
             pass
 
     def take(self, kind: type[_M], node_id: str | None = None) -> list[_M]:
-        """Return the messages of a kind sent since the last call, and forget all others."""
+        """Return the sent messages of one type, and clear the record of all sent messages."""
         sent, self.sent = self.sent, []
         return [m for to, m in sent if isinstance(m, kind) and node_id in {None, to}]
 
@@ -167,11 +167,11 @@ class LoneCore:
     def append(
         self, term: int, previous: tuple[int, int], *entries: Entry, commit: int = 0
     ) -> None:
-        """Deliver entries from `n1`, the leader of `term`; previous: (index, term)."""
+        """Deliver AppendEntries from `n1` as the leader. `previous` is `(index, term)`."""
         self.deliver("n1", AppendEntries(term, commit, *previous, entries))
 
     def submit(self, content: bytes) -> list[tuple[SubmitResult, int, ApplyResult]]:
-        """Submit an entry and tick; the list fills when its fate is known."""
+        """Submit an entry and tick. Return a list that receives the result when it is known."""
         results: list[tuple[SubmitResult, int, ApplyResult]] = []
 
         def done(result: SubmitResult, index: int, outcome: ApplyResult) -> None:
@@ -186,5 +186,5 @@ class LoneCore:
 
 
 def no_ops(first: int, count: int, term: int) -> tuple[Entry, ...]:
-    """Return entries that mean nothing, from index `first`."""
+    """Return `count` no-op entries starting at index `first`."""
     return tuple((NO_OP, index, term) for index in range(first, first + count))

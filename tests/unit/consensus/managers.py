@@ -1,4 +1,4 @@
-"""Whole managers over loopback TLS, for tests: `async with running(...)`."""
+"""Test clusters of real `RaftNode` instances connected over loopback TLS."""
 
 from __future__ import annotations
 
@@ -25,23 +25,23 @@ FAST = RaftConfig(election_timeout_s_min=0.1, election_timeout_s_max=0.25, heart
 
 @dataclass(slots=True)
 class Register:
-    """A state machine that appends commands, to see each exactly once; `boom` raises."""
+    """A state machine that records its commands, and raises on the command `boom`."""
 
     applied: list[bytes] = field(default_factory=list[bytes])
 
     def apply(self, index: int, command: bytes) -> bytes:
-        """Append, and answer how many there are."""
+        """Record a command and return the number of commands applied so far."""
         if command == b"boom":
             raise RuntimeError(f"poison at {index}")
         self.applied.append(command)
         return str(len(self.applied)).encode()
 
     def dump(self) -> Callable[[], bytes]:
-        """Return what gives all, newline-separated."""
+        """Return a function that serializes the commands, one per line."""
         return partial(b"\n".join, tuple(self.applied))
 
     def restore(self, data: bytes) -> None:
-        """Become `dump`'s."""
+        """Replace the commands with those serialized by `dump`."""
         self.applied = data.split(b"\n") if data else []
 
 
@@ -57,7 +57,7 @@ class Manager:
 
 
 class Cluster:
-    """Makes managers; each has a directory and a certificate."""
+    """Starts and stops test managers, each with its own directory and certificate."""
 
     def __init__(self, path: Path, *, config: RaftConfig = FAST) -> None:
         self.path = path
@@ -113,11 +113,11 @@ class Cluster:
         return manager
 
     async def stop(self, node_id: str) -> None:
-        """End a manager without warning."""
+        """Stop a manager abruptly, without transferring leadership."""
         manager = self.running.pop(node_id)
         for listener in manager.server.sockets:
             asyncio.get_running_loop().remove_reader(listener)
-        # Python 3.11 never closes what it has accepted, and has not begun with, when a server ends.
+        # Python 3.11 leaks connections that are accepted but not yet set up when a server closes.
         await asyncio.sleep(0)
         manager.server.close()
         if manager.task is not None:
@@ -133,7 +133,7 @@ class Cluster:
         return list(self.running.values())
 
     def leader(self) -> Manager:
-        """Return the manager that leads."""
+        """Return the current leader."""
         return next(m for m in self.running.values() if m.node.is_leader)
 
 
@@ -141,7 +141,7 @@ class Cluster:
 async def running(
     path: Path, size: int, *, config: RaftConfig = FAST
 ) -> AsyncGenerator[tuple[Cluster, asyncio.TaskGroup]]:
-    """Run a cluster of `size` managers; stop all of it at the end."""
+    """Run a cluster of `size` managers, and stop them all on exit."""
     cluster = Cluster(path, config=config)
     async with asyncio.TaskGroup() as group:
         try:
@@ -153,7 +153,7 @@ async def running(
 
 
 async def until(condition: Callable[[], bool], *, timeout_s: float = 5.0) -> None:
-    """Return when `condition` holds."""
+    """Poll until `condition` is true, or raise `TimeoutError`."""
     async with asyncio.timeout(timeout_s):
         while not condition():
             await asyncio.sleep(0.005)

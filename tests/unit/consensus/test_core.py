@@ -1,4 +1,4 @@
-"""One test per fault of PySyncObj that the core undoes: each fails if its cure is taken out."""
+"""The Raft core, including a regression test for each PySyncObj defect that it corrects."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_leader_does_not_remove_itself(lone: LoneCore) -> None:
     assert [result for result, _, _ in results] == [SubmitResult.DENIED]
 
 
-def test_acknowledgement_of_an_older_term_is_ignored(lone: LoneCore) -> None:
+def test_reply_from_older_term_is_ignored(lone: LoneCore) -> None:
     term = lone.lead()
     end = lone.wal.last_index + 1
 
@@ -97,14 +97,14 @@ def test_acknowledgement_of_an_older_term_is_ignored(lone: LoneCore) -> None:
     assert lone.wal.commit_index == end - 1
 
 
-def test_acknowledgement_beyond_the_log_is_a_violation(lone: LoneCore) -> None:
+def test_reply_past_end_of_log_is_a_safety_violation(lone: LoneCore) -> None:
     term = lone.lead()
 
     with pytest.raises(SafetyViolationError):
         lone.deliver("n1", AppendReply(term, 99, reset=False, success=True))
 
 
-def test_reset_never_goes_below_what_a_follower_acknowledged(lone: LoneCore) -> None:
+def test_next_index_never_drops_below_match_index(lone: LoneCore) -> None:
     term = lone.lead()
     lone.acknowledge("n1")
     lone.take(AppendEntries)
@@ -115,7 +115,7 @@ def test_reset_never_goes_below_what_a_follower_acknowledged(lone: LoneCore) -> 
     assert [m.previous_index for m in lone.take(AppendEntries, "n1") if m.entries] == [3]
 
 
-def test_two_mismatches_under_way_do_not_keep_the_logs_apart(lone: LoneCore) -> None:
+def test_second_rejection_does_not_advance_next_index(lone: LoneCore) -> None:
     lone.append(1, (2, 0), *no_ops(3, 2, 1))
     term = lone.lead()
     lone.take(AppendEntries)
@@ -131,7 +131,7 @@ def test_two_mismatches_under_way_do_not_keep_the_logs_apart(lone: LoneCore) -> 
     assert {m.previous_index for m in lone.take(AppendEntries, "n1")} == {2}
 
 
-def test_stale_append_leaves_matching_entries_alone(lone: LoneCore) -> None:
+def test_stale_append_does_not_truncate_matching_entries(lone: LoneCore) -> None:
     lone.append(5, (2, 0), *no_ops(3, 4, 5))
     lone.take(AppendReply)
 
@@ -139,7 +139,7 @@ def test_stale_append_leaves_matching_entries_alone(lone: LoneCore) -> None:
 
     assert lone.wal.last_index == 6
     assert lone.take(AppendReply) == [AppendReply(5, 5, reset=False, success=True)]
-    assert lone.wal.commit_index == 4, "only what the message proves"
+    assert lone.wal.commit_index == 4, "only verified entries may be committed"
 
 
 def test_heartbeat_acknowledges_only_its_previous_entry(lone: LoneCore) -> None:
@@ -171,7 +171,7 @@ def test_mismatch_returns_the_first_index_of_the_term(lone: LoneCore) -> None:
     assert lone.wal.last_index == 44
 
 
-def test_leader_that_contradicts_a_committed_entry_is_a_violation(lone: LoneCore) -> None:
+def test_conflict_with_committed_entry_is_a_safety_violation(lone: LoneCore) -> None:
     lone.append(5, (2, 0), *no_ops(3, 4, 5), commit=6)
 
     with pytest.raises(SafetyViolationError):
@@ -185,7 +185,7 @@ def test_two_leaders_in_a_term_are_a_violation(lone: LoneCore) -> None:
         lone.append(term, (2, 0))
 
 
-def test_leader_of_an_older_term_is_told(lone: LoneCore) -> None:
+def test_stale_leader_receives_newer_term(lone: LoneCore) -> None:
     lone.append(5, (2, 0))
     lone.take(AppendReply)
 
@@ -195,7 +195,7 @@ def test_leader_of_an_older_term_is_told(lone: LoneCore) -> None:
     assert lone.wal.last_index == 2
 
 
-def test_acknowledgement_overtaken_by_a_newer_term_does_not_leave(lone: LoneCore) -> None:
+def test_queued_reply_is_dropped_after_term_change(lone: LoneCore) -> None:
     lone.core.deliver("n1", AppendEntries(5, 0, 2, 0, no_ops(3, 4, 5)))
     lone.core.deliver("n2", AppendEntries(6, 0, 2, 0, no_ops(3, 1, 6)))
     lone.tick()
@@ -213,7 +213,7 @@ def test_snapshot_chunk_does_not_move_the_commit_index(lone: LoneCore) -> None:
     assert lone.wal.last_index == 6
 
 
-def test_snapshot_is_installed_and_acknowledged_no_further(lone: LoneCore) -> None:
+def test_snapshot_reply_acknowledges_only_snapshot_index(lone: LoneCore) -> None:
     lone.append(5, (2, 0), *no_ops(3, 20, 5))
     lone.take(AppendReply)
     image = snapshot_at(10, 5, commands=(b"a", b"b"))
@@ -221,12 +221,12 @@ def test_snapshot_is_installed_and_acknowledged_no_further(lone: LoneCore) -> No
     lone.deliver("n1", chunk(image, 10, 5, end=30), chunk(image, 10, 5, start=30))
 
     assert lone.machine.commands == [b"a", b"b"]
-    assert lone.wal.last_index == 22, "what follows the snapshot and matches is kept"
+    assert lone.wal.last_index == 22, "matching entries after the snapshot must be kept"
     assert lone.core.applied_index == lone.wal.commit_index == 10
     assert lone.take(AppendReply)[-1] == AppendReply(5, 11, reset=False, success=True)
 
 
-def test_snapshot_replaces_a_log_that_differs(lone: LoneCore) -> None:
+def test_snapshot_replaces_conflicting_log(lone: LoneCore) -> None:
     lone.append(5, (2, 0), *no_ops(3, 20, 5))
     image = snapshot_at(10, 6)
 
@@ -256,7 +256,7 @@ def test_snapshot_with_a_gap_is_not_installed(lone: LoneCore) -> None:
     assert lone.core.applied_index == 2
 
 
-def test_damaged_snapshot_is_not_installed(lone: LoneCore) -> None:
+def test_corrupt_snapshot_is_not_installed(lone: LoneCore) -> None:
     image = bytearray(snapshot_at(10, 5))
     image[-1] ^= 1
 
@@ -273,7 +273,7 @@ def test_duplicate_vote_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
     proposed = lone.take(PreVoteRequest)[0].proposed_term
     lone.deliver("n1", PreVoteGranted(0, proposed))
     lone.deliver("n1", PreVoteGranted(0, proposed))
-    assert not lone.take(VoteRequest), "a duplicate pre-vote counts once, too"
+    assert not lone.take(VoteRequest), "a duplicate pre-vote must count once"
     lone.deliver("n2", PreVoteGranted(0, proposed))
     assert len(lone.take(VoteRequest)) == 4
 
@@ -295,7 +295,7 @@ def test_votes_once_per_term_even_after_a_restart(lone: LoneCore) -> None:
     assert not lone.take(VoteGranted)
 
 
-def test_nothing_leaves_before_it_is_durable(lone: LoneCore) -> None:
+def test_replies_are_sent_only_after_sync(lone: LoneCore) -> None:
     lone.append(5, (2, 0), *no_ops(3, 4, 5))
     lone.deliver("n2", VoteRequest(6, 9, 5, is_transfer=True))
     lone.append(6, (6, 5), *no_ops(7, 1, 6))
@@ -322,7 +322,7 @@ def test_leader_counts_itself_only_for_durable_entries(lone: LoneCore) -> None:
     assert all(isinstance(m, AppendEntries) for m in lone.unsynced_sends)
 
 
-def test_entries_go_to_followers_before_the_leaders_own_sync(lone: LoneCore) -> None:
+def test_entries_are_replicated_before_leader_syncs(lone: LoneCore) -> None:
     lone.lead()
     lone.acknowledge("n1", "n2")
     lone.unsynced_sends.clear()
@@ -333,7 +333,7 @@ def test_entries_go_to_followers_before_the_leaders_own_sync(lone: LoneCore) -> 
 
 
 def settled_leader(lone: LoneCore) -> LoneCore:
-    """Have `n0` lead, with nothing under way and nothing to tell."""
+    """Make `n0` the leader, with all entries committed and the commit index sent."""
     lone.lead()
     lone.acknowledge("n1", "n2")
     lone.now += lone.config.commit_notice_s
@@ -342,7 +342,7 @@ def settled_leader(lone: LoneCore) -> LoneCore:
     return lone
 
 
-def test_followers_are_told_of_a_commit_with_the_next_entries(lone: LoneCore) -> None:
+def test_commit_index_is_sent_with_next_entries(lone: LoneCore) -> None:
     settled_leader(lone).submit(NO_OP)
     lone.acknowledge("n1")
     committed = lone.wal.commit_index
@@ -356,7 +356,7 @@ def test_followers_are_told_of_a_commit_with_the_next_entries(lone: LoneCore) ->
     assert lone.take(AppendEntries) == []
 
 
-def test_followers_are_told_of_a_commit_soon_when_no_entries_come(lone: LoneCore) -> None:
+def test_commit_index_is_sent_after_delay_when_idle(lone: LoneCore) -> None:
     settled_leader(lone).submit(NO_OP)
     lone.acknowledge("n1")
     lone.take(AppendEntries)
@@ -368,7 +368,7 @@ def test_followers_are_told_of_a_commit_soon_when_no_entries_come(lone: LoneCore
     assert [m.commit_index for m in lone.take(AppendEntries)] == [committed, committed]
 
 
-def test_followers_are_told_of_a_commit_at_once_when_one_waits(lone: LoneCore) -> None:
+def test_commit_index_is_sent_immediately_when_follower_waits(lone: LoneCore) -> None:
     settled_leader(lone).submit(NO_OP)
     lone.take(AppendEntries)
 
@@ -378,7 +378,7 @@ def test_followers_are_told_of_a_commit_at_once_when_one_waits(lone: LoneCore) -
     assert {m.commit_index for m in lone.take(AppendEntries)} == {lone.wal.commit_index}
 
 
-def test_only_news_are_worth_a_tick(lone: LoneCore) -> None:
+def test_redundant_reply_does_not_request_a_tick(lone: LoneCore) -> None:
     settled_leader(lone)
     end = lone.wal.last_index + 1
     settled = AppendReply(lone.core.term, end, reset=False, success=True)
@@ -420,8 +420,8 @@ def test_majority_index(held: list[int], expected: int) -> None:
     assert majority_index(held) == expected
 
 
-def test_member_with_another_disk_never_campaigns(monkeypatch: pytest.MonkeyPatch) -> None:
-    earlier = Member("n0", "host0", 2377, "disk of an earlier life")
+def test_manager_never_campaigns_with_different_disk_id(monkeypatch: pytest.MonkeyPatch) -> None:
+    earlier = Member("n0", "host0", 2377, "previous disk")
     lone = LoneCore(monkeypatch, members=(earlier,))
 
     for _ in range(10):
@@ -432,7 +432,7 @@ def test_member_with_another_disk_never_campaigns(monkeypatch: pytest.MonkeyPatc
     assert not lone.core.is_leader
 
 
-def test_member_that_was_cut_off_does_not_raise_the_term(lone: LoneCore) -> None:
+def test_partitioned_member_does_not_increase_term(lone: LoneCore) -> None:
     lone.append(5, (2, 0))
     for _ in range(20):
         lone.now += 1.5
@@ -442,7 +442,7 @@ def test_member_that_was_cut_off_does_not_raise_the_term(lone: LoneCore) -> None
     assert {m.proposed_term for m in lone.take(PreVoteRequest)} == {6}
 
 
-def test_nobody_votes_while_a_leader_is_heard(lone: LoneCore) -> None:
+def test_vote_is_denied_while_leader_is_active_except_for_transfer(lone: LoneCore) -> None:
     lone.append(5, (2, 0))
 
     lone.deliver("n2", PreVoteRequest(5, 6, 9, 5), VoteRequest(6, 9, 5, is_transfer=False))
@@ -453,22 +453,22 @@ def test_nobody_votes_while_a_leader_is_heard(lone: LoneCore) -> None:
     assert lone.take(VoteGranted) == [VoteGranted(6)]
 
 
-def test_introduced_leader_is_heard(lone: LoneCore) -> None:
+def test_unknown_leader_is_followed_after_leader_hint(lone: LoneCore) -> None:
     lone.append(5, (2, 0))
     lone.now += 10
     lone.tick()
     lone.deliver("n3", AppendEntries(6, 0, 2, 0, no_ops(3, 1, 6)))
-    assert lone.core.leader_id != "n3", "it is a stranger"
+    assert lone.core.leader_id != "n3", "an unknown peer must be ignored"
 
     lone.deliver("n2", LeaderHint(6, N3))
     lone.deliver("n3", AppendEntries(6, 0, 2, 0, no_ops(3, 1, 6)))
 
     assert "n3" in lone.peers
     assert lone.core.leader_id == "n3"
-    assert "n3" not in lone.core.voters.members, "it is heard, but has no vote"
+    assert "n3" not in lone.core.voters.members, "a hinted leader must not become a voter"
 
 
-def test_introduced_leader_with_a_new_disk_is_heard_but_does_not_vote(lone: LoneCore) -> None:
+def test_hinted_leader_with_new_disk_id_is_followed_but_cannot_vote(lone: LoneCore) -> None:
     renewed = Member("n2", "host2", 2377, "a new disk")
     lone.now += 10
     lone.tick()
@@ -477,13 +477,13 @@ def test_introduced_leader_with_a_new_disk_is_heard_but_does_not_vote(lone: Lone
     assert lone.peers["n2"] == renewed
 
     lone.deliver("n2", PreVoteGranted(0, proposed))
-    assert not lone.take(VoteRequest), "the vote of the old disk is not this one's to give"
+    assert not lone.take(VoteRequest), "a new disk must not use the old disk's vote"
     lone.deliver("n2", AppendEntries(6, 0, 2, 0, no_ops(3, 1, 6)))
 
     assert lone.core.leader_id == "n2"
 
 
-def test_member_whose_removal_is_not_committed_is_heard(lone: LoneCore) -> None:
+def test_member_can_lead_while_its_removal_is_uncommitted(lone: LoneCore) -> None:
     remove = encode_change(MemberChange("rem", MEMBERS[2]))
     lone.append(5, (2, 0), (remove, 3, 5))
     assert set(lone.core.voters.members) == {"n0", "n1"}
@@ -494,7 +494,7 @@ def test_member_whose_removal_is_not_committed_is_heard(lone: LoneCore) -> None:
     assert set(lone.core.voters.members) == {"n0", "n1", "n2"}
 
 
-def test_isolated_leader_steps_down_and_reads_nothing(lone: LoneCore) -> None:
+def test_isolated_leader_steps_down_and_fails_reads(lone: LoneCore) -> None:
     lone.lead()
     lone.acknowledge("n1", "n2")
     answers: list[int | None] = []
@@ -509,7 +509,7 @@ def test_isolated_leader_steps_down_and_reads_nothing(lone: LoneCore) -> None:
     assert [lone.core.is_leader, answers] == [False, [None]]
 
 
-def test_read_needs_a_majority_that_answers_this_round(lone: LoneCore) -> None:
+def test_read_requires_quorum_in_current_round(lone: LoneCore) -> None:
     term = lone.lead()
     early: list[int | None] = []
     lone.core.request_read_index(early.append)
@@ -525,7 +525,7 @@ def test_read_needs_a_majority_that_answers_this_round(lone: LoneCore) -> None:
     assert early == [lone.wal.commit_index]
 
 
-def test_leader_hands_over_only_to_who_has_everything(lone: LoneCore) -> None:
+def test_leadership_transfer_waits_for_target_to_catch_up(lone: LoneCore) -> None:
     lone.lead()
     lone.acknowledge("n1", "n2")
     lone.submit(NO_OP)
@@ -538,18 +538,18 @@ def test_leader_hands_over_only_to_who_has_everything(lone: LoneCore) -> None:
     lone.acknowledge("n2")
 
     assert lone.take(TimeoutNow, "n2") == [TimeoutNow(lone.core.term)]
-    assert late == [], "what comes meanwhile waits"
+    assert late == [], "proposals must wait during the transfer"
     lone.now += 0.9
     lone.acknowledge("n1", "n2")
     lone.now += 0.9
     lone.acknowledge("n1", "n2")
     lone.acknowledge("n1", "n2")
     assert [result for result, _, _ in late] == [SubmitResult.APPLIED], (
-        "the successor did not take over"
+        "proposals must resume after the transfer times out"
     )
 
 
-def test_candidate_asked_to_take_over_does_not_ask_first(lone: LoneCore) -> None:
+def test_transfer_target_skips_prevote(lone: LoneCore) -> None:
     lone.append(5, (2, 0))
 
     lone.deliver("n1", TimeoutNow(5))
@@ -557,13 +557,13 @@ def test_candidate_asked_to_take_over_does_not_ask_first(lone: LoneCore) -> None
     assert [m.is_transfer for m in lone.take(VoteRequest)] == [True, True]
 
 
-def test_log_is_compacted_and_the_rest_survives_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compacted_log_survives_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     config = RaftConfig(snapshot_entries=10, trailing_entries=4)
     lone = LoneCore(monkeypatch, config=config)
     lone.append(5, (2, 0), *no_ops(3, 20, 5), commit=20)
     lone.tick()
     assert len(lone.jobs) == 1, "one snapshot at a time"
-    assert lone.machine.encodings == 0, "that is for the background"
+    assert lone.machine.encodings == 0, "encoding must run in the background job"
 
     lone.jobs.pop()()
 
@@ -587,7 +587,7 @@ def test_finished_snapshot_does_not_replace_a_newer_one(monkeypatch: pytest.Monk
     assert lone.core.applied_index == 50
 
 
-def test_large_entries_are_not_kept_behind_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trailing_entries_are_limited_by_size(monkeypatch: pytest.MonkeyPatch) -> None:
     config = RaftConfig(snapshot_log_bytes=1000, trailing_bytes=300)
     lone = LoneCore(monkeypatch, config=config)
     large = NO_OP + bytes(99)
@@ -610,7 +610,7 @@ def test_members_address_change_is_replicated(lone: LoneCore) -> None:
     assert lone.peers["n2"].address == ("elsewhere", 1234)
 
 
-def test_a_new_leader_replicates_the_address_changes_that_the_last_one_did_not(
+def test_new_leader_replicates_pending_address_changes(
     lone: LoneCore,
 ) -> None:
     lone.append(1, (2, 0))

@@ -1,4 +1,4 @@
-"""Limits run out when they should, and only those."""
+"""Timeouts that share one timer expire independently."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ async def never() -> None:
     await asyncio.get_running_loop().create_future()
 
 
-async def test_result_in_time() -> None:
+async def test_result_is_returned_before_timeout() -> None:
     async def work() -> int:
         await asyncio.sleep(0)
         return 7
@@ -21,7 +21,7 @@ async def test_result_in_time() -> None:
     assert await Deadlines().run(work(), 60.0) == 7
 
 
-async def test_each_limit_runs_out_by_itself() -> None:
+async def test_timeouts_expire_in_deadline_order() -> None:
     deadlines = Deadlines()
     ended: list[str] = []
 
@@ -37,7 +37,7 @@ async def test_each_limit_runs_out_by_itself() -> None:
     assert ended == ["first", "second", "third"]
 
 
-async def test_cancelled_from_outside_is_not_a_timeout() -> None:
+async def test_external_cancellation_is_not_a_timeout() -> None:
     deadlines = Deadlines()
     async with asyncio.TaskGroup() as group:
         task = group.create_task(deadlines.run(never(), 60.0))
@@ -47,7 +47,7 @@ async def test_cancelled_from_outside_is_not_a_timeout() -> None:
     assert task.cancelled()
 
 
-async def test_outer_limit_runs_out_first() -> None:
+async def test_shorter_outer_timeout_cancels_nested_call() -> None:
     deadlines = Deadlines()
 
     async def inner() -> None:

@@ -1,4 +1,4 @@
-"""When the core ticks, and what waits meanwhile."""
+"""Tick scheduling, and the queuing of input during log writes."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from tests.unit.consensus.managers import until
 
 
 class Core:
-    """Ticks as a RaftCore does; each waits for the jobs that are there by then."""
+    """A fake `RaftCore` whose tick yields the queued jobs as its disk writes."""
 
     def __init__(self) -> None:
         self.jobs: list[Callable[[], None]] = []
         self.ticks = 0
-        """That have ended."""
+        """Number of completed ticks."""
 
     def begin_tick(self) -> Generator[Callable[[], None], None, bool]:
         jobs, self.jobs = self.jobs, []
@@ -60,7 +60,7 @@ class Harness:
         await until(lambda: self.driver.disk_wait_s > 0.0)
 
 
-async def test_what_comes_during_a_tick_enters_after_it_in_order() -> None:
+async def test_input_during_tick_runs_afterward_in_order() -> None:
     harness = Harness()
     await harness.stall()
     harness.enter("a", is_tick_due=True)
@@ -75,7 +75,7 @@ async def test_what_comes_during_a_tick_enters_after_it_in_order() -> None:
     harness.driver.stop()
 
 
-async def test_peers_are_held_back_while_much_waits() -> None:
+async def test_reading_pauses_while_input_queue_is_full() -> None:
     harness = Harness()
     await harness.stall()
     for _ in range(WAITING_MAX - 1):
@@ -91,7 +91,7 @@ async def test_peers_are_held_back_while_much_waits() -> None:
     harness.driver.stop()
 
 
-async def test_a_disk_that_fails_ends_it_and_nothing_enters_any_more() -> None:
+async def test_driver_stops_and_drops_input_after_disk_failure() -> None:
     harness = Harness()
 
     def fail() -> None:

@@ -1,4 +1,4 @@
-"""Entries of the log, and who votes by them."""
+"""Log entry encodings and the Raft configuration derived from them."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_change_round_trip(verb: str) -> None:
     entry = encode_change(MemberChange(verb, A))
 
     assert decode_change(entry) == MemberChange(verb, A)
-    assert is_membership(entry) is (verb != "move"), "a move does not change who votes"
+    assert is_membership(entry) is (verb != "move"), "an address change is not a membership change"
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ def test_effective_members_follow_the_log() -> None:
     assert effective_members({"a": A}, later) == {"b": B}
 
 
-def test_roster_hears_contacts_until_it_votes() -> None:
+def test_contacts_are_peers_until_manager_is_a_voter() -> None:
     voters = Voters(C, contacts=[A])
     assert voters.peers == {"a": A}
     voters.restore([B], (), [])
@@ -93,7 +93,7 @@ def test_undone_removal_keeps_the_address() -> None:
     assert voters.others == {"b": B}
 
 
-def test_committed_removal_ends_hearing() -> None:
+def test_committed_removal_drops_the_peer() -> None:
     voters = Voters(A, contacts=[])
     voters.restore([A, B], (), [])
     voters.append(MemberChange("rem", B), is_undone=False)
@@ -104,7 +104,7 @@ def test_committed_removal_ends_hearing() -> None:
     assert voters.peers == {}
 
 
-def test_introduced_leader_is_heard_until_the_log_knows_better() -> None:
+def test_leader_hint_applies_until_log_supersedes_it() -> None:
     voters = Voters(A, contacts=[])
     voters.restore([A, B], (), [])
     renewed = Member("b", "host-b", 2377, "another disk")
@@ -120,7 +120,7 @@ def test_introduced_leader_is_heard_until_the_log_knows_better() -> None:
 
     assert voters.is_voting_peer("b")
     assert voters.accept_leader_hint(C)
-    assert not voters.is_voting_peer("c"), "it is heard, but has no vote"
+    assert not voters.is_voting_peer("c"), "a hinted leader must not become a voter"
 
 
 @pytest.mark.parametrize(
@@ -132,6 +132,6 @@ def test_introduced_leader_is_heard_until_the_log_knows_better() -> None:
         {"trailing_entries": -1},
     ],
 )
-def test_senseless_configuration_is_refused(settings: dict[str, float]) -> None:
+def test_invalid_config_is_rejected(settings: dict[str, float]) -> None:
     with pytest.raises(ValueError, match="must be"):
         RaftConfig(**settings)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""What the leader answers to those who change members."""
+"""The leader's responses to membership change requests."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ N3 = Member("n3", "host3", 2377, "disk3")
 
 
 class IgnoredEvents:
-    """Takes no notice of what a mesh tells."""
+    """A `MeshEvents` implementation that ignores all events."""
 
     def message_received(self, node_id: str, message: PeerMessage) -> None:
         pass
@@ -40,7 +40,7 @@ class IgnoredEvents:
 
 
 async def response_status(lone: LoneCore, kind: RequestKind, payload: bytes) -> ResponseStatus:
-    """Return what `lone` answers, while nobody else does anything."""
+    """Return the status of the leader's response to a request while its peers are idle."""
     membership = Membership(
         node_id="n0",
         core=lone.core,
@@ -71,7 +71,7 @@ def _nothing() -> None:
         ("rem", Member("n2", "host2", 2377, "disk2"), RequestKind.REMOVE_MEMBER, b"n2"),
     ],
 )
-async def test_a_change_that_is_asked_for_again_is_done_when_it_is_committed(
+async def test_retried_change_succeeds_only_after_commit(
     monkeypatch: pytest.MonkeyPatch, verb: str, member: Member, kind: RequestKind, payload: bytes
 ) -> None:
     lone = LoneCore(monkeypatch)

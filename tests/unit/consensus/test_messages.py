@@ -1,4 +1,4 @@
-"""The wire form, and what it must survive."""
+"""The Raft wire format and its handling of malformed input."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_golden_bytes() -> None:
     ],
     ids=lambda m: type(m).__name__,
 )
-def test_message_that_contradicts_itself_is_malformed(message: Message) -> None:
+def test_inconsistent_message_is_malformed(message: Message) -> None:
     with pytest.raises(MalformedMessageError):
         decode_untrusted(encode(message)[4:])
 
@@ -111,7 +111,9 @@ def test_mutated_message_is_malformed_or_a_message(message: Message, data: st.Da
 
 
 @given(st.lists(st.binary(max_size=50), max_size=8), st.data())
-def test_frames_are_cut_wherever_the_stream_is(bodies: list[bytes], data: st.DataObject) -> None:
+def test_frames_are_reassembled_from_arbitrary_splits(
+    bodies: list[bytes], data: st.DataObject
+) -> None:
     stream = b"".join(len(body).to_bytes(4, "big") + body for body in bodies)
     buffer, received = FrameBuffer(), list[bytes]()
     while stream:

@@ -1,4 +1,4 @@
-"""Whole managers over loopback TLS: what the rest of the cluster relies on."""
+"""The public behavior of `RaftNode`, tested with real managers over loopback TLS."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.unit.consensus.managers import Cluster, Manager, running, until
 
 
 class FaultyDirectory(DiskDirectory):
-    """A disk that can become full, or let whoever syncs wait."""
+    """A directory that can simulate a full disk or a stalled sync."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
@@ -39,7 +39,7 @@ class _FaultyFile:
 
     def append(self, data: bytes) -> None:
         if self._directory.is_full:
-            raise StorageError("cannot write: no space left on device")
+            raise StorageError("failed to write: no space left on device")
         self._file.append(data)
 
     def sync(self) -> None:
@@ -61,7 +61,7 @@ async def one_leader(cluster: Cluster) -> Manager:
     return cluster.leader()
 
 
-async def test_one_manager_alone(tmp_path: Path) -> None:
+async def test_single_manager_keeps_commands_across_restart(tmp_path: Path) -> None:
     async with running(tmp_path, 1) as (cluster, group):
         node = cluster.running["n0"].node
 
@@ -74,7 +74,7 @@ async def test_one_manager_alone(tmp_path: Path) -> None:
         assert cluster.running["n0"].machine.applied == [b"a", b"b"]
 
 
-async def test_three_managers_agree_whoever_is_asked(tmp_path: Path) -> None:
+async def test_managers_agree_on_commands_proposed_on_any_node(tmp_path: Path) -> None:
     async with running(tmp_path, 3) as (cluster, _):
         managers = list(cluster.running.values())
 
@@ -90,7 +90,7 @@ async def test_three_managers_agree_whoever_is_asked(tmp_path: Path) -> None:
             assert manager.node.is_member
 
 
-async def test_propose_returns_when_it_is_applied_here(tmp_path: Path) -> None:
+async def test_propose_returns_after_local_apply(tmp_path: Path) -> None:
     async with running(tmp_path, 3) as (cluster, _):
         await one_leader(cluster)
         follower = cluster.running[names(cluster, leader=False)[0]]
@@ -149,7 +149,7 @@ async def test_full_disk_stops_the_leader_and_another_takes_over(tmp_path: Path)
             await cluster.stop(name)
 
 
-async def test_nothing_else_waits_for_a_disk_that_stalls(tmp_path: Path) -> None:
+async def test_event_loop_keeps_running_while_disk_stalls(tmp_path: Path) -> None:
     disk = FaultyDirectory(tmp_path / "slow")
     cluster = Cluster(tmp_path)
     async with asyncio.TaskGroup() as group:
@@ -158,7 +158,7 @@ async def test_nothing_else_waits_for_a_disk_that_stalls(tmp_path: Path) -> None
         disk.answers.clear()
         proposals = [group.create_task(node.propose(b"%d" % i)) for i in range(3)]
 
-        await until(lambda: node.disk_wait_s > 0.05)  # the loop goes on
+        await until(lambda: node.disk_wait_s > 0.05)  # the event loop is not blocked
         assert not any(proposal.done() for proposal in proposals)
         assert cluster.running["n0"].machine.applied == [b"before"]
 
@@ -168,7 +168,7 @@ async def test_nothing_else_waits_for_a_disk_that_stalls(tmp_path: Path) -> None
         await cluster.stop("n0")
 
 
-async def test_a_follower_whose_disk_stalls_catches_up(
+async def test_follower_catches_up_after_disk_stall(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cluster.consensus.driver.WAITING_MAX", 4)
@@ -186,7 +186,7 @@ async def test_a_follower_whose_disk_stalls_catches_up(
         disk.answers.clear()
 
         for i in range(30):
-            await first.propose(b"%d" % i)  # with the other follower
+            await first.propose(b"%d" % i)  # n0 and n1 form a quorum
         await until(lambda: slow.node.disk_wait_s > 0.3)
         assert first.is_leader
         assert slow.machine.applied == [b"before"]
@@ -198,7 +198,7 @@ async def test_a_follower_whose_disk_stalls_catches_up(
             await cluster.stop(name)
 
 
-async def test_a_manager_is_stopped_while_its_disk_stalls(tmp_path: Path) -> None:
+async def test_stop_waits_for_stalled_write(tmp_path: Path) -> None:
     disk = FaultyDirectory(tmp_path / "slow")
     cluster = Cluster(tmp_path)
     async with asyncio.TaskGroup() as group:
@@ -209,7 +209,7 @@ async def test_a_manager_is_stopped_while_its_disk_stalls(tmp_path: Path) -> Non
         await until(lambda: node.disk_wait_s > 0.0)
         threading.Timer(0.1, disk.answers.set).start()
 
-        await cluster.stop("n0")  # waits, too: the file must not be closed under the write
+        await cluster.stop("n0")  # blocks, because the file must not be closed during a write
         await proposal
         again = await cluster.start(group, "n0", None, directory=tmp_path / "slow")
         assert await again.node.propose(b"after") == b"3"
@@ -217,7 +217,7 @@ async def test_a_manager_is_stopped_while_its_disk_stalls(tmp_path: Path) -> Non
         await cluster.stop("n0")
 
 
-async def test_no_majority_is_unavailable(tmp_path: Path) -> None:
+async def test_requests_are_unavailable_without_quorum(tmp_path: Path) -> None:
     async with running(tmp_path, 3) as (cluster, _):
         leader = await one_leader(cluster)
         for name in names(cluster, leader=False):
@@ -228,11 +228,11 @@ async def test_no_majority_is_unavailable(tmp_path: Path) -> None:
         with pytest.raises(UnavailableError, match="nothing was read"):
             await leader.node.read_barrier(timeout_s=0.5)
 
-        assert not leader.node.is_leader, "it has stepped down"
+        assert not leader.node.is_leader, "the leader must step down"
         assert leader.machine.applied == []
 
 
-async def test_poison_command_is_an_error_and_the_cluster_goes_on(tmp_path: Path) -> None:
+async def test_failing_command_does_not_stop_the_cluster(tmp_path: Path) -> None:
     async with running(tmp_path, 3) as (cluster, _):
         node = cluster.running["n1"].node
 
@@ -242,7 +242,7 @@ async def test_poison_command_is_an_error_and_the_cluster_goes_on(tmp_path: Path
         assert await node.propose(b"fine") == b"1"
 
 
-async def test_too_large_a_command_is_invalid(tmp_path: Path) -> None:
+async def test_oversized_command_is_rejected(tmp_path: Path) -> None:
     async with running(tmp_path, 3) as (cluster, _):
         node = cluster.running["n0"].node
 
@@ -251,7 +251,7 @@ async def test_too_large_a_command_is_invalid(tmp_path: Path) -> None:
         assert await node.propose(bytes(COMMAND_BYTES_MAX)) == b"1"
 
 
-async def test_growing_to_five_and_back(tmp_path: Path) -> None:
+async def test_cluster_grows_to_five_members_and_shrinks(tmp_path: Path) -> None:
     async with running(tmp_path, 5) as (cluster, _):
         await cluster.running["n3"].node.propose(b"x")
         leader_name = names(cluster, leader=True)[0]
@@ -268,21 +268,19 @@ async def test_growing_to_five_and_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_leader", [True, False])
-async def test_manager_learns_at_once_that_it_removed_itself(
-    tmp_path: Path, *, is_leader: bool
-) -> None:
+async def test_self_removal_is_detected_promptly(tmp_path: Path, *, is_leader: bool) -> None:
     async with running(tmp_path, 3) as (cluster, _):
         await one_leader(cluster)
         name = names(cluster, leader=is_leader)[0]
         leaving = cluster.running[name].node
 
-        async with asyncio.timeout(3.0):  # a leader hands over first
+        async with asyncio.timeout(3.0):  # a leader transfers leadership first
             await leaving.remove_member(name, timeout_s=60.0)
 
         assert leaving.was_removed
 
 
-async def test_managers_that_have_all_moved_are_looked_for(tmp_path: Path) -> None:
+async def test_managers_reconnect_after_all_addresses_change(tmp_path: Path) -> None:
     async with running(tmp_path, 2) as (cluster, group):
         await cluster.running["n0"].node.propose(b"x")
         for name in ("n0", "n1"):
@@ -296,7 +294,7 @@ async def test_managers_that_have_all_moved_are_looked_for(tmp_path: Path) -> No
         await cluster.running["n1"].node.propose(b"y")
 
 
-async def test_removed_manager_waits_for_nobody(tmp_path: Path) -> None:
+async def test_proposal_fails_immediately_on_removed_manager(tmp_path: Path) -> None:
     async with running(tmp_path, 2) as (cluster, _):
         node = cluster.running["n1"].node
         await cluster.stop("n0")
@@ -307,7 +305,7 @@ async def test_removed_manager_waits_for_nobody(tmp_path: Path) -> None:
             await node.propose(b"x")
 
 
-async def test_removal_that_would_cost_the_majority_is_refused(tmp_path: Path) -> None:
+async def test_removal_is_rejected_when_quorum_would_be_lost(tmp_path: Path) -> None:
     async with running(tmp_path, 3) as (cluster, _):
         leader = await one_leader(cluster)
         first, second = names(cluster, leader=False)
@@ -315,25 +313,25 @@ async def test_removal_that_would_cost_the_majority_is_refused(tmp_path: Path) -
         await until(lambda: first not in leader.node.stats().mesh.sessions_out)
         await asyncio.sleep(cluster.config.election_timeout_s_max)
 
-        with pytest.raises(FailedPreconditionError, match="majority"):
+        with pytest.raises(FailedPreconditionError, match="loss of quorum"):
             await leader.node.remove_member(second)
         await leader.node.remove_member(first)
 
 
-async def test_joiner_that_does_not_answer_is_refused(
+async def test_add_member_fails_when_manager_is_unreachable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cluster.consensus.membership._JOINER_S", 0.2)
     async with running(tmp_path, 1) as (cluster, _):
         node = cluster.running["n0"].node
 
-        with pytest.raises(FailedPreconditionError, match="does not answer"):
+        with pytest.raises(FailedPreconditionError, match="failed to connect to joining manager"):
             await node.add_member("n9", ("127.0.0.1", 9))
 
         assert node.members().keys() == {"n0"}
 
 
-async def test_adding_a_member_again(tmp_path: Path) -> None:
+async def test_add_member_is_idempotent_only_for_same_address(tmp_path: Path) -> None:
     async with running(tmp_path, 2) as (cluster, _):
         node = cluster.running["n1"].node
 
@@ -342,7 +340,7 @@ async def test_adding_a_member_again(tmp_path: Path) -> None:
             await node.add_member("n1", ("127.0.0.1", 9))
 
 
-async def test_emptied_disk_is_refused_and_a_new_one_may_join_after_removal(
+async def test_wiped_manager_can_rejoin_only_after_removal(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, 3) as (cluster, group):
@@ -363,7 +361,7 @@ async def test_emptied_disk_is_refused_and_a_new_one_may_join_after_removal(
         await until(lambda: emptied.node.is_member)
 
 
-async def test_manager_comes_back_at_another_port(tmp_path: Path) -> None:
+async def test_address_is_updated_after_restart_on_new_port(tmp_path: Path) -> None:
     async with running(tmp_path, 3) as (cluster, group):
         await cluster.stop("n1")
         moved = await cluster.start(group, "n1", None)
@@ -374,7 +372,7 @@ async def test_manager_comes_back_at_another_port(tmp_path: Path) -> None:
             await until(lambda m=manager: m.node.members()["n1"] == moved.address)  # type: ignore[misc]
 
 
-async def test_leadership_is_handed_over(tmp_path: Path) -> None:
+async def test_leadership_is_transferred_to_target(tmp_path: Path) -> None:
     async with running(tmp_path, 3) as (cluster, _):
         leader = await one_leader(cluster)
         target = names(cluster, leader=False)[0]
@@ -384,10 +382,10 @@ async def test_leadership_is_handed_over(tmp_path: Path) -> None:
             await changed.wait()
         await until(lambda: leader.node.leader_id == target)
         with pytest.raises(InvalidArgumentError):
-            await leader.node.transfer_leadership("stranger")
+            await leader.node.transfer_leadership("unknown")
 
 
-async def test_leadership_that_anybody_may_take_is_not_handed_on(tmp_path: Path) -> None:
+async def test_untargeted_transfer_causes_exactly_one_election(tmp_path: Path) -> None:
     async with running(tmp_path, 3) as (cluster, _):
         leader = await one_leader(cluster)
         term = leader.node.term
@@ -400,7 +398,7 @@ async def test_leadership_that_anybody_may_take_is_not_handed_on(tmp_path: Path)
         assert leader.node.term == term + 1
 
 
-async def test_snapshots_bring_up_a_joiner(tmp_path: Path) -> None:
+async def test_joining_manager_catches_up_from_snapshot(tmp_path: Path) -> None:
     config = RaftConfig(
         election_timeout_s_min=0.1,
         election_timeout_s_max=0.25,
@@ -423,14 +421,16 @@ async def test_snapshots_bring_up_a_joiner(tmp_path: Path) -> None:
         assert first.stats().core.log_entries < 50
 
 
-async def test_idle_managers_hardly_tick(tmp_path: Path) -> None:
+async def test_idle_managers_rarely_tick_or_sync(tmp_path: Path) -> None:
     async with running(tmp_path, 3, config=RaftConfig()) as (cluster, _):
         await cluster.running["n0"].node.propose(b"x")
         before = {n: m.node.stats().core for n, m in cluster.running.items()}
         await asyncio.sleep(0.5)
         for name, manager in cluster.running.items():
             after = manager.node.stats().core
-            assert after.ticks - before[name].ticks <= 30, "heartbeats are 5 in this time"
+            assert after.ticks - before[name].ticks <= 30, (
+                "only a few heartbeats are due in this interval"
+            )
             assert after.syncs - before[name].syncs <= 1
             assert after.term == before[name].term
 
@@ -449,7 +449,7 @@ async def test_stopped_manager_is_unavailable(tmp_path: Path) -> None:
         await _unavailable(node.propose(b"z"))
 
 
-async def test_bootstrap_and_join_want_an_empty_directory(tmp_path: Path) -> None:
+async def test_start_fails_when_directory_does_not_match_mode(tmp_path: Path) -> None:
     async with running(tmp_path, 1) as (cluster, group):
         await cluster.stop("n0")
         for initial in (Bootstrap(), Join({})):
@@ -457,5 +457,5 @@ async def test_bootstrap_and_join_want_an_empty_directory(tmp_path: Path) -> Non
                 await cluster.start(group, "n0", initial)
         with pytest.raises(StorageError):
             await cluster.start(group, "n1", None)
-        with pytest.raises(StorageError, match="not of n1"):
+        with pytest.raises(StorageError, match="expected node n1"):
             await cluster.start(group, "n1", None, directory=tmp_path / "n0")

@@ -1,7 +1,8 @@
-"""PySyncObj's private methods are what they were when they were overridden.
+"""The PySyncObj methods that are overridden or relied on have not changed.
 
-If this fails after an upgrade: read what changed in each method named, and what `raft` makes of it,
-run the simulator over thousands of seeds, and only then write the new digest here.
+If these tests fail after an upgrade, review each changed method and its use in
+`cluster.consensus.raft`. Then run the simulator with thousands of seeds before you update the
+digests.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ DIGESTS = {
 
 
 @pytest.mark.parametrize("name", DIGESTS)
-def test_source_is_known(name: str) -> None:
+def test_source_matches_reviewed_digest(name: str) -> None:
     scope: object = pysyncobj.syncobj
     for module in (pysyncobj.node, pysyncobj.fast_queue, pysyncobj.config):
         if hasattr(module, name.split(".", maxsplit=1)[0]) and not name.startswith("SyncObj."):
@@ -73,7 +74,7 @@ def test_source_is_known(name: str) -> None:
     assert hashlib.sha256(source.encode()).hexdigest()[:16] == DIGESTS[name]
 
 
-def test_version_is_known() -> None:
+def test_version_matches_reviewed_release() -> None:
     assert pysyncobj.version.VERSION == "0.3.17"
 
 
@@ -87,6 +88,6 @@ def test_every_override_is_covered() -> None:
     assert {f"SyncObj.{name}" for name in overridden} <= DIGESTS.keys()
 
 
-def test_pickle_is_out_of_reach() -> None:
+def test_pickle_is_disabled() -> None:
     with pytest.raises(SafetyViolationError):
         pysyncobj.syncobj.pickle.loads(b"")

@@ -1,4 +1,4 @@
-"""Rounds of ReadIndex."""
+"""Batching and confirmation of ReadIndex rounds."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def view(
     return LeaderView(term, commit, committed, others)
 
 
-def test_one_round_serves_all_that_wait() -> None:
+def test_one_round_serves_all_waiting_reads() -> None:
     reads, answers = ReadRounds(repeat_s=0.1), list[int | None]()
     for _ in range(3):
         reads.enqueue(answers.append)
@@ -44,13 +44,13 @@ def test_late_reads_wait_for_the_next_round() -> None:
     assert asked == OTHERS
     reads.confirm("n1", number=first, term=3)
     reads.step(view(commit=13), now=0.02)
-    assert answers == [10], "an old answer does not count"
+    assert answers == [10], "a reply to an earlier round must not count"
     reads.confirm("n1", number=second, term=3)
     reads.step(view(commit=13), now=0.03)
     assert answers == [10, 12]
 
 
-def test_silent_followers_are_asked_again() -> None:
+def test_unresponsive_followers_are_probed_again() -> None:
     reads = ReadRounds(repeat_s=0.1)
     reads.enqueue(lambda _: None)
     number, _ = reads.step(view(others=OTHERS | {"n3", "n4"}), now=0.0)
@@ -60,7 +60,7 @@ def test_silent_followers_are_asked_again() -> None:
     assert reads.step(view(others=OTHERS | {"n3", "n4"}), now=0.11)[1] == {"n2", "n3", "n4"}
 
 
-def test_leader_alone_answers_at_once() -> None:
+def test_single_voter_completes_read_immediately() -> None:
     reads, answers = ReadRounds(repeat_s=0.1), list[int | None]()
     reads.enqueue(answers.append)
 
@@ -79,7 +79,7 @@ def test_new_term_fails_the_round() -> None:
     assert answers == [None]
 
 
-def test_nothing_is_read_before_the_first_commit_of_the_term() -> None:
+def test_read_waits_for_first_commit_of_term() -> None:
     reads, answers = ReadRounds(repeat_s=0.1), list[int | None]()
     reads.enqueue(answers.append)
 

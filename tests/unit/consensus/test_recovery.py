@@ -1,4 +1,4 @@
-"""One manager of three begins anew alone; the others find out when they come back."""
+"""Recovery from a loss of quorum with one surviving manager."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.unit.consensus.certificates import CLUSTER
 from tests.unit.consensus.managers import KEY, Register, running, until
 
 
-async def test_a_survivor_has_all_and_the_others_know_that_it_is_over(tmp_path: Path) -> None:
+async def test_recovery_keeps_state_and_rejects_former_managers(tmp_path: Path) -> None:
     async with running(tmp_path, 3) as (cluster, group):
         for command in (b"a", b"b", b"c"):
             await cluster.running["n0"].node.propose(command)
@@ -33,7 +33,7 @@ async def test_a_survivor_has_all_and_the_others_know_that_it_is_over(tmp_path: 
             data_key=KEY,
             address=cluster.addresses["n1"],
             machine=machine,
-            command=b"anew",
+            command=b"recover",
             now=0.0,
         )
 
@@ -42,11 +42,11 @@ async def test_a_survivor_has_all_and_the_others_know_that_it_is_over(tmp_path: 
         assert survivor.node.applied_index > RECOVERY_INDEX_GAP
         old = [await cluster.start(group, name, None) for name in ("n0", "n2")]
         await until(lambda: all(each.node.was_removed for each in old))
-        assert survivor.machine.applied == [b"a", b"b", b"c", b"anew", b"d"]
+        assert survivor.machine.applied == [b"a", b"b", b"c", b"recover", b"d"]
         assert survivor.node.members().keys() == {"n1"}
 
 
-async def test_who_never_had_the_state_cannot_begin_anew(tmp_path: Path) -> None:
+async def test_recovery_fails_without_a_log(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="no log"):
         replay_log(
             DiskDirectory(tmp_path / "x"),

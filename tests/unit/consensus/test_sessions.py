@@ -1,4 +1,4 @@
-"""Exactly once, whatever is sent again."""
+"""Client sessions apply each command at most once, despite retries."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def table(sessions_max: int = 4) -> tuple[Sessions, Register]:
     return Sessions(machine, sessions_max=sessions_max), machine
 
 
-def test_second_copy_gets_the_first_answer() -> None:
+def test_duplicate_command_returns_stored_response() -> None:
     sessions, machine = table()
     sessions.open(3)
 
@@ -38,7 +38,7 @@ def test_commands_may_arrive_in_any_order() -> None:
     assert machine.applied == [b"2", b"3", b"1"]
 
 
-def test_copy_of_what_its_proposer_gave_up_is_not_applied() -> None:
+def test_abandoned_command_is_not_applied() -> None:
     sessions, machine = table()
     sessions.open(3)
     sessions.apply(4, CommandEntry(3, 2, 2, b"new"))
@@ -47,7 +47,7 @@ def test_copy_of_what_its_proposer_gave_up_is_not_applied() -> None:
     assert machine.applied == [b"new"]
 
 
-def test_least_recently_used_session_goes() -> None:
+def test_least_recently_used_session_is_evicted() -> None:
     sessions, machine = table(sessions_max=2)
     sessions.open(1)
     sessions.open(2)
@@ -59,7 +59,7 @@ def test_least_recently_used_session_goes() -> None:
     assert machine.applied == [b"x"]
 
 
-def test_machine_that_raises_answers_for_itself() -> None:
+def test_state_machine_exception_becomes_failed_result() -> None:
     sessions, machine = table()
     sessions.open(3)
 
@@ -96,7 +96,7 @@ def test_restored_table_behaves_like_the_original(steps: list[tuple[int, int, in
         assert copy.dump()() == sessions.dump()()
 
 
-def test_dump_is_of_the_moment_that_it_was_asked_for() -> None:
+def test_dump_captures_state_at_call_time() -> None:
     sessions, machine = table()
     sessions.open(1)
     sessions.apply(2, CommandEntry(1, 1, 1, b"one"))
@@ -111,7 +111,7 @@ def test_dump_is_of_the_moment_that_it_was_asked_for() -> None:
     assert copy.apply(4, CommandEntry(4, 1, 1, b"x")).status is ApplyStatus.EXPIRED
 
 
-def test_unreadable_state_is_a_storage_failure() -> None:
+def test_undecodable_state_raises_storage_error() -> None:
     sessions, _ = table()
 
     with pytest.raises(StorageError):

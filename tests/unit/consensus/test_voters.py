@@ -1,4 +1,4 @@
-"""Who votes and who is heard."""
+"""The effect of leader hints on peers and voters."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ def _voters(*members: Member) -> Voters:
     return voters
 
 
-def test_whoever_knows_no_disk_of_a_voter_says_nothing_new_of_it() -> None:
-    """It was heard under the name from then on, and its acknowledgements counted no more."""
+def test_hint_without_disk_id_is_ignored_for_known_voter() -> None:
+    """Accepting such a hint would stop the voter's acknowledgments from counting."""
     voters = _voters(LEADER)
 
     assert not voters.accept_leader_hint(CONTACT)
@@ -25,7 +25,7 @@ def test_whoever_knows_no_disk_of_a_voter_says_nothing_new_of_it() -> None:
     assert voters.is_voting_peer("n0")
 
 
-def test_leader_that_is_unknown_is_heard_but_has_no_vote() -> None:
+def test_unknown_hinted_leader_is_a_nonvoting_peer() -> None:
     voters = _voters()
 
     assert voters.accept_leader_hint(CONTACT)
@@ -34,7 +34,7 @@ def test_leader_that_is_unknown_is_heard_but_has_no_vote() -> None:
     assert not voters.is_voting_peer("n0")
 
 
-def test_leader_with_a_newer_disk_is_heard_but_has_no_vote() -> None:
+def test_hinted_leader_with_new_disk_id_is_a_nonvoting_peer() -> None:
     voters = _voters(LEADER)
     renewed = Member("n0", "10.0.0.1", 2377, "disk1")
 

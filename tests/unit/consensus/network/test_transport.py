@@ -1,4 +1,4 @@
-"""Who may have a session, and what a session survives, over loopback TLS."""
+"""Authorization and recovery of Raft connections over loopback TLS."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def hello(cluster: Cluster, *, epoch: tuple[int, int] = (1000, 1)) -> Hello:
 
 
 class Caller:
-    """A connection to `n0`, made by hand."""
+    """A raw client connection to `n0`."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -81,7 +81,7 @@ def node(cluster: Cluster) -> RaftNode:
     return cluster.running["n0"].node
 
 
-async def test_member_is_welcome(tmp_path: Path) -> None:
+async def test_handshake_succeeds_for_member(tmp_path: Path) -> None:
     async with running(tmp_path, 2) as (cluster, _):
         await cluster.stop("n1")
         caller = await call(cluster, certificate=cluster.certificates["n1"])
@@ -92,7 +92,7 @@ async def test_member_is_welcome(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["none", "foreign authority", "expired"])
-async def test_untrusted_certificate_gets_no_session(tmp_path: Path, kind: str) -> None:
+async def test_untrusted_certificate_is_rejected(tmp_path: Path, kind: str) -> None:
     async with running(tmp_path, 2) as (cluster, _):
         foreign = tmp_path / "foreign"
         foreign.mkdir()
@@ -112,12 +112,12 @@ async def test_untrusted_certificate_gets_no_session(tmp_path: Path, kind: str) 
     ("role", "organization"),
     [("hivewire-worker", "cluster-1"), (ROLE_MANAGER_OU, "cluster-2"), ("", "")],
 )
-async def test_certificate_of_no_manager_of_ours_is_cut_off(
+async def test_connection_is_closed_for_wrong_role_or_cluster(
     tmp_path: Path, role: str, organization: str
 ) -> None:
     async with running(tmp_path, 2) as (cluster, _):
         wrong = cluster.authority.issue("n1", role=role or "x", cluster=organization or "x")
-        # A joiner may have called before it was a member.
+        # A joining manager may have been rejected before it became a member.
         before = Counter(node(cluster).stats().mesh.refused)
         caller = await call(cluster, certificate=wrong)
         caller.send(hello(cluster))
@@ -130,14 +130,14 @@ async def test_certificate_of_no_manager_of_ours_is_cut_off(
 @pytest.mark.parametrize(
     ("certified", "changes", "reason"),
     [
-        ("stranger", {"node_id": "stranger"}, RefusalReason.NOT_A_MEMBER),
-        ("stranger", {"node_id": "n1"}, RefusalReason.IDENTITY),
+        ("unknown", {"node_id": "unknown"}, RefusalReason.NOT_A_MEMBER),
+        ("unknown", {"node_id": "n1"}, RefusalReason.IDENTITY),
         ("n1", {"protocol": 99}, RefusalReason.PROTOCOL),
         ("n1", {"disk_id": "another"}, RefusalReason.OTHER_DISK),
         ("n1", {"epoch": (0, 0)}, RefusalReason.STALE),
     ],
 )
-async def test_hello_that_is_not_in_order_is_refused(
+async def test_invalid_hello_is_refused_with_reason(
     tmp_path: Path, certified: str, changes: dict[str, Any], reason: RefusalReason
 ) -> None:
     async with running(tmp_path, 2) as (cluster, _):
@@ -150,7 +150,7 @@ async def test_hello_that_is_not_in_order_is_refused(
         await caller.close()
 
 
-async def test_removed_member_is_told(tmp_path: Path) -> None:
+async def test_removed_member_is_refused_as_removed(tmp_path: Path) -> None:
     async with running(tmp_path, 2) as (cluster, _):
         await node(cluster).remove_member("n1")
         await cluster.stop("n1")
@@ -161,7 +161,7 @@ async def test_removed_member_is_told(tmp_path: Path) -> None:
         await caller.close()
 
 
-async def test_newest_session_wins(tmp_path: Path) -> None:
+async def test_newer_connection_replaces_older_one(tmp_path: Path) -> None:
     async with running(tmp_path, 2) as (cluster, _):
         await cluster.stop("n1")
         first, second = [
@@ -188,7 +188,7 @@ async def test_newest_session_wins(tmp_path: Path) -> None:
     ],
 )
 @pytest.mark.parametrize("is_greeted", [False, True])
-async def test_junk_is_counted_and_cut_off(
+async def test_malformed_data_is_counted_and_closes_connection(
     tmp_path: Path, junk: bytes, *, is_established: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING)
@@ -208,7 +208,7 @@ async def test_junk_is_counted_and_cut_off(
         await caller.close()
 
 
-async def test_silent_connection_is_cut_off(
+async def test_connection_is_closed_after_handshake_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert HANDSHAKE_TIMEOUT_S > 1
@@ -220,7 +220,7 @@ async def test_silent_connection_is_cut_off(
         await caller.close()
 
 
-async def test_too_many_silent_connections_are_cut_off(
+async def test_connection_is_closed_above_handshake_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cluster.consensus.network.transport._HANDSHAKES_MAX", 2)
@@ -233,7 +233,7 @@ async def test_too_many_silent_connections_are_cut_off(
             await caller.close()
 
 
-async def test_session_of_a_stopped_member_is_opened_again(tmp_path: Path) -> None:
+async def test_connections_are_restored_after_member_restarts(tmp_path: Path) -> None:
     async with running(tmp_path, 3) as (cluster, group):
         await cluster.stop("n2")
         await until(lambda: node(cluster).stats().mesh.sessions_out == ("n1",))
@@ -244,7 +244,7 @@ async def test_session_of_a_stopped_member_is_opened_again(tmp_path: Path) -> No
         await until(lambda: node(cluster).stats().mesh.sessions_in == ("n1", "n2"))
 
 
-async def test_dialler_hangs_up_on_another_manager(tmp_path: Path) -> None:
+async def test_dialer_disconnects_when_common_name_is_wrong(tmp_path: Path) -> None:
     """A certificate whose DNS name is `n1` but whose common name is not."""
     async with running(tmp_path, 2) as (cluster, group):
         await cluster.stop("n1")

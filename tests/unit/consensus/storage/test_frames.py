@@ -1,4 +1,4 @@
-"""A torn end is dropped; damage refuses."""
+"""Log frames: a torn last frame is discarded, and corruption raises an error."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ def read(data: bytes) -> list[bytes]:
 
 
 @given(PAYLOADS)
-def test_round_trip(payloads: list[bytes]) -> None:
+def test_frames_round_trip(payloads: list[bytes]) -> None:
     assert read(encode(payloads)) == payloads
 
 
 @given(PAYLOADS, st.data())
-def test_cut_end_is_dropped(payloads: list[bytes], data: st.DataObject) -> None:
+def test_truncated_last_frame_is_discarded(payloads: list[bytes], data: st.DataObject) -> None:
     whole = encode(payloads[:-1])
     torn = encode_frame(len(payloads) - 1, payloads[-1])
     length = data.draw(st.integers(0, len(torn) - 1))
@@ -37,7 +37,9 @@ def test_cut_end_is_dropped(payloads: list[bytes], data: st.DataObject) -> None:
 
 
 @given(PAYLOADS, st.data())
-def test_flipped_bit_refuses(payloads: list[bytes], data: st.DataObject) -> None:
+def test_frame_with_flipped_bit_is_never_returned(
+    payloads: list[bytes], data: st.DataObject
+) -> None:
     damaged = bytearray(encode(payloads))
     position = data.draw(st.integers(0, len(damaged) - 1))
     last = len(encode(payloads[:-1]))
@@ -46,12 +48,12 @@ def test_flipped_bit_refuses(payloads: list[bytes], data: st.DataObject) -> None
     if position < last:
         with pytest.raises(StorageError):
             read(bytes(damaged))
-    else:  # a zero sector in what was drawn makes it look torn; never is it taken as sound
+    else:  # with an all-zero sector the frame can look torn, but it is never accepted
         with contextlib.suppress(StorageError):
             assert read(bytes(damaged)) == payloads[:-1]
 
 
-def test_flipped_bit_in_the_last_frame_refuses() -> None:
+def test_flipped_bit_raises_even_in_last_frame() -> None:
     frames = encode([b"one" * 400, b"two" * 400])
     for position in range(len(frames)):
         damaged = bytearray(frames)
@@ -70,7 +72,7 @@ def test_unwritten_sector_in_the_last_frame_is_torn(sector: int) -> None:
 
 
 @pytest.mark.parametrize("sector", [0, 1, 2])
-def test_unwritten_sector_in_the_middle_refuses(sector: int) -> None:
+def test_unwritten_sector_raises_before_last_frame(sector: int) -> None:
     frames = bytearray(encode([b"x" * 1500, b"y" * 100, b"z"]))
     frames[512 * sector : 512 * (sector + 1)] = bytes(512)
 
@@ -78,7 +80,7 @@ def test_unwritten_sector_in_the_middle_refuses(sector: int) -> None:
         read(bytes(frames))
 
 
-def test_missing_frame_refuses() -> None:
+def test_missing_frame_raises() -> None:
     frames = [encode_frame(number, b"data") for number in range(3)]
 
     with pytest.raises(StorageError):

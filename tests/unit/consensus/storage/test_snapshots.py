@@ -1,4 +1,4 @@
-"""Snapshots on disk and in pieces."""
+"""Snapshot storage and chunked transfer."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def snapshot(index: int) -> Snapshot:
 
 
 def send(source: SnapshotStore, node_id: str = "n1") -> list[SnapshotChunk]:
-    """Return all pieces of the current snapshot."""
+    """Return all remaining chunks of the transfer to a follower."""
     chunks: list[SnapshotChunk] = []
     while not chunks or chunks[-1].offset + len(chunks[-1].data) < chunks[-1].total:
         chunk = source.next_chunk(node_id, term=4)
@@ -62,7 +62,7 @@ def test_newest_is_opened_and_older_are_deleted(disk: SimDirectory) -> None:
 
 
 @pytest.mark.parametrize("cut", range(5))
-def test_power_cut_at_any_step_leaves_the_old_or_the_new(disk: SimDirectory, cut: int) -> None:
+def test_valid_snapshot_survives_power_loss_at_any_step(disk: SimDirectory, cut: int) -> None:
     first = store(disk)
     publish(first, 5)
     disk.cut_after = cut
@@ -78,7 +78,7 @@ def test_power_cut_at_any_step_leaves_the_old_or_the_new(disk: SimDirectory, cut
     assert len(disk.names()) == 1
 
 
-def test_damage_refuses(disk: SimDirectory) -> None:
+def test_corrupt_snapshot_raises(disk: SimDirectory) -> None:
     publish(store(disk), 5)
     (name,) = disk.names()
     data = disk.read(name)
@@ -89,24 +89,26 @@ def test_damage_refuses(disk: SimDirectory) -> None:
             store(disk)
 
 
-def test_another_format_is_refused_and_named(disk: SimDirectory) -> None:
+def test_unsupported_format_error_names_both_versions(disk: SimDirectory) -> None:
     publish(store(disk), 5)
     (name,) = disk.names()
     data = disk.read(name)
     disk.create(name).append(data[:8] + bytes(7) + b"\x02" + data[16:])
 
-    with pytest.raises(StorageError, match="has format 2, this program reads format 1"):
+    with pytest.raises(
+        StorageError, match="has format version 2, but this release supports only version 1"
+    ):
         store(disk)
 
 
-def test_nothing_is_readable_without_the_key(disk: SimDirectory) -> None:
+def test_snapshot_is_unreadable_with_wrong_key(disk: SimDirectory) -> None:
     publish(store(disk), 5)
 
     with pytest.raises(StorageError, match="wrong key"):
         SnapshotStore(disk, data_key=bytes(32), chunk_bytes=1)
 
 
-def test_follower_seals_with_its_own_key(disk: SimDirectory) -> None:
+def test_follower_encrypts_snapshot_with_its_own_key(disk: SimDirectory) -> None:
     source, other_disk = store(disk), SimDirectory(Random(1))
     target = SnapshotStore(other_disk, data_key=bytes(32), chunk_bytes=50)
     publish(source, 5)
@@ -118,7 +120,7 @@ def test_follower_seals_with_its_own_key(disk: SimDirectory) -> None:
     assert SnapshotStore(other_disk, data_key=bytes(32), chunk_bytes=50).opened == snapshot(5)
 
 
-def test_transfer_goes_on_with_the_snapshot_it_began_with(disk: SimDirectory) -> None:
+def test_transfer_keeps_its_snapshot_when_newer_one_is_published(disk: SimDirectory) -> None:
     source, target = store(disk), store(SimDirectory(Random(1)))
     publish(source, 5)
     first = source.next_chunk("n1", term=4)
@@ -132,7 +134,7 @@ def test_transfer_goes_on_with_the_snapshot_it_began_with(disk: SimDirectory) ->
     assert [target.receive_untrusted(chunk) for chunk in send(source)][-1] == snapshot(9)
 
 
-def test_transfer_starts_again_after_a_lost_session(disk: SimDirectory) -> None:
+def test_transfer_restarts_after_disconnect(disk: SimDirectory) -> None:
     source, target = store(disk), store(SimDirectory(Random(1)))
     publish(source, 5)
     for _ in range(2):
@@ -145,7 +147,7 @@ def test_transfer_starts_again_after_a_lost_session(disk: SimDirectory) -> None:
     assert [target.receive_untrusted(chunk) for chunk in send(source)][-1] == snapshot(5)
 
 
-def test_each_follower_has_its_own_place(disk: SimDirectory) -> None:
+def test_transfer_offset_is_tracked_per_follower(disk: SimDirectory) -> None:
     source = store(disk)
     publish(source, 5)
     one = source.next_chunk("n1", term=4)
@@ -154,18 +156,18 @@ def test_each_follower_has_its_own_place(disk: SimDirectory) -> None:
     assert source.next_chunk("n1", term=4) != one
 
 
-def test_there_may_be_none(disk: SimDirectory) -> None:
+def test_next_chunk_is_none_without_snapshot(disk: SimDirectory) -> None:
     assert store(disk).next_chunk("n1", term=1) is None
 
 
-def test_too_large_a_snapshot_is_not_collected(disk: SimDirectory) -> None:
+def test_oversized_snapshot_is_discarded(disk: SimDirectory) -> None:
     target = store(disk)
 
     assert target.receive_untrusted(SnapshotChunk(1, 5, 1, 0, 1 << 40, b"x")) is None
     assert target.receive_untrusted(SnapshotChunk(1, 5, 1, 1, 1 << 40, b"x")) is None
 
 
-def test_image_with_something_else_inside_is_none() -> None:
+def test_truncated_image_decodes_to_none() -> None:
     image = encode_image(snapshot(5))
 
     assert decode_image_untrusted(image) == snapshot(5)

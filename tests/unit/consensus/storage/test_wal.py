@@ -1,4 +1,4 @@
-"""What was synced survives; what was not may go, from the end."""
+"""The write-ahead log keeps all synced records and loses only an unsynced tail."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_round_trip_on_a_real_disk(tmp_path: Path) -> None:
     again.close()
 
 
-def test_nothing_is_readable_without_the_key(tmp_path: Path) -> None:
+def test_log_is_unreadable_without_the_key(tmp_path: Path) -> None:
     directory = DiskDirectory(tmp_path)
     log = new_log(directory)
     log.append(b"a secret of the cluster", 3, 1)
@@ -73,7 +73,7 @@ def test_nothing_is_readable_without_the_key(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_power_loss_keeps_what_was_synced(seed: int) -> None:
+def test_synced_entries_survive_power_loss(seed: int) -> None:
     rng = Random(seed)
     disk = SimDirectory(rng)
     log = new_log(disk)
@@ -92,7 +92,7 @@ def test_power_loss_keeps_what_was_synced(seed: int) -> None:
 
 
 @pytest.mark.parametrize("cut", range(12))
-def test_power_cut_at_any_step_keeps_what_was_synced(disk: SimDirectory, cut: int) -> None:
+def test_synced_entries_survive_power_loss_at_any_step(disk: SimDirectory, cut: int) -> None:
     log = new_log(disk)
     for index in range(3, 13):
         log.append(b"%d" % index, index, 1)
@@ -117,7 +117,7 @@ def test_power_cut_at_any_step_keeps_what_was_synced(disk: SimDirectory, cut: in
     ]
 
 
-def test_failed_sync_is_not_tried_again(disk: SimDirectory) -> None:
+def test_writes_fail_permanently_after_failed_sync(disk: SimDirectory) -> None:
     log = new_log(disk)
     log.append(b"x", 3, 1)
     disk.fail_after = 1
@@ -146,7 +146,7 @@ def test_failed_rewrite_leaves_the_old_log(disk: SimDirectory) -> None:
     assert reboot(disk).last_index == 8
 
 
-def test_damage_refuses(disk: SimDirectory) -> None:
+def test_corrupt_log_raises(disk: SimDirectory) -> None:
     log = new_log(disk)
     for index in range(3, 6):
         log.append(b"x" * 50, index, 1)
@@ -159,20 +159,23 @@ def test_damage_refuses(disk: SimDirectory) -> None:
             Wal(disk, data_key=KEY)
 
 
-def test_another_format_is_refused_and_named(disk: SimDirectory) -> None:
+def test_unsupported_format_error_names_both_versions(disk: SimDirectory) -> None:
     new_log(disk)
     data = disk.read(FILE_NAME)
     disk.create(FILE_NAME).append(data[:8] + bytes(7) + b"\x63" + data[16:])
 
-    with pytest.raises(StorageError, match="the log has format 99, this program reads format 1"):
+    with pytest.raises(
+        StorageError,
+        match="the Raft log has format version 99, but this release supports only version 1",
+    ):
         Wal(disk, data_key=KEY)
 
 
-def test_zeros_ahead_of_the_frames_are_no_frames(tmp_path: Path) -> None:
+def test_zero_fill_is_not_read_as_frames(tmp_path: Path) -> None:
     directory = DiskDirectory(tmp_path)
     log = new_log(directory)
     index = log.last_index
-    while len(directory.read(FILE_NAME)) < 600_000:  # the room is used up twice
+    while len(directory.read(FILE_NAME)) < 600_000:  # exceeds the zero fill twice
         index += 1
         log.append(bytes(9_000), index, 1)
         log.sync()
@@ -182,7 +185,7 @@ def test_zeros_ahead_of_the_frames_are_no_frames(tmp_path: Path) -> None:
     assert Wal(directory, data_key=KEY).entries == log.entries
 
 
-def test_large_log_is_rewritten_in_pieces(disk: SimDirectory) -> None:
+def test_large_log_survives_rewrite_in_several_frames(disk: SimDirectory) -> None:
     log = new_log(disk)
     for index in range(3, 9):
         log.append(bytes(400_000), index, 1)
@@ -192,7 +195,7 @@ def test_large_log_is_rewritten_in_pieces(disk: SimDirectory) -> None:
 
 
 @pytest.mark.parametrize("index", [2, 4])
-def test_gap_is_a_violation(disk: SimDirectory, index: int) -> None:
+def test_noncontiguous_append_is_a_safety_violation(disk: SimDirectory, index: int) -> None:
     log = new_log(disk)
 
     with pytest.raises(SafetyViolationError):
@@ -208,7 +211,7 @@ def test_truncating_committed_entries_is_a_violation(disk: SimDirectory) -> None
         log.truncate_from(3)
 
 
-def test_commit_index_rides_along(disk: SimDirectory) -> None:
+def test_commit_index_is_persisted_with_next_frame(disk: SimDirectory) -> None:
     log = new_log(disk)
     log.append(b"x", 3, 1)
     log.sync()
@@ -223,7 +226,7 @@ def test_commit_index_rides_along(disk: SimDirectory) -> None:
     assert reboot(disk).commit_index == 3
 
 
-def test_joiner_keeps_its_contacts(disk: SimDirectory) -> None:
+def test_contacts_of_joining_manager_are_persisted(disk: SimDirectory) -> None:
     contact = Member("n1", "host", 2377)
     wal_module.create_log(
         disk,
