@@ -187,7 +187,7 @@ async def test_newer_connection_replaces_older_one(tmp_path: Path) -> None:
         encode(Welcome("d")),
     ],
 )
-@pytest.mark.parametrize("is_greeted", [False, True])
+@pytest.mark.parametrize("is_established", [False, True])
 async def test_malformed_data_is_counted_and_closes_connection(
     tmp_path: Path, junk: bytes, *, is_established: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
