@@ -8,7 +8,7 @@ resulting objects match those that Docker's client creates, so either client can
 Modules:
     environment: Parses `.env` and `env_file` files, and builds the environment of a service (pure).
     fields: Helpers for translating Compose values into Docker's JSON (pure).
-    ignored: Reports the Compose service keys that have no effect in a cluster (pure).
+    ignored: Reports the keys and values of a Compose file that have no effect in a cluster (pure).
     interpolation: Interpolates variables such as `$VAR` and `${VAR:-default}` in Compose files
         (pure).
     merge: Merges several Compose files into one project (pure).

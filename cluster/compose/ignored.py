@@ -1,51 +1,174 @@
-"""Reports the Compose service keys that have no effect in a cluster (pure)."""
+"""Reports the keys and values of a Compose file that have no effect in a cluster (pure).
+
+A key path is dotted, as in `services.*.ports.mode`. `*` stands for a name that the user chooses,
+and a list has the same path as its items. The Compose reference is generated from these tables.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
-from cluster.compose.project import Project
+from cluster.compose.fields import texts
+from cluster.compose.mounts import IGNORED_OPTIONS, is_external
+from cluster.compose.project import SECTIONS, Project
+from cluster.compose.tree import YamlNode
 
-_USED = frozenset({
-    "cap_add", "cap_drop", "command", "configs", "cpus", "deploy", "dns", "dns_opt", "dns_search",
-    "entrypoint", "env_file", "environment", "extra_hosts", "group_add", "healthcheck", "hostname",
-    "image", "init", "isolation", "labels", "logging", "mem_limit", "mem_reservation", "networks",
-    "oom_score_adj", "pids_limit", "ports", "profiles", "read_only", "restart", "scale", "secrets",
-    "security_opt", "shm_size", "stdin_open", "stop_grace_period", "stop_signal", "sysctls",
-    "tmpfs", "tty", "ulimits", "user", "volumes", "working_dir",
-})  # fmt: skip
-"""Service keys that are translated. Every other key, except `x-` extensions, produces a note."""
-_NOTES: Mapping[str, str] = {
-    "build": "is ignored: nodes pull `image` from its registry",
-    "container_name": "is ignored: a service has several containers; connect to the service name",
-    "depends_on": "only sets the creation order: services must retry until dependencies are up",
-    "links": "is not needed: services on the same network resolve each other by name",
-    "external_links": "is ignored: attach both services to the same network instead",
-    "expose": "is not needed: services on the same network can reach all of each other's ports",
-    "network_mode": "is ignored: use `networks`; for host networking, declare `host` as external",
-    "privileged": "is ignored for services: add the required capabilities with `cap_add`",
-    "devices": "is ignored for services: mount the device with `volumes`",
-    "ipc": "is ignored: each container has its own IPC namespace",
-    "pid": "is ignored: each container has its own PID namespace",
-    "mac_address": "is ignored: the cluster assigns MAC addresses",
-    "pull_policy": "is ignored: a node pulls an image when it does not have it",
-    "platform": "is ignored: use a constraint on node.platform.arch",
-    "volumes_from": "is ignored: mount the same volume in both services",
-    'restart: "no"': "is ignored, as in Docker Swarm: set `deploy.restart_policy.condition: none`",
+_FILE_REFERENCE = "source target uid gid mode"
+_UPDATE = "parallelism delay failure_action monitor max_failure_ratio order"
+TRANSLATED: Mapping[str, str] = {
+    "services.*": (
+        "cap_add cap_drop command configs cpus depends_on deploy dns dns_opt dns_search entrypoint "
+        "env_file environment extends extra_hosts group_add healthcheck hostname image init labels "
+        "logging mem_limit mem_reservation networks oom_score_adj pids_limit ports profiles "
+        "read_only restart scale secrets security_opt shm_size stdin_open stop_grace_period "
+        "stop_signal sysctls tmpfs tty ulimits user volumes working_dir"
+    ),
+    "services.*.configs": _FILE_REFERENCE,
+    "services.*.depends_on.*": "required",
+    "services.*.deploy": (
+        "endpoint_mode labels mode placement replicas resources restart_policy rollback_config "
+        "update_config"
+    ),
+    "services.*.deploy.placement": "constraints max_replicas_per_node preferences",
+    "services.*.deploy.placement.preferences": "spread",
+    "services.*.deploy.resources": "limits reservations",
+    "services.*.deploy.resources.limits": "cpus memory pids",
+    "services.*.deploy.resources.reservations": "cpus generic_resources memory",
+    "services.*.deploy.restart_policy": "condition delay max_attempts window",
+    "services.*.deploy.rollback_config": _UPDATE,
+    "services.*.deploy.update_config": _UPDATE,
+    "services.*.env_file": "format path required",
+    "services.*.extends": "file service",
+    "services.*.healthcheck": "disable interval retries start_interval start_period test timeout",
+    "services.*.logging": "driver options",
+    "services.*.networks.*": "aliases driver_opts",
+    "services.*.ports": "host_ip mode name protocol published target",
+    "services.*.secrets": _FILE_REFERENCE,
+    "services.*.ulimits.*": "hard soft",
+    "services.*.volumes": "bind read_only source target tmpfs type volume",
+    "services.*.volumes.bind": "create_host_path propagation recursive",
+    "services.*.volumes.tmpfs": "mode size",
+    "services.*.volumes.volume": "labels nocopy subpath",
+    "networks.*": "attachable driver driver_opts enable_ipv6 external internal ipam labels name",
+    "networks.*.external": "name",
+    "networks.*.ipam": "config driver",
+    "networks.*.ipam.config": "gateway ip_range subnet",
+    "volumes.*": "driver driver_opts external labels name",
+    "volumes.*.external": "name",
+    "secrets.*": "driver environment external file labels name template_driver",
+    "secrets.*.external": "name",
+    "configs.*": "content environment external file labels name template_driver",
+    "configs.*.external": "name",
 }
+"""The keys under each path that take effect or are rejected, separated by spaces.
+
+Every other key under these paths, except `x-` extensions, produces a note. Mappings at other paths,
+such as `labels`, have free-form keys.
+"""
+ADVICE: Mapping[str, str] = {
+    "jobs": "use a service with `deploy.mode: replicated-job`",
+    "services.*.build": "nodes pull `image` from its registry",
+    "services.*.container_name": "a service has several containers; connect to the service name",
+    "services.*.links": "services on the same network resolve each other by name",
+    "services.*.external_links": "attach both services to the same network instead",
+    "services.*.expose": "services on the same network can reach all of each other's ports",
+    "services.*.network_mode": "use `networks`; for host networking, declare `host` as external",
+    "services.*.privileged": "add the required capabilities with `cap_add`",
+    "services.*.devices": "mount the device with `volumes`",
+    "services.*.ipc": "each container has its own IPC namespace",
+    "services.*.pid": "each container has its own PID namespace",
+    "services.*.mac_address": "the cluster assigns MAC addresses",
+    "services.*.pull_policy": "a node pulls an image when it does not have it",
+    "services.*.platform": "use a constraint on node.platform.arch",
+    "services.*.volumes_from": "mount the same volume in both services",
+    "services.*.depends_on.*.condition": "a service does not wait for its dependencies",
+    "services.*.isolation": "it applies only to Windows",
+    "services.*.label_file": "use `labels`",
+    "services.*.networks.*.ipv4_address": "addresses are dynamic; connect to the service name",
+    "services.*.networks.*.ipv6_address": "overlay networks support only IPv4",
+    "services.*.networks.*.mac_address": "the cluster assigns MAC addresses",
+    "services.*.volumes.consistency": "it applies only to Docker Desktop",
+    "networks.*.enable_ipv4": "IPv4 is always enabled",
+}
+"""The reason why a key is ignored, or its replacement, by key path."""
+_UNSUPPORTED = "is not supported and is ignored"
+_NO_NEW_PRIVILEGES = ("no-new-privileges", "no-new-privileges:true", "no-new-privileges:false")
+
+_Note = tuple[str, str]
+"""The ignored key or value, and the rest of the sentence about it."""
 
 
 def ignored_key_notes(project: Project) -> list[str]:
-    """Return one note for each ignored key, naming the services that set it."""
-    users: dict[str, list[str]] = {}
+    """Return one note for each ignored key or value. Notes on service keys name the services."""
+    users: dict[_Note, list[str]] = {}
     for name, service in project.services.items():
-        for key in service.entries():
-            if key not in _USED and not key.startswith("x-") and service.has(key):
-                users.setdefault(key, []).append(name)
-        has_policy = service.at("deploy").has("restart_policy")
-        if service.at("restart").value in ("no", False) and not has_policy:
-            users.setdefault('restart: "no"', []).append(name)
-    return [
-        f"{key} ({', '.join(names)}) {_NOTES.get(key, 'is not supported and is ignored')}"
-        for key, names in sorted(users.items())
-    ]
+        for note in dict.fromkeys([*_ignored_keys(service, "services.*"), *_values(service)]):
+            users.setdefault(note, []).append(name)
+    notes = [f"{key} ({', '.join(names)}) {text}" for (key, text), names in sorted(users.items())]
+    others = [(key, _explanation(key)) for key in project.ignored_sections]
+    for section in SECTIONS[1:]:
+        objects: Mapping[str, YamlNode] = getattr(project, section)
+        for name, node in objects.items():
+            others += _object_keys(node, section, f"{section}.{name}.")
+    return notes + [f"{key} {text}" for key, text in dict.fromkeys(others)]
+
+
+def _explanation(path: str) -> str:
+    return f"is ignored: {ADVICE[path]}" if path in ADVICE else _UNSUPPORTED
+
+
+def _keys(node: YamlNode) -> list[str]:
+    """Return the keys of a mapping that have a value, except `x-` extensions."""
+    return [key for key in node.entries() if node.has(key) and not key.startswith("x-")]
+
+
+def _ignored_keys(node: YamlNode, path: str, prefix: str = "") -> Iterator[_Note]:
+    """Yield the keys below a node that are not in `TRANSLATED`, each preceded by `prefix`."""
+    if isinstance(node.value, list):
+        for item in node.value:
+            yield from _ignored_keys(item, path, prefix)
+    elif isinstance(node.value, dict) and f"{path}.*" in TRANSLATED:
+        for name, item in node.value.items():
+            yield from _ignored_keys(item, f"{path}.*", f"{prefix}{name}.")
+    elif isinstance(node.value, dict) and path in TRANSLATED:
+        for key in _keys(node):
+            if key in TRANSLATED[path].split():
+                yield from _ignored_keys(node.at(key), f"{path}.{key}", f"{prefix}{key}.")
+            else:
+                yield prefix + key, _explanation(f"{path}.{key}")
+
+
+def _object_keys(node: YamlNode, section: str, prefix: str) -> Iterator[_Note]:
+    """Yield the ignored keys of a top-level network, volume, secret or config."""
+    if not is_external(node):
+        yield from _ignored_keys(node, f"{section}.*", prefix)
+        return
+    for key in _keys(node):
+        if key not in ("external", "name"):
+            yield prefix + key, "is ignored: the stack does not create or change external objects"
+
+
+def _values(service: YamlNode) -> Iterator[_Note]:
+    """Yield the values of a service's translated keys that have no effect, or only a part of it."""
+    if service.has("depends_on"):
+        yield (
+            "depends_on",
+            "only sets the creation order: services must retry until dependencies are up",
+        )
+    has_policy = service.at("deploy").has("restart_policy")
+    if service.at("restart").value in ("no", False) and not has_policy:
+        yield (
+            'restart: "no"',
+            "is ignored, as in Docker Swarm: set `deploy.restart_policy.condition: none`",
+        )
+    for item in service.at("security_opt").items():
+        if item.text().replace("=", ":") not in _NO_NEW_PRIVILEGES:
+            yield f"security_opt: {item.text()}", _UNSUPPORTED
+    for item in texts(service.at("tmpfs")):
+        for option in item.text().partition(":")[2].split(","):
+            if option.partition("=")[0] not in ("", "rw", "size", "mode"):
+                yield f"tmpfs option {option}", _UNSUPPORTED
+    for item in service.at("volumes").items():
+        options = ",".join(item.value.split(":")[2:]) if isinstance(item.value, str) else ""
+        ignored = (it for it in options.split(",") if it in IGNORED_OPTIONS)
+        yield from ((f"volumes option {option}", _UNSUPPORTED) for option in ignored)

@@ -12,8 +12,8 @@ from cluster.model.units import parse_size_bytes
 
 _SHM = "/dev/shm"  # noqa: S108
 _PROPAGATIONS = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
-_IGNORED_OPTIONS = ("rw", "z", "Z", "cached", "delegated", "consistent")
-"""Options without effect: `rw` is the default, and the others apply to SELinux or macOS."""
+IGNORED_OPTIONS = ("z", "Z", "cached", "delegated", "consistent")
+"""Options of the short syntax that have no effect: they apply to SELinux or macOS."""
 
 
 def read_mounts(
@@ -68,7 +68,7 @@ def _short(node: YamlNode) -> Json:
             mount["VolumeOptions"] = {"NoCopy": True}
         elif option in _PROPAGATIONS:
             mount["BindOptions"] = {"Propagation": option}
-        elif option not in _IGNORED_OPTIONS:
+        elif option not in ("rw", *IGNORED_OPTIONS):
             raise node.error(
                 f"invalid mount option {option!r}: expected ro, rw, nocopy or a propagation mode "
                 "such as rslave"

@@ -37,6 +37,8 @@ class Project:
     configs: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
     variables: Mapping[str, str] = field(default_factory=dict[str, str])
     """The variables that were used for interpolation, including those from `.env`."""
+    ignored_sections: tuple[str, ...] = ()
+    """The top-level keys that are set but have no effect, such as `models`."""
 
 
 def load(
@@ -70,7 +72,12 @@ def load(
         for name, service in found["services"].items()
         if _is_enabled(service, profiles)
     }
-    return Project(root.at("name").text(), variables=variables, **found)
+    ignored = tuple(
+        key
+        for key in root.entries()
+        if key not in ("name", *SECTIONS) and not key.startswith("x-") and root.has(key)
+    )
+    return Project(root.at("name").text(), variables=variables, ignored_sections=ignored, **found)
 
 
 def _is_enabled(service: YamlNode, profiles: Sequence[str]) -> bool:
@@ -138,6 +145,8 @@ class _Loader:
         for item in tree.at("include").items():
             _check_depth(item, depth)
             is_short = isinstance(item.value, str)
+            if not is_short and not _texts(item.at("path")):
+                raise item.error("missing key path: expected the Compose file to include")
             paths = [
                 _joined(directory, n) for n in ([item] if is_short else _texts(item.at("path")))
             ]
