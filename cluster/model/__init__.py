@@ -20,9 +20,8 @@ Modules:
     finding: Results of the host and connectivity checks of `hivewire doctor` (pure).
     health: The health status of a task, as determined by its health check (pure).
     https: Parses a service's HTTPS settings from its `hivewire.https` labels (pure).
-    ids: Object IDs: 25 base36 characters as in Docker Swarm, so that ID prefixes can be matched
-        (pure).
-    labels: The service labels that hivewire interprets (pure).
+    ids: Object IDs: 25 base36 characters as in Docker Swarm, so that prefix matching works (pure).
+    labels: The catalog of `hivewire.*` labels, and the parsers of the duration labels (pure).
     link_local: The service label that lets tasks connect to link-local addresses (pure).
     logs: Output streams of a task, and the options for reading its logs (pure).
     meta: The version and timestamps of a replicated object (pure).

@@ -5,16 +5,15 @@ The settings are labels because Docker clients reject unknown fields in port def
 
 from __future__ import annotations
 
-import difflib
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from ipaddress import IPv4Network
 
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.labels import SERVICE_LABELS
+from cluster.model.labels import HTTPS_LABEL, reject_unknown_labels
 
-LABEL = "hivewire.https"
+LABEL = HTTPS_LABEL
 """The label that lists the hostnames, separated by commas. Options use `LABEL.<option>`."""
 NAMES_MAX = BALANCERS_MAX = 100
 PORT = 443
@@ -24,9 +23,6 @@ ACME_PROTOCOL = "acme-tls/1"
 PASSTHROUGH = "passthrough"
 BACKEND_PROTOCOLS = ("http", "h2", "bytes")
 """Protocols that the proxy can use toward tasks: HTTP/1.1 (the default), HTTP/2 or raw TCP."""
-_PREFIX = "hivewire."
-"""The reserved label prefix. An unknown label with this prefix is rejected as a misspelling."""
-_OPTIONS = ("port", "tls", "client-ca", "backend-protocol", "proxy-protocol", "balancers")
 _DEPRECATED_PROTOCOL_OPTION = "speaks"
 """Name of the `backend-protocol` option in 0.2.0, accepted for one more release."""
 _NAME = re.compile(r"(?:\*\.)?(?:[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?\.)*[a-z0-9-]{1,63}")
@@ -79,7 +75,7 @@ def read_https(labels: Mapping[str, str], ports: tuple[int, ...]) -> Https | Non
     Raises:
         InvalidArgumentError: If a setting is invalid, or a `hivewire.*` label is unknown.
     """
-    _reject_unknown_labels(labels)
+    reject_unknown_labels(labels)
     own = {key: value for key, value in labels.items() if f"{key}.".startswith(f"{LABEL}.")}
     if not own:
         return None
@@ -132,21 +128,6 @@ def balancers_of(services: Iterable[Https | None]) -> tuple[str, ...]:
     All services that set `balancers` have the same value, so the first one is used.
     """
     return next((https.balancers for https in services if https and https.balancers), ())
-
-
-def _reject_unknown_labels(labels: Iterable[str]) -> None:
-    known = (LABEL, *(f"{LABEL}.{option}" for option in _OPTIONS), *SERVICE_LABELS)
-    deprecated = f"{LABEL}.{_DEPRECATED_PROTOCOL_OPTION}"
-    endings = [label.removeprefix(_PREFIX) for label in known]
-    for label in sorted(labels):
-        if label.lower().startswith(_PREFIX) and label not in (*known, deprecated):
-            near = difflib.get_close_matches(label.lower().removeprefix(_PREFIX), endings, n=1)
-            hint = (
-                f"did you mean {_PREFIX}{near[0]}?"
-                if near
-                else f"expected one of {', '.join(known)}"
-            )
-            raise InvalidArgumentError(f"unknown label {label}: {hint}")
 
 
 def _backend_protocol(options: Mapping[str, str]) -> str:

@@ -1,9 +1,12 @@
-"""The service labels that hivewire interprets (pure)."""
+"""The catalog of `hivewire.*` labels, and the parsers of the duration labels (pure)."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import difflib
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
+from typing import Literal
 
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.link_local import LINK_LOCAL_LABEL
@@ -11,12 +14,10 @@ from cluster.model.units import parse_duration_ns
 
 NODE_BOUND_LABEL = "hivewire.node-bound"
 AT_MOST_ONE_LABEL = "hivewire.at-most-one"
-BOOLEAN_LABELS = (LINK_LOCAL_LABEL, NODE_BOUND_LABEL, AT_MOST_ONE_LABEL)
 REPLACEMENT_DELAY_LABEL = "hivewire.replacement-delay"
 DRAIN_TIMEOUT_LABEL = "hivewire.drain-timeout"
 STOP_DELAY_LABEL = "hivewire.stop-delay"
 DURATION_LABELS = (REPLACEMENT_DELAY_LABEL, DRAIN_TIMEOUT_LABEL, STOP_DELAY_LABEL)
-SERVICE_LABELS = (*BOOLEAN_LABELS, *DURATION_LABELS)
 REPLACEMENT_DELAY_S_MAX = 24 * 3600.0
 """Upper limit of the replacement delay: a DOWN node's tasks are orphaned after a day anyway."""
 DURATION_S_MAX = REPLACEMENT_DELAY_S_MAX
@@ -26,6 +27,159 @@ VOLUMES_MISSING_LABEL = "hivewire.volumes-missing"
 
 Tasks that are bound to the node's volumes do not start there until the node is activated.
 """
+UNCHECKED_LABEL = "hivewire.unchecked"
+"""Label of a node that `machine add` has paused. A paused node without it is left paused."""
+HTTPS_LABEL = "hivewire.https"
+_PREFIX = "hivewire."
+_BOOLEAN = "`true`, `false`"
+
+
+@dataclass(frozen=True, slots=True)
+class LabelDefinition:
+    """A label that hivewire interprets. The texts are Markdown, for the label reference."""
+
+    name: str
+    values: str
+    default: str
+    meaning: str
+    applies_to: Literal["service", "node"] = "service"
+    deprecated_alias: str = ""
+    """The label's name in the previous release, which is accepted for one more release."""
+
+
+LABELS = (
+    LabelDefinition(
+        HTTPS_LABEL,
+        "Up to 100 hostnames, separated by commas",
+        "None",
+        "Serves the service under these hostnames on port 443 of every node. A wildcard such as "
+        f"`*.example.com` matches one DNS label, and requires `{HTTPS_LABEL}.tls`.",
+    ),
+    LabelDefinition(
+        f"{HTTPS_LABEL}.port",
+        "Port number",
+        "The service's TCP target port, if it has exactly one",
+        "Sets the task port to which the HTTPS proxy forwards connections.",
+    ),
+    LabelDefinition(
+        f"{HTTPS_LABEL}.tls",
+        "Name of a secret, or `passthrough`",
+        "The cluster obtains a certificate through ACME",
+        "Names the secret that holds the private key and certificate in PEM format. With "
+        "`passthrough`, the tasks terminate TLS instead of the proxy.",
+    ),
+    LabelDefinition(
+        f"{HTTPS_LABEL}.client-ca",
+        "Name of a secret",
+        "No client certificate is required",
+        "Requires a client certificate that is signed by one of the CAs in the secret. It cannot "
+        "be combined with `passthrough`.",
+    ),
+    LabelDefinition(
+        f"{HTTPS_LABEL}.backend-protocol",
+        "`http`, `h2`, `bytes`",
+        "`http`",
+        "Selects the protocol between the proxy and the tasks: HTTP/1.1, HTTP/2 or raw TCP. With "
+        "`passthrough`, the protocol is always raw TCP.",
+        deprecated_alias=f"{HTTPS_LABEL}.speaks",
+    ),
+    LabelDefinition(
+        f"{HTTPS_LABEL}.proxy-protocol",
+        "`1`, `2`",
+        "No header",
+        "Sends the client's address to the tasks in a PROXY protocol header of this version.",
+    ),
+    LabelDefinition(
+        f"{HTTPS_LABEL}.balancers",
+        "Up to 100 IPv4 addresses or CIDRs, separated by commas",
+        "None",
+        "Lists the external load balancers, whose connections must start with a PROXY protocol "
+        "header. The list applies to all hostnames, so all services that set it must agree.",
+    ),
+    LabelDefinition(
+        LINK_LOCAL_LABEL,
+        _BOOLEAN,
+        "`false`",
+        "Allows the tasks to connect to 169.254.0.0/16. The range is blocked by default because "
+        "cloud metadata services expose the host's credentials there.",
+    ),
+    LabelDefinition(
+        NODE_BOUND_LABEL,
+        _BOOLEAN,
+        "Bound by writable local named volumes",
+        "Keeps each replica on the node that holds its data. With `true`, writable bind mounts "
+        "also bind a replica. With `false`, a replica may start on another node without its data.",
+    ),
+    LabelDefinition(
+        AT_MOST_ONE_LABEL,
+        _BOOLEAN,
+        "`true` for node-bound services, otherwise `false`",
+        "Prevents two tasks of the same replica from running at the same time.",
+    ),
+    LabelDefinition(
+        REPLACEMENT_DELAY_LABEL,
+        "Duration",
+        "The cluster's setting (`hivewire swarm update --replacement-delay`)",
+        "Sets how long the managers wait before they replace the tasks of a node that is down.",
+    ),
+    LabelDefinition(
+        DRAIN_TIMEOUT_LABEL,
+        "Duration",
+        f"`{DRAIN_TIMEOUT_S:.0f}s`",
+        "Limits how long a task may keep running on a drained node while it waits to be replaced.",
+    ),
+    LabelDefinition(
+        STOP_DELAY_LABEL,
+        "Duration",
+        "`0s`",
+        "Sets the time between a task's removal from load balancing and its stop signal. Use it "
+        "with proxies that connect to task addresses directly.",
+    ),
+    LabelDefinition(
+        VOLUMES_MISSING_LABEL,
+        "`true`",
+        "Not set",
+        "Marks a manager that `hivewire swarm restore` restored without its volumes. Tasks that "
+        "are bound to these volumes do not start. Restore the data, and then activate the node to "
+        "remove the label.",
+        applies_to="node",
+    ),
+    LabelDefinition(
+        UNCHECKED_LABEL,
+        "Empty",
+        "Not set",
+        "Marks a node that `hivewire machine add` has paused until it passes the connectivity "
+        "checks. Run the command again to repeat the checks and activate the node.",
+        applies_to="node",
+    ),
+)
+"""Every `hivewire.*` label. A service label that is missing here is rejected as a misspelling."""
+SERVICE_LABELS = tuple(
+    label.name
+    for label in LABELS
+    if label.applies_to == "service" and not label.name.startswith(HTTPS_LABEL)
+)
+"""The names of the service labels, except for the HTTPS settings."""
+
+
+def reject_unknown_labels(labels: Iterable[str]) -> None:
+    """Check the names of a service's `hivewire.*` labels against `LABELS`.
+
+    Raises:
+        InvalidArgumentError: If a name is unknown. The message suggests the closest known name.
+    """
+    known = [label.name for label in LABELS if label.applies_to == "service"]
+    aliases = [label.deprecated_alias for label in LABELS]
+    endings = [label.removeprefix(_PREFIX) for label in known]
+    for label in sorted(labels):
+        if label.lower().startswith(_PREFIX) and label not in (*known, *aliases):
+            near = difflib.get_close_matches(label.lower().removeprefix(_PREFIX), endings, n=1)
+            hint = (
+                f"did you mean {_PREFIX}{near[0]}?"
+                if near
+                else f"expected one of {', '.join(known)}"
+            )
+            raise InvalidArgumentError(f"unknown label {label}: {hint}")
 
 
 def check_container_labels(labels: Mapping[str, str]) -> None:

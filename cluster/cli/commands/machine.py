@@ -34,10 +34,8 @@ from cluster.cli.terminal.values import duration_ns
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
-from cluster.model.labels import drain_timeout_s, stop_delay_s
+from cluster.model.labels import UNCHECKED_LABEL, drain_timeout_s, stop_delay_s
 
-UNCHECKED = "hivewire.unchecked"
-"""Label of a node that `add` has paused. A paused node without this label is left paused."""
 WAIT_S, POLL_S = 60.0, 0.2
 DRAIN_MARGIN_S = 300.0
 """Time to replace the tasks that were stopped at their drain timeout."""
@@ -63,7 +61,7 @@ def _ssh_options(function: _Function) -> _Function:
             "--ssh-option",
             multiple=True,
             metavar="KEY=VALUE",
-            help="Option to pass to ssh, such as Port=2222. Can be repeated.",
+            help="Option to pass to ssh, such as Port=2222. Repeatable.",
         ),
         click.option(
             "-i",
@@ -163,7 +161,7 @@ def add(
             node = _node_of(daemon, remote)
             if not node or node in members:
                 raise remote.failure(f"invalid node ID {node!r}: expected the ID of a new node")
-            _update(daemon, node, Labels={UNCHECKED: ""})
+            _update(daemon, node, Labels={UNCHECKED_LABEL: ""})
             print_step(remote, f"joined at {address}")
         if manager:
             _verify_identity(daemon, remote, node)
@@ -320,7 +318,7 @@ def _admit(
             time.sleep(LINK_PAUSE_S)
             found = _check_links(daemon, remote)
     labels = _inspect(daemon, node).fields("Spec.Labels")
-    is_new = labels.pop(UNCHECKED, None) is not None
+    is_new = labels.pop(UNCHECKED_LABEL, None) is not None
     printed = [finding.raw() for finding in checked]
     found = [finding for finding in found if finding.raw() not in printed]
     _report(
