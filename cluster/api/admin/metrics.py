@@ -46,7 +46,7 @@ API: tuple[Metric[RequestStats], ...] = (
         MetricKind.COUNTER,
         "hivewire_api_requests_total",
         (
-            "Completed API requests by method and status code. The code is none if the client "
+            "Completed API requests by method and status code. The code is `none` if the client "
             "disconnected."
         ),
         lambda s: dict(s.completed),

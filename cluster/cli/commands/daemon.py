@@ -46,13 +46,15 @@ def _interval_ns(text: str) -> int:
 @click.option(
     "--data-root",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Directory for the node's persistent state.",
+    help="Directory for the node's persistent state. "
+    "[default: /var/lib/hivewire; rootless: $XDG_STATE_HOME/hivewire]",
 )
 @click.option(
     "--run-root",
     "--exec-root",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Directory for sockets and network namespaces.",
+    help="Directory for sockets and network namespaces. "
+    "[default: /run/hivewire; rootless: $XDG_RUNTIME_DIR/hivewire]",
 )
 @click.option(
     "--listen",

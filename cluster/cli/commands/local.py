@@ -57,7 +57,7 @@ def local() -> None:
     multiple=True,
     metavar="DIR",
     help="Let tasks of the `host` image read DIR. The working directory is always "
-    "shared, unless it is or contains your home directory. Can be repeated.",
+    "shared, unless it is or contains your home directory. Repeatable.",
 )
 @click.option(
     "--host-writable",

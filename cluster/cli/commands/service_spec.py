@@ -167,7 +167,9 @@ def single_options(function: _Function) -> _Function:
         click.option("-w", "--workdir", help="Working directory inside the task."),
         click.option("-u", "--user", help="User to run as: NAME, UID or UID:GID."),
         click.option("--hostname", help="Hostname inside the task."),
-        click.option("--replicas", type=click.IntRange(min=0), help="Number of tasks."),
+        click.option(
+            "--replicas", type=click.IntRange(min=0), metavar="N", help="Number of tasks."
+        ),
     ):
         function = option(function)
     return function

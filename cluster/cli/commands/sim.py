@@ -28,6 +28,7 @@ _NODES_MAX = 2000
 @click.option(
     "--nodes",
     type=click.IntRange(3, _NODES_MAX),
+    metavar="N",
     help="Number of nodes, overriding the scenario's default. 1,000 nodes take minutes.",
 )
 def sim(scenario: str | None, *, is_list: bool, seed: int, nodes: int | None) -> None:

@@ -48,7 +48,7 @@ def _file_options(function: _Function) -> _Function:
             "profiles",
             multiple=True,
             metavar="NAME",
-            help="Enable the services of a Compose profile. Can be repeated.",
+            help="Enable the services of a Compose profile. Repeatable.",
         ),
         click.option(
             "-c",

@@ -35,7 +35,7 @@ def _acme_options(command: Callable[..., None]) -> Callable[..., None]:
             "--acme-agree", is_flag=True, help="Agree to the ACME server's terms of service."
         ),
         click.option(
-            "--acme-mail", metavar="MAIL", help="Contact email address for the ACME account."
+            "--acme-mail", metavar="EMAIL", help="Contact email address for the ACME account."
         ),
         click.option(
             "--acme-directory",
@@ -112,7 +112,7 @@ def swarm() -> None:
     "--default-addr-pool",
     multiple=True,
     metavar="CIDR",
-    help="Address pool from which network subnets are allocated. Can be repeated.",
+    help="Address pool from which network subnets are allocated. Repeatable.",
 )
 @click.option(
     "--default-addr-pool-mask-length",

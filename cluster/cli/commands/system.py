@@ -100,7 +100,7 @@ def _lines(engine: JsonObject) -> list[tuple[str, str]]:
     "filters",
     multiple=True,
     metavar="KEY=VALUE",
-    help="Filter events based on the given conditions. Can be repeated.",
+    help="Filter events based on the given conditions. Repeatable.",
 )
 @format_option
 def events(since: str, until: str, filters: tuple[str, ...], style: str) -> None:

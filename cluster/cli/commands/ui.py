@@ -44,6 +44,7 @@ _Request = socket | tuple[bytes, socket]
 @click.option(
     "--port",
     type=click.IntRange(0, 65535),
+    metavar="PORT",
     default=0,
     help="Port to listen on at 127.0.0.1. Defaults to a free port.",
 )

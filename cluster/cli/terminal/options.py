@@ -29,7 +29,7 @@ def list_options(function: _Function) -> _Function:
             "filters",
             multiple=True,
             metavar="KEY=VALUE",
-            help="Filter output based on the given conditions. Can be repeated.",
+            help="Filter output based on the given conditions. Repeatable.",
         ),
         click.option("-q", "--quiet", is_flag=True, help="Only display IDs."),
         format_option,
