@@ -14,7 +14,7 @@ MINUTES ?= 30
 PYTHONS ?= 3.11 3.12 3.13
 MODE ?= root
 
-.PHONY: help setup demo test check format lint types unit sim netns e2e coverage docs fresh
+.PHONY: help setup demo test check format lint types unit sim netns e2e coverage docs reference fresh
 .PHONY: applications postgres machines vm vm-quick chaos fuzz bench ui browser package lock clean
 
 help:
@@ -22,6 +22,7 @@ help:
 	@echo "make test          Run the unit, simulation, network, end-to-end and chaos tests"
 	@echo "make check         Run the formatter, linters, type checkers, unit tests and simulations"
 	@echo "make docs          Build the manual in docs/_build/html"
+	@echo "make reference     Regenerate the pages in docs/reference that are derived from the code"
 	@echo "make coverage      Measure the coverage of the unit, simulation and network tests"
 	@echo "make fresh         Run demo and test on a minimal Debian 12 (root; MODE=root|user|container)"
 	@echo "make applications  Test PostgreSQL, nginx and HAProxy under faults (root)"
@@ -85,6 +86,10 @@ coverage: setup-test
 docs: setup-docs
 	$(BIN)/sphinx-build --quiet --fresh-env --fail-on-warning --nitpicky docs docs/_build/html
 	@echo "Open docs/_build/html/index.html"
+
+# The generated pages are committed, and a unit test fails if one is out of date.
+reference: setup
+	$(BIN)/python -m docs.generate
 
 # Run this whenever a dependency changes. It tests the last commit, not the working tree.
 fresh: setup-fresh

@@ -1,12 +1,10 @@
-"""The daemon's metrics are complete, documented and parseable by Prometheus."""
+"""The daemon's metrics are complete and parseable by Prometheus."""
 
 from __future__ import annotations
 
 import dataclasses
-import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from itertools import count
-from pathlib import Path
 from typing import Any, get_type_hints
 
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_open
@@ -42,7 +40,6 @@ from dataplane.ingress.messages import RouteStats
 from gossip.peer import PeerStats
 from gossip.views import Counters, GossipStats, TransportCounters
 
-DOCUMENT = Path(__file__).parents[4] / "docs" / "metrics.md"
 SUBJECTS = (*CATALOG, ("API", API))
 NOT_EXPORTED = {"ticks"}
 """Counters that are of no use to an operator."""
@@ -209,22 +206,3 @@ def test_names_are_unique_and_units_are_base_units() -> None:
     assert not [n for n in names if n.endswith(("_ms", "_milliseconds", "_kb", "_count", "_sum"))]
     kinds = {metric.kind for _, metrics in SUBJECTS for metric in metrics}
     assert kinds == set(MetricKind)
-
-
-def test_documentation_lists_every_metric() -> None:
-    text = DOCUMENT.read_text()
-    expected = text.partition("\n## ")[0] + "".join(_tables())
-    if os.environ.get("REWRITE"):
-        DOCUMENT.write_text(expected)
-    assert text == expected, "run this test with REWRITE=1 and read the difference"
-
-
-def _tables() -> Iterator[str]:
-    for subject, metrics in SUBJECTS:
-        yield f"\n## {subject}\n| metric | type | labels | meaning |\n|---|---|---|---|\n"
-        for metric in metrics:
-            labels = ", ".join(f"`{label}`" for label in metric.labels)
-            yield f"| `{metric.name}` | {metric.kind} | {labels} | {metric.help} |\n"
-    yield "\n## Deprecated names\n| name until 0.2.0, removed in 0.4.0 | new name |\n|---|---|\n"
-    for name, old_name in DEPRECATED_NAMES.items():
-        yield f"| `{old_name}` | `{name}` |\n"

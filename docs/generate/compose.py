@@ -1,0 +1,166 @@
+"""Generates the Compose support matrix from the Compose schema and `cluster.compose.ignored`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from enum import StrEnum
+
+from cluster.compose.ignored import ADVICE, TRANSLATED
+from cluster.compose.project import SECTIONS
+from cluster.compose.schema import Schema, specification
+from docs.generate.markdown import table
+
+_INTRODUCTION = """
+# Compose files
+
+`hivewire stack deploy` reads files that follow the
+[Compose Specification](https://compose-spec.io). To check a file without changing the cluster, run:
+
+```sh
+hivewire stack deploy --dry-run -c compose.yaml app
+```
+
+The tables list every key of the specification with one of these statuses:
+
+- **Supported**: The key takes effect. If a note limits its values, other values are rejected unless
+  the note states otherwise.
+- **Ignored**: The stack is deployed without the key, and the command prints a note unless you pass
+  `--quiet`.
+- **Rejected**: The command fails and changes nothing.
+
+The keys nested under an ignored or rejected key are not listed. `*` stands for a name that you
+choose. Keys that start with `x-` are allowed as extensions, and any other unknown key is an error.
+The keys of an `external` object, other than its name, are ignored with a note.
+
+The tables do not apply to `docker stack deploy`, which translates the file in the Docker CLI and
+supports fewer keys. hivewire's own settings are [labels](labels.md) under `deploy.labels`.
+"""
+_TOP_LEVEL = ("name", "include", "version", *SECTIONS)
+_SECTIONS: Mapping[str, str] = {
+    "": "Top-level keys",
+    "services.*.": "Services",
+    "services.*.deploy.": "Service deployment",
+    "services.*.healthcheck.": "Service health checks",
+    "services.*.networks.*.": "Service networks",
+    "services.*.ports.": "Service ports",
+    "services.*.volumes.": "Service volumes",
+    "networks.*.": "Networks",
+    "volumes.*.": "Volumes",
+    "secrets.*.": "Secrets",
+    "configs.*.": "Configs",
+}
+"""The heading of each table, by the prefix of its key paths."""
+_REJECTED: Mapping[str, str] = {
+    "services.*.deploy.resources.reservations.generic_resources": "Use a placement constraint.",
+    "services.*.networks.*.driver_opts": "",
+    "services.*.volumes.volume.subpath": "",
+    "networks.*.enable_ipv6": "Overlay networks support only IPv4. `false` is accepted.",
+    "secrets.*.driver": "Use `file` or `environment`.",
+}
+"""Notes on the keys that are translated, but that the daemon rejects."""
+_IMAGES_ONLY = "Not for image `host`."
+_NOTES: Mapping[str, str] = {
+    "version": "Obsolete: any value is accepted and has no effect.",
+    "services.*.build": "Build and push the image first. Without `image`, the key is rejected.",
+    "services.*.cpus": "`deploy.resources` takes precedence.",
+    "services.*.depends_on": "Sets only the order in which services are created.",
+    "services.*.group_add": _IMAGES_ONLY,
+    "services.*.image": "Required. `host` runs a program of the host.",
+    "services.*.logging.driver": "`json-file`, `local` or `none`.",
+    "services.*.logging.options": "`max-size` and `max-file`. Options such as `tag` only warn.",
+    "services.*.mem_limit": "`deploy.resources` takes precedence.",
+    "services.*.mem_reservation": "`deploy.resources` takes precedence.",
+    "services.*.oom_score_adj": _IMAGES_ONLY,
+    "services.*.pids_limit": "`deploy.resources` takes precedence.",
+    "services.*.ports.host_ip": "Only `0.0.0.0` or `::`. Ports are published on all addresses.",
+    "services.*.ports.protocol": "`tcp` or `udp`.",
+    "services.*.read_only": _IMAGES_ONLY,
+    "services.*.restart": "`deploy.restart_policy` takes precedence. `no` is ignored.",
+    "services.*.scale": "`deploy.replicas` takes precedence.",
+    "services.*.security_opt": "`no-new-privileges`. Other values are ignored.",
+    "services.*.sysctls": f"Only namespaced parameters. {_IMAGES_ONLY}",
+    "services.*.tmpfs": "The options `size` and `mode`. Other options are ignored.",
+    "services.*.ulimits": _IMAGES_ONLY,
+    "services.*.volumes": "The SELinux and consistency options, such as `:z`, are ignored.",
+    "services.*.volumes.bind.propagation": "All modes except `shared` and `rshared`.",
+    "services.*.volumes.bind.recursive": "All values except `writable`.",
+    "services.*.volumes.type": "`bind`, `volume` or `tmpfs`.",
+    "networks": "Only networks that a service uses are created.",
+    "networks.*.driver": "`overlay`.",
+    "networks.*.driver_opts": "`encrypted` and `com.docker.network.driver.mtu`.",
+    "networks.*.ipam.driver": "`default`.",
+    "volumes.*.driver": "`local`.",
+    "volumes.*.driver_opts": "`type`, `device` and `o`.",
+    "secrets.*.template_driver": "`golang`.",
+    "configs.*.template_driver": "`golang`.",
+}
+
+
+class KeySupport(StrEnum):
+    """The way in which `hivewire stack deploy` treats a key."""
+
+    SUPPORTED = "Supported"
+    IGNORED = "Ignored"
+    REJECTED = "Rejected"
+
+
+def blocks() -> Iterator[str]:
+    """Yield the blocks of the page.
+
+    Raises:
+        ValueError: If a table mentions a key that the schema does not have.
+    """
+    keys = {path: support for path, support, _ in schema_keys()}
+    translated = (f"{path}.{key}" for path, names in TRANSLATED.items() for key in names.split())
+    if unknown := {*translated, *ADVICE, *_NOTES, *_REJECTED} - keys.keys():
+        raise ValueError(f"keys are not in the Compose schema: {sorted(unknown)}")
+    rows: dict[str, list[tuple[str, str, str]]] = {prefix: [] for prefix in _SECTIONS}
+    for path, support in sorted(keys.items()):
+        prefix = max((it for it in _SECTIONS if path.startswith(it)), key=len)
+        rows[prefix].append((f"`{path.removeprefix(prefix)}`", support, _note(path)))
+    yield _INTRODUCTION
+    for prefix, heading in _SECTIONS.items():
+        yield f"## {heading}"
+        if prefix:
+            yield f"These keys are under `{prefix.removesuffix('.')}`."
+        yield table(("Key", "Status", "Notes"), rows[prefix])
+
+
+def schema_keys(
+    schema: Schema | None = None, prefix: str = ""
+) -> Iterator[tuple[str, KeySupport, Schema]]:
+    """Yield the path, status and schema of each key, except below an ignored or rejected key."""
+    for variant in schema_variants(specification() if schema is None else schema):
+        if "items" in variant:
+            yield from schema_keys(variant["items"], prefix)
+        for child in variant.get("patternProperties", {}).values():
+            yield from schema_keys(child, f"{prefix}*.")
+        for key, child in variant.get("properties", {}).items():
+            support = _support(prefix + key)
+            yield prefix + key, support, child
+            if support is KeySupport.SUPPORTED:
+                yield from schema_keys(child, f"{prefix}{key}.")
+
+
+def schema_variants(schema: Schema) -> Iterator[Schema]:
+    """Yield a schema and, recursively, the schemas that it references or combines."""
+    yield schema
+    if "$ref" in schema:
+        yield from schema_variants(specification()["$defs"][schema["$ref"].rpartition("/")[2]])
+    for keyword in ("allOf", "anyOf", "oneOf"):
+        for part in schema.get(keyword, ()):
+            yield from schema_variants(part)
+
+
+def _support(path: str) -> KeySupport:
+    parent, _, key = path.rpartition(".")
+    if path in _REJECTED:
+        return KeySupport.REJECTED
+    if path in _TOP_LEVEL or parent == "include" or key in TRANSLATED.get(parent, "").split():
+        return KeySupport.SUPPORTED
+    return KeySupport.IGNORED
+
+
+def _note(path: str) -> str:
+    advice = f"{ADVICE[path][0].upper()}{ADVICE[path][1:]}." if path in ADVICE else ""
+    return _NOTES.get(path) or _REJECTED.get(path) or advice

@@ -1,0 +1,225 @@
+"""Generates the Engine API support matrix from Docker's endpoint list and the route table.
+
+`engine-api-v1.51.tsv` has the tag, method, path and summary of each operation in `api/swagger.yaml`
+of the Moby project (Apache License 2.0).
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path
+
+from cluster.api.admin.metrics import RequestStats
+from cluster.api.engine.events import EventRoutes
+from cluster.api.http.request import API_VERSION, API_VERSION_MIN
+from cluster.api.server import make_app
+from docs.generate.markdown import escape, paragraph, table
+from tests.fakes.backend import MemoryBackend
+
+_INTRODUCTION = f"""
+# Engine API
+
+The daemon serves versions {API_VERSION_MIN} to {API_VERSION} of the Docker Engine API, so the Docker CLI and the
+Docker SDKs work with it. Every path is available with and without a version prefix.
+
+```sh
+sudo curl --unix-socket /run/hivewire/hivewire.sock http://localhost/v{API_VERSION}/services
+```
+
+For the formats of requests and responses, see
+[Docker's API reference](https://docs.docker.com/reference/api/engine/version/v{API_VERSION}/). To
+use the API over TCP, see [Remote access](../guides/remote-access.md). The tables list each endpoint
+with one of these statuses:
+
+- **Supported**: The endpoint is implemented. For individual fields, see
+  [Differences from Docker Swarm](swarm-differences.md) and [Containers](containers.md).
+- **Partial**: The endpoint is implemented with the limitation in its note.
+- **Rejected**: The daemon responds with status 501 and an explanation.
+- **Not implemented**: The daemon responds with status 404.
+"""  # noqa: E501  (the line is shorter after substitution)
+_EXTENSIONS = """
+## hivewire endpoints
+
+These endpoints are not part of Docker's API. Most of them serve a
+[`hivewire` command](cli.md).
+"""
+_INTERNAL_ENDPOINTS = """
+## Internal endpoints
+
+Nodes, the dashboard and `hivewire machine` use these endpoints. Do not call them from your own
+programs.
+"""
+_BUILD = "Use `podman build` or `buildah`."
+_ARCHIVE = "Use `skopeo copy`."
+_CONNECT = "Use `docker run --network`, or update the service."
+_REJECTED: Mapping[str, str] = {
+    "GET /containers/{id}/changes": "",
+    "GET /containers/{id}/export": "Copy files with `docker cp`.",
+    "POST /containers/{id}/pause": "",
+    "POST /containers/{id}/unpause": "",
+    "POST /containers/{id}/rename": "",
+    "POST /containers/{id}/update": "Use `docker service update`.",
+    "POST /build": _BUILD,
+    "POST /commit": _BUILD,
+    "POST /images/{name}/push": "Push with `podman` or `buildah`.",
+    "GET /images/search": "Search on the registry's website.",
+    "GET /images/{name}/get": _ARCHIVE,
+    "GET /images/get": _ARCHIVE,
+    "POST /images/load": _ARCHIVE,
+    "POST /networks/{id}/connect": _CONNECT,
+    "POST /networks/{id}/disconnect": _CONNECT,
+}
+"""The alternative to each endpoint that responds with status 501."""
+_PARTIAL: Mapping[str, str] = {
+    "GET /containers/json": "`size` has no effect.",
+    "GET /containers/{id}/json": "`size` has no effect.",
+    "POST /containers/create": "No published ports or restart policy. Use a service.",
+    "GET /containers/{id}/top": "Only the arguments `-ef`.",
+    "POST /containers/{id}/start": "An exited container cannot be started again.",
+    "POST /containers/{id}/restart": "Only for the tasks of a service, which are replaced.",
+    "POST /containers/{id}/kill": "SIGSTOP is rejected.",
+    "DELETE /containers/{id}": "Exited tasks of a service cannot be removed.",
+    "HEAD /containers/{id}/archive": "Only for running containers.",
+    "GET /containers/{id}/archive": "Only for running containers.",
+    "PUT /containers/{id}/archive": "Only for running containers. Ignores `noOverwriteDirNonDir`.",
+    "POST /containers/{id}/exec": "`Privileged` is rejected.",
+    "POST /build/prune": "Does nothing, because there is no build cache.",
+    "POST /images/create": "Pulls one tag for the node's platform. No import.",
+    "POST /auth": "No identity tokens.",
+    "GET /system/df": "Reports images and volumes.",
+    "POST /volumes/create": "Only the `local` driver.",
+    "POST /networks/create": "Only IPv4 overlay networks.",
+    "POST /networks/prune": "Only the `label` filter.",
+    "GET /plugins": "The list is always empty.",
+    "GET /plugins/{name}/json": "No plugin is ever found.",
+    "POST /swarm/init": "No external CA. Set a custom root CA afterward.",
+    "POST /swarm/update": "No external CA.",
+    "POST /secrets/create": "No secret drivers.",
+}
+"""The limitation of each endpoint that is partially supported."""
+_OWN: Mapping[str, str] = {
+    "GET /metrics": "Get the node's [metrics](metrics.md).",
+    "POST /containers/{id}/port-forward": "Relay a connection to a port of a container.",
+    "GET /hivewire/backup": "Download an encrypted backup of the cluster.",
+    "GET /hivewire/backup/key": "Get the key that decrypts backups.",
+    "POST /hivewire/backup/key/rotate": "Replace the backup key.",
+    "POST /hivewire/restore": "Restore a manager from a backup.",
+    "POST /hivewire/configs/{id}/replace": "Replace a config's data in all services that use it.",
+    "POST /hivewire/configs/{id}/rollback": "Restore the previous version of a config.",
+    "POST /hivewire/secrets/{id}/replace": "Replace a secret's data in all services that use it.",
+    "POST /hivewire/secrets/{id}/rollback": "Restore the previous version of a secret.",
+    "GET /hivewire/doctor": "Run the node's diagnostic checks.",
+    "GET /hivewire/gossip/members": "List the gossip members known to the node.",
+    "GET /hivewire/gossip/tables": "Summarize the node's gossip logs.",
+    "GET /hivewire/gossip/tables/{scope}": "List the gossip records of one network.",
+    "* /hivewire/nodes/{node}/{path}": "Forward any request from a manager to another node.",
+    "POST /hivewire/services/{id}/rebalance": "Spread a service's tasks evenly across the nodes.",
+    "POST /hivewire/shutdown": "Stop the node's tasks before the host powers off.",
+    "DELETE /hivewire/shutdown": "Cancel a prepared shutdown.",
+    "POST /hivewire/tls-keys/rotate": "Renew all ACME certificates with new keys.",
+    "GET /hivewire/users": "List the users of the remote API.",
+    "POST /hivewire/users/create": "Add a user and sign its client certificate.",
+    "DELETE /hivewire/users/{name}": "Remove a user and revoke its certificate.",
+    "GET /hivewire/volume-bindings": "List the bound volumes with their nodes.",
+    "DELETE /hivewire/volume-bindings": "Release the bindings of a volume.",
+    "POST /hivewire/volume-moves": "Move a volume to another node.",
+    "GET /hivewire/stale-volumes": "List the outdated copies that volume moves left behind.",
+}
+_INTERNAL: Mapping[str, str] = {
+    "/hivewire/challenges": "Verifies the identity of a host that is being added.",
+    "/hivewire/report": "Streams a node's statistics for the dashboard.",
+    "/hivewire/task-logs": "Transfers task logs from a node to a manager.",
+    "/hivewire/ui/": "Serves the dashboard, its event streams and its actions.",
+    "/hivewire/volume-exports/": "Reads a volume on the source node of a move.",
+    "/hivewire/volume-images": "Prepares a service's image on the target node of a move.",
+    "/hivewire/volume-staging/": "Writes a volume on the target node of a move.",
+}
+"""The purpose of the internal endpoints, by path prefix."""
+
+
+class EndpointSupport(StrEnum):
+    """The extent to which the daemon implements an endpoint."""
+
+    SUPPORTED = "Supported"
+    PARTIAL = "Partial"
+    REJECTED = "Rejected"
+    NOT_IMPLEMENTED = "Not implemented"
+
+
+@dataclass(frozen=True, slots=True)
+class DockerEndpoint:
+    """An endpoint of Docker's API, with its status in hivewire."""
+
+    tag: str
+    name: str
+    """The method and the path, separated by a space."""
+    summary: str
+    support: EndpointSupport
+
+
+def blocks() -> Iterator[str]:
+    """Yield the blocks of the page.
+
+    Raises:
+        ValueError: If a route has no description, or a description has no route.
+    """
+    endpoints = list(docker_endpoints())
+    notes = {**_PARTIAL, **_REJECTED}
+    described = {_pattern(name) for name in (*(it.name for it in endpoints), *_OWN)}
+    public = {it for it in _routes() if not it.partition(" ")[2].startswith(tuple(_INTERNAL))}
+    if wrong := (public - described) | ({_pattern(it) for it in (*notes, *_OWN)} - public):
+        raise ValueError(f"routes and their descriptions do not match: {sorted(wrong)}")
+    counts = Counter(it.support for it in endpoints)
+    totals = ", ".join(f"{counts[it]} {it.lower()}" for it in EndpointSupport)
+    yield _INTRODUCTION
+    yield paragraph(f"Version {API_VERSION} has {len(endpoints)} endpoints: {totals}.")
+    for tag in dict.fromkeys(it.tag for it in endpoints):
+        yield f"## {tag} endpoints"
+        yield table(
+            ("Endpoint", "Summary", "Status", "Notes"),
+            (
+                (f"`{it.name}`", escape(it.summary), it.support, notes.get(it.name, ""))
+                for it in endpoints
+                if it.tag == tag
+            ),
+        )
+    yield _EXTENSIONS
+    yield table(("Endpoint", "Description"), ((f"`{name}`", text) for name, text in _OWN.items()))
+    yield _INTERNAL_ENDPOINTS
+    yield table(("Path prefix", "Purpose"), ((f"`{it}`", text) for it, text in _INTERNAL.items()))
+
+
+def docker_endpoints() -> Iterator[DockerEndpoint]:
+    """Yield every endpoint of the supported API version, in the order of Docker's reference."""
+    routes = _routes()
+    source = Path(__file__).with_name(f"engine-api-v{API_VERSION}.tsv")
+    for line in source.read_text(encoding="utf-8").splitlines():
+        tag, method, path, summary = line.split("\t")
+        name = f"{method} {path}"
+        if _pattern(name) not in routes:
+            support = EndpointSupport.NOT_IMPLEMENTED
+        elif name in _REJECTED:
+            support = EndpointSupport.REJECTED
+        else:
+            support = EndpointSupport.PARTIAL if name in _PARTIAL else EndpointSupport.SUPPORTED
+        yield DockerEndpoint(tag, name, summary, support)
+
+
+def _routes() -> set[str]:
+    """Return the pattern of each route of the daemon, without the versioned duplicates."""
+    backend = MemoryBackend()
+    router = make_app(backend, EventRoutes(backend), RequestStats()).router
+    return {
+        _pattern(f"{route.method} {route.resource.canonical}")
+        for route in router.routes()
+        if route.resource is not None and not route.resource.canonical.startswith("/v{version}")
+    }
+
+
+def _pattern(name: str) -> str:
+    """Remove the names of path parameters, which differ between Docker and hivewire."""
+    return re.sub(r"\{\w+\}", "{}", name)

@@ -1,0 +1,52 @@
+"""Generates the label reference from `cluster.model.labels.LABELS`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from cluster.model.labels import LABELS
+from docs.generate.markdown import paragraph
+
+_INTRODUCTION = """
+# Labels
+
+Settings that Docker Swarm does not have are labels, so that every Docker client can set them.
+
+```sh
+hivewire service update --label-add hivewire.stop-delay=20s web
+```
+
+In a Compose file, service labels belong under `deploy.labels`. The `labels` key directly under the
+service sets container labels, where these settings are rejected or produce a warning.
+
+```yaml
+services:
+  web:
+    image: nginx
+    deploy:
+      labels:
+        hivewire.https: app.example.com
+        hivewire.https.port: "80"
+```
+
+The prefix `hivewire.` is reserved. An unknown service label with this prefix is rejected, and the
+error suggests the closest name. [Durations](configuration.md#durations-and-sizes) are at most 24
+hours.
+
+The guides to [HTTPS](../guides/https.md), [volumes](../guides/volumes.md) and
+[availability](../guides/availability.md) show the labels in use.
+"""
+
+
+def blocks() -> Iterator[str]:
+    """Yield the blocks of the page."""
+    yield _INTRODUCTION
+    for kind in dict.fromkeys(label.applies_to for label in LABELS):
+        yield f"## {kind.capitalize()} labels"
+        for label in (it for it in LABELS if it.applies_to == kind):
+            yield f"### `{label.name}`"
+            yield paragraph(label.meaning)
+            facts = [f"- Value: {label.values}", f"- Default: {label.default}"]
+            if label.deprecated_alias:
+                facts.append(f"- Deprecated alias: `{label.deprecated_alias}`")
+            yield "\n".join(facts)

@@ -1,0 +1,45 @@
+"""Generates the metrics reference from the metric catalog."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from cluster.api.admin.metrics import API
+from cluster.node.metrics.catalog import CATALOG, DEPRECATED_NAMES
+from docs.generate.markdown import code_list, escape, table
+
+_INTRODUCTION = """
+# Metrics
+
+Every daemon serves these metrics on its API socket, in the Prometheus text format or, if the client
+requests it, as OpenMetrics.
+
+```sh
+sudo curl --unix-socket /run/hivewire/hivewire.sock http://localhost/metrics
+```
+
+A node exports only the metrics of the components that it runs. For example, a worker has no Raft
+metrics. Counters restart at zero with their component. To set up scraping and alerts, see
+[Monitoring](../guides/monitoring.md).
+"""
+_DEPRECATED = """
+## Deprecated names
+
+These metrics were renamed in 0.3.0. Both names are exported until 0.4.0 removes the old ones.
+"""
+
+
+def blocks() -> Iterator[str]:
+    """Yield the blocks of the page."""
+    yield _INTRODUCTION
+    for subject, metrics in (*CATALOG, ("API", API)):
+        yield f"## {subject}"
+        yield table(
+            ("Metric", "Type", "Labels", "Description"),
+            ((f"`{it.name}`", it.kind, code_list(it.labels), escape(it.help)) for it in metrics),
+        )
+    yield _DEPRECATED
+    yield table(
+        ("Old name", "New name"),
+        sorted((f"`{old}`", f"`{new}`") for new, old in DEPRECATED_NAMES.items()),
+    )

@@ -1,0 +1,107 @@
+# Uses every key that the Compose reference lists as supported. See test_support_matrix.py.
+name: app
+include:
+  - {path: other.yaml, env_file: a.env, project_directory: elsewhere}
+services:
+  web:
+    image: nginx
+    cap_add: [NET_ADMIN]
+    cap_drop: [CHOWN]
+    command: [serve]
+    entrypoint: [/init]
+    configs: [&file {source: first, target: /f, uid: "1", gid: "2", mode: "0400"}]
+    secrets: [*file]
+    depends_on:
+      db: {condition: null}
+      absent: {condition: null, required: false}
+    dns: [192.0.2.1]
+    dns_opt: [rotate]
+    dns_search: [example.com]
+    env_file: [{path: a.env, format: raw}, {path: absent.env, required: false}]
+    environment: {B: b}
+    extra_hosts: ["host:192.0.2.2"]
+    group_add: [staff]
+    healthcheck:
+      {test: "true", interval: 1s, timeout: 2s, retries: 7, start_period: 3s, start_interval: 4s}
+    hostname: web
+    init: true
+    labels: {a: b}
+    logging: {driver: local, options: {max-size: 1m}}
+    networks: {first: {aliases: [www]}, outer: {}}
+    oom_score_adj: 5
+    ports: [{name: dns, mode: host, host_ip: 0.0.0.0, target: 53, published: 54, protocol: udp}]
+    read_only: true
+    security_opt: [no-new-privileges]
+    shm_size: 1g
+    stdin_open: true
+    stop_grace_period: 3s
+    stop_signal: SIGINT
+    sysctls: {net.core.somaxconn: 9}
+    tmpfs: ["/run:rw,size=1m"]
+    tty: true
+    ulimits: {nofile: {soft: 10, hard: 20}}
+    user: nobody
+    working_dir: /srv
+    volumes:
+      - type: bind
+        source: /a
+        target: /a
+        read_only: true
+        bind: {propagation: rslave, create_host_path: true, recursive: disabled}
+      - {type: volume, source: first, target: /b, volume: {nocopy: true, labels: {c: d}}}
+      - {type: tmpfs, target: /c, tmpfs: {size: 1m, mode: 448}}
+      - outer:/d:rw
+    deploy:
+      replicas: 2
+      labels: {a: b}
+      placement:
+        constraints: [node.role==worker]
+        preferences: [{spread: node.labels.zone}]
+        max_replicas_per_node: 1
+      resources:
+        limits: {cpus: "2", memory: 2g, pids: 9}
+        reservations: {cpus: "1", memory: 1g}
+      restart_policy: {condition: on-failure, delay: 1s, max_attempts: 2, window: 3s}
+      update_config: &update
+        parallelism: 2
+        delay: 1s
+        failure_action: continue
+        monitor: 9s
+        max_failure_ratio: 0.5
+        order: start-first
+      rollback_config: *update
+  db:
+    extends: {file: base.yaml, service: base}
+    cpus: 1
+    mem_limit: 2g
+    mem_reservation: 1g
+    pids_limit: 9
+    restart: on-failure
+    scale: 3
+    healthcheck: {disable: true}
+  agent: {image: agent, deploy: {mode: global, endpoint_mode: dnsrr}}
+  debug: {image: debug, profiles: [debug]}
+networks:
+  first:
+    name: renamed
+    driver: overlay
+    driver_opts: {encrypted: "true"}
+    attachable: true
+    internal: true
+    labels: {a: b}
+    ipam:
+      driver: default
+      config: [{subnet: 10.9.0.0/16, ip_range: 10.9.1.0/24, gateway: 10.9.0.9}]
+  outer: &outer {external: {name: shared}}
+volumes:
+  first: {name: renamed, driver: local, driver_opts: {type: tmpfs, device: tmpfs}, labels: {a: b}}
+  outer: *outer
+secrets:
+  first: &object {name: renamed, file: a.env, labels: {a: b}, template_driver: golang}
+  variable: {environment: VALUE}
+  outer: *outer
+configs:
+  first: *object
+  variable: {environment: VALUE}
+  inline: {content: text}
+  outer: *outer

@@ -1,0 +1,173 @@
+"""Every key of the Compose schema behaves as the Compose reference states.
+
+Each test changes one key in `supported.yaml`, and compares the specs that the API parses from the
+translated requests. A key that the translator or the API silently drops therefore fails its test.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from cluster.api.docker_json.network import read_network_spec
+from cluster.api.docker_json.secret_config import read_file_spec
+from cluster.api.docker_json.service_spec import read_service_spec
+from cluster.compose.project import load
+from cluster.compose.reader import read_yaml
+from cluster.compose.schema import Schema
+from cluster.compose.stack import translate
+from cluster.compose.tree import ComposeError, plain
+from cluster.model.errors import ClusterError, UnimplementedError
+from cluster.model.secret_config import FileKind
+from docs.generate.compose import KeySupport, schema_keys, schema_variants
+
+FILES = {
+    "/s/a.env": "A='a'",
+    "/s/base.yaml": "services: {base: {image: db}}",
+    "/s/other.yaml": "services: {other: {image: x, hostname: '${A:-b}', volumes: ['./a:/a']}}",
+}
+SCHEMAS = {path: schema for path, _, schema in schema_keys()}
+ONLY_DEFAULT = {"services.*.ports.host_ip", "networks.*.driver", "networks.*.ipam.driver"}
+"""Supported keys that accept only their default value."""
+REJECTED_VALUES: dict[str, object] = {
+    "services.*.deploy.resources.reservations.generic_resources": [
+        {"discrete_resource_spec": {"kind": "gpu", "value": 1}}
+    ],
+    "services.*.networks.*.driver_opts": {"a": "b"},
+    "services.*.volumes.volume.subpath": "a",
+    "networks.*.enable_ipv6": True,
+    "secrets.*.driver": "vault",
+}
+
+
+@cache
+def supported_json() -> str:
+    text = Path(__file__).with_name("supported.yaml").read_text()
+    return json.dumps(plain(read_yaml(text, "supported.yaml", "/s")))
+
+
+def deploy(document: object) -> tuple[list[object], list[str]]:
+    """Return the objects that the daemon would store for a Compose document, and the notes."""
+    files = {**FILES, "/s/compose.yaml": json.dumps(document)}
+
+    def read(path: str) -> bytes:
+        if path not in files:
+            raise FileNotFoundError(path)
+        return files[path].encode()
+
+    project = load(["/s/compose.yaml"], {"VALUE": "v"}, read)
+    stack = translate(project, project.name or "unnamed", read)
+    for service in stack.services:
+        for kind in ("Secret", "Config"):
+            for reference in mappings(service, ["TaskTemplate", "ContainerSpec", f"{kind}s"]):
+                reference[f"{kind}ID"] = "id"  # `stack deploy` adds the IDs
+    objects: list[object] = [
+        *(replace(read_service_spec(it), docker="") for it in stack.services),
+        *(replace(read_network_spec(it), docker="") for it in stack.networks),
+        *(read_file_spec(FileKind.SECRET, it) for it in stack.secrets),
+        *(read_file_spec(FileKind.CONFIG, it) for it in stack.configs),
+        *(it.name for it in stack.externals),
+    ]
+    return objects, stack.notes
+
+
+@cache
+def baseline() -> tuple[list[object], list[str]]:
+    return deploy(json.loads(supported_json()))
+
+
+def mappings(value: object, steps: list[str]) -> Iterator[dict[str, object]]:
+    """Yield the mappings at a key path."""
+    if isinstance(value, list):
+        for item in cast("list[object]", value):
+            yield from mappings(item, steps)
+    elif isinstance(value, dict):
+        mapping = cast("dict[str, object]", value)
+        if not steps:
+            yield mapping
+        for key, child in mapping.items():
+            if steps and steps[0] in ("*", key):
+                yield from mappings(child, steps[1:])
+
+
+def with_key(path: str, value: object) -> object:
+    """Return the supported document with a key set in the first mapping that can hold it."""
+    document: object = json.loads(supported_json())
+    *steps, key = path.split(".")
+    next(mappings(document, steps))[key] = value
+    return document
+
+
+def example(schema: Schema) -> object:
+    """Return a minimal value that is valid under a schema."""
+    variants = list(schema_variants(schema))
+    typed: Any = next(it for it in variants if "type" in it)
+    if "enum" in typed:
+        return typed["enum"][0]
+    kind = typed["type"] if isinstance(typed["type"], str) else typed["type"][0]
+    if kind == "object":
+        return {key: example(typed["properties"][key]) for key in typed.get("required", ())}
+    # `always` matches the pattern of `pull_policy`.
+    values: dict[str, object] = {"string": "always", "array": [], "boolean": True}
+    return values.get(kind, 1)
+
+
+def paths(support: KeySupport) -> list[str]:
+    return sorted({path for path, found, _ in schema_keys() if found is support})
+
+
+def test_supported_keys_produce_no_note_except_for_depends_on() -> None:
+    assert [note.split()[0] for note in baseline()[1]] == ["depends_on"]
+
+
+@pytest.mark.parametrize("path", sorted({*paths(KeySupport.SUPPORTED)} - {"version"}))
+def test_supported_key_has_an_effect(path: str) -> None:
+    expected, _ = baseline()
+    if path in ONLY_DEFAULT:
+        with pytest.raises((ComposeError, ClusterError), match="not supported"):
+            deploy(with_key(path, "192.0.2.1"))
+        return
+    document: object = json.loads(supported_json())
+    *steps, key = path.split(".")
+    removed = [mapping.pop(key) for mapping in mappings(document, steps) if key in mapping]
+    assert removed, "add the key to supported.yaml"
+    try:
+        objects, _ = deploy(document)
+    except (ComposeError, ClusterError):
+        return  # other keys depend on this one
+    assert objects != expected
+
+
+@pytest.mark.parametrize("path", paths(KeySupport.IGNORED))
+def test_ignored_key_produces_one_note_and_has_no_effect(path: str) -> None:
+    objects, notes = deploy(with_key(path, example(SCHEMAS[path])))
+    assert objects == baseline()[0]
+    (note,) = set(notes) - set(baseline()[1])
+    assert note.split()[0].rpartition(".")[2] == path.rpartition(".")[2]
+
+
+@pytest.mark.parametrize("path", paths(KeySupport.REJECTED))
+def test_rejected_key_fails_the_deployment(path: str) -> None:
+    with pytest.raises(UnimplementedError):
+        deploy(with_key(path, REJECTED_VALUES[path]))
+
+
+@pytest.mark.parametrize(
+    ("path", "value", "note"),
+    [
+        ("services.*.networks.*.ipv4_address", "10.9.0.5", "networks.first.ipv4_address (web) is"),
+        ("services.*.security_opt", ["label:disable"], "security_opt: label:disable (web) is"),
+        ("services.*.tmpfs", "/run:size=1m,noexec", "tmpfs option noexec (web) is"),
+        ("services.*.volumes", ["/a:/a:ro,Z"], "volumes option Z (web) is"),
+        ("networks.outer.internal", True, "networks.outer.internal is ignored: the stack does not"),
+    ],
+)
+def test_note_names_the_ignored_setting(path: str, value: object, note: str) -> None:
+    (found,) = set(deploy(with_key(path, value))[1]) - set(baseline()[1])
+    assert found.startswith(note)
