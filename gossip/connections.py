@@ -1,15 +1,16 @@
-"""Accepts connections by turns, and shares out how many there may be. `cluster` uses both, too.
+"""Fair accept queue and connection limits for TCP listeners, also used by `cluster`.
 
-A TLS handshake costs a hundred times what it costs to accept a connection. So all that wait in the
-kernel are accepted at once and handed out by turns: one of each address, then the next of each.
-Whoever opens thousands waits for himself.
+A TLS handshake costs about a hundred times as much as accepting a connection. All pending
+connections are therefore accepted at once and then served round-robin by source address, so a
+client that opens thousands delays only itself.
 
-A newcomer is never refused. When there is no place left, the oldest connection of whoever holds
-most is closed for it.
+A new connection is never rejected. At the limit, the oldest connection of the holder (an address or
+a node) with the most connections is closed instead.
 
 Invariants:
-    at most `waiting_max` connections wait in an `AcceptQueue`;
-    a `ConnectionLimit` never holds more than `connections_max`, nor `per_holder_max` of one holder.
+    An `AcceptQueue` holds at most `waiting_max` connections.
+    A `ConnectionLimit` holds at most `connections_max` connections, and at most `per_holder_max` of
+        one holder.
 """
 
 from __future__ import annotations
@@ -24,36 +25,41 @@ from gossip.messages import Address
 
 BACKLOG = 512
 _BATCH = 128
-"""Connections accepted before others have their turn on the event loop."""
+"""Maximum number of connections accepted before yielding to the event loop."""
 
 
 class AcceptQueue:
-    """The connections that come to one listening socket."""
+    """A queue of accepted TCP connections, served round-robin by source address."""
 
     def __init__(self, listener: socket.socket, *, waiting_max: int, defer_accept_s: float) -> None:
-        """Begin to listen on a bound, non-blocking TCP socket.
+        """Start listening on a socket.
 
-        silent_s: who connects and says nothing stays in the kernel for so long.
+        Args:
+            listener: Bound, non-blocking TCP socket.
+            waiting_max: Maximum number of queued connections.
+            defer_accept_s: How long the kernel holds back a connection that has sent no data
+                (`TCP_DEFER_ACCEPT`, see tcp(7)).
         """
         self._listener = listener
         self._waiting = ConnectionLimit[tuple[socket.socket, Address]](waiting_max)
         self._latest: socket.socket | None = None
-        """Handed out, but perhaps nobody's yet."""
+        """The connection that `accept` returned last, until a task claims it."""
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, ceil(defer_accept_s))
         listener.listen(BACKLOG)
 
     @property
     def shed(self) -> int:
-        """Connections closed because too many waited."""
+        """The number of connections closed because the queue was full."""
         return self._waiting.evictions
 
     async def accept(self) -> tuple[socket.socket, Address]:
-        """Return the next connection, non-blocking, and where it is from.
+        """Wait for the next connection, and return its non-blocking socket and source address.
 
-        Others have had their turn on the event loop since the last one.
+        Always yields to the event loop first, so that a flood cannot starve other tasks.
 
         Raises:
-            OSError: out of descriptors, or the peer has gone already.
+            OSError: If the process is out of file descriptors, or the client has already
+                disconnected.
         """
         await asyncio.sleep(0)
         self._accept_all()
@@ -64,12 +70,18 @@ class AcceptQueue:
         return self._latest, address
 
     def claim(self, connection: socket.socket) -> None:
-        """Note that the task which is to serve a connection has begun: it closes that, too."""
+        """Take ownership of an accepted connection, so that `close` leaves it open.
+
+        The task that serves the connection calls this first, and must close the connection.
+        """
         if connection is self._latest:
             self._latest = None
 
     def close(self) -> None:
-        """Close the socket, and what nobody serves; `accept` then never returns."""
+        """Close the listening socket and all unclaimed connections.
+
+        A pending `accept` call never returns afterward, and must be canceled.
+        """
         if self._listener.fileno() >= 0:
             asyncio.get_running_loop().remove_reader(self._listener)
             self._listener.close()
@@ -79,7 +91,7 @@ class AcceptQueue:
             self._latest.close()
 
     async def _until_readable(self) -> None:
-        """Wait for a connection, without accepting it: this may be cancelled at any moment."""
+        """Wait until a connection is pending. Does not accept it, so cancellation is safe."""
         loop = asyncio.get_running_loop()
         readable = asyncio.Event()
         loop.add_reader(self._listener, readable.set)
@@ -97,12 +109,12 @@ class AcceptQueue:
                 return
             except OSError:
                 if self._waiting:
-                    return  # serve these first
+                    return  # serve the queued connections first
                 raise
 
     def _put(self, connection: socket.socket, address: tuple[str, int]) -> None:
         connection.setblocking(False)
-        host, port = address[:2]  # of IPv6 there is more
+        host, port = address[:2]  # IPv6 addresses have four fields
         surplus = self._waiting.add(host, (connection, (host, port)))
         if surplus is not None:
             surplus[0].close()
@@ -112,23 +124,32 @@ _C = TypeVar("_C", bound=Hashable)
 
 
 class ConnectionLimit(Generic[_C]):
-    """Connections by their holders: addresses, or nodes where a certificate says which."""
+    """A limit on open connections that evicts from the client with the most connections.
+
+    Connections are grouped by holder: a source address, or a node ID after authentication.
+    """
 
     def __init__(self, connections_max: int, per_holder_max: int | None = None) -> None:
-        """per_holder_max: how many one holder may have even while there are places left."""
+        """Set the total limit and, optionally, a lower limit for each holder."""
         self._connections_max = connections_max
         self._per_holder_max = per_holder_max or connections_max
         self._held: dict[str, dict[_C, None]] = {}
-        """Connections oldest first; holders likewise, or by turns."""
+        """Connections by holder, oldest first. Holders are in order of arrival; `take` rotates
+        them.
+        """
         self._total = 0
         self.evictions = 0
-        """How many `add` has returned."""
+        """The number of connections that `add` has evicted."""
 
     def __len__(self) -> int:
         return self._total
 
     def add(self, holder: str, connection: _C) -> _C | None:
-        """Count a connection; return the one that the caller must close for it, if any."""
+        """Register a connection, and evict an older one if a limit is exceeded.
+
+        Returns:
+            The evicted connection, which the caller must close, or None.
+        """
         own = self._held.setdefault(holder, {})
         own[connection] = None
         self._total += 1
@@ -142,24 +163,28 @@ class ConnectionLimit(Generic[_C]):
         return self._drop_oldest(greediest)
 
     def remove(self, holder: str, connection: _C) -> None:
-        """Forget a connection that has ended, or is counted elsewhere now."""
+        """Unregister a connection. Does nothing if it was already evicted."""
         own = self._held.get(holder, {})
         if connection not in own:
-            return  # it gave way
+            return  # already evicted
         del own[connection]
         self._total -= 1
         if not own:
             del self._held[holder]
 
     def take(self) -> tuple[str, _C]:
-        """Return a holder and its oldest connection, and forget that; holders take turns.
+        """Remove the oldest connection of the next holder in round-robin order.
 
-        Raises StopIteration if there is none.
+        Returns:
+            The holder and the connection.
+
+        Raises:
+            StopIteration: If no connection is registered.
         """
         holder = next(iter(self._held))
         oldest = self._drop_oldest(holder)
         if holder in self._held:
-            self._held[holder] = self._held.pop(holder)  # its next turn is after all others'
+            self._held[holder] = self._held.pop(holder)  # move to the end of the rotation
         return holder, oldest
 
     def _drop_oldest(self, holder: str) -> _C:

@@ -1,8 +1,8 @@
-"""Tunables with the source of each default, and what all parts of one machine share (pure).
+"""Gossip settings, and the state shared by all components of one protocol instance (pure).
 
-Two profiles: `GossipConfig.lan` for real networks and `local` for several nodes on one machine,
-where a probe takes microseconds and a demonstration should not wait. Limits that bound memory or
-the wire format are not tunable: they stand as constants beside the code they protect.
+There are two profiles: `GossipConfig.lan` for real networks, and `GossipConfig.local` for several
+nodes on one host, where a probe takes microseconds. Limits that bound memory or the wire format are
+not configurable; they are constants next to the code that they protect.
 """
 
 from __future__ import annotations
@@ -18,66 +18,92 @@ from gossip.views import Counters, Event
 
 @dataclass(frozen=True, slots=True)
 class GossipConfig:
-    """Times in seconds. Defaults are memberlist's LAN defaults unless said otherwise."""
+    """Timing and size settings of the gossip protocol.
+
+    Times are in seconds. Unless noted, the defaults are those of memberlist's LAN profile.
+    """
 
     probe_interval_s: float = 1.0
-    """One member is probed each interval (stretched by the local health score)."""
+    """Time between two probes, each of one member. Scaled by the local health score."""
     probe_timeout_s: float = 0.5
-    """Longest wait for a direct ack before others are asked to probe."""
+    """Upper bound of the time to wait for a direct ack before sending indirect probes."""
     probe_timeout_min_s: float = 0.05
-    """Shortest such wait; between the two it is four times the smoothed round trip."""
+    """Lower bound of the probe timeout, which is otherwise four times the smoothed round-trip time.
+    """
     indirect_probes: int = 3
-    """How many others are asked."""
+    """Number of members that are asked to relay a probe after the direct probe times out."""
     nack_share: float = 0.8
-    """A helper answers NACK after this share of the timeout (Lifeguard, section IV-A)."""
+    """Fraction of the probe timeout after which a relay sends a nack (Lifeguard, section IV-A)."""
     isolated_after_s: float = 2.0
-    """Suspicions wait while this node has heard nobody for longer than this (not in the paper). Of
-    two nodes that are left of many, each hears the other twice in this time."""
+    """Time without packets from any member after which suspicion timers pause.
+
+    This is not part of SWIM or Lifeguard. Even if only two nodes remain, each receives two packets
+    from the other within this time.
+    """
     health_max: int = 7
-    """Worst local health score; interval and timeout are multiplied by score + 1."""
+    """Maximum (worst) local health score. Probe interval and timeout are multiplied by score + 1.
+    """
     suspicion_multiplier: int = 4
-    """alpha: the shortest suspicion is alpha * max(1, log10 n) probe intervals."""
+    """Lifeguard's alpha. The minimum suspicion timeout for n nodes is alpha * max(1, log10 n) probe
+    intervals.
+    """
     suspicion_max_multiplier: int = 6
-    """beta: an unconfirmed suspicion lasts beta times the shortest one."""
+    """Lifeguard's beta: the ratio of the maximum suspicion timeout to the minimum.
+
+    The maximum applies while no other member has confirmed the suspicion.
+    """
     suspicion_floor_s: float = 2.0
-    """No suspicion is shorter than this."""
+    """Absolute lower bound of the suspicion timeout."""
     unresponsive_after_s: float = 0.5
-    """A suspect is reported as unresponsive once it has not answered this node's own probe for
-    this long (not in the paper)."""
+    """Time after which a suspect that has not acked this node's probe is reported as unresponsive.
+
+    This is not part of SWIM or Lifeguard.
+    """
     retry_s: tuple[float, float] = (0.2, 60.0)
-    """Pause before a node that is not up is greeted again; it doubles up to the second."""
+    """Initial and maximum delay of the exponential backoff between handshake attempts."""
     fanout: int = 3
-    """Members an update is sent to in one round."""
+    """Number of members that an update is sent to in each gossip round."""
     batch_window_s: tuple[float, float] = (0.010, 0.020)
-    """A fresh update waits a random time in this window, for others to share its packet."""
+    """Range of the random delay before a new update is sent, so that updates can share a packet."""
     round_spacing_s: tuple[float, ...] = (0.020, 0.040, 0.080, 0.160, 0.200)
-    """Pauses between the rounds of one update."""
+    """Delays between successive gossip rounds of one update."""
     packet_rate: float = 100.0
-    """Packets per second that dissemination may start; above it, ticks of `degraded_tick_s`."""
+    """Maximum rate of update broadcasts, in packets per second."""
     degraded_tick_s: float = 0.2
+    """Delay between gossip rounds while `packet_rate` is exceeded."""
     sync_interval_s: float = 1.0
-    """Anti-entropy with one random peer per scope; doubles up to the maximum while equal."""
+    """Minimum time between anti-entropy rounds of one scope, each with one random peer."""
     sync_interval_max_s: float = 4.0
+    """Maximum anti-entropy interval. The interval doubles after each round without differences."""
     sync_extra_s: tuple[float, ...] = (0.1, 0.3, 0.6, 1.0)
-    """Extra rounds after joining the cluster or a scope, each with another peer."""
+    """Delays of the extra anti-entropy rounds after joining the cluster or a scope.
+
+    Each round uses a different peer.
+    """
     packet_bytes_max: int = 1400
+    """Maximum UDP payload size."""
     tombstone_s: float = 900.0
-    """An owner forgets its deletion after this; a dead owner's records are kept hidden as long."""
+    """Retention time of tombstones, and of the hidden records of a dead member."""
 
     def __post_init__(self) -> None:
         if not 0 < self.probe_timeout_min_s <= self.probe_timeout_s < self.probe_interval_s:
-            raise ValueError("not 0 < probe_timeout_min_s <= probe_timeout_s < probe_interval_s")
+            raise ValueError(
+                "invalid probe timing: expected 0 < probe_timeout_min_s <= probe_timeout_s < "
+                "probe_interval_s"
+            )
         if self.packet_bytes_max not in range(1200, 9000):
-            raise ValueError(f"packet_bytes_max {self.packet_bytes_max} is not in [1200, 9000)")
+            raise ValueError(
+                f"invalid packet_bytes_max {self.packet_bytes_max}: expected 1200 to 8999"
+            )
 
     @classmethod
     def lan(cls) -> GossipConfig:
-        """Return the profile for hosts on a network."""
+        """Return the default settings, which suit hosts on a LAN."""
         return cls()
 
     @classmethod
     def local(cls) -> GossipConfig:
-        """Return the profile for nodes that share one machine: detection in one to two seconds."""
+        """Return settings for nodes on one host, which detect a failure in one to two seconds."""
         return cls(
             probe_interval_s=0.2,
             probe_timeout_s=0.1,
@@ -89,11 +115,11 @@ class GossipConfig:
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class Core:
-    """One machine's."""
+    """The state shared by all components of one `GossipProtocol`."""
 
     node_id: str
     incarnation: int
-    """Drawn at random when the process starts."""
+    """Random number that identifies this run of the daemon."""
     config: GossipConfig
     keys: NodeKeys
     rng: Random
@@ -104,7 +130,7 @@ class Core:
     events: list[Event] = field(default_factory=list[Event])
 
     def cipher(self, member: Member) -> Cipher:
-        """Return what this node and a member seal with: 0.1 ms for the first packet."""
+        """Return the cipher shared with `member`, deriving and caching it on first use."""
         if member.cipher is None:
             member.cipher = self.keys.pair(member.entry.public)
         return member.cipher

@@ -1,16 +1,16 @@
-"""How two nodes find out that the other is up, and in which life (pure).
+"""Challenge-response handshake that verifies a member's liveness and incarnation (pure).
 
-Each asks the other a number that it has just drawn; the answer shows that the member lives now, and
-which salt its packets have. So neither disk nor clock is needed to tell a restarted node from a
-recorded packet, and nobody can say of another that it is up.
+Each side sends a fresh random challenge. A matching response proves that the member is running now,
+and identifies the salt of its packets. A restarted node can therefore be distinguished from a
+replayed packet without persistent state or synchronized clocks, and no node can vouch for another.
 
-    A                      B
-    Hello(question=a)  ->
-                       <-  Hello(question=b, answer=a)     A knows B
-    Hello(answer=b)    ->                                  B knows A
+    A                         B
+    Hello(challenge=a)  ->
+                        <-    Hello(challenge=b, response=a)    A has verified B
+    Hello(response=b)   ->                                      B has verified A
 
-Who is listed and not up is greeted again after ever longer pauses, and at once when others say that
-it is up, or that it is in another life.
+The handshake with a member that is not live is retried with exponential backoff. It is repeated
+immediately if another node reports the member as live, or with a different incarnation.
 """
 
 from __future__ import annotations
@@ -25,44 +25,62 @@ from gossip.outbox import Outbox
 from gossip.timers import TokenBucket
 
 _CHALLENGE_TTL_S = 10.0
-"""An answer that was kept back for longer proves nothing."""
+"""Lifetime of a challenge. A later response may have been withheld by an attacker."""
 _IN_FLIGHT_S = 0.02
-"""A question that was asked so lately is not repeated when its member asks something itself."""
+"""How long a challenge counts as in flight, and is not repeated in the reply to a Hello."""
 _RELAY_AFTER_S = 0.5
-"""After so long without an answer helpers are asked to pass greetings on."""
+"""Backoff delay above which a Hello is also sent through relays."""
 _TICK_S = 0.02
 _RETRY_EACH_S = 5.0
-"""So often one of the missing is greeted at least: a partition may have healed."""
+"""Backoff limit per unreachable member, so that a healed partition is detected within this time."""
 _HELLOS_PER_TICK_MAX = 64
-"""Members that are greeted in one tick: a thousand take a third of a second."""
+"""Maximum number of handshakes started per tick."""
 _REVERIFY_INTERVAL_S = 0.1
-"""Between two greetings because of what others say."""
+"""Minimum time between two Hellos to one member that are triggered by `reverify`."""
 _REVERIFY_PER_S = 200.0
 _REVERIFY_BURST = 1000.0
 
 
 class Handshakes:
-    """One node's introductions."""
+    """Starts and answers the handshakes between this node and the other members."""
 
     def __init__(
         self, core: Core, outbox: Outbox, on_verified: Callable[[Member, Hello, bytes, float], None]
     ) -> None:
-        """`on_verified`: called with a member, its answer and the salt of its packets."""
+        """Initialize the handshake state.
+
+        Args:
+            core: Shared protocol state.
+            outbox: Buffer for outgoing messages.
+            on_verified: Called after a valid response with the member, its Hello, the salt of its
+                packets and the monotonic time.
+        """
         self._core, self._outbox, self._on_verified = core, outbox, on_verified
         self.local_hello = Hello(core.incarnation, "127.0.0.1", 1, "127.0.0.1", 0, 0)
-        """What this node says of itself."""
+        """Template of outgoing Hello messages, with this node's incarnation and addresses."""
         self.send_via_relays: Callable[[Member, int, Iterable[Message]], object]
-        """`Prober.send_via_relays`: perhaps others reach whom this node does not."""
+        """`Prober.send_via_relays`, used for members that may be unreachable directly."""
         self._reverify_budget = TokenBucket(rate=_REVERIFY_PER_S, burst=_REVERIFY_BURST)
         self._timer = 0
 
     def schedule_hellos(self, *, now: float) -> None:
-        """Greet whoever is listed and not up, as soon as its turn comes."""
+        """Start handshakes with the members that are not live, as their backoff delays expire.
+
+        The first check runs at monotonic time `now`.
+        """
         self._core.timers.cancel(self._timer)
         self._timer = self._core.timers.at(now, self._send_due_hellos)
 
     def reverify(self, member: Member, *, now: float, to: Address | None = None) -> None:
-        """Ask a member itself: somebody says that it is up, or in another life, perhaps at `to`."""
+        """Challenge a member after an unverified sign that it is live or has restarted.
+
+        Does nothing if the rate limit is exceeded.
+
+        Args:
+            member: Member to challenge.
+            now: Current monotonic time, in seconds.
+            to: Destination address. Defaults to the member's known address.
+        """
         if now >= member.challenge_sent_at + _REVERIFY_INTERVAL_S and self._reverify_budget.take(
             1, now=now
         ):
@@ -71,7 +89,15 @@ class Handshakes:
     def handle_hello(
         self, hello: Hello, member: Member, salt: bytes, source: Address, now: float
     ) -> None:
-        """Take a member's introduction."""
+        """Process a Hello: verify its response, and answer its challenge.
+
+        Args:
+            hello: Received message.
+            member: Authenticated sender.
+            salt: Salt from the packet header.
+            source: Source address of the datagram.
+            now: Current monotonic time, in seconds.
+        """
         is_answer = hello.response and hello.response == member.challenge
         if is_answer and now <= member.challenge_created_at + _CHALLENGE_TTL_S:
             member.challenge = 0
@@ -88,7 +114,10 @@ class Handshakes:
             self._outbox.send(member, self._make_hello(challenge, hello.challenge), to=source)
 
     def _learn_address(self, member: Member, home: Address, source: Address, *, now: float) -> None:
-        """Take a member's new address once it speaks from there: it cannot aim others at anyone."""
+        """Adopt a member's advertised address once a packet arrives from that address.
+
+        This prevents a member from directing other nodes' traffic at a third party.
+        """
         if source == home:
             member.address, member.translated = home, None
         elif home != member.address and self._reverify_budget.take(1, now=now):

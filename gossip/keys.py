@@ -1,14 +1,16 @@
-"""Seals packets between two nodes, opens them, and signs records (pure).
+"""Pairwise packet encryption, and the keys that sign records (pure).
 
-The managers' list has every node's public key. Two nodes derive one key for their packets from it
-(X25519, RFC 7748) when they first speak: nobody else can seal, open or alter them. No key has more
-than two owners, so none is rotated, and a node that is no longer listed is out.
+The member list contains every node's public key. On first contact, two nodes derive a shared key
+(X25519, RFC 7748), so no other node can forge, read or modify their packets. Because each key is
+known to only two nodes, keys need no rotation: removing a node from the list revokes its access.
 
-Packet: magic 2 | sender 8 | receiver 8 | salt 8 | counter 4 | AES-256-GCM(body), tag 16.
-The nonce is salt and counter. A process draws its salt at random when it starts, so no nonce comes
-twice however often a node restarts, with or without its disk, whatever its clock says.
+Packet layout, with sizes in bytes:
+    magic 2 | sender 8 | receiver 8 | salt 8 | counter 4 | AES-256-GCM(body) | tag 16
 
-Invariant: a pair and a salt never seal two bodies with one counter.
+The nonce consists of the salt and the counter. Each process generates a random salt at startup, so
+nonces stay unique across restarts, without relying on persistent state or the clock.
+
+Invariant: a key is never used twice with the same salt and counter.
 """
 
 from __future__ import annotations
@@ -29,51 +31,61 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from gossip.messages import MalformedPacketError
 
 ENCRYPTION_OVERHEAD_BYTES = 30 + 16
-"""What sealing adds to a body: header and tag."""
+"""Size of the packet header plus the authentication tag."""
 _HEADER = struct.Struct(">2s8s8s8sI")
 _MAGIC = b"hW"
 _COUNTER_MAX = 2**32 - 1
 _X25519_BYTES = 32
 _ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
-"""Of P-256."""
+"""Order of the P-256 curve."""
 _TAGS_MAX = 8192
 
 
 class Cipher(Protocol):
-    """What one pair of nodes seals with; `AESGCM` is one."""
+    """An authenticated (AEAD) cipher shared by two nodes, such as `AESGCM`."""
 
     def encrypt(self, nonce: bytes, data: bytes, associated_data: bytes, /) -> bytes:
-        """Return `data`, sealed."""
+        """Encrypt `data`, and authenticate it together with `associated_data`."""
         ...
 
     def decrypt(self, nonce: bytes, data: bytes, associated_data: bytes, /) -> bytes:
-        """Return what was sealed, or raise InvalidTag."""
+        """Authenticate and decrypt `data`.
+
+        Raises:
+            InvalidTag: If authentication fails.
+        """
         ...
 
 
 class NodeKeys(Protocol):
-    """A node's secret keys; simulated nodes have some that cost less."""
+    """Interface to a node's private gossip keys. The simulator uses a cheaper implementation."""
 
     @property
     def public(self) -> bytes:
-        """What the managers' list has of them."""
+        """The node's public keys, as published in the member list."""
         ...
 
     def pair(self, public: bytes) -> Cipher:
-        """Return what seals between this node and another."""
+        """Return the cipher shared with the peer that has this public key."""
         ...
 
     def sign(self, data: bytes) -> bytes:
-        """Return a signature of 64 bytes."""
+        """Return a 64-byte signature of `data`."""
         ...
 
     def verify(self, public: bytes, signature: bytes, data: bytes) -> bool:
-        """Tell whether the owner of `public` signed `data`, whatever `signature` is."""
+        """Return whether `signature` is a valid signature of `data` under the key `public`.
+
+        Malformed signatures return False.
+        """
         ...
 
 
 class SecretKeys:
-    """X25519 for pairs and ECDSA on P-256 for records, both made of one secret of 32 bytes."""
+    """A node's private gossip keys, derived from one 32-byte secret.
+
+    X25519 is used for key agreement, and ECDSA on P-256 for signing records.
+    """
 
     def __init__(self, secret: bytes) -> None:
         self._exchange = X25519PrivateKey.from_private_bytes(_derived(secret, b"exchange"))
@@ -83,7 +95,10 @@ class SecretKeys:
         self.public = self._exchange.public_key().public_bytes_raw() + point
 
     def pair(self, public: bytes) -> Cipher:
-        """See `NodeKeys`. With a key that is none, whoever registered it, nobody shares it."""
+        """Return the AES-256-GCM cipher shared with the peer that has this public key.
+
+        If the key is invalid, the result is a cipher that no other node can derive.
+        """
         try:
             other = X25519PublicKey.from_public_bytes(public[:_X25519_BYTES])
             shared = self._exchange.exchange(other)
@@ -93,12 +108,12 @@ class SecretKeys:
         return AESGCM(hashlib.blake2b(both, key=shared, digest_size=32, person=b"pair").digest())
 
     def sign(self, data: bytes) -> bytes:
-        """See `NodeKeys`."""
+        """Return the 64-byte ECDSA signature of `data`: r followed by s."""
         r, s = utils.decode_dss_signature(self._signer.sign(data, ec.ECDSA(SHA256())))
         return r.to_bytes(32, "big") + s.to_bytes(32, "big")
 
     def verify(self, public: bytes, signature: bytes, data: bytes) -> bool:
-        """See `NodeKeys`."""
+        """Return whether `signature` is a valid ECDSA signature of `data` by the key `public`."""
         r, s = int.from_bytes(signature[:32], "big"), int.from_bytes(signature[32:], "big")
         try:
             der = utils.encode_dss_signature(r, s)
@@ -119,13 +134,13 @@ def _derived(secret: bytes, purpose: bytes) -> bytes:
 
 @lru_cache(_TAGS_MAX)
 def node_tag(node_id: str) -> bytes:
-    """Return the 8 bytes that stand for a node id in packet headers."""
+    """Return the 8-byte hash that identifies a node in packet headers."""
     return hashlib.blake2b(node_id.encode(), digest_size=8).digest()
 
 
 @dataclass(frozen=True, slots=True)
 class PacketHeader:
-    """What a packet's header says."""
+    """The unencrypted header of a gossip packet. Sender and receiver are `node_tag` values."""
 
     sender: bytes
     receiver: bytes
@@ -134,15 +149,19 @@ class PacketHeader:
 
 
 def parse_header_untrusted(packet: bytes) -> PacketHeader:
-    """Return what is written on a packet, or raise MalformedPacketError."""
+    """Parse a packet's header without authenticating it.
+
+    Raises:
+        MalformedPacketError: If the packet is too short or has the wrong magic number.
+    """
     if len(packet) < ENCRYPTION_OVERHEAD_BYTES or packet[:2] != _MAGIC:
-        raise MalformedPacketError("no gossip packet")
+        raise MalformedPacketError("invalid gossip packet: too short, or wrong magic number")
     _, *fields = _HEADER.unpack_from(packet)
     return PacketHeader(*fields)
 
 
 class PacketCipher:
-    """Seals as one node, in one life."""
+    """Encrypts and decrypts a node's packets, and generates their nonces."""
 
     def __init__(self, node_id: str, cluster_id: str, salt: bytes) -> None:
         self.tag = node_tag(node_id)
@@ -151,7 +170,13 @@ class PacketCipher:
         self._counter = 0
 
     def encrypt(self, body: bytes, cipher: Cipher, receiver: bytes) -> bytes:
-        """Return the packet of `body` for the node with tag `receiver`."""
+        """Encrypt a packet body, and return the complete packet.
+
+        Args:
+            body: Plaintext.
+            cipher: Cipher shared with the receiver.
+            receiver: The receiver's `node_tag`.
+        """
         if self._counter == _COUNTER_MAX:
             self._counter, self.salt = 0, hashlib.blake2b(self.salt, digest_size=8).digest()
         self._counter += 1
@@ -159,7 +184,11 @@ class PacketCipher:
         return header + cipher.encrypt(header[-12:], body, header + self._cluster)
 
     def decrypt_untrusted(self, packet: bytes, cipher: Cipher) -> bytes:
-        """Return what a packet holds, or raise InvalidTag."""
+        """Authenticate and decrypt a packet, and return its body.
+
+        Raises:
+            InvalidTag: If the packet was modified, or belongs to another key or cluster.
+        """
         header = packet[: _HEADER.size]
         return cipher.decrypt(header[-12:], packet[_HEADER.size :], header + self._cluster)
 

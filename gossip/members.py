@@ -1,10 +1,11 @@
-"""The managers' list of nodes, and what this node believes of each (pure).
+"""The member list, and this node's local view of each member's state (pure).
 
-Who is a member, and with which keys, the managers say; whether it is up, only the member itself.
+The managers determine which nodes are members, and their public keys. Only a member's own responses
+prove that it is running.
 
 Invariants:
-    nobody is known but who is listed;
-    a member is ALIVE only since it answered a question of this process.
+    Only nodes on the managers' list are tracked.
+    A member is ALIVE only after it has answered a challenge from this process.
 """
 
 from __future__ import annotations
@@ -16,55 +17,55 @@ from gossip.keys import Cipher, node_tag
 from gossip.messages import Address, MemberState
 
 _WINDOW_BITS = 128
-"""Packets older than this many are taken for replays."""
+"""Size of the replay window, in packets. Older packets are treated as replays."""
 WINDOWS_MAX = 64
-"""Replay windows kept per member: one for each salt, that is, for each start of its daemon."""
+"""Maximum number of replay windows per member. Each salt, and thus each daemon start, has one."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemberEntry:
-    """One node, as the managers' list has it."""
+    """One entry of the member list that the managers distribute."""
 
     node_id: str
     host: str
     port: int
     data_address: str
-    """Where the data plane reaches the node."""
+    """IP address of the node for data-plane traffic."""
     public: bytes = field(repr=False)
-    """Its public keys (`keys.NodeKeys`)."""
+    """The node's public keys (see `keys.NodeKeys`)."""
 
 
 @dataclass(slots=True, eq=False)
 class Member:
-    """One listed node."""
+    """This node's mutable state for one other member. Times are in monotonic seconds."""
 
     entry: MemberEntry
     node_id: str
     tag: bytes
     address: Address
-    """Where it said that it is, or as listed."""
+    """The member's gossip address, from its latest verified Hello or else from the member list."""
     data_address: str
     since: float
-    """When the state was taken, on this node's clock."""
+    """Time of the last state change, in monotonic seconds."""
     state: MemberState = MemberState.UNSEEN
     is_live: bool = False
-    """Whether it counts as up (a suspect does)."""
+    """Whether the state is ALIVE or SUSPECT."""
     reporter: str | None = None
-    """Who did not get an answer, if it is a suspect or dead."""
+    """ID of the node that reported the current state, or None if the member is ALIVE or UNSEEN."""
     incarnation: int = 0
-    """As its latest Hello said; its records count with this stamp only."""
+    """Incarnation verified by the latest handshake. Records of other incarnations are ignored."""
     previous_incarnation: int = 0
-    """The one before."""
+    """The incarnation before the current one, used to detect two hosts with one identity."""
     salt: bytes = b""
-    """Of the packets of that life."""
+    """Nonce salt in the packets of the current incarnation."""
     translated: Address | None = None
-    """Where it is heard from, if that is another port of its address."""
+    """Source address of the member's packets if NAT changes their port, otherwise None."""
     cipher: Cipher | None = None
-    """Made when it is first needed."""
+    """Cipher shared with the member, derived on first use."""
     windows: dict[bytes, tuple[int, int]] = field(default_factory=dict[bytes, tuple[int, int]])
     """Replay windows by salt: the highest counter, and a bitmap whose bit i is highest - i."""
     challenge: int = 0
-    """What it was last asked, and has not answered."""
+    """Outstanding handshake challenge, or 0 if there is none."""
     challenge_created_at: float = -1e9
     """When `challenge` was generated. Repeating it does not extend its validity."""
     challenge_sent_at: float = -1e9
@@ -73,7 +74,11 @@ class Member:
 
     @property
     def reached_at(self) -> Address:
-        """Where packets go. Whoever translates a port lets in answers alone (RFC 4787)."""
+        """The destination address for packets to this member.
+
+        A NAT device accepts replies only on the translated port (RFC 4787), so that port is
+        preferred.
+        """
         return self.translated or self.address
 
     def accept_counter(self, salt: bytes, counter: int) -> bool:
@@ -96,17 +101,17 @@ class Member:
 
 
 class Members:
-    """All listed nodes but this one."""
+    """The table of all cluster members except this node."""
 
     __slots__ = ("_all", "_gone", "_live", "_tags", "by_tag", "version")
 
     def __init__(self) -> None:
         self.version = 0
-        """Grows with every change."""
+        """Counter that increases with every change to the table."""
         self._all: dict[str, Member] = {}
         self._tags: dict[bytes, Member] = {}
         self.by_tag = self._tags.get
-        """Returns the member whose packets carry a tag, or None."""
+        """Function that returns the member with the given packet-header tag, or None."""
         self._live: list[str] = []
         self._gone: dict[str, Member] = {}
 
@@ -114,30 +119,39 @@ class Members:
         return len(self._all)
 
     def get(self, node_id: str) -> Member | None:
-        """Return a member, or None if it is not listed."""
+        """Return the member with this ID, or None if it is not on the member list."""
         return self._all.get(node_id)
 
     def known(self, node_id: str) -> Member:
-        """Return a listed member. Raises KeyError."""
+        """Return the member with this ID.
+
+        Raises:
+            KeyError: If the node is not on the member list.
+        """
         return self._all[node_id]
 
     def all(self) -> list[Member]:
-        """Return every listed member."""
+        """Return all members, in any state."""
         return list(self._all.values())
 
     def live(self) -> list[str]:
-        """Return the ids of the members that are up, suspects included; do not change the list.
+        """Return the IDs of the members in state ALIVE or SUSPECT.
 
-        It does not change by itself: a change of members makes another.
+        The caller must not modify the list. It is a snapshot that later changes do not affect.
         """
         return self._live
 
     def not_live(self) -> list[Member]:
-        """Return the members that are not up."""
+        """Return the members that are dead, have left, or have not completed a handshake."""
         return list(self._gone.values())
 
     def set_members(self, listed: Iterable[MemberEntry], *, now: float) -> list[Member]:
-        """Take the managers' list, without this node; return who is gone."""
+        """Replace the member list, and return the members that were removed.
+
+        Args:
+            listed: The managers' member list, excluding this node.
+            now: Current monotonic time, in seconds.
+        """
         desired = {one.node_id: one for one in listed}
         removed = [member for member in self._all.values() if member.node_id not in desired]
         for member in removed:
@@ -160,7 +174,14 @@ class Members:
     def set_state(
         self, member: Member, state: MemberState, *, now: float, by: str | None = None
     ) -> None:
-        """Believe something else of a member; `by`: who did not get an answer."""
+        """Change a member's state in the local view.
+
+        Args:
+            member: Member to update.
+            state: New state.
+            now: Current monotonic time, in seconds.
+            by: ID of the node that reported the state, such as the one whose probe failed.
+        """
         member.state, member.reporter, member.since = state, by, now
         was_live, member.is_live = member.is_live, state <= MemberState.SUSPECT
         if member.is_live and not was_live:
@@ -172,7 +193,7 @@ class Members:
         self.version += 1
 
     def note_source(self, member: Member, source: Address) -> None:
-        """Take note of where a member speaks from: its port may be translated."""
+        """Record the source address of a member's packet, to detect port translation by NAT."""
         if source == member.address:
             member.translated = None
         elif source[0] == member.address[0]:
@@ -180,7 +201,7 @@ class Members:
             member.translated = member.translated if is_relay else source
 
     def mark_alive(self, members: Iterable[Member]) -> None:
-        """Take many members for alive at once."""
+        """Set several members to ALIVE without a handshake. Used by simulations and tests."""
         for member in members:
             member.state, member.is_live = MemberState.ALIVE, True
             self._gone.pop(member.node_id, None)
@@ -195,5 +216,5 @@ class Members:
         member.entry = listed
         member.address, member.data_address = (listed.host, listed.port), listed.data_address
         member.translated = None
-        member.retry_s = member.retry_at = 0.0  # until now it was greeted in vain
+        member.retry_s = member.retry_at = 0.0  # earlier attempts used the old entry
         self.version += 1

@@ -1,7 +1,8 @@
-"""What nodes say to each other: the values inside packets, and the room's errors (pure).
+"""Message types, limits and errors of the gossip protocol (pure).
 
-`packets` turns them into bytes and back. Packets are sealed for one receiver, so a message needs no
-name of its sender. Only a `Record` and a `Head` are passed on by others, and signed by their owner.
+`packets` defines the wire encoding. Each packet is encrypted for one receiver, which authenticates
+the sender, so messages have no sender field. `Record` and `Head` are forwarded by other nodes, and
+therefore carry their owner's signature.
 """
 
 from __future__ import annotations
@@ -11,105 +12,108 @@ from enum import IntEnum
 from typing import NamedTuple
 
 Address = tuple[str, int]
-"""IP address as text, UDP and TCP port."""
+"""An IP address, and a port number that is used for both UDP and TCP."""
 
 NODES = "_nodes"
-"""The scope every node takes part in: its records say which scopes their owner is attached to."""
+"""The built-in scope that all nodes share. Its records list the scopes that each node is attached
+to.
+"""
 LEFT_KEY = "_left"
-"""The record of scope `NODES` by which a node says that it leaves."""
+"""Key of the record in scope `NODES` that announces that its owner is leaving the cluster."""
 
 PUBLIC_KEY_BYTES = 32 + 33
-"""Of a node: X25519, and a compressed point of P-256 (see `keys`)."""
+"""Size of a node's public keys: an X25519 key and a compressed P-256 point (see `keys`)."""
 NODE_ID_CHARS_MAX = 32
 SCOPE_CHARS_MAX = 64
 KEY_BYTES_MAX = 128
 VALUE_BYTES_MAX = 1024
 RECORDS_PER_LOG_MAX = 4096
-"""Records, tombstones included, that one owner may hold in one scope."""
+"""Maximum number of records, including tombstones, per owner and scope."""
 LOG_BYTES_MAX = 2 << 20
-"""Their size: a snapshot of one log always fits one stream frame of 4 MiB."""
+"""Maximum size of one log. Ensures that its snapshot fits in one 4 MiB stream frame."""
 SCOPES_PER_OWNER_MAX = 256
 
 
 class GossipError(Exception):
-    """Any error of this room."""
+    """Base class of the errors that the gossip package raises."""
 
 
 class InvalidError(GossipError, ValueError):
-    """The caller asked for something that is not allowed; nothing changed."""
+    """An argument is invalid or a limit would be exceeded. No state was changed."""
 
 
 class MalformedPacketError(GossipError):
-    """Bytes from the network are not a gossip packet; they are dropped and change no state."""
+    """Received bytes are not a valid gossip packet. The packet is dropped without effect."""
 
 
 class MemberState(IntEnum):
-    """What this node believes of a listed node."""
+    """The liveness state of a member in this node's local view."""
 
     ALIVE = 0
     SUSPECT = 1
     DEAD = 2
     LEFT = 3
     UNSEEN = 4
-    """It has not answered yet."""
+    """The member has not completed a handshake with this process yet."""
 
 
 class Stamp(NamedTuple):
-    """Which life of a log a record belongs to: a newer stamp replaces the whole log."""
+    """The generation of a record log. A log with a newer stamp replaces the older log entirely."""
 
     incarnation: int
-    """The owner's: a number that it draws when it starts."""
+    """The owner's incarnation, a random number generated when its daemon starts."""
     attachment: int
     """Version of the owner's attachment to the scope; 0 in scope `NODES`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One entry of an owner's log."""
+    """One versioned key-value entry in a node's log."""
 
     key: str
     version: int
-    """Strictly +1 per log."""
+    """Position in the log. Increases by exactly one with each write to the log."""
     hlc: int
+    """Time of the write on the owner's hybrid logical clock, in Unix milliseconds."""
     value: bytes | None
-    """None is a tombstone."""
+    """The value, or None if the record is a tombstone for a deleted key."""
     signature: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """Introduces the sender, asks the receiver to answer, and answers what it asked."""
+    """A handshake message with the sender's incarnation, addresses, challenge and response."""
 
     incarnation: int
     host: str
     port: int
     data_address: str
-    """Where the data plane reaches the sender."""
+    """IP address of the sender for data-plane traffic."""
     challenge: int
-    """64 random bits that the answer must hold; 0: none is wanted."""
+    """Random 64-bit number that the receiver must echo, or 0 if no response is required."""
     response: int
-    """The receiver's question; 0: it asked nothing."""
+    """The receiver's challenge, echoed back, or 0 if there was none."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ping:
-    """Asks for an Ack with the same sequence number."""
+    """A SWIM probe, which the receiver answers with an Ack that has the same sequence number."""
 
     sequence: int
     is_suspect: bool = False
-    """Whether the receiver is suspected: it may be slow itself."""
+    """Whether the sender suspects the receiver, which then worsens its own local health score."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ack:
-    """Answers a Ping."""
+    """The acknowledgment of a Ping."""
 
     sequence: int
 
 
 @dataclass(frozen=True, slots=True)
 class PingRequest:
-    """Asks a helper to pass a sealed Ping on to `target`, and the answer back."""
+    """A request to relay an encrypted packet to `target` and the reply back (SWIM's ping-req)."""
 
     sequence: int
     target: str
@@ -118,14 +122,14 @@ class PingRequest:
 
 @dataclass(frozen=True, slots=True)
 class Nack:
-    """Says that a helper works, and that the target has not answered it."""
+    """A relay's report that the target of an indirect probe has not replied (Lifeguard)."""
 
     sequence: int
 
 
 @dataclass(frozen=True, slots=True)
 class Suspect:
-    """Says that a node did not answer `reporter`; whoever hears it probes the node itself."""
+    """A report that `subject` failed a probe by `reporter`. Each receiver probes it again."""
 
     subject: str
     incarnation: int
@@ -134,7 +138,7 @@ class Suspect:
 
 @dataclass(frozen=True, slots=True)
 class Update:
-    """One record on its way to the peers of its scope."""
+    """A broadcast of one record to the members that are attached to its scope."""
 
     scope: str
     owner: str
@@ -143,47 +147,54 @@ class Update:
 
 
 class DigestStage(IntEnum):
-    """What a digest asks of its receiver."""
+    """The step of an anti-entropy exchange that a digest represents."""
 
     COMPARE = 0
-    """Send what I lack, ask for what you lack."""
+    """The receiver sends the records that the sender lacks, and requests the ones it lacks itself.
+    """
     PULL = 1
-    """Send what I lack of these owners."""
+    """The receiver sends the records that the sender lacks from the listed owners."""
     EQUAL = 2
-    """Nothing differs."""
+    """The comparison found no differences."""
 
 
 NEEDS_SNAPSHOT = 1
-"""In place of a mark: the records were let go, or contradict each other; a part will not do."""
+"""Special value of `DigestEntry.proof_mark` that requests a complete log.
+
+Used when the local records were evicted, or conflict with the owner's signed head.
+"""
 
 
 class DigestEntry(NamedTuple):
-    """How far the sender knows one owner's log."""
+    """The position up to which a node has replicated one owner's log."""
 
     owner: str
     stamp: Stamp
     maximum: int = 0
+    """Version up to which the log is complete."""
     gc: int = 0
+    """Version up to which the owner has garbage-collected its tombstones."""
     proof_mark: int = 0
-    """Mark of the head that proves just this (`signatures.head_mark`); 0: none is known."""
+    """`signatures.head_mark` of the signed head for exactly this position, or 0 if there is none.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Digest:
-    """What the sender knows of a scope, as hashes or as entries."""
+    """An anti-entropy summary of the sender's logs in one scope, as hashes or as entries."""
 
     scope: str
     stage: DigestStage
     mask: int = 0
-    """The buckets (bit set of 64) of which `entries` are complete."""
+    """Bitmask of the 64 hash buckets for which `entries` is complete."""
     hashes: bytes = b""
-    """One hash of all, or one of each bucket; empty when entries are given."""
+    """One hash of the whole scope, or one hash per bucket. Empty if the digest has entries."""
     entries: tuple[DigestEntry, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """An owner's word on its whole log at one version; see `signatures`."""
+    """An owner's signed summary of its complete log at one version (see `signatures`)."""
 
     maximum: int
     gc: int
@@ -195,10 +206,10 @@ class Head:
 
 @dataclass(frozen=True, slots=True)
 class Delta:
-    """All records of a log with a version in (start, end]; with start 0, the whole log.
+    """The records of one log with versions in (start, end]. If `start` is 0, it is a snapshot.
 
-    Without a head, only the records count, each by its own signature. A delta of a head alone tells
-    those who have all the records that they do.
+    Without a head, each record is verified by its own signature. A delta with a head and no records
+    lets a receiver confirm that its copy of the log is complete.
     """
 
     scope: str
@@ -207,10 +218,10 @@ class Delta:
     start: int
     end: int
     gc: int
-    """The owner has forgotten the tombstones up to here."""
+    """Version up to which the owner has garbage-collected its tombstones."""
     records: tuple[Record, ...]
     head: Head | None = None
-    """The owner's, at version `end`."""
+    """The owner's signed head at version `end`, if available."""
 
 
 Message = Hello | Ping | Ack | PingRequest | Nack | Suspect | Update | Digest | Delta

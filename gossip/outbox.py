@@ -1,9 +1,9 @@
-"""Packs what is to be said to each member into sealed datagrams (pure).
+"""Batches outgoing messages into encrypted datagrams, by destination (pure).
 
-Everything said to one member between two drains shares its packets, and the room left in the last
-one is filled with queued updates.
+All messages sent to one member between two calls of `drain` share packets. Queued updates are
+piggybacked on the free space in the last packet.
 
-Invariant: no datagram is longer than `packet_bytes_max`, whatever is queued.
+Invariant: no datagram is larger than `packet_bytes_max`.
 """
 
 from __future__ import annotations
@@ -22,8 +22,7 @@ from gossip.timers import TokenBuckets
 
 _RESPONSES_PER_S = 200.0
 _RESPONSES_BURST = 1000.0
-"""What one member is told because it asked. A unit is about half a millisecond's work or one
-kilobyte."""
+"""Burst size of the per-member response budget. One unit is about 0.5 ms of CPU time or 1 KB."""
 
 
 @dataclass(slots=True)
@@ -31,12 +30,15 @@ class _Batch:
     member: Member
     messages: list[bytes]
     is_filled: bool = False
-    """Queued updates are in it already."""
+    """Whether queued updates were already added to the batch."""
 
 
 @dataclass(frozen=True, slots=True)
 class StreamPush:
-    """Frames for the shell to send over one stream; it reports back to `Machine.stream_done`."""
+    """Frames to send to one member over a TLS stream.
+
+    The transport reports the result to `GossipProtocol.stream_done`.
+    """
 
     node_id: str
     address: Address
@@ -44,7 +46,7 @@ class StreamPush:
 
 
 class Outbox:
-    """One node's outgoing packets."""
+    """The buffer for a node's outgoing datagrams and streams."""
 
     def __init__(
         self, core: Core, packet_cipher: PacketCipher, scopes: Scopes, queues: Queues
@@ -52,7 +54,7 @@ class Outbox:
         self.capacity_bytes = (
             core.config.packet_bytes_max - ENCRYPTION_OVERHEAD_BYTES - PACK_OVERHEAD_BYTES
         )
-        """Bytes of messages that one datagram holds."""
+        """Space for encoded messages in one datagram."""
         self._core, self._packet_cipher, self._scopes, self._queues = (
             core,
             packet_cipher,
@@ -62,17 +64,30 @@ class Outbox:
         self._response_budgets = TokenBuckets(rate=_RESPONSES_PER_S, burst=_RESPONSES_BURST)
         self.batches: dict[tuple[str, Address], _Batch] = {}
         self.forwarded: list[tuple[bytes, Address]] = []
-        """Sealed packets of others."""
+        """Other nodes' encrypted packets to forward, with their destinations."""
         self.pushes: list[StreamPush] = []
 
     def may_respond(self, member: Member, units: float = 1.0, *, now: float) -> bool:
-        """Tell whether a member is to be told more because it asked; counted if not."""
+        """Charge a response to a member's rate limit, and return whether it may be sent.
+
+        Args:
+            member: Member that sent the request.
+            units: Cost of the response. One unit is about 0.5 ms of CPU time or 1 KB.
+            now: Current monotonic time, in seconds.
+        """
         may = self._response_budgets.take(member.node_id, units, now=now)
         self._core.counters.responses_deferred += not may
         return may
 
     def send(self, member: Member, *messages: Message, to: Address | None = None) -> None:
-        """Say something to a member; `to`: where its question came from, if not from its home."""
+        """Buffer messages for a member. Messages too large for a datagram are counted and dropped.
+
+        Args:
+            member: Receiver.
+            *messages: Messages to send.
+            to: Destination address, such as the source of a request. Defaults to the member's known
+                address.
+        """
         fit = self._batch(member, to or member.reached_at).messages
         for message in messages:
             data = encode(message)
@@ -82,14 +97,11 @@ class Outbox:
                 self._core.counters.oversized += 1
 
     def send_encoded(self, member: Member, messages: Iterable[bytes]) -> None:
-        """As `send`, for messages that are encoded already, and fit a datagram."""
+        """Buffer encoded messages for a member. Each message must fit in one datagram."""
         self._batch(member, member.reached_at).messages.extend(messages)
 
     def send_updates(self, member: Member) -> int:
-        """Send a packet of queued updates, now rather than with something else.
-
-        Returns how many there are in it.
-        """
+        """Buffer one packet of queued updates for a member, and return the number of updates."""
         updates = self._queues.take(self.capacity_bytes, self._scopes.shared_with(member.node_id))
         if updates:
             batch = self._batch(member, member.reached_at)
@@ -98,15 +110,15 @@ class Outbox:
         return len(updates)
 
     def encrypt_for_relay(self, member: Member, message: Message) -> bytes:
-        """Return a packet for a member that somebody else is to pass on."""
+        """Return an encrypted packet for `member`, to be forwarded by another node."""
         return self._encrypt(member, [encode(message)])
 
     def push(self, member: Member, bodies: Iterable[list[bytes]]) -> None:
-        """Send whole bodies over a stream, whose TLS seals them."""
+        """Buffer a stream to a member, with one frame per body. TLS encrypts the frames."""
         self.pushes.append(StreamPush(member.node_id, member.address, tuple(map(pack, bodies))))
 
     def drain(self) -> list[tuple[bytes, Address]]:
-        """Return and forget the datagrams to send."""
+        """Empty the buffer, and return the datagrams to send with their destinations."""
         out, self.forwarded = self.forwarded, []
         for (_, address), batch in self.batches.items():
             for body in self._bodies(batch, address):

@@ -1,9 +1,8 @@
-"""The wire form of gossip messages: a packet's body is a msgpack array of arrays (pure).
+"""Wire encoding of gossip messages: a packet body is a msgpack array of messages (pure).
 
-Each message is an array that starts with its kind, and is encoded once however often it is sent.
-
-Functions ending in `_untrusted` take bytes from the network. Whatever they are given, they return a
-value or raise MalformedPacketError; containers are bounded by the size of the input.
+Each message is an array that starts with its type code. A message is encoded once, even if it is
+sent many times. Functions whose names end in `_untrusted` accept bytes from the network: for any
+input, they return a value or raise `MalformedPacketError`. The input size bounds all containers.
 """
 
 from __future__ import annotations
@@ -18,33 +17,36 @@ import msgpack
 from gossip import messages as wire
 
 PACK_OVERHEAD_BYTES = 3
-"""Most that `pack` adds to its messages in a datagram."""
+"""Maximum size of the array header that `pack` adds."""
 _FIXARRAY_MAX = 15
 _SIGNATURE_BYTES_MAX = 64
 _ROOT_BYTES_MAX = 32
 _HASHES_BYTES_MAX = 64 * 8
-_PING_BYTES_MAX = 256  # sealed
+_PING_BYTES_MAX = 256  # including the encryption overhead
 _ARRAY_MAX = wire.RECORDS_PER_LOG_MAX
-"""Messages of one frame, or records of one message."""
+"""Maximum number of messages in a frame, and of records in a message."""
 _VALUES_MAX = 16 * wire.RECORDS_PER_LOG_MAX
-"""Arrays, and values in them, of one frame. A record is seven of them and takes up to 12 us,
-whatever its length: 4 MiB of the shortest ones would stop a node for seconds."""
+"""Maximum number of arrays and array elements in one frame. A record counts as seven.
+
+Decoding time depends on the number of records rather than their size, so 4 MiB of tiny records
+would block the event loop for seconds.
+"""
 _HOSTS_MAX = 4096
-"""Addresses that are known to be well formed; the least recently seen goes first."""
+"""Size of the LRU cache of validated IP addresses."""
 
 
 def encode(message: wire.Message) -> bytes:
-    """Return the wire form of one message."""
+    """Return the msgpack encoding of one message."""
     return msgpack.packb(_fields(message))
 
 
 def encode_unsigned(record: wire.Record) -> bytes:
-    """Return the wire form of a record without its signature."""
+    """Return the msgpack encoding of a record without its signature."""
     return msgpack.packb(_record_fields(record)[:-1])
 
 
 def pack(messages: Sequence[bytes]) -> bytes:
-    """Return a packet's body out of encoded messages."""
+    """Combine encoded messages into one packet body."""
     count = len(messages)
     # fixarray or array 16 (msgpack specification)
     head = bytes([0x90 | count]) if count <= _FIXARRAY_MAX else b"\xdc" + count.to_bytes(2, "big")
@@ -52,7 +54,11 @@ def pack(messages: Sequence[bytes]) -> bytes:
 
 
 def unpack_untrusted(body: bytes) -> list[wire.Message]:
-    """Return the messages of a packet's body."""
+    """Decode and validate the messages in a packet body.
+
+    Raises:
+        MalformedPacketError: If the body is invalid or exceeds a limit.
+    """
     try:
         raw = msgpack.unpackb(
             body,
@@ -67,14 +73,14 @@ def unpack_untrusted(body: bytes) -> list[wire.Message]:
 
 
 def _counted() -> Callable[[list[object]], list[object]]:
-    """Return what is called with each array; it raises ValueError after `_VALUES_MAX` values."""
+    """Return a msgpack list hook that raises ValueError after `_VALUES_MAX` values."""
     count = 0
 
     def take(array: list[object]) -> list[object]:
         nonlocal count
         count += 1 + len(array)
         if count > _VALUES_MAX:
-            raise ValueError("too many values")
+            raise ValueError(f"invalid gossip frame: too many values (limit {_VALUES_MAX})")
         return array
 
     return take
@@ -132,7 +138,9 @@ def _decode(raw: object) -> wire.Message:  # noqa: PLR0911 - one for each kind
         case [8, *fields]:
             return _delta(*fields)
         case _:
-            raise wire.MalformedPacketError("no such message")
+            raise wire.MalformedPacketError(
+                "invalid gossip message: unknown type or wrong field count"
+            )
 
 
 def _hello(  # noqa: PLR0917 - one parameter for each field on the wire
@@ -151,10 +159,12 @@ def _record(
     key: object, version: object, hlc: object, value: object, signature: object
 ) -> wire.Record:
     if not isinstance(key, str) or not key or len(key.encode()) > wire.KEY_BYTES_MAX:
-        raise wire.MalformedPacketError("bad key")
+        raise wire.MalformedPacketError(
+            f"invalid record key: expected a string of 1 to {wire.KEY_BYTES_MAX} bytes"
+        )
     number = _count(version)
     if number == 0:
-        raise wire.MalformedPacketError("versions start at 1")
+        raise wire.MalformedPacketError("invalid record version 0: expected at least 1")
     content = None if value is None else _blob(value, wire.VALUE_BYTES_MAX)
     return wire.Record(key, number, _count(hlc), content, _blob(signature, _SIGNATURE_BYTES_MAX))
 
@@ -199,10 +209,14 @@ def _delta(  # noqa: PLR0917 - one parameter for each field on the wire
 ) -> wire.Delta:
     first, last = _count(start), _count(end)
     if first > last:
-        raise wire.MalformedPacketError("a delta ends before it starts")
+        raise wire.MalformedPacketError(
+            f"invalid delta: start version {first} is after end version {last}"
+        )
     decoded = tuple(_record(*_array(record)) for record in _array(records))
     if any(not first < record.version <= last for record in decoded):
-        raise wire.MalformedPacketError("a record lies outside its delta")
+        raise wire.MalformedPacketError(
+            f"invalid delta: expected record versions from {first + 1} to {last}"
+        )
     where = (_scope(scope), _name(owner), _stamp(incarnation, attachment))
     proof = None if head is None else _head(*_array(head))
     return wire.Delta(*where, first, last, _count(gc), decoded, proof)
@@ -217,31 +231,37 @@ def _head(  # noqa: PLR0917 - one parameter for each field on the wire
 
 def _array(value: object) -> list[object]:
     if not isinstance(value, list):
-        raise wire.MalformedPacketError("not an array")
+        raise wire.MalformedPacketError("invalid gossip message field: expected an array")
     return cast("list[object]", value)
 
 
 def _count(value: object, limit: int = 2**64 - 1) -> int:
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= limit:
-        raise wire.MalformedPacketError("not a count")
+        raise wire.MalformedPacketError(
+            f"invalid gossip message field: expected an integer from 0 to {limit}"
+        )
     return value
 
 
 def _name(value: object) -> str:
     if not isinstance(value, str) or not 0 < len(value) <= wire.NODE_ID_CHARS_MAX:
-        raise wire.MalformedPacketError("bad node id")
+        raise wire.MalformedPacketError(
+            f"invalid node ID: expected 1 to {wire.NODE_ID_CHARS_MAX} characters"
+        )
     return value
 
 
 def _scope(value: object) -> str:
     if not isinstance(value, str) or not 0 < len(value) <= wire.SCOPE_CHARS_MAX:
-        raise wire.MalformedPacketError("bad scope")
+        raise wire.MalformedPacketError(
+            f"invalid gossip scope name: expected 1 to {wire.SCOPE_CHARS_MAX} characters"
+        )
     return value
 
 
 def _host(value: object) -> str:
     if not isinstance(value, str) or "%" in value:
-        raise wire.MalformedPacketError("bad address")
+        raise wire.MalformedPacketError("invalid address: expected an IP address without a zone ID")
     _check_ip(value)
     return value
 
@@ -253,5 +273,7 @@ def _check_ip(text: str) -> None:
 
 def _blob(value: object, limit: int) -> bytes:
     if not isinstance(value, bytes) or len(value) > limit:
-        raise wire.MalformedPacketError("bad byte string")
+        raise wire.MalformedPacketError(
+            f"invalid gossip message field: expected a byte string of at most {limit} bytes"
+        )
     return value

@@ -1,8 +1,9 @@
-"""The facade: what the rest of the program uses of this room, with `gossip.core`.
+"""`Peer`, the public interface of the gossip package.
 
-A Peer is made, told what to attach to and publish, and run; it may be told at any time, before
-`run` too. It moves opaque scopes, keys and values. Views are level-triggered: `watch` says that
-something changed, `members` and `records` say what is.
+Create a `Peer`, attach it to scopes, publish records, and call `run`. Scopes and records can be
+changed at any time, including before `run`. Scope names, keys and values are opaque. The interface
+is level-triggered: `watch` signals that something changed, and `members` and `records` return the
+current state.
 """
 
 from __future__ import annotations
@@ -56,21 +57,21 @@ __all__ = [
 logger = logging.getLogger(__name__)
 
 _LEAVE_S = 1.0
-"""Longest that `leave` waits for the news to spread."""
+"""Maximum time that `leave` waits for its announcement to be broadcast."""
 _LEAVE_TICK_S = 0.02
 
 
 @dataclass(frozen=True, slots=True)
 class PeerStats:
-    """What a peer counts."""
+    """The statistics of a gossip peer's protocol and transport."""
 
     protocol: GossipStats
     transport: TransportCounters
-    """A copy is not needed: it is replaced when the peer runs again."""
+    """The transport's live counters, not a copy."""
 
 
 class Peer:
-    """This node among the others."""
+    """This node's participation in gossip: tracks member liveness and replicates records."""
 
     def __init__(
         self,
@@ -85,20 +86,35 @@ class Peer:
         client_ssl: Callable[[], ssl.SSLContext],
         node_of_untrusted: Callable[[bytes], str | None],
     ) -> None:
-        """Begin a new life of this node. Raises InvalidError for unusable arguments.
+        """Create a peer with a new incarnation.
 
-        server_ssl, client_ssl: return the TLS context of the next stream, so that renewed
-        certificates are used. node_of_untrusted: returns the node that a certificate (DER) was
-        issued to; None: it is of another cluster.
+        Args:
+            node_id: This node's ID.
+            cluster_id: Cluster ID, which is authenticated in every packet and signature.
+            data_address: IP address that this node advertises for data-plane traffic.
+            config: Protocol settings.
+            keys: This node's private keys.
+            rng: Source of challenges and nonce salts. Must be cryptographically secure in
+                production.
+            server_ssl: Returns the TLS context for an inbound stream. Called for each stream, so
+                that renewed certificates take effect.
+            client_ssl: Returns the TLS context for an outbound stream.
+            node_of_untrusted: Returns the node ID in a DER certificate, or None if the certificate
+                belongs to another cluster.
+
+        Raises:
+            InvalidError: If `node_id` or `data_address` is invalid.
         """
         if not 0 < len(node_id) <= NODE_ID_CHARS_MAX or not node_id.isascii():
-            raise InvalidError(f"node id {node_id!r} is not 1 to {NODE_ID_CHARS_MAX} ASCII chars")
+            raise InvalidError(
+                f"invalid node ID {node_id!r}: expected 1 to {NODE_ID_CHARS_MAX} ASCII characters"
+            )
         _check_ip(data_address)
         self.node_id = node_id
         self.ready = asyncio.Event()
-        """Set while the sockets are open."""
+        """Event that is set while the sockets are open."""
         self.advertised: Address | None = None
-        """Where others reach this peer, once it is ready."""
+        """The address advertised to other nodes, or None until the sockets are open."""
         self._clock, self._data_address, self._server_ssl = time.monotonic, data_address, server_ssl
         self._client_ssl, self._node_of_untrusted = client_ssl, node_of_untrusted
         self._transport: Transport | None = None
@@ -113,9 +129,15 @@ class Peer:
         )
 
     async def run(self, bind: Address, advertise: Address) -> None:
-        """Serve until cancelled; only once. An advertised port of 0 stands for the bound one.
+        """Open the sockets and run the protocol until canceled. May be called only once.
 
-        Raises OSError if the port cannot be bound, InvalidError if an address is no IP address.
+        Args:
+            bind: Address to listen on, for both UDP and TCP.
+            advertise: Address that other nodes connect to. Port 0 selects the bound port.
+
+        Raises:
+            OSError: If the port cannot be bound.
+            InvalidError: If the advertised host is not an IP address.
         """
         _check_ip(advertise[0])
         sockets = Sockets(bind)
@@ -134,63 +156,79 @@ class Peer:
             self._protocol.start(self.advertised, self._data_address, now=self._clock())
             self._transport = transport
             self.ready.set()
-            logger.info("gossip serves node=%s port=%d", self.node_id, sockets.port)
+            logger.info("gossip listener started node=%s port=%d", self.node_id, sockets.port)
             await transport.run()
         finally:
             self.ready.clear()
             sockets.close()
 
     def set_members(self, listed: Iterable[MemberEntry]) -> None:
-        """Take the managers' list of nodes, in place of the last: nobody else is a member."""
+        """Replace the member list with the managers' current list.
+
+        Packets from nodes that are not on the list are dropped.
+        """
         self._protocol.set_members(listed, now=self._clock())
         self._flush()
 
     def attach(self, scope: str) -> None:
-        """Take part in a scope; nothing happens if this node does already. Raises InvalidError."""
+        """Join a scope to publish and receive its records. Does nothing if already attached.
+
+        Raises:
+            InvalidError: If the name is invalid, or this node is attached to too many scopes.
+        """
         self._protocol.attach(scope, now=self._clock())
         self._flush()
 
     def detach(self, scope: str) -> None:
-        """Leave a scope; this node's records in it are gone, for everyone."""
+        """Leave a scope, which removes this node's records in it from all nodes."""
         self._protocol.detach(scope, now=self._clock())
         self._flush()
 
     def publish(self, scope: str, key: str, value: bytes) -> None:
-        """Say something in an attached scope; nothing happens if it is said already.
+        """Create or update one of this node's records. Does nothing if the value is unchanged.
 
-        Raises InvalidError if the scope is not attached or a limit is passed.
+        Args:
+            scope: A scope that this node is attached to.
+            key: Record key, unique per node and scope.
+            value: Opaque value.
+
+        Raises:
+            InvalidError: If this node is not attached to the scope, or a size limit is exceeded.
         """
         self._protocol.publish(scope, key, value, now=self._clock())
         self._flush()
 
     def withdraw(self, scope: str, key: str) -> None:
-        """Take back what was published under `key`, if anything."""
+        """Delete this node's record with the given key, if it exists."""
         self._protocol.withdraw(scope, key, now=self._clock())
         self._flush()
 
     def members(self) -> Sequence[MemberView]:
-        """Return what is believed of every known node, this one first."""
+        """Return the local view of this node and of each member that completed a handshake."""
         return self._protocol.members()
 
     def records(self, scope: str) -> Sequence[RecordView]:
-        """Return the visible records of an attached scope, by owner and key, own ones included."""
+        """Return the visible records of an attached scope, sorted by owner and key.
+
+        The result includes this node's own records.
+        """
         return self._protocol.records(scope)
 
     def logs(self) -> Sequence[LogView]:
-        """Return what is held of every owner's log in every scope, by scope and owner."""
+        """Return a summary of every stored record log, sorted by scope and owner."""
         return self._protocol.logs()
 
     def stored(self, scope: str) -> Sequence[StoredView]:
-        """Return every record held in a scope, hidden and deleted ones included."""
+        """Return all stored records of a scope, including hidden records and tombstones."""
         return self._protocol.stored(scope)
 
     def unix_s(self, at: float) -> float:
-        """Return the unix time of a moment on this node's monotonic clock, by the clocks now."""
+        """Convert the monotonic time `at` to Unix time, using the current clock offset."""
         return _unix_s() - self._clock() + at
 
     @contextmanager
     def watch(self) -> Generator[asyncio.Event]:
-        """Lend an event that every change of members or records sets."""
+        """Yield an event that is set whenever a member's state or a visible record changes."""
         changed = asyncio.Event()
         self._watchers.add(changed)
         try:
@@ -199,7 +237,7 @@ class Peer:
             self._watchers.discard(changed)
 
     async def leave(self) -> None:
-        """Tell the others that this node leaves, and give the news a moment to spread."""
+        """Announce that this node is leaving, and wait up to one second for the broadcast."""
         self._protocol.leave(now=self._clock())
         self._flush()
         if self._transport is None:
@@ -209,7 +247,7 @@ class Peer:
             await asyncio.sleep(_LEAVE_TICK_S)
 
     def stats(self) -> PeerStats:
-        """Return the counters."""
+        """Return the current protocol and transport statistics."""
         transport = TransportCounters() if self._transport is None else self._transport.counters
         return PeerStats(self._protocol.stats(), transport)
 
@@ -220,25 +258,32 @@ class Peer:
     def _on_event(self, event: Event) -> None:
         match event:
             case MemberChanged():
-                logger.info("member changed node=%s state=%s", event.node_id, event.state.name)
+                logger.info(
+                    "gossip member state changed node=%s state=%s", event.node_id, event.state.name
+                )
             case PathChanged(is_relay_only=True):
                 logger.warning(
-                    "member is reached through others only, its address or the way there is wrong "
-                    "node=%s",
+                    (
+                        "gossip member responds only to indirect probes; check its advertised "
+                        "address and the firewall between the nodes node=%s"
+                    ),
                     event.node_id,
                 )
             case PathChanged():
-                logger.info("member is reached directly again node=%s", event.node_id)
+                logger.info("gossip member responds to direct probes again node=%s", event.node_id)
             case ResponsivenessChanged(node_id, is_unresponsive):
                 logger.info(
-                    "member responsiveness changed node=%s responsive=%s",
+                    "gossip member responsiveness changed node=%s responsive=%s",
                     node_id,
                     not is_unresponsive,
                 )
             case IdentityConflict():
                 logger.warning(
-                    "two machines speak as one member (a copied disk?): stop one of them, "
-                    "remove its state, and let it join anew node=%s",
+                    (
+                        "two hosts are using the same node ID, probably because a disk was "
+                        "cloned; stop one of them, delete its data root, and join it to the "
+                        "cluster again node=%s"
+                    ),
                     event.node_id,
                 )
             case _:
@@ -258,4 +303,4 @@ def _check_ip(host: str) -> None:
     try:
         ipaddress.ip_address(host)
     except ValueError as exc:
-        raise InvalidError(f"{host!r} is not an IP address") from exc
+        raise InvalidError(f"invalid address {host!r}: expected an IP address") from exc

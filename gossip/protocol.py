@@ -1,14 +1,14 @@
-"""One node's gossip without I/O: bytes, time and wishes in, bytes and events out (pure).
+"""The gossip protocol of one node, as a state machine without I/O (pure).
 
-The caller's duties:
-    1. call `start` once, and `set_members` whenever the managers' list of nodes changes;
-    2. hand over every datagram (`receive_datagram`) and every frame of a stream (`receive_frame`);
-    3. call `handle_timer` when `next_timer` is due;
-    4. after each call, send `datagrams_to_send` and `streams_to_send`, and take `events`.
+The caller must:
+    1. Call `start` once, and `set_members` whenever the managers' member list changes.
+    2. Pass each datagram to `receive_datagram`, and each stream frame to `receive_frame`.
+    3. Call `handle_timer` when the time returned by `next_timer` is reached.
+    4. After each call, send `datagrams_to_send` and `streams_to_send`, and process `events`.
 
 Invariants:
-    bytes that no listed node has sealed for this one change no state but a counter;
-    nothing here reads a clock, sleeps or draws a random number but from `rng`.
+    A packet that was not encrypted for this node by a member changes only counters.
+    No code here reads a clock, sleeps, or uses randomness other than `rng`.
 """
 
 from __future__ import annotations
@@ -48,13 +48,13 @@ from gossip.views import (
 )
 
 _REPUBLISH_DELAYS_S = (0.05, 0.5)
-"""When a node that found the cluster repeats what it wrote before: nobody heard it."""
+"""Delays after the first handshake at which a node rebroadcasts the records that it wrote alone."""
 _SWEEP_S = 30.0
-"""How often old tombstones and records of the dead are looked for."""
+"""Interval between sweeps for expired tombstones and records of dead members."""
 
 
 class GossipProtocol:
-    """One node's."""
+    """The gossip state machine of one node: failure detection and record replication."""
 
     def __init__(
         self,
@@ -66,7 +66,16 @@ class GossipProtocol:
         rng: Random,
         wall_offset_s: float = 0.0,
     ) -> None:
-        """`wall_offset_s`: unix time minus the machine's clock, for hybrid logical clocks."""
+        """Create the state machine with a new incarnation.
+
+        Args:
+            node_id: This node's ID.
+            cluster_id: Cluster ID, which is authenticated in every packet and signature.
+            config: Protocol settings.
+            keys: This node's private keys.
+            rng: Source of all randomness, including challenges and the nonce salt.
+            wall_offset_s: Unix time minus monotonic time.
+        """
         core = self._core = Core(
             node_id=node_id,
             incarnation=rng.getrandbits(63) | 1,
@@ -100,23 +109,32 @@ class GossipProtocol:
 
     @property
     def counters(self) -> Counters:
-        """What was counted; it goes on counting."""
+        """The protocol's event counters. This is the live object, not a copy."""
         return self._core.counters
 
     @property
     def identity(self) -> tuple[str, int, bytes]:
-        """What a handshake tells: node id, life, and the salt of its packets."""
+        """This node's ID, incarnation and packet salt, as a peer learns them from a handshake."""
         return self._core.node_id, self._core.incarnation, self._packet_cipher.salt
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing waits to be disseminated."""
+        """Whether the broadcast queues are empty."""
         return self._queues.is_empty
 
     def start(self, advertise: Address, data_address: str, *, now: float) -> None:
-        """Begin, reachable at `advertise`."""
+        """Start handshakes, probing and anti-entropy.
+
+        Args:
+            advertise: Gossip address that other nodes send to.
+            data_address: IP address to advertise for data-plane traffic.
+            now: Current monotonic time, in seconds.
+
+        Raises:
+            InvalidError: If the protocol was already started.
+        """
         if self._since is not None:
-            raise InvalidError("this node is running already")
+            raise InvalidError("failed to start gossip: it is already running")
         self._since = now
         (host, port), handshakes = advertise, self._membership.handshakes
         handshakes.local_hello = replace(
@@ -128,12 +146,15 @@ class GossipProtocol:
         self._core.timers.at(now + _SWEEP_S, self._sweep)
 
     def set_members(self, listed: Iterable[MemberEntry], *, now: float) -> None:
-        """Take the managers' list of nodes, in place of the last: nobody else is a member."""
+        """Replace the member list with the managers' current list, which may include this node.
+
+        `now` is the current monotonic time, in seconds.
+        """
         others = [one for one in listed if one.node_id != self._core.node_id]
         self._membership.set_members(others, now=now)
 
     def assume_alive(self, others: Iterable[GossipProtocol]) -> None:
-        """Take listed members for met, as nodes of a simulated cluster do; nothing is sent."""
+        """Mark the given members as ALIVE without a handshake, to set up a simulation quickly."""
         met: list[Member] = []
         for node_id, incarnation, salt in (other.identity for other in others):
             member = self._core.members.get(node_id)
@@ -144,23 +165,32 @@ class GossipProtocol:
         self._scopes.dirty.update(member.node_id for member in met)
 
     def own_deltas(self, scope: str) -> list[Delta]:
-        """Return all that this node has written in a scope, as anti-entropy would tell it."""
+        """Return this node's complete log in a scope, as anti-entropy would send it."""
         mine = self._digests.entry(scope, self._core.node_id)
         return [] if mine is None else self._digests.deltas(scope, mine, None, capacity_bytes=None)
 
     def set_wall_offset(self, wall_offset_s: float) -> None:
-        """Take note of unix time minus this machine's clock, which may have changed."""
+        """Update the offset of Unix time from monotonic time, which changes if the clock is set."""
         self._core.clock.wall_offset_s = wall_offset_s
 
     def attach(self, scope: str, *, now: float) -> None:
-        """Take part in a scope."""
+        """Join a scope to publish and receive its records. Does nothing if already attached.
+
+        `now` is the current monotonic time, in seconds.
+
+        Raises:
+            InvalidError: If the name is invalid, or this node is attached to too many scopes.
+        """
         update = self._scopes.attach(scope, hlc=self._core.clock.next(now))
         if update is not None:
             self._sync.start(scope, now=now)
             self._validator.publish(update, now=now)
 
     def detach(self, scope: str, *, now: float) -> None:
-        """Leave a scope; its records are forgotten."""
+        """Leave a scope, and discard all local copies of its records.
+
+        `now` is the current monotonic time, in seconds.
+        """
         update = self._scopes.detach(scope, now=now, hlc=self._core.clock.next(now))
         if update is not None:
             self._sync.stop(scope)
@@ -169,28 +199,47 @@ class GossipProtocol:
             self._validator.publish(update, now=now)
 
     def publish(self, scope: str, key: str, value: bytes, *, now: float) -> None:
-        """Write a record of this node; nothing happens if it says so already.
+        """Create or update one of this node's records. Does nothing if the value is unchanged.
 
-        Raises InvalidError if the scope is not attached or a limit is passed.
+        Args:
+            scope: A scope that this node is attached to.
+            key: Record key, unique per node and scope.
+            value: Opaque value.
+            now: Current monotonic time, in seconds.
+
+        Raises:
+            InvalidError: If this node is not attached to the scope, or a size limit is exceeded.
         """
         update = self._scopes.publish(scope, key, value, hlc=self._core.clock.next(now))
         if update is not None:
             self._validator.publish(update, now=now)
 
     def withdraw(self, scope: str, key: str, *, now: float) -> None:
-        """Delete a record of this node, if it is there."""
+        """Delete this node's record `key` in `scope`, if it exists.
+
+        `now` is the current monotonic time, in seconds.
+        """
         update = self._scopes.withdraw(scope, key, now=now, hlc=self._core.clock.next(now))
         if update is not None:
             self._validator.publish(update, now=now)
 
     def leave(self, *, now: float) -> None:
-        """Say that this node leaves for good."""
+        """Announce that this node is leaving the cluster, and stop answering probes.
+
+        `now` is the current monotonic time, in seconds.
+        """
         if not self._has_left:
             self._has_left = self._membership.prober.is_silent = True
             self._validator.publish(self._scopes.leave(hlc=self._core.clock.next(now)), now=now)
 
     def receive_datagram(self, data: bytes, source: Address, *, now: float) -> None:
-        """Take a datagram from the network."""
+        """Decrypt and process one UDP datagram. Invalid datagrams are counted and dropped.
+
+        Args:
+            data: Untrusted UDP payload.
+            source: Source address of the datagram.
+            now: Current monotonic time, in seconds.
+        """
         counters = self._core.counters
         counters.datagrams_in += 1
         counters.bytes_in += len(data)
@@ -217,9 +266,16 @@ class GossipProtocol:
             self._handle_verified(messages, member, header.salt, source, now=now)
 
     def receive_frame(self, data: bytes, *, peer: str, now: float) -> bool:
-        """Take a frame of a stream from the node whose certificate it has shown.
+        """Process one frame of a TLS stream. Messages other than deltas are ignored.
 
-        Tells whether it was one of a listed node.
+        Args:
+            data: Untrusted frame, without its length prefix.
+            peer: Node ID from the sender's certificate.
+            now: Current monotonic time, in seconds.
+
+        Returns:
+            False if the sender is not a member or the frame is malformed. The caller should then
+            close the stream.
         """
         self._core.counters.bytes_in += len(data)
         member = self._core.members.get(peer)
@@ -233,13 +289,14 @@ class GossipProtocol:
             return False
         self._signatures.begin_packet(peer)
         for message in messages:
-            if isinstance(message, Delta):  # no questions: a frame has room for many
+            # Requests are ignored, because one frame could hold thousands of them.
+            if isinstance(message, Delta):
                 self._handle_delta(message, member, now=now)
         return True
 
     @property
     def has_output(self) -> bool:
-        """Whether there are events, datagrams or streams to hand out."""
+        """Whether any events, datagrams or streams are waiting to be collected."""
         outbox = self._outbox
         output: tuple[Collection[object], ...] = (
             outbox.batches, outbox.forwarded, outbox.pushes, self._core.events, self._scopes.changed
@@ -247,15 +304,19 @@ class GossipProtocol:
         return any(output)
 
     def is_member_host(self, host: str) -> bool:
-        """Tell whether an IP address is that of a listed node."""
+        """Return whether the IP address `host` belongs to a member."""
         return any(member.address[0] == host for member in self._core.members.all())
 
     def next_timer(self) -> float:
-        """Return when `handle_timer` must next be called."""
+        """Return the monotonic time at which `handle_timer` must next be called."""
         return self._core.timers.due
 
     def handle_timer(self, *, now: float) -> None:
-        """Do what is due at `now`."""
+        """Run all timers that are due at monotonic time `now`.
+
+        If the call is more than one probe interval late, this node has stalled. Suspicion timeouts
+        are then extended, so that the stall is not blamed on other members.
+        """
         self._now = now
         lag_s = now - self._core.timers.due
         if lag_s > self._core.config.probe_interval_s:
@@ -265,20 +326,26 @@ class GossipProtocol:
         self._core.timers.fire(now)
 
     def datagrams_to_send(self) -> list[tuple[bytes, Address]]:
-        """Return and forget the (data, destination) pairs to send."""
+        """Remove and return the pending datagrams, as (data, destination) pairs."""
         return self._outbox.drain()
 
     def streams_to_send(self) -> list[StreamPush]:
-        """Return and forget the streams to open."""
+        """Remove and return the pending outbound streams."""
         pushes, self._outbox.pushes = self._outbox.pushes, []
         return pushes
 
     def stream_done(self, node_id: str, *, is_sent: bool, now: float) -> None:
-        """Take note of what became of a stream."""
+        """Report the result of a stream that `streams_to_send` returned.
+
+        Args:
+            node_id: The stream's destination.
+            is_sent: Whether all frames were sent.
+            now: Current monotonic time, in seconds.
+        """
         self._transfer.stream_done(node_id, is_sent=is_sent, now=now)
 
     def events(self) -> list[Event]:
-        """Return and forget what changed, oldest first."""
+        """Remove and return the pending events: member events in order, then record changes."""
         core, changed = self._core, self._scopes.changed
         if not core.events and not changed:
             return []
@@ -288,44 +355,47 @@ class GossipProtocol:
         return events
 
     def members(self) -> list[MemberView]:
-        """Return what is believed of every member, this node first."""
+        """Return the local view of this node and of each member that completed a handshake."""
         state = MemberState.LEFT if self._has_left else MemberState.ALIVE
         return report.members(self._core, self._membership, since=self._since or 0.0, state=state)
 
     def records(self, scope: str) -> Sequence[RecordView]:
-        """Return the visible records of a scope this node is attached to, its own included."""
+        """Return the visible records of an attached scope, including this node's own."""
         return self._scopes.records(scope)
 
     def holds(self, scope: str, owner: str, key: str) -> bool:
-        """Tell whether a record is visible here."""
+        """Return whether the record `key` of `owner` in `scope` is visible on this node."""
         return self._scopes.holds(scope, owner, key)
 
     def peers(self, scope: str) -> Sequence[str]:
-        """Return the other members that are up and attached to a scope."""
+        """Return the IDs of the other live members that are attached to a scope."""
         return self._scopes.peers(scope)
 
     def logs(self) -> list[LogView]:
-        """Return what is held of every owner's log in every scope."""
+        """Return a summary of every stored record log, sorted by scope and owner."""
         return report.logs(self._scopes)
 
     def stored(self, scope: str) -> list[StoredView]:
-        """Return every record held in a scope, hidden and deleted ones included."""
+        """Return all stored records of a scope, including hidden records and tombstones."""
         return report.stored(self._scopes, scope)
 
     def positions(self, scope: str) -> Sequence[DigestEntry]:
-        """Return how far each owner's log is known in a scope, hidden ones included."""
+        """Return the replication position of each log in a scope, including hidden logs."""
         return self._digests.entries(scope)
 
     def stats(self) -> GossipStats:
-        """Return the counters."""
+        """Return a snapshot of the protocol's gauges and counters."""
         return report.stats(self._core, self._membership, self._scopes, self._queues)
 
     def _handle_unverified(
         self, messages: list[Message], member: Member, salt: bytes, source: Address, *, now: float
     ) -> None:
-        """Take what may be said twice from a life that has not shown itself yet, or a recording."""
+        """Process a packet whose salt has not been verified by a handshake.
+
+        The packet may be a replay, so only Ping, Ack and Hello messages are processed.
+        """
         for message in messages:
-            if isinstance(message, wire.Ping):  # a recorded suspicion would slow this node down
+            if isinstance(message, wire.Ping):  # a replayed is_suspect flag would slow this node
                 self._dispatch(wire.Ping(message.sequence), member, salt, source, now=now)
             elif isinstance(message, wire.Hello | wire.Ack):
                 self._dispatch(message, member, salt, source, now=now)
@@ -350,7 +420,7 @@ class GossipProtocol:
     ) -> None:
         prober = self._membership.prober
         match message:
-            case wire.Ping():  # first what comes most
+            case wire.Ping():  # most frequent types first
                 prober.handle_ping(message, member, source, now=now)
             case wire.Ack():
                 prober.handle_ack(message, member, now=now)
@@ -381,7 +451,7 @@ class GossipProtocol:
             self._membership.left(member, now=self._now)
 
     def _resync(self, node_id: str, now: float) -> None:
-        if len(self._core.members.live()) == 1:  # company at last
+        if len(self._core.members.live()) == 1:  # the first live peer
             for pause_s in _REPUBLISH_DELAYS_S:
                 self._core.timers.at(now + pause_s, self._validator.republish)
         self._sync.resync_with(node_id, now=now)

@@ -1,13 +1,12 @@
-"""Queues of encoded updates that wait to ride in packets, by rank and times sent (pure).
+"""Priority queues of encoded updates that are waiting to be broadcast (pure).
 
-Within a rank the update sent least often goes first, then the oldest. An update leaves the queue
-when its budget of packets is spent, or when a newer one of the same name takes its place. Tiers
-(times sent -> deque) make each step O(1): sorting at every send made a partition of 1,000 nodes a
-hundred times slower in a prototype.
+Within one priority, the update with the fewest transmissions is sent first, then the oldest. An
+update leaves the queue when it reaches its transmit limit, or when a newer update with the same
+name replaces it. There is one deque per transmission count, so that sending needs no sorting.
 
 Invariants:
-    own updates go before relayed ones, however many of these there are;
-    all queues together hold at most `QUEUE_MAX` updates.
+    This node's own updates are sent before relayed ones, regardless of how many are queued.
+    All queues together hold at most `QUEUE_MAX` updates.
 """
 
 from __future__ import annotations
@@ -18,17 +17,20 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 QUEUE_MAX = 4096
-"""Updates over all scopes; the oldest relayed one is dropped, and anti-entropy repairs that."""
+"""Maximum number of queued updates across all scopes.
+
+On overflow, the oldest relayed update is dropped. Anti-entropy delivers it later.
+"""
 _MISFITS_MAX = 8
-"""Updates too large for the room left that one call looks past."""
+"""Maximum number of updates that are skipped per packet because they exceed its remaining space."""
 _SLACK = 64
 
 
 class Priority(IntEnum):
-    """What goes first."""
+    """The broadcast priority of a queued update. Lower values are sent first."""
 
     OWN_SUSPECT = 0
-    """A claim this node makes."""
+    """A Suspect message that originates from this node."""
     OWN_RECORD = 1
     RELAYED_MEMBERSHIP = 2
     RELAYED_RECORD = 3
@@ -39,12 +41,12 @@ class _Item:
     name: Hashable
     data: bytes
     left: int
-    """Packets it may still ride in; 0 when it is spent or replaced."""
+    """Remaining transmissions, or 0 if the update is finished or was replaced."""
     sent: int = 0
 
 
 class _Tiers:
-    """The updates of one rank in one scope."""
+    """The queued updates of one priority and scope, grouped by transmission count."""
 
     def __init__(self) -> None:
         self._tiers: list[deque[_Item]] = [deque()]
@@ -76,7 +78,7 @@ class _Tiers:
         return False
 
     def take(self, capacity_bytes: int, out: list[bytes]) -> int:
-        """Append to `out` what fits into `capacity_bytes` bytes; return the room left."""
+        """Append up to `capacity_bytes` of updates to `out`, and return the unused space."""
         taken: list[_Item] = []
         misfits = 0
         for tier in self._tiers:
@@ -114,7 +116,7 @@ class _Tiers:
 
 
 class Queues:
-    """All updates a node has to pass on, by scope."""
+    """A node's broadcast queues, by priority and scope."""
 
     __slots__ = ("_by_priority", "dropped")
 
@@ -124,7 +126,7 @@ class Queues:
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing waits."""
+        """Whether no updates are queued."""
         return not any(self._by_priority)
 
     def __len__(self) -> int:
@@ -133,7 +135,16 @@ class Queues:
     def put(
         self, scope: str, priority: Priority, name: Hashable, data: bytes, *, packets: int
     ) -> None:
-        """Queue an update, in place of one of the same name, to ride in `packets` packets."""
+        """Queue an update for broadcast.
+
+        Args:
+            scope: Scope whose members receive the update.
+            priority: Broadcast priority.
+            name: Deduplication key. The update replaces a queued one with the same name, scope and
+                priority.
+            data: Encoded message.
+            packets: Number of times to transmit the update.
+        """
         if packets <= 0:
             return
         if len(self) >= QUEUE_MAX:
@@ -141,7 +152,12 @@ class Queues:
         self._by_priority[priority].setdefault(scope, _Tiers()).put(name, data, packets)
 
     def take(self, capacity_bytes: int, scopes: Container[str]) -> list[bytes]:
-        """Return updates of `scopes` for one packet, at most `capacity_bytes` bytes."""
+        """Return the updates for one packet, and count one transmission of each.
+
+        Args:
+            capacity_bytes: Maximum total size of the updates.
+            scopes: Scopes that the packet's receiver is attached to.
+        """
         out: list[bytes] = []
         for priority in self._by_priority:
             for scope in list(priority):
@@ -153,21 +169,21 @@ class Queues:
         return out
 
     def has(self, scope: str) -> bool:
-        """Tell whether updates of `scope` wait."""
+        """Return whether any updates are queued for `scope`."""
         return any(scope in priority for priority in self._by_priority)
 
     def count(self, scope: str) -> int:
-        """Return how many updates of `scope` wait."""
+        """Return the number of queued updates for `scope`."""
         return sum(len(priority[scope]) for priority in self._by_priority if scope in priority)
 
     def has_unsent(self, scope: str) -> bool:
-        """Tell whether updates of `scope` wait that have not been sent at all."""
+        """Return whether `scope` has queued updates that were never transmitted."""
         return any(
             priority[scope].has_unsent for priority in self._by_priority if scope in priority
         )
 
     def forget(self, scope: str) -> None:
-        """Drop the updates of a scope."""
+        """Discard all queued updates of a scope."""
         for priority in self._by_priority:
             priority.pop(scope, None)
 

@@ -1,22 +1,22 @@
-"""Logs of records, one per (scope, owner), and the rule that merges them (pure).
+"""Record logs, one per scope and owner, and the rules for merging them (pure).
 
-An owner appends to its own log; everyone else merges what arrives, in any order and any number of
-times. A log lives under a stamp (owner's life, version of its attachment): a newer stamp replaces
-the whole log, an older one is ignored, so leaving and coming back is ordered without anyone making
-tombstones for another. (After chitchat and Scuttlebutt.)
+Only the owner appends to a log. Other nodes merge records in any order, and merging is idempotent.
+Each log has a stamp: the owner's incarnation and the version of its attachment. A newer stamp
+replaces the whole log and an older one is ignored, so a node can leave and rejoin without other
+nodes writing tombstones for it. The design follows Scuttlebutt and chitchat.
 
-Signatures are not this module's: what is put here has been checked (`validation`).
+This module does not verify signatures; `replication.validation` does that first.
 
-A head speaks of one moment of a log, and whoever writes all the time is never at rest. So a log
-remembers what was replaced since its head: it can be told as its head proves it, the rest of it
-after that; and a head that comes when newer records are here already still proves what it speaks
-of.
+A signed head describes a log at one version, but a busy log is always ahead of its head. A log
+therefore retains the records that were overwritten since its head. This allows it to be sent in two
+parts (the state at the head, then newer records), and allows a head to be verified after newer
+records have arrived.
 
 Invariants:
-    a log's stamp never decreases, nor its (maximum, gc) under one stamp;
-    what a head has proven, no single record changes: only a later head does;
-    every version up to `maximum` is known, or was replaced by one that is or will be known;
-    a key that was deleted is not back unless its owner wrote it again.
+    A log's stamp never decreases, and neither does (maximum, gc) for one stamp.
+    Versions that a head has verified can be changed only by a later head, not by single records.
+    Every version up to `maximum` was received, or is superseded by one that was or will be.
+    A deleted key reappears only if its owner writes it again.
 """
 
 from __future__ import annotations
@@ -41,62 +41,63 @@ from gossip.messages import (
 from gossip.signatures import head_order
 
 _RECORD_OVERHEAD_BYTES = 90
-"""Version, clock and signature."""
+"""Approximate size of a record's version, timestamp and signature."""
 _PAST_MAX = 1024
-"""Replaced records remembered; when there are more, the next head is waited for."""
+"""Maximum number of overwritten records retained. On overflow, verification needs the next head."""
 _AHEAD_MAX = 1024
-"""Versions remembered beyond a gap; when there are more, anti-entropy closes the gap anyway."""
+"""Maximum number of out-of-order versions tracked. On overflow, anti-entropy closes the gap."""
 
 
 class MergeResult(Enum):
-    """What became of a record."""
+    """The result of merging a record or a delta into a log."""
 
     NEW = "new"
-    """The log changed."""
+    """The merge changed the log."""
     KNOWN = "known"
-    """It says what is held already."""
+    """The log already contains the data."""
     STALE = "stale"
-    """It is older than what is held."""
+    """The data is older than the stored data."""
     REJECTED = "rejected"
-    """It is refused: a snapshot or room is needed, or its owner's life is not known."""
+    """The data cannot be stored: the log is full or needs a snapshot, or the incarnation is
+    unknown.
+    """
 
 
 @dataclass(slots=True)
 class RecordLog:
-    """One owner's records in one scope, as far as they are known here."""
+    """The local copy of one owner's records in one scope."""
 
     stamp: Stamp
     live_max: int = RECORDS_PER_LOG_MAX
-    """How many records may be no tombstones."""
+    """Maximum number of records, excluding tombstones."""
     maximum: int = 0
-    """All versions up to here are covered."""
+    """Version up to which the log is complete."""
     gc: int = 0
-    """The owner has forgotten its tombstones up to here."""
+    """Version up to which the owner has garbage-collected its tombstones."""
     is_evicted: bool = False
-    """The records were let go; only a snapshot of at least `maximum` fills the log again."""
+    """Whether the records were discarded. Only a snapshot that reaches `maximum` restores them."""
     records: dict[str, Record] = field(default_factory=dict[str, Record])
     ahead: set[int] = field(default_factory=set[int])
-    """Known versions above `maximum`."""
+    """Versions above `maximum` that were received out of order."""
     size_bytes: int = 0
     live: int = 0
     head: Head | None = None
-    """The owner's newest word on the whole log; it may be older than the log."""
+    """The owner's latest signed head, which may be older than the newest record."""
     past: deque[Record] = field(default_factory=lambda: deque[Record](maxlen=_PAST_MAX))
-    """What was replaced or forgotten since the head, and is part of what it speaks of, or of what
-    a later one does."""
+    """Records overwritten or removed since `head`, retained to verify that head or a later one."""
 
     @property
     def position(self) -> tuple[int, int]:
-        """How far the log is known, as digests tell it: (maximum, gc)."""
+        """The (maximum, gc) pair that digests advertise, or (0, 0) if the log is evicted."""
         return (0, 0) if self.is_evicted else (self.maximum, self.gc)
 
     def after(self, version: int) -> list[Record]:
-        """Return the records above `version`, by version."""
+        """Return the records that are newer than `version`, sorted by version."""
         found = [record for record in self.records.values() if record.version > version]
         return sorted(found, key=lambda record: record.version)
 
     def fits(self, record: Record) -> bool:
-        """Tell whether `record` fits within the limits."""
+        """Return whether the log would stay within its size limits after storing `record`."""
         old = self.records.get(record.key)
         size = self.size_bytes + _size(record) - (0 if old is None else _size(old))
         count = len(self.records) + (old is None)
@@ -104,7 +105,7 @@ class RecordLog:
         return count <= RECORDS_PER_LOG_MAX and size <= LOG_BYTES_MAX and live <= self.live_max
 
     def fits_all(self, records: Sequence[Record]) -> bool:
-        """Tell whether `records`, in place of all that is held, are within the limits."""
+        """Return whether a log that consists of exactly `records` is within the size limits."""
         return (
             len(records) <= RECORDS_PER_LOG_MAX
             and sum(map(_size, records)) <= LOG_BYTES_MAX
@@ -113,19 +114,24 @@ class RecordLog:
 
     @property
     def proof(self) -> Head | None:
-        """The head that proves the log as it is, if it is known."""
+        """The signed head if it matches the log's current position, otherwise None."""
         head = self.head
         is_current = head is not None and (head.maximum, head.gc) == (self.maximum, self.gc)
         return head if is_current else None
 
     def settles(self, version: int) -> bool:
-        """Tell whether a head has proven what the log is up to a version, which it includes."""
+        """Return whether the log has an up-to-date signed head that covers `version`."""
         return version <= self.maximum and self.proof is not None
 
     def at(self, version: int, gc: int, more: Iterable[Record] = ()) -> list[Record]:
-        """Return what the log held, with `more`, when its maximum was `version`.
+        """Reconstruct the log's records as of a given version.
 
-        Something may be missing if that was long ago.
+        The result can be incomplete if the overwritten records are no longer retained.
+
+        Args:
+            version: Newest version to include.
+            gc: Tombstones up to this version are omitted.
+            more: Additional records to consider, such as those of a received delta.
         """
         found: dict[str, Record] = {}
         for record in (*self.past, *self.records.values(), *more):
@@ -135,28 +141,28 @@ class RecordLog:
         return [r for r in found.values() if r.value is not None or r.version > gc]
 
     def at_head(self) -> list[Record] | None:
-        """Return what the head speaks of; None if there is no head or that is forgotten."""
+        """Return the records as of the signed head, or None if they cannot be reconstructed."""
         if self.head is None:
             return None
         found = self.at(self.head.maximum, self.head.gc)
         return found if len(found) == self.head.count else None
 
     def set_head(self, head: Head) -> None:
-        """Keep a newer head, of which it is known that it speaks of this log."""
+        """Store a newer, verified head, and discard the overwritten records up to its version."""
         self.head = head
         kept = [record for record in self.past if record.version > head.maximum]
         self.past.clear()
         self.past.extend(kept)
 
     def set(self, record: Record) -> None:
-        """Store `record` in place of what its key held."""
+        """Store `record`, replacing any record with the same key."""
         self.remove(record.key)
         self.records[record.key] = record
         self.size_bytes += _size(record)
         self.live += _is_live(record)
 
     def remove(self, key: str) -> None:
-        """Forget a key, if it is there."""
+        """Remove the record with this key, if it exists, without writing a tombstone."""
         old = self.records.pop(key, None)
         if old is not None:
             self.past.append(old)
@@ -164,11 +170,11 @@ class RecordLog:
             self.live -= _is_live(old)
 
     def clear(self) -> None:
-        """Forget all records, but not how far they were known."""
+        """Remove all records, but keep the log's replication position."""
         self.records, self.size_bytes, self.live = {}, 0, 0
 
     def cover(self, version: int) -> None:
-        """Note that all versions up to `version` are known, and what that makes contiguous."""
+        """Mark all versions up to `version` as received, and advance `maximum` to the next gap."""
         self.maximum = max(self.maximum, version)
         while self.maximum + 1 in self.ahead:
             self.maximum += 1
@@ -176,14 +182,14 @@ class RecordLog:
             self.ahead = {v for v in self.ahead if v > self.maximum}
 
     def note(self, version: int) -> None:
-        """Note that one version is known."""
+        """Mark one version as received, possibly out of order."""
         if version == self.maximum + 1:
             self.cover(version)
         elif version > self.maximum and len(self.ahead) < _AHEAD_MAX:
             self.ahead.add(version)
 
     def collect(self, gc: int) -> None:
-        """Forget the tombstones up to `gc`."""
+        """Remove the tombstones with versions up to `gc`."""
         if gc <= self.gc:
             return
         self.gc = gc
@@ -193,42 +199,59 @@ class RecordLog:
 
 
 class LogTable:
-    """All logs of the scopes this node takes part in, its own among them."""
+    """All record logs stored on this node, including its own, by scope and owner."""
 
     def __init__(self) -> None:
         self._scopes: dict[str, dict[str, RecordLog]] = {}
 
     def get(self, scope: str, owner: str) -> RecordLog | None:
-        """Return a log, or None."""
+        """Return the log of `owner` in `scope`, or None if none is stored."""
         return self._scopes.get(scope, {}).get(owner)
 
     def logs(self, scope: str) -> dict[str, RecordLog]:
-        """Return the logs of a scope by owner; do not change the dictionary."""
+        """Return the logs of a scope by owner. The caller must not modify the dictionary."""
         return self._scopes.get(scope, {})
 
     def scopes(self) -> Iterable[str]:
-        """Return the scopes that hold logs."""
+        """Return the names of the scopes that have stored logs."""
         return list(self._scopes)
 
     def append(
         self, scope: str, owner: str, stamp: Stamp, key: str, value: bytes | None, *, hlc: int
     ) -> Record:
-        """Write the next record of one's own log.
+        """Append a record to this node's own log, and return it unsigned.
 
-        Raises InvalidError, and changes nothing, if the log is full or lives under a newer stamp.
+        Args:
+            scope: Scope of the log.
+            owner: This node's ID.
+            stamp: Current generation of the log.
+            key: Record key.
+            value: Record value, or None to write a tombstone.
+            hlc: Timestamp from the hybrid logical clock, in Unix milliseconds.
+
+        Raises:
+            InvalidError: If the log is full or has a newer stamp. The log is not changed.
         """
         log = self._open(scope, owner, stamp)
         if log is None:
-            raise InvalidError(f"scope {scope}: stamp {stamp} is not the newest")
+            raise InvalidError(
+                f"failed to write to gossip scope {scope!r}: log generation {stamp} is outdated"
+            )
         record = Record(key, log.maximum + 1, hlc, value)
         if not log.fits(record):
-            raise InvalidError(f"scope {scope}: too many records or bytes; withdraw some first")
+            raise InvalidError(
+                f"failed to write to gossip scope {scope!r}: this node has reached the limit on "
+                "the number or total size of its records"
+            )
         log.set(record)
         log.cover(record.version)
         return record
 
     def classify(self, update: Update) -> MergeResult:
-        """Tell what one record would change: NEW if anything, be it only that it is known."""
+        """Predict the result of merging an update, without changing the log.
+
+        The result is also NEW if the update would only mark its version as received.
+        """
         log = self.get(update.scope, update.owner)
         if log is None or log.stamp < update.stamp:
             return MergeResult.NEW
@@ -245,7 +268,10 @@ class LogTable:
         return MergeResult.KNOWN if is_covered else MergeResult.NEW
 
     def put(self, update: Update) -> MergeResult:
-        """Merge one record of another owner. AHEAD means refused: a snapshot or room is needed."""
+        """Merge one record from another node into its log.
+
+        The result is REJECTED if the log is full, or was evicted and needs a snapshot.
+        """
         log = self._open(update.scope, update.owner, update.stamp)
         if log is None:
             return MergeResult.STALE
@@ -254,9 +280,9 @@ class LogTable:
         return _merge(log, update.record)
 
     def records_after(self, delta: Delta) -> list[Record] | None:
-        """Return all records that a log would hold at `delta.end` if nothing is missing.
+        """Return the records that a log would contain at `delta.end` after applying `delta`.
 
-        None if a newer log is held.
+        Returns None if the stored log has a newer stamp. The log is not changed.
         """
         log = self.get(delta.scope, delta.owner)
         if log is not None and log.stamp > delta.stamp:
@@ -266,10 +292,10 @@ class LogTable:
         return log.at(delta.end, delta.gc, delta.records)
 
     def contradicts(self, delta: Delta) -> bool:
-        """Tell whether a delta that its head does not prove should have been enough.
+        """Return whether a delta that does not match its head conflicts with the local log.
 
-        Nothing before it is missing here and nothing after it is known, so either its owner wrote
-        two logs for one version, or whoever told it left something out.
+        This is the case if the local log has no gap before the delta and no records after it.
+        Either the owner signed two different logs for one version, or the sender omitted records.
         """
         log = self.get(delta.scope, delta.owner)
         if log is None or log.stamp != delta.stamp or log.is_evicted:
@@ -278,9 +304,14 @@ class LogTable:
         return 0 < delta.start <= log.maximum and newest <= delta.end
 
     def put_proven(self, delta: Delta, records: Sequence[Record]) -> MergeResult:
-        """Merge a log's `records_after` of which it is proven that nothing is missing.
+        """Merge a delta whose result has been verified against the owner's signed head.
 
-        AHEAD means that it is over the limits.
+        Args:
+            delta: The received delta.
+            records: The verified result of `records_after` for the delta.
+
+        Returns:
+            The merge result, which is REJECTED if the records exceed the log's size limits.
         """
         log = self._open(delta.scope, delta.owner, delta.stamp)
         if log is None or not _reaches(delta, log):
@@ -303,15 +334,15 @@ class LogTable:
         return MergeResult.KNOWN if _has_same_content(before, log.records) else MergeResult.NEW
 
     def drop(self, scope: str, owner: str) -> bool:
-        """Forget a log; tell whether there was one."""
+        """Delete a log, and return whether it existed."""
         return self._scopes.get(scope, {}).pop(owner, None) is not None
 
     def drop_scope(self, scope: str) -> None:
-        """Forget all logs of a scope."""
+        """Delete all logs of a scope."""
         self._scopes.pop(scope, None)
 
     def evict(self, scope: str, owner: str) -> None:
-        """Let go of a log's records but not of how far it was known."""
+        """Discard a log's records to free memory, but keep its replication position."""
         log = self.get(scope, owner)
         if log is not None:
             log.clear()
@@ -319,7 +350,7 @@ class LogTable:
             log.past.clear()
 
     def _open(self, scope: str, owner: str, stamp: Stamp) -> RecordLog | None:
-        """Return the log that lives under `stamp`, new if need be; None if a newer one does."""
+        """Get or create the log with this stamp. Return None if a newer log exists."""
         logs = self._scopes.setdefault(scope, {})
         log = logs.get(owner)
         if log is None or log.stamp < stamp:
@@ -329,9 +360,11 @@ class LogTable:
 
 
 def _reaches(delta: Delta, log: RecordLog) -> bool:
-    """Tell whether a proven delta takes nothing back: newer records are kept, but by a hollow log.
+    """Return whether a verified delta can be applied without rolling the log back.
 
-    Of two heads the later is right, even if it has collected less: its owner contradicts itself.
+    Records newer than the delta are normally kept, but an evicted log has none to keep. Of two
+    heads, the later one wins even if its `gc` is lower, which happens only if the owner signed
+    conflicting heads.
     """
     if log.is_evicted and (delta.end, delta.gc) < (log.maximum, log.gc):
         return False
@@ -341,7 +374,7 @@ def _reaches(delta: Delta, log: RecordLog) -> bool:
 def _merge(log: RecordLog, record: Record) -> MergeResult:
     held = log.records.get(record.key)
     if held is None and record.version <= log.maximum:
-        return MergeResult.STALE  # its tombstone has come and gone
+        return MergeResult.STALE  # its tombstone was already garbage-collected
     if log.settles(record.version):
         return MergeResult.KNOWN
     if held is not None and held.version >= record.version:
@@ -357,7 +390,10 @@ def _merge(log: RecordLog, record: Record) -> MergeResult:
 
 
 def _has_same_content(before: dict[str, Record], after: dict[str, Record]) -> bool:
-    """Compare all but signatures, which are others once a certificate was renewed."""
+    """Return whether two sets of records have the same keys, versions and values.
+
+    Signatures are ignored, because they can differ for the same content.
+    """
     return before.keys() == after.keys() and all(
         record.version == after[key].version and record.value == after[key].value
         for key, record in before.items()

@@ -1,4 +1,4 @@
-"""What this node believes, holds of the tables, and has counted, for people (pure)."""
+"""Builds the read-only views of members, logs and counters for the API and metrics (pure)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,14 @@ from gossip.views import GossipStats, LogView, MemberView, StoredView
 def members(
     core: Core, membership: Membership, *, since: float, state: MemberState
 ) -> list[MemberView]:
-    """Return what is believed of every member that has been met, this node first."""
+    """Return the local view of this node, followed by each member that completed a handshake.
+
+    Args:
+        core: Shared protocol state.
+        membership: Failure detector, which provides suspicion timeouts and round-trip times.
+        since: Monotonic time at which this node started.
+        state: This node's own state.
+    """
     me = membership.handshakes.local_hello
     views = [
         MemberView(core.node_id, state, me.host, me.port, me.data_address, me.incarnation, since)
@@ -35,7 +42,14 @@ def members(
 
 
 def stats(core: Core, membership: Membership, scopes: Scopes, queues: Queues) -> GossipStats:
-    """Return the counters."""
+    """Return a snapshot of the gossip gauges and counters.
+
+    Args:
+        core: Source of the counters and member states.
+        membership: Source of the local health score and the relay-only count.
+        scopes: Source of the scope and record counts.
+        queues: Source of the broadcast queue statistics.
+    """
     states = [MemberState.ALIVE, *(member.state for member in core.members.all())]
     kept = [log for scope in scopes.table.scopes() for log in scopes.table.logs(scope).values()]
     return GossipStats(
@@ -54,7 +68,7 @@ def stats(core: Core, membership: Membership, scopes: Scopes, queues: Queues) ->
 
 
 def logs(scopes: Scopes) -> list[LogView]:
-    """Return every log held, by scope and owner."""
+    """Return a summary of every stored record log, sorted by scope and owner."""
     table = scopes.table
     return [
         LogView(
@@ -76,7 +90,10 @@ def logs(scopes: Scopes) -> list[LogView]:
 
 
 def stored(scopes: Scopes, scope: str) -> list[StoredView]:
-    """Return every record held in a scope, hidden and deleted ones included, by owner and key."""
+    """Return all stored records of a scope, sorted by owner and key.
+
+    The result includes hidden records and tombstones.
+    """
     return [
         StoredView(
             owner=owner,

@@ -1,14 +1,13 @@
-"""Who is attached to what, and which records can be seen (pure).
+"""Tracks which nodes are attached to each scope, and which records are visible (pure).
 
-The table keeps what was said; this module joins it with what is believed of members. Attachments
-are records of scope `NODES`, keyed by the scope attached to, so they spread and heal like any
+This module combines the stored logs with the local view of the members. An attachment is a record
+in scope `NODES` whose key is the name of the attached scope, so attachments are replicated like any
 other record.
 
 Invariants:
-    a record is visible exactly when its owner is up and attached, and the record's stamp is the
-    owner's current one;
-    a dead owner's records are hidden, not dropped, for `tombstone_s`: back at once when it returns;
-    `changed` names every scope whose visible records may differ from those last lent out.
+    A record is visible if and only if its owner is live and attached, and its stamp is current.
+    A dead owner's records are hidden but kept for `tombstone_s`, and reappear when it returns.
+    `changed` contains every scope whose visible records may have changed since it was cleared.
 """
 
 from __future__ import annotations
@@ -36,18 +35,24 @@ from gossip.views import RecordView
 
 
 class Scopes:
-    """One node's records and everyone's, as they can be seen from here."""
+    """This node's scope attachments, and its view of all nodes' records in those scopes."""
 
     def __init__(
         self, core: Core, sign: Callable[[Update], Update], on_left: Callable[[str], None]
     ) -> None:
-        """`sign`: signs a record of this node. `on_left`: a member says that it leaves."""
+        """Start with no attachments and no records.
+
+        Args:
+            core: Shared protocol state.
+            sign: Signs one of this node's records.
+            on_left: Called with the ID of a member that has announced that it is leaving.
+        """
         self.node_id = core.node_id
         self.table = LogTable()
         self.changed: set[str] = set()
-        """Scopes to be looked at again; the machine empties it."""
+        """Scopes whose visible records may have changed. Cleared by `GossipProtocol.events`."""
         self.dirty: set[str] = set()
-        """Owners of which something changed; the digests empty it."""
+        """IDs of the owners whose digest hashes are outdated. Cleared by `Digests`."""
         self._core, self._members, self._sign, self._on_left = core, core.members, sign, on_left
         self._attachments: dict[str, int] = {}
         self._tombstones: dict[tuple[str, str], float] = {}
@@ -62,17 +67,34 @@ class Scopes:
         return list(self._attachments)
 
     def is_attached(self, scope: str) -> bool:
-        """Tell whether this node takes part in `scope`."""
+        """Return whether this node is attached to `scope`. It is always attached to `NODES`."""
         return scope == NODES or scope in self._attachments
 
     def attach(self, scope: str, *, hlc: int) -> Update | None:
-        """Take part in a scope; return the update to spread, None if nothing changed."""
+        """Attach this node to a scope.
+
+        Args:
+            scope: Scope name.
+            hlc: Timestamp from the hybrid logical clock, in Unix milliseconds.
+
+        Returns:
+            The update to broadcast, or None if this node was already attached.
+
+        Raises:
+            InvalidError: If the name is invalid, or this node is attached to too many scopes.
+        """
         if scope in self._attachments:
             return None
         if not 0 < len(scope.encode()) <= SCOPE_CHARS_MAX or scope in {NODES, LEFT_KEY}:
-            raise InvalidError(f"scope {scope!r} is not a name of 1 to {SCOPE_CHARS_MAX} chars")
+            raise InvalidError(
+                f"invalid gossip scope name {scope!r}: expected 1 to {SCOPE_CHARS_MAX} bytes and "
+                "not a reserved name"
+            )
         if len(self._attachments) >= SCOPES_PER_OWNER_MAX:
-            raise InvalidError(f"a node attaches to at most {SCOPES_PER_OWNER_MAX} scopes")
+            raise InvalidError(
+                f"failed to join gossip scope {scope!r}: a node can join at most "
+                f"{SCOPES_PER_OWNER_MAX} scopes (one per network)"
+            )
         update = self._write(NODES, self._nodes_stamp, scope, b"", hlc)
         self._attachments[scope] = update.record.version
         self._tombstones.pop((NODES, scope), None)
@@ -80,7 +102,16 @@ class Scopes:
         return update
 
     def detach(self, scope: str, *, now: float, hlc: int) -> Update | None:
-        """Leave a scope and forget all its records; as `attach`."""
+        """Detach this node from a scope, and discard all local copies of its records.
+
+        Args:
+            scope: Scope name.
+            now: Current monotonic time, in seconds.
+            hlc: Timestamp from the hybrid logical clock, in Unix milliseconds.
+
+        Returns:
+            The update to broadcast, or None if this node was not attached.
+        """
         if self._attachments.pop(scope, None) is None:
             return None
         self.table.drop_scope(scope)
@@ -90,11 +121,29 @@ class Scopes:
         return self._write(NODES, self._nodes_stamp, scope, None, hlc)
 
     def publish(self, scope: str, key: str, value: bytes, *, hlc: int) -> Update | None:
-        """Write an own record; as `attach`."""
+        """Create or update one of this node's records.
+
+        Args:
+            scope: A scope that this node is attached to.
+            key: Record key.
+            value: Opaque value.
+            hlc: Timestamp from the hybrid logical clock, in Unix milliseconds.
+
+        Returns:
+            The update to broadcast, or None if the value is unchanged.
+
+        Raises:
+            InvalidError: If this node is not attached to the scope, or a size limit is exceeded.
+        """
         if scope not in self._attachments:
-            raise InvalidError(f"attach to scope {scope!r} before publishing in it")
+            raise InvalidError(
+                f"failed to publish record: this node has not joined gossip scope {scope!r}"
+            )
         if not 0 < len(key.encode()) <= KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX:
-            raise InvalidError(f"record {key!r}: key or value is empty or too long")
+            raise InvalidError(
+                f"invalid gossip record {key!r}: expected a key of 1 to {KEY_BYTES_MAX} bytes and "
+                f"a value of at most {VALUE_BYTES_MAX} bytes"
+            )
         held = self._own(scope, key)
         if held is not None and held.value == value:
             return None
@@ -103,11 +152,21 @@ class Scopes:
         return update
 
     def leave(self, *, hlc: int) -> Update:
-        """Say that this node leaves the cluster."""
+        """Write this node's departure record, and return the update to broadcast."""
         return self._write(NODES, self._nodes_stamp, LEFT_KEY, b"", hlc)
 
     def withdraw(self, scope: str, key: str, *, now: float, hlc: int) -> Update | None:
-        """Delete an own record, if it is there; as `attach`."""
+        """Replace one of this node's records with a tombstone.
+
+        Args:
+            scope: Scope of the record.
+            key: Record key.
+            now: Current monotonic time, in seconds.
+            hlc: Timestamp from the hybrid logical clock, in Unix milliseconds.
+
+        Returns:
+            The update to broadcast, or None if the record does not exist.
+        """
         held = self._own(scope, key)
         if held is None or held.value is None:
             return None
@@ -115,9 +174,10 @@ class Scopes:
         return self._write(scope, self._stamp(scope), key, None, hlc)
 
     def collect(self, *, now: float) -> set[str]:
-        """Forget own tombstones that are old enough for everyone to have seen them.
+        """Remove this node's tombstones that are older than `tombstone_s` at monotonic time `now`.
 
-        Returns the scopes where there were any.
+        Returns:
+            The scopes in which tombstones were removed.
         """
         then = now - self._core.config.tombstone_s
         scopes: set[str] = set()
@@ -132,7 +192,7 @@ class Scopes:
         return scopes
 
     def attachment(self, owner: str, scope: str) -> int | None:
-        """Return the version of a node's attachment to `scope`; None if it is not attached."""
+        """Return the version of a node's attachment to `scope`, or None if it is not attached."""
         if owner == self.node_id:
             return 0 if scope == NODES else self._attachments.get(scope)
         member = self._members.get(owner)
@@ -147,7 +207,10 @@ class Scopes:
         return record.version if record is not None and record.value is not None else None
 
     def peers(self, scope: str) -> list[str]:
-        """Return the other members that are up and attached to `scope`; do not change the list."""
+        """Return the IDs of the other live members that are attached to `scope`.
+
+        The list is cached, so the caller must not modify it.
+        """
         if scope == NODES:
             return self._members.live()
         at = (self._members.version, self._nodes_version)
@@ -161,12 +224,12 @@ class Scopes:
         return found
 
     def shared_with(self, node_id: str) -> set[str]:
-        """Return the scopes this node and another member both take part in."""
+        """Return the scopes that both this node and the given member are attached to."""
         shared = {s for s in self._attachments if self.attachment(node_id, s) is not None}
         return shared | {NODES}
 
     def is_current(self, scope: str, owner: str) -> bool:
-        """Tell whether an owner's log in a scope counts: owner up, attached, stamp current."""
+        """Return whether a log has a live, attached owner and a current stamp, so it is visible."""
         log = self.table.get(scope, owner)
         if log is None or log.is_evicted:
             return False
@@ -177,7 +240,7 @@ class Scopes:
         return log.stamp.attachment == self.attachment(owner, scope)
 
     def records(self, scope: str) -> tuple[RecordView, ...]:
-        """Return the visible records of a scope, by owner and key."""
+        """Return the visible records of a scope, sorted by owner and key."""
         if scope not in self._attachments:
             return ()
         found = self._views.get(scope)
@@ -194,27 +257,33 @@ class Scopes:
         return found
 
     def holds(self, scope: str, owner: str, key: str) -> bool:
-        """Tell whether a record is visible, without a look at all others."""
+        """Return whether the record `key` of `owner` in `scope` is visible, in constant time."""
         log = self.table.get(scope, owner)
         record = None if log is None else log.records.get(key)
         is_there = record is not None and record.value is not None
         return is_there and scope in self._attachments and self.is_current(scope, owner)
 
     def classify_update(self, update: Update) -> MergeResult:
-        """Tell what `merge_update` would do: NEW if anything; AHEAD if it cannot be taken."""
+        """Predict the result of `merge_update` without changing any state.
+
+        The result is REJECTED if this node does not accept records for the update's log.
+        """
         if not self.accepts(update.scope, update.owner, update.stamp):
             return MergeResult.REJECTED
         return self.table.classify(update)
 
     def merge_update(self, update: Update) -> MergeResult:
-        """Merge one record of another owner, known to be its own; AHEAD if it cannot be taken."""
+        """Merge another node's record. The caller must have verified its signature."""
         result = self.table.put(update)
         if result is MergeResult.NEW:
             self._merged(update.scope, update.owner)
         return result
 
     def merge_proven(self, delta: Delta, records: Sequence[Record]) -> MergeResult:
-        """Merge a proven `LogTable.records_after`; KNOWN if the records are the same as before."""
+        """Merge a delta whose resulting `records` were verified against the owner's signed head.
+
+        The result is KNOWN if the stored records did not change.
+        """
         result = self.table.put_proven(delta, records)
         self.dirty.add(delta.owner)
         if result is MergeResult.NEW:
@@ -222,14 +291,14 @@ class Scopes:
         return result
 
     def set_head(self, scope: str, head: Head) -> None:
-        """Keep the head of one of this node's logs."""
+        """Store a newly signed head in this node's own log for `scope`."""
         log = self.table.get(scope, self.node_id)
         if log is not None:
             log.set_head(head)
             self.dirty.add(self.node_id)
 
     def member_changed(self, node_id: str) -> None:
-        """Take note that the belief about a member changed: drop, hide or restore its records."""
+        """Drop, hide or restore a member's records after its state or incarnation has changed."""
         member = self._members.get(node_id)
         self.dirty.add(node_id)
         for scope in self.table.scopes():
@@ -242,7 +311,10 @@ class Scopes:
             self._touch(scope)
 
     def evict_dead(self, *, now: float) -> None:
-        """Let go of the records of members that have been dead for too long."""
+        """Discard the records of members that have been dead for longer than `tombstone_s`.
+
+        `now` is the current monotonic time, in seconds.
+        """
         then = now - self._core.config.tombstone_s
         for member in self._members.all():
             if member.state is MemberState.DEAD and member.since < then:
@@ -252,7 +324,14 @@ class Scopes:
                         self.table.evict(scope, member.node_id)
 
     def accepts(self, scope: str, owner: str, stamp: Stamp) -> bool:
-        """Tell whether records are kept here: only those of the life that the owner has shown."""
+        """Return whether this node stores received records for a log.
+
+        Args:
+            scope: Scope of the log. This node must be attached to it.
+            owner: Owner of the log, which must be another member.
+            stamp: Generation of the log. It must have the owner's verified incarnation, and must
+                not be older than the owner's latest attachment.
+        """
         if owner == self.node_id or not self.is_attached(scope):
             return False
         member = self._members.get(owner)

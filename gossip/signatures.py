@@ -1,16 +1,15 @@
-"""Signs this node's records and heads, and checks those of others (pure).
+"""Signs this node's records and log heads, and verifies those of other nodes (pure).
 
-A record's signature covers the cluster and the wire form, which begins with the kind of the
-message, so nothing signed as one kind passes for another. Keys are those of the managers' list.
+A signature covers the cluster ID and the encoded message. The encoding starts with the message
+type, so a signature for one type is invalid for any other. Public keys come from the member list.
 
-A head is one signature for a whole log. It says: at version `maximum`, with the tombstones up to
-`gc` forgotten, my log is exactly the records whose hashes make `root`. It proves records and, as no
-record's own signature can, that none is missing. For 4,096 records it takes 6 ms, checking their
-signatures 310 ms. Of two heads for one version, which only an owner that contradicts itself signs,
-the later by `head_order` is right for everybody: whoever holds the records of the other asks for the
-whole log.
+A head authenticates a whole log with one signature. It states that at version `maximum`, with the
+tombstones up to `gc` removed, the log consists of exactly the records that hash to `root`. Unlike
+per-record signatures, it proves that no record is missing, and it is much faster to verify. If a
+faulty owner signs two heads for one version, all nodes prefer the later one by `head_order`; a node
+with the other head's records requests a snapshot.
 
-Invariant: checks for one packet, and a second for each member that sends, are bounded.
+Invariant: the number of verifications is limited per packet, and per second for each sender.
 """
 
 from __future__ import annotations
@@ -25,20 +24,23 @@ from gossip.packets import encode, encode_unsigned
 from gossip.timers import TokenBuckets
 
 _CHECKS_PER_S = 1000.0
-"""Signatures checked a second of what one member sends; 0.13 ms each."""
+"""Maximum rate of signature verifications for each sending member."""
 _HASHES_PER_CHECK = 50.0
-"""Records that are hashed in the time of one check."""
+"""Number of record hashes that cost as much as one signature verification."""
 _SCANS_PER_CHECK = 500.0
-"""Records that are looked at, to put a log together, in the time of one check."""
+"""Number of records scanned to reconstruct a log that cost as much as one signature verification.
+"""
 _CHECKS_BURST = 8000.0
-"""What joining a large cluster takes at once."""
+"""Burst size of signature verifications per sender, large enough for joining a large cluster."""
 _CHECKS_PER_PACKET = 1000.0
-"""However much one packet says, the event loop goes on after so many; anti-entropy comes back to
-the rest."""
+"""Maximum number of verifications per packet, so that one packet cannot block the event loop.
+
+Anti-entropy delivers the skipped records again later.
+"""
 
 
 class Signatures:
-    """One node's pen and its eye for signatures."""
+    """Signs this node's gossip records, and verifies those of other nodes within a rate limit."""
 
     def __init__(self, core: Core, cluster_id: str) -> None:
         self._core = core
@@ -48,23 +50,27 @@ class Signatures:
         self._left = _CHECKS_PER_PACKET
 
     def begin_packet(self, node_id: str) -> None:
-        """Begin with a packet: who sent it pays for its checks, and they are bounded."""
+        """Reset the per-packet limit on signature checks, and charge later checks to `node_id`."""
         self._sender, self._left = node_id, _CHECKS_PER_PACKET
 
     def sign_update(self, update: Update) -> Update:
-        """Return a record of this node, signed."""
+        """Return a copy of `update` whose record is signed with this node's key."""
         unsigned = replace(update, record=replace(update.record, signature=b""))
         return replace(
             update, record=replace(update.record, signature=self._sign(encode(unsigned)))
         )
 
     def sign_head(self, scope: str, stamp: Stamp, head: Head) -> Head:
-        """Return the head of one of this node's logs, signed."""
+        """Return a copy of `head`, signed for this node's log with this `scope` and `stamp`."""
         statement = _head_statement(scope, self._core.node_id, stamp, head)
         return replace(head, signature=self._sign(statement))
 
     def is_update_signed(self, update: Update, *, now: float) -> bool:
-        """Tell whether a record is its owner's word."""
+        """Return whether a record has a valid signature from its owner.
+
+        Also returns False if the verification budget is exhausted. `now` is the current monotonic
+        time, in seconds.
+        """
         unsigned = replace(update, record=replace(update.record, signature=b""))
         hlc, signature = update.record.hlc, update.record.signature
         return self._may_check(now) and self._is_signed(
@@ -72,10 +78,16 @@ class Signatures:
         )
 
     def is_head_signed(self, delta: Delta, head: Head, *, held: int, now: float) -> bool:
-        """Tell whether the head of a delta is the owner's word.
+        """Return whether a log head has a valid signature from its owner.
 
-        The budget pays for hashing the records that it speaks of, too, and for looking for them
-        among those of the delta and the `held` ones.
+        The verification budget is also charged for reconstructing and hashing the log. Returns
+        False if the budget is exhausted.
+
+        Args:
+            delta: Delta that identifies the log.
+            head: The delta's head.
+            held: Number of locally stored records that must be scanned to reconstruct the log.
+            now: Current monotonic time, in seconds.
         """
         scans = (held + len(delta.records)) / _SCANS_PER_CHECK
         if not self._may_check(now, 1 + head.count / _HASHES_PER_CHECK + scans):
@@ -84,7 +96,12 @@ class Signatures:
         return self._is_signed(delta.owner, head.signature, statement, head.hlc, now=now)
 
     def age_s(self, hlc: int, *, now: float) -> float:
-        """Return how long ago a record was written, by its owner's clock and this node's."""
+        """Return the age in seconds of a record, including any clock skew between the nodes.
+
+        Args:
+            hlc: The record's timestamp, in Unix milliseconds on its owner's clock.
+            now: Current monotonic time, in seconds.
+        """
         return self._core.clock.unix_s(now) - hlc / 1000
 
     def _sign(self, data: bytes) -> bytes:
@@ -95,7 +112,8 @@ class Signatures:
         self, owner: str, signature: bytes, data: bytes, hlc: int, *, now: float
     ) -> bool:
         member, counters = self._core.members.get(owner), self._core.counters
-        counters.clocks_ahead += self._core.clock.is_ahead(hlc, now=now)  # and believed (0011)
+        # Future timestamps are counted but accepted (see decision record 0011).
+        counters.clocks_ahead += self._core.clock.is_ahead(hlc, now=now)
         counters.checked += 1
         is_signed = member is not None and self._core.keys.verify(
             member.entry.public, signature, self._context + data
@@ -119,11 +137,11 @@ def _head_statement(scope: str, owner: str, stamp: Stamp, head: Head) -> bytes:
 _HASH_BYTES = 16
 _ROOT_BYTES = 32
 _HLC_MAX = 2**48 - 1
-"""Far beyond any real time in milliseconds."""
+"""Largest timestamp that fits in a head mark, in Unix milliseconds. Far beyond any real date."""
 
 
 def root(records: Collection[Record]) -> bytes:
-    """Return the hash over the sorted hashes of `records`."""
+    """Return the order-independent hash of a set of records: the hash of their sorted hashes."""
     hashes = sorted(
         hashlib.blake2b(encode_unsigned(record), digest_size=_HASH_BYTES).digest()
         for record in records
@@ -132,27 +150,36 @@ def root(records: Collection[Record]) -> bytes:
 
 
 def head_of(records: Collection[Record], *, maximum: int, gc: int, hlc: int) -> Head:
-    """Return the head of a log, not signed yet."""
+    """Return the unsigned head that summarizes a log.
+
+    Args:
+        records: All records of the log, including tombstones.
+        maximum: Latest version of the log.
+        gc: Version up to which tombstones were garbage-collected.
+        hlc: Timestamp from the hybrid logical clock, in Unix milliseconds.
+    """
     return Head(maximum, gc, len(records), root(records), hlc)
 
 
 def head_order(head: Head) -> tuple[int, int, int, int, bytes]:
-    """Return what is greater the later one owner's head is; for no two that differ it is equal.
+    """Return a sort key that orders the heads of one log from earliest to latest.
 
-    The mark comes first, for digests tell no more: else clocks beyond its range would be ordered in
-    two ways, and two nodes would send each other what neither takes.
+    Different heads have different keys. The mark is compared before the timestamp because digests
+    carry only the mark. Otherwise, out-of-range timestamps would be ordered inconsistently, and two
+    nodes would keep sending each other logs that neither accepts.
     """
     return (head.maximum, head.gc, head_mark(head), head.hlc, head.root)
 
 
 def head_mark(head: Head) -> int:
-    """Return 64 bits that tell the heads of one version apart, and are greater for the later.
+    """Return a 64-bit fingerprint that orders the heads of one log version by timestamp.
 
-    An owner that tries 65,536 logs finds two with one mark: it may keep both, at different nodes.
+    Only 16 bits come from the root hash. A malicious owner can find a collision in about 65,536
+    attempts, and thereby leave different copies of its own log on different nodes.
     """
     return min(head.hlc, _HLC_MAX) << 16 | int.from_bytes(head.root[:2], "big")
 
 
 def is_proven(records: Collection[Record], head: Head) -> bool:
-    """Tell whether `records` are those that a head speaks of."""
+    """Return whether `records` match the record count and root hash of `head`."""
     return len(records) == head.count and root(records) == head.root

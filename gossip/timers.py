@@ -1,4 +1,4 @@
-"""Time: timers, token buckets, and clocks that never go back (pure)."""
+"""Timers, token buckets and a hybrid logical clock, all driven by the caller's time (pure)."""
 
 from __future__ import annotations
 
@@ -8,42 +8,41 @@ from collections.abc import Callable
 
 _NEVER = float("inf")
 _SLACK = 64
-"""Cancelled timers tolerated in the heap before it is rebuilt, above the live ones."""
+"""Number of canceled timers, beyond one per active timer, that triggers a rebuild of the heap."""
 _ACCOUNTS_MAX = 4096
-"""Accounts that have a bucket of their own; the least recently used goes first."""
+"""Maximum number of buckets in a `TokenBuckets`. The least recently used one is evicted first."""
 FUTURE_MS = 10_000
-"""A clock further ahead than this is a lie, or one of two wall clocks is wrong."""
+"""How far a record's timestamp may be ahead of the local clock before it counts as clock skew."""
 
 
 class Timers:
-    """Callbacks by time; equal times fire in the order they were set.
+    """A queue of one-shot timers. Timers with equal times fire in the order of creation.
 
-    Ids are never reused, so cancelling an old timer cannot hit a newer one. (A prototype that
-    reused a token across two suspicions of one member declared 20,789 healthy members dead.)
+    IDs are never reused, so canceling an old timer cannot affect a newer one.
 
-    Invariant: outside of `fire`, what is first in the heap was not cancelled.
+    Invariant: outside of `fire`, the first entry of the heap is not a canceled timer.
     """
 
     __slots__ = ("_callbacks", "_heap", "_last_id", "due")
 
     def __init__(self) -> None:
         self.due = _NEVER
-        """When the earliest timer is due, or infinity."""
+        """Monotonic time of the earliest timer, or infinity if there is none."""
         self._heap: list[tuple[float, int]] = []
         self._callbacks: dict[int, Callable[[float], None]] = {}
         self._last_id = 0
 
     def at(self, when: float, callback: Callable[[float], None]) -> int:
-        """Call `callback(now)` once at `when`; return an id for `cancel`."""
+        """Schedule `callback(now)` for monotonic time `when`, and return an ID for `cancel`."""
         timer = self._last_id = self._last_id + 1
         self._callbacks[timer] = callback
         heapq.heappush(self._heap, (when, timer))
-        if when < self.due:  # noqa: PLR1730 - for every packet: min() takes twice as long
+        if when < self.due:  # noqa: PLR1730 - hot path, faster than min()
             self.due = when
         return timer
 
     def cancel(self, timer: int) -> None:
-        """Forget a timer; one that has fired or was cancelled is no error."""
+        """Cancel a timer. Does nothing if it has already fired or was canceled."""
         heap, callbacks = self._heap, self._callbacks
         if callbacks.pop(timer, None) is None:
             return
@@ -55,7 +54,7 @@ class Timers:
             heapq.heapify(heap)
 
     def fire(self, now: float) -> None:
-        """Call what is due at `now`, including what these calls make due."""
+        """Run the callbacks that are due at monotonic time `now`, including newly added ones."""
         heap, callbacks = self._heap, self._callbacks
         while heap and heap[0][0] <= now:
             callback = callbacks.pop(heapq.heappop(heap)[1], None)
@@ -71,7 +70,7 @@ class Timers:
 
 
 class TokenBucket:
-    """Fills with `rate` tokens a second, up to `burst`; full at first."""
+    """A rate limiter that gains `rate` tokens per second, up to `burst`. It starts full."""
 
     __slots__ = ("_at", "_burst", "_rate", "_tokens")
 
@@ -80,13 +79,16 @@ class TokenBucket:
         self._at = 0.0
 
     def left(self, *, now: float) -> float:
-        """Return how many tokens are there."""
+        """Return the number of tokens available at monotonic time `now`."""
         self._tokens = min(self._burst, self._tokens + max(0.0, now - self._at) * self._rate)
         self._at = now
         return self._tokens
 
     def take(self, count: float, *, now: float) -> bool:
-        """Take `count` tokens if they are there; tell whether they were."""
+        """Consume `count` tokens if that many are available, and return whether they were.
+
+        `now` is the current monotonic time, in seconds.
+        """
         if count > self.left(now=now):
             return False
         self._tokens -= count
@@ -94,14 +96,20 @@ class TokenBucket:
 
 
 class TokenBuckets:
-    """A bucket for each account, so that nobody uses up what others need."""
+    """A rate limiter with one token bucket per key, so that one client cannot starve the others."""
 
     def __init__(self, *, rate: float, burst: float) -> None:
         self._rate, self._burst = rate, burst
         self._accounts: OrderedDict[str, TokenBucket] = OrderedDict()
 
     def take(self, account: str, count: float = 1.0, *, now: float) -> bool:
-        """Take `count` tokens of an account's if they are there; tell whether they were."""
+        """Consume tokens from one bucket if enough are available, and return whether they were.
+
+        Args:
+            account: Key of the bucket, such as a node ID or an IP address.
+            count: Number of tokens to consume.
+            now: Current monotonic time, in seconds.
+        """
         bucket = self._accounts.get(account)
         if bucket is None:
             bucket = self._accounts[account] = TokenBucket(rate=self._rate, burst=self._burst)
@@ -112,26 +120,32 @@ class TokenBuckets:
 
 
 class HybridClock:
-    """Unix milliseconds that never go back (Kulkarni et al., "Logical Physical Clocks", 2014).
+    """A clock in Unix milliseconds that never goes backward.
 
-    They date records, and order the heads that one owner signs at one version; nothing is owned or
-    deleted by them.
+    Its values timestamp records, and order the heads that one owner signs for the same version.
+    They never decide ownership or deletion. See Kulkarni et al., "Logical Physical Clocks" (2014).
     """
 
     def __init__(self, wall_offset_s: float) -> None:
         self.wall_offset_s = wall_offset_s
-        """Unix time minus the machine's clock; the shell says now and then what it is."""
+        """Unix time minus monotonic time. The transport updates it periodically."""
         self._last = 0
 
     def unix_s(self, now: float) -> float:
-        """Return unix time at `now` on the machine's clock."""
+        """Convert the monotonic time `now` to Unix time, in seconds."""
         return now + self.wall_offset_s
 
     def next(self, now: float) -> int:
-        """Return a value above every earlier one."""
+        """Return a timestamp in Unix milliseconds that is greater than all previous ones.
+
+        `now` is the current monotonic time, in seconds.
+        """
         self._last = max(int(self.unix_s(now) * 1000), self._last + 1)
         return self._last
 
     def is_ahead(self, hlc: int, *, now: float) -> bool:
-        """Tell whether another's value is of the future by this node's clock."""
+        """Return whether the timestamp `hlc` is more than `FUTURE_MS` ahead of the local clock.
+
+        `now` is the current monotonic time, in seconds.
+        """
         return hlc > self.unix_s(now) * 1000 + FUTURE_MS

@@ -1,14 +1,14 @@
-"""The asyncio shell around `GossipProtocol`: one UDP socket, one TCP listener, one timer.
+"""The asyncio I/O layer for `GossipProtocol`: one UDP socket, one TCP listener and one timer.
 
-It decides nothing. Whatever happened, `flush` hands out the machine's events, sends what it wants
-sent and arms the timer. Streams carry frames (length 4 bytes, big endian) one way, inside mutual
-TLS: the certificate names the node at the other end.
+This module contains no protocol logic. After every input, `flush` delivers the protocol's events,
+sends its output and resets the timer. Streams are one-way and use mutual TLS, so the certificate
+identifies the remote node. Each frame has a 4-byte big-endian length prefix.
 
 Invariants:
-    an error of the socket or of a peer is counted, never fatal; a bug ends `run`;
-    at most `STREAMS_MAX` streams exist each way, each for at most `_STREAM_S`, and at most
-    `HANDSHAKES_MAX` handshakes of members' addresses, and as many of all others: whoever opens
-    more closes his own, and shuts out nobody (see `connections`).
+    Socket errors and invalid input are counted and are never fatal. A bug terminates `run`.
+    At most `STREAMS_MAX` streams are open in each direction, each for at most `_STREAM_S`.
+    At most `HANDSHAKES_MAX` TLS handshakes from members' addresses are in progress, and as many
+        from other addresses. A client that opens more evicts only its own (see `connections`).
 """
 
 from __future__ import annotations
@@ -29,17 +29,18 @@ from gossip.views import Event, TransportCounters
 logger = logging.getLogger(__name__)
 
 Contexts = Callable[[], ssl.SSLContext]
-"""Gives the TLS context of the next connection, so that renewed certificates are used."""
+"""A function that returns the TLS context for each connection, so that renewed certificates apply.
+"""
 
 _DATAGRAM_BYTES_MAX = 9216
 _BATCH = 64
-"""Datagrams read before the machine's answers are sent."""
+"""Maximum number of datagrams read before the responses are sent."""
 _SEND_TRIES = 3
 _BUFFER_BYTES = 1 << 20
 STREAMS_MAX = 16
 _STREAMS_PER_NODE_MAX = 4
 HANDSHAKES_MAX = 64
-"""Of TLS, under way: each holds some 100 KB for `_HANDSHAKE_S` at most."""
+"""Maximum number of concurrent TLS handshakes per class of address. Each uses about 100 KB."""
 _HANDSHAKE_S = 5.0
 _STREAM_S = 10.0
 _FRAME_BYTES_MAX = 4 << 20
@@ -49,10 +50,14 @@ _ACCEPT_PAUSE_S = 0.1
 
 
 class Sockets:
-    """The UDP and TCP sockets of one node, on one port."""
+    """A node's gossip UDP socket and TCP listener, bound to the same port."""
 
     def __init__(self, bind: Address) -> None:
-        """Open both; port 0 picks a port that is free for both. Raises OSError."""
+        """Bind both sockets. Port 0 selects a port that is free for both UDP and TCP.
+
+        Raises:
+            OSError: If the address cannot be bound.
+        """
         host, port = bind
         for attempt in range(_PORT_TRIES):
             self.udp = _open(host, port, socket.SOCK_DGRAM)
@@ -70,17 +75,17 @@ class Sockets:
 
     @property
     def port(self) -> int:
-        """The port both are bound to."""
+        """The port number of both sockets."""
         return int(self.udp.getsockname()[1])
 
     def close(self) -> None:
-        """Close both."""
+        """Close the UDP socket, the TCP listener and all queued connections."""
         self.udp.close()
         self.accepting.close()
 
 
 class Transport:
-    """Feeds packets and time to a machine, and its packets to the sockets."""
+    """Connects a `GossipProtocol` to its sockets and to the event loop's timer."""
 
     def __init__(
         self,
@@ -94,7 +99,19 @@ class Transport:
         client_ssl: Contexts,
         node_of_untrusted: Callable[[bytes], str | None],
     ) -> None:
-        """See `Peer` for the TLS contexts and `node_of_untrusted`."""
+        """Create a transport that is idle until `run` is called.
+
+        Args:
+            protocol: The state machine to drive.
+            sockets: Bound sockets, which the caller must close.
+            clock: Returns monotonic time, in seconds.
+            wall: Returns Unix time, in seconds.
+            on_event: Called with each protocol event.
+            server_ssl: Returns the TLS context for an inbound stream.
+            client_ssl: Returns the TLS context for an outbound stream.
+            node_of_untrusted: Returns the node ID in a DER certificate, or None if the certificate
+                belongs to another cluster.
+        """
         self.counters = TransportCounters()
         self._protocol, self._sockets, self._clock, self._wall = protocol, sockets, clock, wall
         self._on_event, self._server_ssl, self._client_ssl = on_event, server_ssl, client_ssl
@@ -102,17 +119,17 @@ class Transport:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = float("inf")
         self._streams_in = ConnectionLimit[socket.socket](STREAMS_MAX, _STREAMS_PER_NODE_MAX)
-        """By node."""
+        """Inbound streams, by node ID."""
         self._member_handshakes = ConnectionLimit[socket.socket](HANDSHAKES_MAX)
         self._other_handshakes = ConnectionLimit[socket.socket](HANDSHAKES_MAX)
-        """Both by address."""
+        """TLS handshakes in progress from addresses of non-members, by source address."""
         self._streams_out = 0
         self._loop: asyncio.AbstractEventLoop | None = None
         self._group: asyncio.TaskGroup | None = None
         self._failure: asyncio.Future[None] | None = None
 
     async def run(self) -> None:
-        """Serve until cancelled."""
+        """Send and receive gossip traffic until canceled."""
         loop = self._loop = asyncio.get_running_loop()
         self._failure = loop.create_future()
         loop.add_reader(self._sockets.udp, self._call, self._read)
@@ -129,7 +146,10 @@ class Transport:
                 self._timer.cancel()
 
     def flush(self) -> None:
-        """Do what the machine wants done; to be called after every call to it."""
+        """Deliver the protocol's events, send its pending output, and reset the timer.
+
+        Must be called after every call that changes the protocol's state.
+        """
         if self._loop is None:
             return
         for event in self._protocol.events():
@@ -141,7 +161,7 @@ class Transport:
         due = self._protocol.next_timer()
         if self._timer is None or due != self._timer_at:
             if self._timer is not None:
-                self._timer.cancel()  # cheaper than to wake for what is no longer due
+                self._timer.cancel()  # cheaper than a needless wakeup
             self._timer_at = due
             delay_s = max(0.0, due - self._clock())
             self._timer = self._loop.call_later(delay_s, self._call, self._fire)
@@ -150,19 +170,19 @@ class Transport:
         for _ in range(_SEND_TRIES):
             try:
                 self._sockets.udp.sendto(data, address)
-            except ConnectionRefusedError:  # an earlier datagram was, and this one not sent
+            except ConnectionRefusedError:  # ICMP error for an earlier datagram, so retry
                 pass
-            except OSError:  # no route, no buffer, no such family: as if lost on the way
+            except OSError:  # no route, no buffer or wrong address family: treat as packet loss
                 break
             else:
                 return
         self.counters.send_errors += 1
 
     def _call(self, callback: Callable[[], None]) -> None:
-        """Run a callback of the loop; what it raises is a bug, and `run` raises it."""
+        """Run an event loop callback. Any exception is a bug, and is re-raised by `run`."""
         try:
             callback()
-        except Exception as exc:  # noqa: BLE001 - the loop would log it and go on half dead
+        except Exception as exc:  # noqa: BLE001 - the event loop would only log it
             if self._failure is not None and not self._failure.done():
                 self._failure.set_exception(exc)
 
@@ -191,9 +211,9 @@ class Transport:
         while True:
             try:
                 connection, source = await self._sockets.accepting.accept()
-            except OSError as exc:  # out of descriptors, or the peer has gone already
+            except OSError as exc:  # out of file descriptors, or the client disconnected
                 self.counters.receive_errors += 1
-                logger.warning("gossip stream not accepted error=%s", exc)
+                logger.warning("failed to accept gossip connection error=%s", exc)
                 await asyncio.sleep(_ACCEPT_PAUSE_S)
             else:
                 self.counters.streams_shed = self._sockets.accepting.shed
@@ -219,8 +239,8 @@ class Transport:
                     await self._read_frames(reader, peer)
         except (OSError, TimeoutError, asyncio.IncompleteReadError, _InvalidStreamError) as exc:
             self.counters.streams_broken += 1
-            logger.debug("gossip stream broken peer=%s error=%r", source[0], exc)
-            exc.__traceback__ = None  # its frames and it hold each other, and the buffers of TLS
+            logger.debug("inbound gossip stream failed peer=%s error=%r", source[0], exc)
+            exc.__traceback__ = None  # break a reference cycle that would retain TLS buffers
         finally:
             _abort(transport)
             connection.close()
@@ -233,11 +253,11 @@ class Transport:
     def _counted(
         self, limit: ConnectionLimit[socket.socket], holder: str, connection: socket.socket
     ) -> Generator[None]:
-        """Count a connection; the one that has to give way for it reads its end."""
+        """Register a connection with `limit`, and shut down any connection that this evicts."""
         surplus = limit.add(holder, connection)
         if surplus is not None:
             self.counters.streams_refused += 1
-            with contextlib.suppress(OSError):  # it has just ended
+            with contextlib.suppress(OSError):  # already closed
                 surplus.shutdown(socket.SHUT_RDWR)
         try:
             yield
@@ -245,18 +265,22 @@ class Transport:
             limit.remove(holder, connection)
 
     def _peer(self, transport: asyncio.BaseTransport) -> str:
-        """Return the node whose certificate was shown."""
+        """Return the node ID from the remote side's TLS certificate."""
         tls = transport.get_extra_info("ssl_object")
         peer = self._node_of_untrusted(tls.getpeercert(binary_form=True) or b"")
         if peer is None:
-            raise _InvalidStreamError("a certificate of no node of this cluster")
+            raise _InvalidStreamError(
+                "the peer's certificate does not belong to a node of this cluster"
+            )
         return peer
 
     def _check_peer(self, transport: asyncio.BaseTransport, node_id: str) -> None:
         peer = self._peer(transport)
         if peer != node_id:
             self.counters.streams_wrong_peer += 1
-            raise _InvalidStreamError(f"node {peer} is where node {node_id} should be")
+            raise _InvalidStreamError(
+                f"connected to the wrong node: expected {node_id}, got {peer}"
+            )
 
     async def _read_frames(self, reader: asyncio.StreamReader, peer: str) -> None:
         total = 0
@@ -268,12 +292,14 @@ class Transport:
             size = int.from_bytes(head, "big")
             total += size
             if size > _FRAME_BYTES_MAX or total > _STREAM_BYTES_MAX:
-                raise _InvalidStreamError("frame or stream too long")
+                raise _InvalidStreamError("gossip frame or stream exceeds the size limit")
             frame = await reader.readexactly(size)
             if not self._protocol.receive_frame(frame, peer=peer, now=self._clock()):
-                raise _InvalidStreamError("not a frame of this cluster")
+                raise _InvalidStreamError(
+                    "gossip frame is malformed, or its sender is not a member"
+                )
             self.flush()
-            await asyncio.sleep(0)  # many small frames may be here already
+            await asyncio.sleep(0)  # yield, because many small frames may be buffered
 
     def _start_push(self, push: StreamPush) -> None:
         if self._group is None or self._streams_out >= STREAMS_MAX:
@@ -298,7 +324,7 @@ class Transport:
                 await writer.wait_closed()
                 is_sent = True
         except (OSError, TimeoutError, _InvalidStreamError) as exc:
-            logger.debug("gossip stream not sent peer=%s error=%r", push.address[0], exc)
+            logger.debug("failed to send gossip stream peer=%s error=%r", push.address[0], exc)
         finally:
             self._streams_out -= 1
             if writer is not None:
@@ -307,11 +333,12 @@ class Transport:
 
 
 class _InvalidStreamError(Exception):
-    """A stream carries something else than frames of this cluster, or leads to another node."""
+    """A gossip stream contains invalid data, or is connected to the wrong node."""
 
 
 def _abort(transport: asyncio.BaseTransport | None) -> None:
-    # One that is closing may have let go of its TLS already; CPython 3.11.2 then fails to abort.
+    # A closing transport may have released its TLS state, which makes abort() fail in CPython
+    # 3.11.2.
     if isinstance(transport, asyncio.WriteTransport) and not transport.is_closing():
         with contextlib.suppress(OSError):
             transport.abort()

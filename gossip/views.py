@@ -1,4 +1,4 @@
-"""What the machine reports to its shell and to people: events, views and counters (pure)."""
+"""Events, read-only views and counters that the gossip protocol exposes (pure)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from gossip.messages import MemberState
 
 @dataclass(frozen=True, slots=True)
 class MemberView:
-    """What this node believes of one member (itself included)."""
+    """A snapshot of one member, or of this node itself, in the local gossip view."""
 
     node_id: str
     state: MemberState
@@ -19,69 +19,76 @@ class MemberView:
     data_address: str
     incarnation: int
     since: float
-    """When the member entered this state, on this node's monotonic clock."""
+    """Time at which the member entered its state, in monotonic seconds."""
     reporter: str | None = None
-    """Whose word a state other than ALIVE rests on."""
+    """ID of the node that reported the state, or None if the member is ALIVE."""
     suspicion_ends_at: float | None = None
-    """When a suspect is declared dead unless it answers, as things stand, on the same clock."""
+    """Monotonic time at which the member is declared dead unless it responds, if it is suspected.
+    """
     round_trip_s: float | None = None
-    """Smoothed, of direct probes; None until one is answered."""
+    """Smoothed round-trip time of direct probes, or None until one has succeeded."""
     is_relay_only: bool = False
-    """Whether only helpers reach the member: its address or the way there is wrong."""
+    """Whether the member responds only to indirect probes.
+
+    This indicates a wrong advertised address or a blocked network path.
+    """
     is_unresponsive: bool = False
-    """Whether it is under suspicion and a probe of this node is overdue. Can precede SUSPECT."""
+    """Whether the member is suspected and this node's probe of it is overdue.
+
+    This can become true before the state changes to SUSPECT.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class RecordView:
-    """One visible record."""
+    """A visible gossip record, published by a live member that is attached to the scope."""
 
     owner: str
     key: str
     version: int
-    """Grows with every change of the owner's records in this scope, while it stays attached."""
+    """Position in the owner's log. Increases with each write while the owner stays attached."""
     value: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class LogView:
-    """What this node holds of one owner's log."""
+    """A summary of the local copy of one owner's records in one scope."""
 
     scope: str
     owner: str
     incarnation: int
     attachment: int
-    """Version of the owner's attachment to the scope; with `incarnation`, which life of the log."""
+    """Version of the owner's attachment to the scope. With `incarnation`, it identifies the log."""
     version: int
-    """All versions up to here are known."""
+    """Version up to which the local copy is complete."""
     gc: int
-    """The owner has forgotten its deletions up to here."""
+    """Version up to which the owner has garbage-collected its tombstones."""
     records: int
     tombstones: int
     size_bytes: int
     is_visible: bool
-    """Whether the owner is up and attached."""
+    """Whether the owner is live and attached to the scope."""
     written_at: float
-    """Unix time of the newest record by its owner's clock; 0: there is none."""
+    """Unix time of the newest record on the owner's clock, or 0 if the log is empty."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoredView:
-    """One record held, visible or not."""
+    """The metadata of one stored gossip record, which may be hidden or a tombstone."""
 
     owner: str
     key: str
     version: int
     size_bytes: int | None
-    """Of its value; None: it is deleted."""
+    """Size of the value, or None if the record is a tombstone."""
     is_visible: bool
     written_at: float
-    """Unix time by its owner's clock."""
+    """Unix time of the write, on the owner's clock."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemberChanged:
-    """The belief about a member changed."""
+    """An event reporting that a member's state or incarnation changed in the local view."""
 
     node_id: str
     state: MemberState
@@ -89,7 +96,7 @@ class MemberChanged:
 
 @dataclass(frozen=True, slots=True)
 class PathChanged:
-    """A member is reached through helpers only, or directly again."""
+    """An event reporting that a member became reachable only through relays, or directly again."""
 
     node_id: str
     is_relay_only: bool
@@ -97,7 +104,7 @@ class PathChanged:
 
 @dataclass(frozen=True, slots=True)
 class ResponsivenessChanged:
-    """`MemberView.is_unresponsive` of a live member changed."""
+    """An event reporting that a live member became unresponsive to probes, or responded again."""
 
     node_id: str
     is_unresponsive: bool
@@ -105,14 +112,14 @@ class ResponsivenessChanged:
 
 @dataclass(frozen=True, slots=True)
 class RecordsChanged:
-    """The visible records of a scope may have changed."""
+    """An event reporting that the visible records of a scope may have changed."""
 
     scope: str
 
 
 @dataclass(frozen=True, slots=True)
 class IdentityConflict:
-    """Two machines speak as one member: its disk was copied."""
+    """An event reporting that two hosts use the same node ID and keys, as after cloning a disk."""
 
     node_id: str
 
@@ -121,18 +128,18 @@ Event = MemberChanged | PathChanged | RecordsChanged | ResponsivenessChanged | I
 
 
 LAG_BOUNDS_S = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
-"""Upper bounds of the buckets of `LagHistogram`; one more is for what took longer."""
+"""Upper bounds of the `LagHistogram` buckets. An additional last bucket counts larger values."""
 
 
 @dataclass(slots=True)
 class LagHistogram:
-    """How long after they were written records came here, by their owners' clocks."""
+    """A histogram of the delay between a record's write and its arrival, including clock skew."""
 
     counts: list[int] = field(default_factory=lambda: [0] * (len(LAG_BOUNDS_S) + 1))
     total_s: float = 0.0
 
     def observe(self, lag_s: float) -> None:
-        """Count one record; clocks that disagree make no lag negative."""
+        """Add one delay to the histogram. Negative values, caused by clock skew, count as zero."""
         lag_s = max(0.0, lag_s)
         self.counts[bisect_left(LAG_BOUNDS_S, lag_s)] += 1
         self.total_s += lag_s
@@ -140,7 +147,7 @@ class LagHistogram:
 
 @dataclass(slots=True)
 class Counters:
-    """What one machine has counted since it was made."""
+    """The cumulative event counters of one gossip protocol instance."""
 
     datagrams_in: int = 0
     datagrams_out: int = 0
@@ -149,49 +156,57 @@ class Counters:
     malformed: int = 0
     unauthentic: int = 0
     unknown_senders: int = 0
-    """Packets of nodes that are not listed, and for others that asked for no help."""
+    """Packets dropped because the sender is not a member, or because they are for another node and
+    no relay request is active.
+    """
     replayed: int = 0
     probes: int = 0
     probes_failed: int = 0
     probes_relayed: int = 0
-    """Probes that only a helper's ack satisfied."""
+    """Probes that were acknowledged only through a relay."""
     suspicions: int = 0
     deaths: int = 0
     stalls: int = 0
-    """Times the timers were served later than a probe interval: this node slept."""
+    """Number of times that timers ran more than one probe interval late."""
     updates_new: int = 0
     updates_known: int = 0
     updates_refused: int = 0
-    """Updates of unknown owners, scopes not attached to, or logs that are full."""
+    """Updates rejected because of an unknown owner, an unattached scope, a full log or an
+    unverified signature.
+    """
     oversized: int = 0
-    """Messages that fit no datagram; anti-entropy carries them over a stream."""
+    """Messages that were too large for a datagram. Anti-entropy sends their data over a stream."""
     signed: int = 0
-    """Signatures made."""
+    """Number of signatures created."""
     checked: int = 0
-    """Signatures checked."""
+    """Number of signature verifications."""
     checks_deferred: int = 0
-    """Checks not made because there were too many; anti-entropy comes back to them."""
+    """Signature verifications skipped by the rate limit. Anti-entropy delivers the records again.
+    """
     responses_deferred: int = 0
-    """Answers not given because too much was asked; as `checks_deferred`."""
+    """Responses withheld because the requester exceeded its rate limit."""
     refused_forged: int = 0
-    """Records that their node did not sign."""
+    """Records and heads rejected because they lack a valid signature from their owner."""
     refused_quota: int = 0
-    """Records over the limits of a log."""
+    """Records rejected because their log has reached a size limit."""
     identity_conflicts: int = 0
-    """Times that a member was back in a life that had ended: two machines have its id."""
+    """Number of times that a member returned with its previous incarnation.
+
+    This indicates that two hosts use the same node ID.
+    """
     clocks_ahead: int = 0
-    """Records stamped more than ten seconds ahead of this node's clock: one of the two is wrong."""
+    """Records whose timestamp was more than ten seconds ahead of the local clock."""
     lag_eager: LagHistogram = field(default_factory=LagHistogram)
-    """Of new records that came by dissemination."""
+    """Replication delay of new records that arrived by broadcast."""
     lag_repaired: LagHistogram = field(default_factory=LagHistogram)
-    """Of records in deltas that repaired a log; not of whole logs, which are old by nature."""
+    """Replication delay of records that arrived in anti-entropy deltas, excluding snapshots."""
     syncs: int = 0
     syncs_repeated: int = 0
-    """Of these, because nobody answered the one before."""
+    """Anti-entropy rounds that were started because the previous one received no response."""
     syncs_equal: int = 0
     deltas_in: int = 0
     repairs: int = 0
-    """Deltas that brought something new: what dissemination had missed, or a newcomer lacked."""
+    """Anti-entropy deltas that contained records missing on this node."""
     deltas_refused: int = 0
     snapshots_in: int = 0
     streams_out: int = 0
@@ -200,31 +215,31 @@ class Counters:
 
 @dataclass(frozen=True, slots=True)
 class GossipStats:
-    """One machine at one moment."""
+    """A snapshot of the gauges and counters of one gossip protocol instance."""
 
     alive: int
-    """Members in each state, this node included."""
+    """Number of members in state ALIVE, including this node."""
     suspect: int
     dead: int
     left: int
     relay_only: int
-    """Members that only helpers reach: look at their addresses and at the way there."""
+    """Number of members that respond only to indirect probes."""
     scopes: int
-    """Scopes attached to."""
+    """Number of scopes that this node is attached to."""
     records: int
-    """Records held, tombstones included."""
+    """Number of stored records, including tombstones."""
     queued: int
-    """Messages waiting to be disseminated."""
+    """Number of messages waiting to be broadcast."""
     queue_dropped: int
     health: int
-    """Local health score: 0 is healthy."""
+    """Lifeguard's local health score. Zero is healthy, and higher values slow down probing."""
     counters: Counters
-    """A copy."""
+    """A copy of the cumulative counters at the time of the snapshot."""
 
 
 @dataclass(slots=True)
 class TransportCounters:
-    """What the sockets have counted."""
+    """The cumulative counters of the gossip sockets and TLS streams."""
 
     send_errors: int = 0
     receive_errors: int = 0
@@ -232,8 +247,8 @@ class TransportCounters:
     streams_refused: int = 0
     """Connections closed because too many were open."""
     streams_shed: int = 0
-    """Connections closed before their turn because too many waited for it."""
+    """Connections closed before their TLS handshake because the accept queue was full."""
     streams_broken: int = 0
-    """Connections that ended in junk, a time-out or a failed handshake."""
+    """Inbound connections that ended with invalid data, a timeout or a failed TLS handshake."""
     streams_wrong_peer: int = 0
-    """Streams at whose other end was another node than the one they were for."""
+    """Outbound streams that reached a different node than the intended one."""

@@ -1,12 +1,11 @@
-"""Replicates records by eager dissemination and anti-entropy (pure).
+"""Record replication by immediate broadcast and periodic anti-entropy (pure).
 
 Modules:
-    anti_entropy: Anti-entropy: two nodes compare what they know of a scope and exchange what
-        differs (pure).
-    digests: Compares two nodes' knowledge of a scope: entries, hashes, and the deltas between
+    anti_entropy: Anti-entropy: two nodes compare their logs of a scope and exchange the differences
         (pure).
-    dissemination: Eager dissemination: fresh updates go to a few random peers at once, in growing
-        steps (pure).
-    transfer: What a peer lacks is sent to it: in a few datagrams, or over a stream (pure).
-    validation: Takes records into the logs once their owners' signatures are checked (pure).
+    digests: Builds the digest entries, bucket hashes and deltas that anti-entropy exchanges (pure).
+    dissemination: Broadcasts new updates to a few random peers per round, at increasing intervals
+        (pure).
+    transfer: Sends a peer its missing records, in a few datagrams or over a TLS stream (pure).
+    validation: Verifies the signatures of received records and merges them into the logs (pure).
 """

@@ -1,13 +1,13 @@
-"""Anti-entropy: two nodes compare what they know of a scope and exchange what differs (pure).
+"""Anti-entropy: two nodes compare their logs of a scope and exchange the differences (pure).
 
-A round begins with a digest, of everything if that is short, else one hash. Where hashes differ,
-hashes of 64 buckets follow, then the entries of the buckets that differ, then the records. Every
-answer is of a later stage than its question, so no exchange lasts longer than four packets each
-way. A round that comes to nothing, because a packet was lost or a member is silent, is soon
-repeated with another.
+A round starts with a digest that lists all logs if there are few, and otherwise has a single hash.
+If the hashes differ, the nodes exchange the hashes of 64 buckets, then the entries of the differing
+buckets, and finally the records. Each response is of a later step than its request, so an exchange
+takes at most four packets in each direction. A round without a response is soon retried with
+another member.
 
-Invariant: records learned here are not disseminated again (a join with 10,000 records makes no
-storm).
+Invariant: records received through anti-entropy are not rebroadcast, so joining a scope with many
+records causes no broadcast storm.
 """
 
 from __future__ import annotations
@@ -35,21 +35,23 @@ from gossip.scopes import Scopes
 from gossip.timers import TokenBucket, TokenBuckets
 
 _ENTRY_BYTES = 64
-"""Rough size of an encoded digest entry."""
+"""Approximate size of an encoded digest entry."""
 _FEW_ENTRIES = 6
-"""Up to so many entries are sent at once instead of their hash."""
+"""Maximum number of entries that the first digest lists directly, instead of sending their hash."""
 _SNAPSHOT_INTERVAL_S = 20.0
 _SNAPSHOT_BURST = 3.0
-"""How often one log is asked for anew because a part does not fit: an owner that contradicts itself
-may say so in few bytes, and its log may have megabytes."""
+"""Burst size of snapshot requests for one log after conflicting deltas.
+
+The limit prevents amplification: a conflicting head is small, but a log can have megabytes.
+"""
 _DIGEST_UNITS = 0.2
 _OWNERS_PER_UNIT = 256
-"""What it takes to answer a digest (`Outbox.may_respond`)."""
+"""Number of logs that can be compared for one unit of the `Outbox.may_respond` budget."""
 _REPEATS_MAX = 3
-"""Repetitions of a round without an answer, after 1/2, 1 and 2 shortest intervals."""
+"""Maximum number of retries of an unanswered round, after 0.5, 1 and 2 times `sync_interval_s`."""
 _REPEATS_PER_S = 10.0
 _REPEATS_BURST = 20.0
-"""In all scopes: whoever hears nobody in hundreds of networks hardly sends more than otherwise."""
+"""Burst size of retries across all scopes, which bounds the traffic of an isolated node."""
 
 
 @dataclass(slots=True)
@@ -58,17 +60,17 @@ class _Schedule:
     timer: int
     next_at: float
     extra_rounds_until: float = -math.inf
-    """Extra rounds for members that came back are under way until then."""
+    """Monotonic time until which extra rounds for returning members are in progress."""
     extra_asked: tuple[str, ...] = ()
-    """Whom the latest extra rounds asked."""
+    """IDs of the peers of the latest extra rounds."""
     asked: tuple[str, ...] = ()
-    """Whom the latest round of any kind asked, and its repetitions."""
+    """IDs of the peers of the latest round and its retries."""
     repeat: int = 0
-    """The timer of what follows if none of them answers."""
+    """ID of the timer that retries the round if no peer responds."""
 
 
 class Syncer:
-    """One node's part in anti-entropy."""
+    """Schedules this node's anti-entropy rounds, and responds to digests from peers."""
 
     def __init__(
         self,
@@ -82,27 +84,33 @@ class Syncer:
     ) -> None:
         self._core, self._config, self._timers, self._rng = core, core.config, core.timers, core.rng
         self._slack_s = core.config.probe_interval_s / 2
-        """A round may come so much before or after its time, to share a packet with a probe."""
+        """How far a round may be moved from its due time to share a packet with a probe."""
         self._scopes, self._digests, self._transfer = scopes, digests, transfer
         self._outbox, self._handshakes = outbox, handshakes
         self._schedules: dict[str, _Schedule] = {}
         self._repeats = TokenBucket(rate=_REPEATS_PER_S, burst=_REPEATS_BURST)
         self._snapshot_budgets = TokenBuckets(rate=1 / _SNAPSHOT_INTERVAL_S, burst=_SNAPSHOT_BURST)
-        """By scope and owner."""
+        """Rate limits for snapshot requests, by scope and owner."""
 
     def start(self, scope: str, *, now: float) -> None:
-        """Begin rounds in a scope, the first ones soon and with different peers."""
+        """Start periodic anti-entropy in a scope, beginning with a few rounds in quick succession.
+
+        `now` is the current monotonic time, in seconds.
+        """
         self._schedules[scope] = _Schedule(self._config.sync_interval_s, 0, now)
         self._arm(scope, now=now)
         self.schedule_extra_rounds(scope, now=now)
 
     def schedule_extra_rounds(self, scope: str, *, now: float) -> None:
-        """Add a few rounds soon: there is much to learn."""
+        """Schedule a few extra rounds with different peers, to catch up on a scope quickly.
+
+        `now` is the current monotonic time, in seconds.
+        """
         for pause in (0.0, *self._config.sync_extra_s):
             self._timers.at(now + pause, partial(self._extra_round, scope))
 
     def stop(self, scope: str) -> None:
-        """End rounds in a scope."""
+        """Stop anti-entropy in a scope, and discard its cached hashes."""
         schedule = self._schedules.pop(scope, None)
         if schedule is not None:
             self._timers.cancel(schedule.timer)
@@ -110,7 +118,10 @@ class Syncer:
         self._digests.forget(scope)
 
     def reset_interval(self, scope: str, *, now: float) -> None:
-        """Take note that something changed in a scope: rounds come at their shortest interval."""
+        """Reset a scope's anti-entropy interval to the minimum, after one of its records changed.
+
+        `now` is the current monotonic time, in seconds.
+        """
         schedule = self._schedules.get(scope)
         if schedule is None:
             return
@@ -119,9 +130,10 @@ class Syncer:
             self._arm(scope, now=now)
 
     def resync_with(self, node_id: str, *, now: float) -> None:
-        """Compare soon, with it or others: a member was away, and both may have missed something.
+        """Schedule extra rounds in the scopes shared with a member that has become live.
 
-        However many come back together, the extra rounds are those of one.
+        Either side may have missed updates. Members that return at the same time share one series
+        of rounds. `now` is the current monotonic time, in seconds.
         """
         for scope in sorted(self._scopes.shared_with(node_id)):
             self.reset_interval(scope, now=now)
@@ -131,29 +143,46 @@ class Syncer:
                 self.schedule_extra_rounds(scope, now=now)
 
     def piggyback(self, node_id: str, now: float) -> None:
-        """Bring rounds forward that are due about now: a packet goes to a member anyway."""
+        """Start the rounds that are almost due, so that they share a packet with a probe.
+
+        Args:
+            node_id: The member that is being probed.
+            now: Current monotonic time, in seconds.
+        """
         soon = now + self._slack_s
         due = [scope for scope, schedule in self._schedules.items() if schedule.next_at <= soon]
         for scope in due:
             self._round(scope, now, node_id)
 
     def answered(self, scope: str, node_id: str | None) -> None:
-        """Take note that a member has said what it knows of a scope: no round is repeated."""
+        """Cancel the retry of a scope's current round if `node_id` is one of its peers."""
         schedule = self._schedules.get(scope)
         if schedule is not None and node_id in schedule.asked:
             self._timers.cancel(schedule.repeat)
 
     def pull_snapshot(self, delta: Delta, sender: Member, *, now: float) -> None:
-        """Ask for the whole log that a delta is of, now and then: a part of it does not fit."""
+        """Request a complete log after a delta conflicted with the local copy. Rate-limited.
+
+        Args:
+            delta: The conflicting delta, which identifies the log.
+            sender: Member that sent the delta, and receives the request.
+            now: Current monotonic time, in seconds.
+        """
         if self._snapshot_budgets.take(f"{delta.scope} {delta.owner}", now=now):
             entry = DigestEntry(delta.owner, delta.stamp, proof_mark=NEEDS_SNAPSHOT)
             self._outbox.send(sender, Digest(delta.scope, DigestStage.PULL, 0, b"", (entry,)))
 
     def handle_digest(self, digest: Digest, sender: Member, *, now: float) -> None:
-        """Answer a digest."""
+        """Compare a peer's digest with the local logs, and send or request the differences.
+
+        Args:
+            digest: Received message.
+            sender: Authenticated sender.
+            now: Current monotonic time, in seconds.
+        """
         if not self._scopes.is_attached(digest.scope):
             return
-        if digest.stage is not DigestStage.COMPARE:  # that may be a round of its own
+        if digest.stage is not DigestStage.COMPARE:  # COMPARE may start the peer's own round
             self.answered(digest.scope, sender.node_id)
         if digest.stage is DigestStage.EQUAL:
             self._core.counters.syncs_equal += 1
@@ -167,7 +196,7 @@ class Syncer:
         responses, gaps = self._compare(digest, sender, now=now)
         if all(
             response.stage is DigestStage.EQUAL for response in responses
-        ):  # it has no more to say
+        ):  # the exchange is complete
             self.answered(digest.scope, sender.node_id)
         self._outbox.send(sender, *responses)
         if gaps:
@@ -187,7 +216,7 @@ class Syncer:
             schedule.interval_s = min(2 * schedule.interval_s, longest)
 
     def _round(self, scope: str, now: float, probed: str | None = None) -> None:
-        """Ask the member that is probed just now, a random one already, or another at random."""
+        """Run a periodic round with the member that is being probed, or else with a random peer."""
         self._arm(scope, now=now)
         peers = self._scopes.peers(scope)
         if probed is not None and self._scopes.attachment(probed, scope) is not None:
@@ -207,7 +236,7 @@ class Syncer:
             self._request(scope, peer, now=now)
 
     def _repeat_round(self, scope: str, repeats: int, now: float) -> None:
-        """Ask another member than those that did not answer, if there is another."""
+        """Retry an unanswered round, with a different peer if possible."""
         asked = self._schedules[scope].asked
         peers = self._scopes.peers(scope)
         others = [node_id for node_id in peers if node_id not in asked] or peers
@@ -216,7 +245,7 @@ class Syncer:
             self._request(scope, self._rng.choice(others), now=now, repeats=repeats)
 
     def _request(self, scope: str, node_id: str, *, now: float, repeats: int = 0) -> None:
-        """Begin a round; it is the so-many-th repetition of one that was not answered."""
+        """Send the first digest of a round. `repeats` counts the unanswered attempts so far."""
         member = self._core.members.known(node_id)
         schedule = self._schedules[scope]
         self._timers.cancel(schedule.repeat)
@@ -237,7 +266,7 @@ class Syncer:
     def _compare(
         self, digest: Digest, peer: Member, *, now: float
     ) -> tuple[list[Digest], list[Gap]]:
-        """Return the digests that answer, and what the peer lacks."""
+        """Return the digests to send in response, and the logs in which the peer is behind."""
         if digest.hashes:
             return [self._compare_hashes(digest)], []
         return self._compare_entries(digest, peer, now=now)
@@ -261,7 +290,7 @@ class Syncer:
         return self._some_entries(scope, [n for n in range(BUCKETS) if mine[n] != theirs[n]])
 
     def _some_entries(self, scope: str, buckets: list[int]) -> Digest:
-        """Return the entries of `buckets`, as many as fit; a later round brings the rest."""
+        """Return a digest of as many `buckets` as fit in a packet. Later rounds cover the rest."""
         if not buckets:
             return Digest(scope, DigestStage.EQUAL)
         self._rng.shuffle(buckets)
@@ -290,7 +319,7 @@ class Syncer:
                 if other.stamp.incarnation or scope == NODES:
                     self._reverify_owner(owner, other.stamp.incarnation, peer, now=now)
                     continue
-                other = None  # it asks for all
+                other = None  # incarnation 0 requests the whole log
             order = DigestOrder.MINE if other is None else compare(entry, other)
             if order is DigestOrder.MINE and (
                 other is not None or self._digests.counts(scope, entry)
@@ -307,13 +336,13 @@ class Syncer:
         return [Digest(scope, DigestStage.EQUAL)], []
 
     def _entries_for(self, digest: Digest) -> dict[str, DigestEntry]:
-        """Return what is known of the owners that a digest speaks of."""
+        """Return the local entries for the owners and buckets that `digest` covers, by owner."""
         named = (self._digests.entry(digest.scope, entry.owner) for entry in digest.entries)
         known = (*self._digests.entries(digest.scope, digest.mask), *named)
         return {entry.owner: entry for entry in known if entry is not None}
 
     def _reverify_owner(self, owner: str, incarnation: int, peer: Member, *, now: float) -> None:
-        """Ask a member which life it is in, since another has met one that is not known here."""
+        """Repeat a handshake because a peer's digest has a different incarnation for `owner`."""
         member = peer if owner == self._core.node_id else self._core.members.get(owner)
         if member is not None and incarnation:
             self._handshakes.reverify(member, now=now)

@@ -1,11 +1,11 @@
-"""Compares two nodes' knowledge of a scope: entries, hashes, and the deltas between (pure).
+"""Builds the digest entries, bucket hashes and deltas that anti-entropy exchanges (pure).
 
-An entry says how far one owner's log is known; in scope `NODES` there is one for each member. The
-hash of a bucket is the sum (XOR) of those of its entries.
+An entry gives the replication position of one owner's log. In scope `NODES`, every member has an
+entry. The hash of a bucket is the XOR of the hashes of its entries.
 
-Dead members, and logs that do not count now, stay out of the hashes: nodes forget them at different
-times, and a repair would bring them back for ever. They are listed as entries, so that nobody sends
-what is already there.
+Logs of dead members and other hidden logs are excluded from the hashes: nodes discard them at
+different times, so anti-entropy would restore them indefinitely. They are still listed as entries,
+so that peers do not resend them.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ ALL_BUCKETS = (1 << BUCKETS) - 1
 HASH_BYTES = 8
 _FIELDS = struct.Struct(">5Q")
 _CACHED_MAX = 16384
-"""Hashes and buckets remembered by all nodes of a process: simulated ones know the same members."""
+"""Size of the process-wide caches of entry hashes and buckets, which simulated nodes share."""
 _RECORD_OVERHEAD_BYTES = 32
 _DELTA_OVERHEAD_BYTES = 240
-"""Owner, scope, stamp, span and head of a delta."""
+"""Approximate size of a delta's owner, scope, stamp, version range and head."""
 
 
 class DigestOrder(Enum):
-    """Who knows more."""
+    """Indicates which of two nodes has the more recent copy of a log."""
 
     NONE = 0
     MINE = 1
@@ -64,22 +64,23 @@ class _Segment:
     gc: int
     records: list[Record]
     head: Head | None
-    """What proves the log as it was at `end`."""
+    """Signed head of the log at version `end`, if available."""
 
 
 class Digests:
-    """Entries, hashes and deltas of what one node knows."""
+    """Computes anti-entropy digest entries, hashes and deltas from this node's logs."""
 
     def __init__(self, core: Core, scopes: Scopes) -> None:
         self._core, self._scopes = core, scopes
         self._hashes: dict[str, _Hashes] = {}
 
     def entry(self, scope: str, owner: str) -> DigestEntry | None:
-        """Return what is known of one owner, None if nothing."""
+        """Return the digest entry for the log of `owner` in `scope`, or None if there is none."""
         member = self._core.members.get(owner)
         is_gone = member is not None and not member.is_live and member.state is not MemberState.LEFT
         if scope == NODES and is_gone:
-            return DigestEntry(owner, Stamp(0, 0))  # whoever has met it says so
+            # A peer that has verified the member replies with its incarnation.
+            return DigestEntry(owner, Stamp(0, 0))
         log = self._scopes.table.get(scope, owner)
         if log is not None:
             unproved = NEEDS_SNAPSHOT if log.is_evicted else 0
@@ -92,7 +93,7 @@ class Digests:
         )
 
     def entries(self, scope: str, mask: int = ALL_BUCKETS) -> tuple[DigestEntry, ...]:
-        """Return what is known of the owners in the buckets of `mask`."""
+        """Return a scope's digest entries, limited to the hash buckets in the bitmask `mask`."""
         owners = self._owners(scope)
         if mask != ALL_BUCKETS:
             owners = [owner for owner in owners if mask >> _bucket(owner) & 1]
@@ -100,14 +101,14 @@ class Digests:
         return tuple(entry for entry in found if entry is not None)
 
     def entries_by_bucket(self, scope: str, mask: int) -> dict[int, list[DigestEntry]]:
-        """Return what is known of the owners in the buckets of `mask`, by bucket."""
+        """Return a scope's digest entries by bucket, for the buckets in the bitmask `mask`."""
         found: dict[int, list[DigestEntry]] = {}
         for entry in self.entries(scope, mask):
             found.setdefault(_bucket(entry.owner), []).append(entry)
         return found
 
     def hashes(self, scope: str) -> list[int]:
-        """Return the hash of each bucket; do not change the list."""
+        """Return the hashes of a scope's 64 buckets. The caller must not modify the list."""
         self._refresh()
         held = self._hashes.get(scope)
         if held is None:
@@ -117,16 +118,16 @@ class Digests:
         return held.buckets
 
     def total(self, scope: str) -> bytes:
-        """Return the hash of all buckets together."""
+        """Return the 8-byte hash over all digest entries of a scope."""
         self.hashes(scope)
         return self._hashes[scope].total.to_bytes(HASH_BYTES, "big")
 
     def forget(self, scope: str) -> None:
-        """Drop what is cached of a scope."""
+        """Discard the cached hashes of a scope."""
         self._hashes.pop(scope, None)
 
     def counts(self, scope: str, entry: DigestEntry) -> bool:
-        """Tell whether others should learn of this owner from us."""
+        """Return whether a log is current, and is therefore hashed and sent to peers."""
         if scope != NODES:
             return self._scopes.is_current(scope, entry.owner)
         member = self._core.members.get(entry.owner)
@@ -140,12 +141,18 @@ class Digests:
         *,
         capacity_bytes: int | None,
     ) -> list[Delta]:
-        """Return what brings a peer at `other` to `mine`, in messages of about `capacity_bytes` bytes.
+        """Return the deltas that bring a peer's copy of a log up to date.
 
-        First comes what the owner's head proves as a whole, then what is newer. Without `capacity_bytes`,
-        either is one message. A whole log under which tombstones were forgotten is one message,
-        however long: a part of it could not say which keys are gone. So it is for a peer that has
-        let go of the records (`Table.evict`): it may have known more than a part says.
+        The records that the owner's head covers come first, followed by newer records. A snapshot
+        is never split if tombstones were garbage-collected, because a part cannot show which keys
+        were deleted. The same applies if the peer evicted the log (`LogTable.evict`), because its
+        position may be beyond the end of a part.
+
+        Args:
+            scope: Scope of the log.
+            mine: This node's digest entry.
+            other: The peer's digest entry, or None if it does not have the log.
+            capacity_bytes: Approximate maximum size of each delta, or None for no limit.
         """
         log = self._scopes.table.get(scope, mine.owner)
         held = None if other is None or other.stamp != mine.stamp else other
@@ -156,7 +163,7 @@ class Digests:
         found: list[Delta] = []
         for segment in _segments(log, mine, start):
             if not segment.records and segment.head is None:
-                continue  # it would tell nothing
+                continue  # empty segment
             at = segment.start
             if capacity_bytes is None or (is_snapshot and at == 0):
                 parts = [segment.records]
@@ -172,13 +179,13 @@ class Digests:
         return found
 
     def count(self, scope: str) -> int:
-        """Return how many owners are known."""
+        """Return the number of digest entries in a scope."""
         return (
             1 + len(self._core.members) if scope == NODES else len(self._scopes.table.logs(scope))
         )
 
     def _refresh(self) -> None:
-        """Hash anew what changed since the last time."""
+        """Update the cached hashes of the owners whose logs have changed."""
         for scope, held in self._hashes.items():
             for owner in self._scopes.dirty:
                 self._rehash(scope, held, owner)
@@ -201,15 +208,19 @@ class Digests:
 
 
 def compare(mine: DigestEntry, other: DigestEntry) -> DigestOrder:
-    """Tell who knows more of an owner; nobody if they speak of two lives of it."""
+    """Return which of two digest entries for one log is more recent.
+
+    The result is NONE if they are equal, or belong to different incarnations of the owner.
+    """
     if mine.stamp.incarnation != other.stamp.incarnation:
         return DigestOrder.NONE
     if mine.stamp != other.stamp:
         return DigestOrder.MINE if mine.stamp > other.stamp else DigestOrder.THEIRS
     ours, theirs = (mine.maximum, mine.gc), (other.maximum, other.gc)
     if mine.maximum == other.maximum and bool(mine.proof_mark) != bool(other.proof_mark):
-        # An earlier head than the one that is known there told what was collected here: it can be
-        # more only if the owner contradicts itself, and then the later head is right.
+        # Only one side has a head for this version; the other took its `gc` from an earlier head.
+        # That `gc` can be higher only if the owner signed conflicting heads, and then the later
+        # head wins.
         ours = theirs
     if ours == theirs:
         ours, theirs = (mine.proof_mark, 0), (other.proof_mark, 0)
@@ -219,7 +230,7 @@ def compare(mine: DigestEntry, other: DigestEntry) -> DigestOrder:
 
 
 def _segments(log: RecordLog | None, mine: DigestEntry, start: int) -> list[_Segment]:
-    """Return what is above `start`: what a head proves, and what is newer."""
+    """Split the records after version `start` into those covered by the head, and newer ones."""
     if log is None or log.stamp != mine.stamp:
         return [_Segment(start, max(start, mine.maximum), mine.gc, [], None)]
     records = [r for r in log.after(start) if r.version <= mine.maximum]

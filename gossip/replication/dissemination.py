@@ -1,11 +1,10 @@
-"""Eager dissemination: fresh updates go to a few random peers at once, in growing steps (pure).
+"""Broadcasts new updates to a few random peers per round, at increasing intervals (pure).
 
-An update waits a moment for company, then goes to `fanout` peers of its scope per round. What the
-rounds miss, anti-entropy brings within seconds. Measured with 25 nodes, 64 updates, until all have
-one (p50 / max, packets per node and second): 2 rounds 68 / 441 ms, 10; 4 rounds 68 / 92 ms, 15, and
-with a quarter of all packets lost 80 / 184 ms; so there are ceil(log10(n + 1)) + 2.
+An update is delayed briefly for batching, and is then sent to `fanout` peers of its scope in each
+round. With n nodes there are ceil(log10(n + 1)) + 2 rounds; the two additional rounds keep the tail
+latency low despite packet loss. Anti-entropy delivers missed updates within seconds.
 
-Invariant: dissemination starts at most `packet_rate` packets a second, after a burst of one second.
+Invariant: broadcasts send at most `packet_rate` packets per second, after a one-second burst.
 """
 
 from __future__ import annotations
@@ -24,11 +23,11 @@ from gossip.timers import TokenBucket
 
 _BACKLOG_PAUSE_S = 0.01
 _BURST_ROUNDS = 8
-"""Rounds that may follow at once while updates wait that were not sent at all."""
+"""Maximum number of additional back-to-back rounds while some updates were never transmitted."""
 
 
 class Disseminator:
-    """Sends queued updates of each scope to its peers."""
+    """Broadcasts the queued updates of each scope to the members attached to it."""
 
     def __init__(self, core: Core, scopes: Scopes, queues: Queues, outbox: Outbox) -> None:
         self._core, self._config, self._scopes, self._queues = core, core.config, scopes, queues
@@ -37,17 +36,25 @@ class Disseminator:
         self._step: dict[str, int] = {}
         self._turn: dict[str, list[str]] = {}
         self._tokens = TokenBucket(rate=core.config.packet_rate, burst=core.config.packet_rate)
-        """One for each packet."""
+        """Rate limit for broadcasts, at one token per packet."""
 
     def put(
         self, scope: str, priority: Priority, name: Hashable, message: Message, *, now: float
     ) -> None:
-        """Spread a message among the peers of `scope`, in place of an older one of that name."""
+        """Queue a message for broadcast, unless there are no peers or it exceeds one datagram.
+
+        Args:
+            scope: Scope whose members receive the message.
+            priority: Broadcast priority.
+            name: Deduplication key. The message replaces a queued one with the same name.
+            message: Message to broadcast.
+            now: Current monotonic time, in seconds.
+        """
         peers = len(self._scopes.peers(scope))
         packets = _rounds(peers + 1) * min(self._config.fanout, peers)
         data = encode(message)
         if packets == 0 or len(data) > self._outbox.capacity_bytes:
-            return  # anti-entropy tells those who come later
+            return  # anti-entropy delivers the record later
         self._queues.put(scope, priority, name, data, packets=packets)
         self._step[scope] = 0
         due = now + self._core.rng.uniform(*self._config.batch_window_s)
@@ -55,7 +62,7 @@ class Disseminator:
             self._arm(scope, due)
 
     def forget(self, scope: str) -> None:
-        """Stop spreading updates of a scope."""
+        """Cancel all pending broadcasts of a scope."""
         self._queues.forget(scope)
         for state in (self._step, self._turn):
             state.pop(scope, None)
@@ -79,7 +86,7 @@ class Disseminator:
             self._step.pop(scope, None)
 
     def _send_round(self, scope: str, now: float) -> int:
-        """Send to the peers whose turn it is; return how many updates a packet held."""
+        """Send one packet to each of the next peers, and return the most updates in any packet."""
         taken = 0
         for node_id in self._next_peers(scope):
             if self._queues.has(scope) and self._tokens.take(1, now=now):
@@ -88,13 +95,13 @@ class Disseminator:
         return taken
 
     def _is_degraded(self, now: float) -> bool:
-        """Tell whether there are too few tokens for a round."""
+        """Return whether the rate limit leaves too few packets for a full round."""
         return self._tokens.left(now=now) < self._config.fanout
 
     def _pause(self, scope: str, taken: int, now: float) -> float:
         if self._is_degraded(now):
             return self._config.degraded_tick_s
-        if self._queues.count(scope) > taken:  # more waits than one packet holds
+        if self._queues.count(scope) > taken:  # the backlog exceeds one packet
             return _BACKLOG_PAUSE_S
         spacing = self._config.round_spacing_s
         step = self._step.get(scope, 0)
@@ -102,9 +109,10 @@ class Disseminator:
         return spacing[min(step, len(spacing) - 1)]
 
     def _next_peers(self, scope: str) -> list[str]:
-        """Return the peers of the next round.
+        """Return the peers for the next round.
 
-        They take turns in random order, so that two rounds reach a handful of peers without fail.
+        Peers are selected round-robin in shuffled order, so two rounds always cover a small
+        cluster.
         """
         peers = set(self._scopes.peers(scope))
         turn = [node_id for node_id in self._turn.get(scope, ()) if node_id in peers]

@@ -1,6 +1,6 @@
-"""What a peer lacks is sent to it: in a few datagrams, or over a stream (pure).
+"""Sends a peer its missing records, in a few datagrams or over a TLS stream (pure).
 
-Invariant: one peer gets one stream at a time.
+Invariant: at most one stream to each peer is in progress.
 """
 
 from __future__ import annotations
@@ -17,38 +17,49 @@ from gossip.scopes import Scopes
 from gossip.timers import TokenBuckets
 
 DATAGRAMS_MAX = 8
-"""An answer longer than this many datagrams goes over a stream."""
+"""Maximum number of datagrams in one response. Larger responses use a stream."""
 _FRAME_BYTES = 64 << 10
-"""Messages are put together in frames of about this size: a receiver takes one frame at a time, and
-checks only so much of it (`signatures`). A whole log may make one longer."""
+"""Target size of a stream frame. A snapshot can make a frame larger.
+
+The receiver limits the signature checks per frame (see `signatures`).
+"""
 _PUSH_BYTES_MAX = 19 << 20
-"""A receiver takes 20 MiB, what seals add to the frames included."""
+"""Maximum payload of one stream. Leaves a margin for framing below the receiver's 20 MiB limit."""
 _STREAM_PAUSE_S = 15.0
-"""A peer gets no other stream so long, unless the first is done; nor after one failed."""
+"""Time without new streams to a peer while one is unfinished, or after one failed."""
 _STREAMS_PER_S = 1.0
 _STREAMS_BURST = 8.0
-"""To one peer: whoever asks in its name has it flooded with all that is known. A peer that lacks
-much in more scopes at once gets the rest by datagrams, or in later rounds."""
+"""Burst size of streams to one peer, which limits the traffic that its requests can trigger.
+
+A peer that is behind in more scopes receives the rest in datagrams or in later rounds.
+"""
 _GAP_UNITS = 0.1
 _RECORDS_PER_UNIT = 256
-"""What it takes to look for what one log lacks (`Outbox.may_respond`)."""
+"""Number of records that can be scanned for one unit of the `Outbox.may_respond` budget."""
 
 Gap = tuple[DigestEntry, DigestEntry | None]
-"""What is known of an owner here, and at a peer that knows less."""
+"""The local digest entry of a log, and the older entry of a peer (None if it lacks the log)."""
 
 
 class Transfer:
-    """What one node sends to those that know less."""
+    """Sends missing records to peers that anti-entropy found to be behind."""
 
     def __init__(self, core: Core, scopes: Scopes, digests: Digests, outbox: Outbox) -> None:
         self._core, self._scopes, self._digests, self._outbox = core, scopes, digests, outbox
         self._streaming: dict[str, float] = {}
         self._no_stream: dict[str, float] = {}
         self._pushed = TokenBuckets(rate=_STREAMS_PER_S, burst=_STREAMS_BURST)
-        """By member."""
+        """Rate limits for outbound streams, by node ID."""
 
     def fill(self, scope: str, gaps: list[Gap], peer: Member, *, now: float) -> None:
-        """Send what fills the gaps to whoever asked."""
+        """Send a peer its missing records, over a stream if they exceed a few datagrams.
+
+        Args:
+            scope: Scope of the logs.
+            gaps: Logs in which the peer is behind.
+            peer: Receiver.
+            now: Current monotonic time, in seconds.
+        """
         messages, is_all = self._first(
             self._encoded(scope, gaps, peer, capacity_bytes=self._outbox.capacity_bytes, now=now)
         )
@@ -64,7 +75,13 @@ class Transfer:
         self._outbox.send_encoded(peer, messages)
 
     def stream_done(self, node_id: str, *, is_sent: bool, now: float) -> None:
-        """Take note of what became of a stream."""
+        """Record the result of a stream. A failure temporarily disables streams to the peer.
+
+        Args:
+            node_id: The stream's destination.
+            is_sent: Whether all frames were sent.
+            now: Current monotonic time, in seconds.
+        """
         self._streaming.pop(node_id, None)
         if not is_sent:
             self._core.counters.streams_failed += 1
@@ -72,7 +89,7 @@ class Transfer:
             self._no_stream[node_id] = now + _STREAM_PAUSE_S
 
     def _first(self, messages: Iterable[bytes]) -> tuple[list[bytes], bool]:
-        """Return those that fit a few datagrams, and whether these are all."""
+        """Return the messages that fit in `DATAGRAMS_MAX` datagrams, and whether all did."""
         capacity_bytes = self._outbox.capacity_bytes
         left = capacity_bytes * DATAGRAMS_MAX
         found: list[bytes] = []
@@ -96,7 +113,7 @@ class Transfer:
         capacity_bytes: int | None,
         now: float,
     ) -> Iterable[bytes]:
-        """Yield what fills the gaps, one by one: most callers want the first few only."""
+        """Yield the encoded deltas for `gaps` lazily, since most callers need only a few."""
         logs = self._scopes.table.logs(scope)
         for mine, other in gaps:
             log = logs.get(mine.owner)

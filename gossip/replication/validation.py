@@ -1,16 +1,16 @@
-"""Takes records into the logs once their owners' signatures are checked (pure).
+"""Verifies the signatures of received records and merges them into the logs (pure).
 
-A single record counts by its own signature. A stretch of a log counts as a whole if the owner's
-head proves the outcome: one check, however long it is. Where there is no head, or it does not fit
-(records newer than it have come already), the stretch's records count one by one, and how far the
-log is known waits for the next head.
+A single record is verified by its own signature. A delta is accepted as a whole, with a single
+signature check, if the resulting log matches the owner's signed head. If there is no head, or it
+does not match because newer records have arrived, the records are verified individually and any
+gaps in the log's position are closed by the next head.
 
-Owners sign a head as soon as something changed, at most once a second for each log, and spread it
-like a record.
+An owner signs a new head after each change, at most once per second and log, and broadcasts it like
+a record.
 
 Invariants:
-    without its owner's signature nothing enters a log, is passed on, or counts as known;
-    at rest nothing is signed.
+    Data without its owner's signature is never stored, forwarded or marked as received.
+    An idle node signs nothing.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from gossip.scopes import Scopes
 from gossip.signatures import Signatures, head_of, head_order, is_proven
 
 _HEAD_PAUSE_S = 1.0
-"""Least time between two heads of one log."""
+"""Minimum time between two signed heads of one log."""
 _REPEATED_MAX = 64
-"""Records of each log that are told again to members just met; the rest comes by anti-entropy."""
+"""Maximum number of records per log that `republish` sends. Anti-entropy delivers the rest."""
 
 
 class Validator:
-    """One node's dealings with signed records and heads."""
+    """Verifies and merges received records, and broadcasts this node's records and signed heads."""
 
     def __init__(
         self,
@@ -51,14 +51,20 @@ class Validator:
         self._signed_at: dict[str, float] = {}
 
     def publish(self, update: Update, *, now: float) -> None:
-        """Tell others of a record of this node, and soon of its head."""
+        """Broadcast one of this node's records, and schedule a new signed head for its log.
+
+        `now` is the current monotonic time, in seconds.
+        """
         name = (update.scope, update.owner, update.record.key)
         self._disseminator.put(update.scope, Priority.OWN_RECORD, name, update, now=now)
         self._sync.reset_interval(update.scope, now=now)
         self.plan_head(update.scope, now=now)
 
     def republish(self, now: float) -> None:
-        """Tell others again what this node wrote last: it has just met them."""
+        """Rebroadcast this node's most recent records, after it has found its first peers.
+
+        `now` is the current monotonic time, in seconds.
+        """
         for scope in (NODES, *self._scopes.scopes):
             log = self._scopes.table.get(scope, self._core.node_id)
             if log is not None:
@@ -67,18 +73,24 @@ class Validator:
                     self.publish(update, now=now)
 
     def plan_head(self, scope: str, *, now: float) -> None:
-        """Sign the head of this node's log as soon as that may be, if it has changed by then."""
+        """Schedule a new signed head for this node's log in `scope`, at most once per second.
+
+        `now` is the current monotonic time, in seconds.
+        """
         if scope not in self._due:
             self._due.add(scope)
             at = max(now, self._signed_at.get(scope, now - _HEAD_PAUSE_S) + _HEAD_PAUSE_S)
             self._core.timers.at(at, partial(self._sign_head, scope))
 
     def forget(self, scope: str) -> None:
-        """Drop what is remembered of a scope that this node left."""
+        """Discard the head-signing state of a scope that this node has left."""
         self._signed_at.pop(scope, None)
 
     def handle_update(self, update: Update, *, now: float) -> None:
-        """Take one record of another, and pass it on if it is new."""
+        """Verify and merge a broadcast record, and rebroadcast it if it is new.
+
+        `now` is the current monotonic time, in seconds.
+        """
         counters = self._core.counters
         match self._merge(update, now=now):
             case MergeResult.NEW:
@@ -92,7 +104,13 @@ class Validator:
                 counters.updates_refused += 1
 
     def handle_delta(self, delta: Delta, sender: Member, *, now: float) -> None:
-        """Take a stretch of another's log, or a head alone, which `sender` has sent."""
+        """Verify and merge a range of another node's log, or a signed head without records.
+
+        Args:
+            delta: Received message.
+            sender: Member that sent the delta, which need not be the log's owner.
+            now: Current monotonic time, in seconds.
+        """
         counters = self._core.counters
         counters.deltas_in += 1
         if not self._scopes.accepts(delta.scope, delta.owner, delta.stamp):
@@ -103,7 +121,7 @@ class Validator:
         if records is None:
             if is_head_new and self._scopes.table.contradicts(delta):
                 self._sync.pull_snapshot(delta, sender, now=now)
-                return  # a part of one log and a part of another are none
+                return  # never mix records of two conflicting logs
             updates = (Update(delta.scope, delta.owner, delta.stamp, r) for r in delta.records)
             taken = [u.record for u in updates if self._merge(u, now=now) is MergeResult.NEW]
             self._count_repair(delta, taken, now=now)
@@ -119,14 +137,14 @@ class Validator:
             self._disseminator.put(delta.scope, Priority.RELAYED_RECORD, name, delta, now=now)
 
     def _count_repair(self, delta: Delta, records: Sequence[Record], *, now: float) -> None:
-        """Count what anti-entropy brought; a head alone, or a whole log, tells nothing of lag."""
+        """Update the repair counters. Snapshots are excluded from the lag histogram."""
         self._core.counters.repairs += bool(records)
         for record in records if delta.start else ():
             age_s = self._signatures.age_s(record.hlc, now=now)
             self._core.counters.lag_repaired.observe(age_s)
 
     def _merge(self, update: Update, *, now: float) -> MergeResult:
-        """Merge one record that its owner signed; AHEAD if it is refused."""
+        """Verify and merge one record. The result is REJECTED if its signature is not verified."""
         result = self._scopes.classify_update(update)
         if result is not MergeResult.NEW:
             return result
@@ -139,7 +157,7 @@ class Validator:
         return result
 
     def _is_head_new(self, delta: Delta, *, now: float) -> bool:
-        """Tell whether a delta has its owner's word on the whole log, later than the one held."""
+        """Return whether a delta has a validly signed head that is later than the stored one."""
         head = delta.head
         if head is None or (head.maximum, head.gc) != (delta.end, delta.gc):
             return False
@@ -149,12 +167,12 @@ class Validator:
             known is not None and head_order(head) <= head_order(known)
         ):
             return False
-        # Before the outcome is hashed: that takes far longer.
+        # Verify the signature before hashing the records, which takes much longer.
         held = 0 if log is None else len(log.records) + len(log.past)
         return self._signatures.is_head_signed(delta, head, held=held, now=now)
 
     def _proven_records(self, delta: Delta) -> list[Record] | None:
-        """Return what the log is after `delta`, if its head proves it."""
+        """Return the log's records after applying `delta`, or None if its head does not match."""
         records = self._scopes.table.records_after(delta)
         if records is None or delta.head is None or not is_proven(records, delta.head):
             return None

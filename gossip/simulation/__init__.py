@@ -1,9 +1,9 @@
-"""The gossip of many nodes in virtual time: every fault, one seed, the same run again.
+"""Deterministic simulator that runs the gossip protocol on many nodes in virtual time.
 
-Nothing that serves real nodes imports this.
+A seed reproduces a run exactly, including its faults. The daemon does not import this package.
 
 Modules:
-    hosts: What simulated networks are made of: time, hosts, faults of links, cheap keys (pure).
-    network: Gossip machines of many nodes in virtual time, and the network between them (pure).
-    scenarios: What can be run by name: a cluster, what happens to it, and figures (pure).
+    hosts: Building blocks of the simulator: virtual clock, hosts, link faults and fake keys (pure).
+    network: A simulated network of gossip nodes in virtual time (pure).
+    scenarios: The named scenarios that `hivewire sim` runs, and their measurements (pure).
 """

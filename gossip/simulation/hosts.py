@@ -1,4 +1,4 @@
-"""What simulated networks are made of: time, hosts, faults of links, cheap keys (pure)."""
+"""Building blocks of the simulator: virtual clock, hosts, link faults and fake keys (pure)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _TAG_BYTES = 16
 
 
 class Clock:
-    """Virtual time: one heap of events, served in order."""
+    """A virtual clock that runs scheduled events in time order."""
 
     __slots__ = ("_heap", "_order", "now")
 
@@ -33,20 +33,26 @@ class Clock:
 
     @property
     def served(self) -> int:
-        """Events so far."""
+        """The number of events that have run so far."""
         return self._order - len(self._heap)
 
     def at(self, when: float, call: Callable[..., None], *arguments: object) -> None:
-        """Call `call(*arguments)` at `when`; equal times are served in the order they were set."""
+        """Schedule `call(*arguments)` at virtual time `when`. Ties run in scheduling order."""
         self._order += 1
         heapq.heappush(self._heap, (when, self._order, call, arguments))
 
     def run(
         self, seconds: float, until: Callable[[], bool] | None = None, *, every_s: float = 0.005
     ) -> bool:
-        """Advance time; tell whether `until`, asked every so often, held before `seconds` passed.
+        """Advance virtual time, running the events that become due.
 
-        Without it, time advances by all of `seconds`, and the answer is False.
+        Args:
+            seconds: Maximum time to advance.
+            until: Condition that ends the run early.
+            every_s: Minimum virtual time between two evaluations of `until`.
+
+        Returns:
+            Whether `until` became true. Always False if there is no condition.
         """
         end = self.now + seconds
         heap, pop = self._heap, heapq.heappop
@@ -64,40 +70,40 @@ class Clock:
 
 @dataclass(slots=True, eq=False)
 class Node:
-    """One simulated host."""
+    """One simulated host, with its protocol instance and socket buffers."""
 
     name: str
     number: int
     address: Address
     protocol: GossipProtocol
     service_s: float
-    """How long it is busy with one packet: an inbox is never processed in zero time."""
+    """Virtual time that the node needs to process one packet."""
     source: Address
-    """Where others see its packets come from: another address if its port is translated."""
+    """Source address of the node's packets. Differs from `address` if the node is behind NAT."""
     listed: list[MemberEntry] = field(default_factory=list[MemberEntry])
-    """The managers' list, as it is on its disk."""
+    """The node's stored copy of the member list, which survives restarts."""
     is_list_due: bool = False
-    """Whether a newer list is on its way."""
+    """Whether the delivery of a newer member list is scheduled."""
     is_up: bool = True
     is_paused: bool = False
     is_blocked: bool = False
-    """Its timers go on, but it neither sends nor takes anything."""
+    """Whether the node's sending and receiving are suspended while its timers keep running."""
     side: int = 0
-    """Of a partition: nodes of different sides do not hear each other."""
+    """Network partition that the node is in. Packets between different partitions are dropped."""
     scopes: set[str] = field(default_factory=set[str])
     alarm_at: float = NEVER
     busy_until: float = 0.0
     is_serving: bool = False
-    """Whether an event is set that takes the next packet of the inbox."""
+    """Whether an event is scheduled to process the next packet in the inbox."""
     last_sender: str = ""
-    """Who sent the packet that it took last."""
+    """Name of the node that sent the most recently processed packet."""
     inbox: deque[tuple[bytes, Node]] = field(default_factory=deque["tuple[bytes, Node]"])
-    """Packets and who sent them."""
+    """Received packets that are waiting to be processed, with their senders."""
     outbox: list[tuple[bytes, Address]] = field(default_factory=list[tuple[bytes, Address]])
-    """What waits while it is blocked."""
+    """Outgoing packets that are held back while the node is blocked."""
 
     def begin(self, protocol: GossipProtocol) -> None:
-        """Begin a new life."""
+        """Reset the host as after a restart, with a new protocol instance."""
         self.protocol = protocol
         self.is_up, self.is_paused, self.is_blocked, self.is_serving = True, False, False, False
         self.alarm_at, self.busy_until = NEVER, 0.0
@@ -108,21 +114,21 @@ class Node:
 
 @dataclass(slots=True)
 class Faults:
-    """What is wrong with all links. Change it while the simulation runs as you like."""
+    """Fault settings for all simulated links. They can be changed while the simulation runs."""
 
     latency_s: tuple[float, float] = (0.0003, 0.002)
     loss: float = 0.0
-    """Share of packets lost."""
+    """Fraction of packets that are dropped."""
     duplicates: float = 0.0
-    """Share of packets that arrive twice."""
+    """Fraction of packets that are delivered twice."""
     reorder: float = 0.0
-    """Share of packets that arrive late by up to `reorder_s`."""
+    """Fraction of packets that are delayed by up to `reorder_s` more."""
     reorder_s: float = 0.05
     streams: bool = True
     """Whether streams can be opened."""
 
     def waits(self, rng: Random) -> list[float]:
-        """Return how long each copy of a packet that arrives is on its way."""
+        """Return one delay in seconds per delivered copy of a packet. A lost packet has none."""
         if self.loss and rng.random() < self.loss:
             return []
         copies = 2 if self.duplicates and rng.random() < self.duplicates else 1
@@ -137,7 +143,7 @@ class Faults:
 
 
 class MemoryKeys:
-    """One node's keys; see `keys.NodeKeys`."""
+    """A fast, insecure implementation of `keys.NodeKeys` for simulations and tests."""
 
     __slots__ = ("public",)
 
@@ -145,15 +151,15 @@ class MemoryKeys:
         self.public = hashlib.blake2b(name.encode(), digest_size=64).digest()
 
     def pair(self, public: bytes) -> Cipher:
-        """Return what seals between two nodes."""
+        """Return a fake cipher for the given peer, which authenticates but does not encrypt."""
         return _Cipher(min(self.public, public)[:32] + max(self.public, public)[:32])
 
     def sign(self, data: bytes) -> bytes:
-        """Return a signature."""
+        """Return a keyed hash of `data` as a stand-in for a signature."""
         return hashlib.blake2b(data, key=self.public, digest_size=64).digest()
 
     def verify(self, public: bytes, signature: bytes, data: bytes) -> bool:
-        """Tell whether the owner of `public` signed `data`."""
+        """Return whether `signature` is the fake signature of `data` under the key `public`."""
         return hmac.compare_digest(
             signature, hashlib.blake2b(data, key=public, digest_size=64).digest()
         )

@@ -1,14 +1,13 @@
-"""Gossip machines of many nodes in virtual time, and the network between them (pure).
+"""A simulated network of gossip nodes in virtual time (pure).
 
-Links have latency, loss, duplicates and reordering; they can be cut one way, and the network can be
-parted. Nodes can be slow, paused, killed and restarted, and their wall clocks can jump. Managers
-are not simulated, but for what they do to gossip: each node is told the list of nodes with a delay.
-Everything random comes from the seed, and `trace` is a hash over every delivery: same seed, same
-calls, same trace, in any process.
+Links have latency, loss, duplication and reordering. They can be cut in one direction, and the
+network can be partitioned. Nodes can be slowed, paused, killed and restarted, and their wall clocks
+can jump. Managers are simulated only as a delayed delivery of the member list. All randomness comes
+from the seed: the same seed and the same calls produce the same `trace` in any process.
 
 Invariants:
-    a node takes one packet after another, each for `service_s`;
-    what a node does not hear because of a fault costs no randomness, but everything sent does.
+    A node processes one packet at a time, each for `service_s`.
+    Packets blocked by a cut link, a partition or a stopped host consume no random numbers.
 """
 
 from __future__ import annotations
@@ -27,16 +26,16 @@ from gossip.simulation.hosts import NEVER, Clock, Faults, MemoryKeys, Node
 from gossip.views import Event
 
 UNIX_S = 1_700_000_000.0
-"""Unix time when a simulation begins."""
+"""Unix time at the start of a simulation."""
 INBOX_MAX = 4000
-"""Packets that a socket's buffer holds."""
+"""Capacity of a simulated socket's receive buffer, in packets."""
 _STREAM_S = 10.0
-"""A stream that cannot be opened fails after this."""
+"""Time after which a simulated stream to an unreachable node fails."""
 _HASH_BITS = 64
 
 
 class SimNetwork:
-    """Machines, links and time."""
+    """A simulated cluster: gossip nodes, the links between them, and a virtual clock."""
 
     def __init__(
         self,
@@ -52,9 +51,19 @@ class SimNetwork:
         list_delay_s: tuple[float, float] = (0.0, 0.2),
         skip_handshakes: bool = False,
     ) -> None:
-        """`list_delay_s`: when a node is told that the managers' list has changed.
+        """Create and start the nodes `n0`, `n1` and so on.
 
-        `skip_handshakes`: the nodes know each other from the start.
+        Args:
+            size: Number of nodes.
+            seed: Seed for all randomness.
+            config: Protocol settings. Defaults to the LAN profile.
+            loss: Fraction of packets that are dropped.
+            duplicates: Fraction of packets that are delivered twice.
+            latency_s: Range of the one-way link latency.
+            service_s: Time that a node needs to process one packet.
+            streams: Whether streams can be opened.
+            list_delay_s: Range of the delay with which a node receives a changed member list.
+            skip_handshakes: Whether all nodes start with each other marked as ALIVE.
         """
         self.seed = seed
         self.rng = Random(seed)  # noqa: S311 - a simulation must be repeatable
@@ -63,22 +72,23 @@ class SimNetwork:
         self.service_s = service_s
         self.delivered = 0
         self.largest = 0
-        """Bytes of the largest datagram."""
+        """Size of the largest datagram sent so far, in bytes."""
         self.sent = Counter[str]()
-        """Datagrams by sender."""
+        """Number of datagrams sent, by node name."""
         self.cut: set[tuple[str, str]] = set()
-        """(from, to): nothing passes."""
+        """One-way links that drop all traffic, as (sender, receiver) pairs."""
         self.nodes: dict[str, Node] = {}
         self.on_step: Callable[[Node], None] | None = None
-        """Called after every step of a node."""
+        """Callback that runs after a node has processed a packet, a timer or an action."""
         self.on_event: Callable[[Node, Event], None] | None = None
-        """Called with every event of a node."""
+        """Callback that receives each protocol event, with the node that emitted it."""
         self.on_packet: Callable[[Node, bytes], None] | None = None
-        """Called with every datagram that a node takes."""
+        """Callback that receives each datagram just before a node processes it."""
         self.listed: dict[str, MemberEntry] = {}
-        """The managers' list."""
+        """The managers' current member list, by node name."""
         self.disconnected: set[str] = set()
-        """Nodes without a session: they are told nothing."""
+        """Names of the nodes that have no manager session, and so receive no member list updates.
+        """
         self._clock = Clock()
         # Probes follow Unix time, so scripted events at whole seconds would coincide with them.
         self._epoch_s = UNIX_S + Random(seed).random()  # noqa: S311 - as above
@@ -92,30 +102,30 @@ class SimNetwork:
 
     @property
     def now(self) -> float:
-        """Virtual time in seconds."""
+        """The virtual time, in seconds since the start of the simulation."""
         return self._clock.now
 
     @property
     def served(self) -> int:
-        """Events so far: packets that arrived, timers and what else happened."""
+        """The number of simulation events so far, such as packet deliveries and timers."""
         return self._clock.served
 
     @property
     def trace(self) -> str:
-        """Hash over every delivery so far."""
+        """A hash of all packet deliveries so far, used to check that runs are reproducible."""
         return f"{self._trace % (1 << _HASH_BITS):016x}"
 
     @property
     def up(self) -> list[Node]:
-        """The nodes that run."""
+        """The nodes that have not been killed."""
         return [node for node in self.nodes.values() if node.is_up]
 
     def protocol(self, name: str) -> GossipProtocol:
-        """Return a node's machine."""
+        """Return the protocol instance of the named node."""
         return self.nodes[name].protocol
 
     def add(self, name: str) -> Node:
-        """Let the managers list a new node, and start it."""
+        """Add a new node to the member list, and start it."""
         node = self._list(name)
         node.listed = list(self.listed.values())
         self._boot(node)
@@ -131,12 +141,12 @@ class SimNetwork:
         return node
 
     def remove(self, name: str) -> None:
-        """Let the managers remove a node, which goes on."""
+        """Remove a node from the member list without stopping it."""
         del self.listed[name]
         self.distribute_members()
 
     def distribute_members(self) -> None:
-        """Let the managers tell all nodes the list."""
+        """Schedule the delivery of the current member list to every node, after a random delay."""
         for node in self.nodes.values():
             if not node.is_list_due:
                 node.is_list_due = True
@@ -149,62 +159,62 @@ class SimNetwork:
             self.do(node.name, lambda m: m.set_members(node.listed, now=self.now))
 
     def do(self, name: str, action: Callable[[GossipProtocol], object]) -> None:
-        """Let a node do something now."""
+        """Call `action` with a node's protocol instance, and send the resulting packets."""
         node = self.nodes[name]
         action(node.protocol)
         self._flush(node)
 
     def receive_frame(self, name: str, frame: bytes, *, peer: str) -> None:
-        """Let a node take a frame of a stream."""
+        """Deliver a stream `frame` from node `peer` to node `name`."""
         self.do(name, lambda m: m.receive_frame(frame, peer=peer, now=self.now))
 
     def attach(self, name: str, scope: str) -> None:
-        """Let a node attach to a scope."""
+        """Attach the named node to a scope."""
         self.nodes[name].scopes.add(scope)
         self.do(name, lambda m: m.attach(scope, now=self.now))
 
     def detach(self, name: str, scope: str) -> None:
-        """Let a node leave a scope."""
+        """Detach the named node from a scope."""
         self.nodes[name].scopes.discard(scope)
         self.do(name, lambda m: m.detach(scope, now=self.now))
 
     def publish(self, name: str, scope: str, key: str, value: bytes) -> None:
-        """Let a node publish."""
+        """Publish the record `key` with `value` in `scope`, as node `name`."""
         self.do(name, lambda m: m.publish(scope, key, value, now=self.now))
 
     def withdraw(self, name: str, scope: str, key: str) -> None:
-        """Let a node withdraw."""
+        """Delete the record `key` in `scope` that node `name` has published."""
         self.do(name, lambda m: m.withdraw(scope, key, now=self.now))
 
     def kill(self, name: str) -> None:
-        """Stop a node at once, with its host."""
+        """Stop a node abruptly, as in a power failure."""
         self.nodes[name].is_up = False
         self.nodes[name].inbox.clear()
 
     def restart(self, name: str, *, clock_s: float = 0.0) -> None:
-        """Start a node again, in a new life; its wall clock is `clock_s` ahead of the others'."""
+        """Start a node with a new incarnation, and its wall clock set `clock_s` seconds ahead."""
         node = self.nodes[name]
         node.begin(self.make_protocol(name, clock_s=clock_s))
         self._boot(node)
-        self.distribute_members()  # its session does
+        self.distribute_members()  # as a new manager session would
 
     def pause(self, name: str) -> None:
-        """Stop a node as SIGSTOP does: its socket goes on to receive."""
+        """Suspend a node as SIGSTOP does. Its socket continues to buffer packets."""
         self.nodes[name].is_paused = True
 
     def resume(self, name: str) -> None:
-        """Let a paused node go on: its timers first, then what it received meanwhile."""
+        """Resume a paused node, which runs its overdue timers and then reads buffered packets."""
         node = self.nodes[name]
         node.is_paused = False
         self._set_alarm(node, node.protocol.next_timer())
         self._serve_inbox(node)
 
     def block(self, name: str) -> None:
-        """Hold back what a node sends and receives; its timers go on."""
+        """Hold back a node's incoming and outgoing packets while its timers keep running."""
         self.nodes[name].is_blocked = True
 
     def unblock(self, name: str) -> None:
-        """Let a blocked node send what it held back, and take what it received meanwhile."""
+        """Release the incoming and outgoing packets of a blocked node."""
         node = self.nodes[name]
         node.is_blocked = False
         held, node.outbox = node.outbox, []
@@ -213,11 +223,11 @@ class SimNetwork:
         self._serve_inbox(node)
 
     def set_clock(self, name: str, skew_s: float) -> None:
-        """Let a node's wall clock jump: it is wrong by `skew_s` from now on."""
+        """Set a node's wall clock to run `skew_s` seconds ahead of the correct time."""
         self.do(name, lambda m: m.set_wall_offset(self._epoch_s + skew_s))
 
     def split(self, *groups: Iterable[str]) -> None:
-        """Part the network; nodes in no group stay together."""
+        """Partition the network into groups of node names. Unlisted nodes form one more group."""
         for node in self.nodes.values():
             node.side = 0
         for side, group in enumerate(groups, start=1):
@@ -225,30 +235,39 @@ class SimNetwork:
                 self.nodes[name].side = side
 
     def heal(self) -> None:
-        """Join all sides and mend all links; loss and the like stay as they are."""
+        """Remove all partitions and restore all cut links, leaving `faults` unchanged."""
         self.split()
         self.cut.clear()
 
     def run(
         self, seconds: float, until: Callable[[], bool] | None = None, *, every_s: float = 0.005
     ) -> bool:
-        """Advance virtual time; return whether `until` held before `seconds` passed."""
+        """Advance virtual time.
+
+        Args:
+            seconds: Maximum time to advance.
+            until: Condition that ends the run early.
+            every_s: Minimum virtual time between two evaluations of `until`.
+
+        Returns:
+            Whether `until` became true. Always False if there is no condition.
+        """
         return self._clock.run(seconds, until, every_s=every_s)
 
     def at(self, delay_s: float, action: Callable[[], None]) -> None:
-        """Do something later, while the simulation runs."""
+        """Schedule `action` to run after `delay_s` seconds of virtual time."""
         self._clock.at(self.now + delay_s, action)
 
     def states(self, name: str) -> dict[str, MemberState]:
-        """Return what a node believes of all members."""
+        """Return the state of each member in the named node's local view, by node ID."""
         return {view.node_id: view.state for view in self.protocol(name).members()}
 
     def all_report(self, name: str, state: MemberState) -> bool:
-        """Tell whether every other running node believes `state` of a node."""
+        """Return whether all other running nodes see node `name` in the given state."""
         return all(self.states(n.name).get(name) is state for n in self.up if n.name != name)
 
     def all_alive(self) -> bool:
-        """Tell whether the running nodes see each other, and nobody else, alive."""
+        """Return whether every running node sees exactly the running nodes as ALIVE."""
         names = {node.name for node in self.up}
         return all(
             {v.node_id for v in node.protocol.members() if v.state is MemberState.ALIVE} == names
@@ -256,11 +275,11 @@ class SimNetwork:
         )
 
     def seen(self, name: str, scope: str) -> dict[tuple[str, str], bytes]:
-        """Return the records a node sees in a scope."""
+        """Return the values of the records that are visible on a node, keyed by (owner, key)."""
         return {(r.owner, r.key): r.value for r in self.protocol(name).records(scope)}
 
     def make_protocol(self, name: str, *, clock_s: float = 0.0) -> GossipProtocol:
-        """Return a machine of this network, not started yet."""
+        """Create an unstarted protocol instance whose wall clock is `clock_s` seconds ahead."""
         return GossipProtocol(
             node_id=name,
             cluster_id="cluster",
@@ -271,7 +290,7 @@ class SimNetwork:
         )
 
     def _boot(self, node: Node, met: Iterable[Node] = ()) -> None:
-        """Start a node that has met others already."""
+        """Start a node, skipping its handshakes with the nodes in `met`."""
         node.protocol.set_members(node.listed, now=self.now)
         node.protocol.assume_alive(other.protocol for other in met)
         node.protocol.start(node.address, "10.1.0.1", now=self.now)
@@ -311,7 +330,7 @@ class SimNetwork:
             return
         protocol, now = node.protocol, self._clock.now
         due = protocol.next_timer()
-        if due > now:  # what the alarm was set for has been cancelled
+        if due > now:  # the timer behind this alarm was canceled
             self._set_alarm(node, due)
             return
         protocol.handle_timer(now=now)
@@ -324,7 +343,7 @@ class SimNetwork:
 
     def _send(self, node: Node, data: bytes, address: Address) -> None:
         self.sent[node.name] += 1
-        if len(data) > self.largest:  # noqa: PLR1730 - for every packet: max() takes twice as long
+        if len(data) > self.largest:  # noqa: PLR1730 - hot path, faster than max()
             self.largest = len(data)
         other = self._by_address.get(address)
         if other is None or not self._passes(node, other):
@@ -339,7 +358,10 @@ class SimNetwork:
         clock.at(clock.now + wait, self._arrive, node, other, data)
 
     def _arrive(self, sender: Node, node: Node, data: bytes, *, is_served: bool = False) -> None:
-        """Let a node take a packet, or keep it in its socket; `is_served`: it comes from there."""
+        """Process a packet, or buffer it if the node is busy.
+
+        `is_served` is true if the packet is being taken from that buffer.
+        """
         if not node.is_up:
             return
         now = self._clock.now
@@ -351,7 +373,7 @@ class SimNetwork:
             return
         node.busy_until = now + node.service_s
         self.delivered += 1
-        # Hashes of numbers do not depend on the process, unlike those of text.
+        # Unlike hashes of strings, hashes of numbers are the same in every process.
         self._trace = hash((self._trace, now, node.number, len(data)))
         node.last_sender = sender.name
         if self.on_packet is not None:
@@ -376,7 +398,7 @@ class SimNetwork:
         self._serve_inbox(node)
 
     def _push(self, node: Node, push: StreamPush) -> None:
-        """Carry a stream: two round trips, then it arrives whole; or it times out."""
+        """Simulate a stream, which either arrives completely after two round trips or times out."""
         other = self._by_address.get(push.address)
         works = other is not None and self.faults.streams and self._passes(node, other)
         wait = 4 * self.rng.uniform(*self.faults.latency_s) if works else _STREAM_S

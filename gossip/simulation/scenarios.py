@@ -1,7 +1,7 @@
-"""What can be run by name: a cluster, what happens to it, and figures (pure).
+"""The named scenarios that `hivewire sim` runs, and their measurements (pure).
 
-Every scenario starts with nodes that know each other, all attached to one scope, unless it says
-that they join first.
+Unless a scenario measures joining, it starts with nodes that have completed their handshakes and
+are attached to one shared scope.
 """
 
 from __future__ import annotations
@@ -17,43 +17,52 @@ from gossip.simulation.network import SimNetwork
 from gossip.views import Event, MemberChanged
 
 NET = "net"
-"""The scope that simulated nodes share."""
+"""Name of the scope that all simulated nodes are attached to."""
 _SETTLE_S = 10.0
 _TIMEOUT_S = 180.0
-_TIMED_OUT = f"not within {_TIMEOUT_S:.0f} s"
+_TIMED_OUT = f"timed out after {_TIMEOUT_S:.0f} s"
 
 Measurement = tuple[str, str]
-"""What was measured, and the figure."""
+"""The label and formatted value of one result of a scenario."""
 
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """One scenario."""
+    """A simulation scenario: its description, its script and its default number of nodes."""
 
     summary: str
     play: Callable[[SimNetwork], Iterable[Measurement]]
     nodes: int = 25
     joins: bool = False
-    """Whether the nodes have yet to find each other."""
+    """Whether the nodes start without completed handshakes."""
 
 
 @dataclass(frozen=True, slots=True)
 class ScenarioResult:
-    """What a run came to."""
+    """The measurements of one scenario run."""
 
     nodes: int
     measurements: tuple[Measurement, ...]
     trace: str
-    """Equal for equal seeds."""
+    """Hash of all packet deliveries. Runs with the same seed and size have the same hash."""
 
     @property
     def is_timed_out(self) -> bool:
-        """Whether something that was waited for did not come."""
+        """Whether the scenario timed out while waiting for a condition."""
         return any(figure == _TIMED_OUT for _, figure in self.measurements)
 
 
 def run_scenario(name: str, *, seed: int, nodes: int | None = None) -> ScenarioResult:
-    """Run a scenario. Raises KeyError if there is none of that name."""
+    """Run a simulation scenario and return its measurements.
+
+    Args:
+        name: A key of `SCENARIOS`.
+        seed: Seed for all randomness.
+        nodes: Number of nodes, or None for the scenario's default.
+
+    Raises:
+        KeyError: If the scenario does not exist.
+    """
     scenario = SCENARIOS[name]
     size = nodes or scenario.nodes
     if scenario.joins:
@@ -64,8 +73,14 @@ def run_scenario(name: str, *, seed: int, nodes: int | None = None) -> ScenarioR
     packets = sum(net.sent.values())
     measurements += [
         ("virtual time", _seconds(net.now)),
-        ("packets", f"{packets} ({packets / net.now / len(net.nodes):.2f} a node and second)"),
-        ("deaths declared", str(sum(n.protocol.counters.deaths for n in net.nodes.values()))),
+        (
+            "packets sent",
+            f"{packets} ({packets / net.now / len(net.nodes):.2f} per node per second)",
+        ),
+        (
+            "dead declarations, summed over all nodes",
+            str(sum(n.protocol.counters.deaths for n in net.nodes.values())),
+        ),
     ]
     return ScenarioResult(size, tuple(measurements), net.trace)
 
@@ -78,10 +93,16 @@ def cluster(
     scope: str | None = None,
     settle_s: float = 0.0,
 ) -> SimNetwork:
-    """Return a network of nodes that have met, all attached to `scope`.
+    """Return a simulated cluster whose nodes already see each other as ALIVE.
 
-    They did not have to find each other: joining is another thing to measure, and takes a thousand
-    nodes minutes of real time.
+    Handshakes are skipped, because simulating them for 1,000 nodes takes minutes.
+
+    Args:
+        size: Number of nodes.
+        seed: Seed for all randomness.
+        config: Protocol settings. Defaults to the LAN profile.
+        scope: Scope to attach all nodes to, if any.
+        settle_s: Virtual time to run before returning.
     """
     net = SimNetwork(size, seed=seed, config=config, skip_handshakes=True)
     if scope is not None:
@@ -93,10 +114,10 @@ def cluster(
 
 
 def _exchange(net: SimNetwork) -> None:
-    """Let every node know what all others have written, as a stream of anti-entropy would."""
+    """Deliver every node's attachment records to all other nodes, as anti-entropy would."""
     deltas: list[bytes] = []
     for node in net.nodes.values():
-        node.protocol.handle_timer(now=net.now)  # it signs the head of its log
+        node.protocol.handle_timer(now=net.now)  # signs the head of the node's log
         deltas += map(encode, node.protocol.own_deltas(NODES))
     frame = pack(deltas)
     first, second, *_ = (*net.nodes, "")
@@ -106,16 +127,20 @@ def _exchange(net: SimNetwork) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Detection:
-    """Seconds after a node stopped."""
+    """Failure detection times, in seconds after a node was killed."""
 
     first_s: float
-    """Until one member takes it for dead."""
+    """Time until the first member declared the node dead."""
     all_s: float
-    """Until all do."""
+    """Time until all members declared the node dead."""
 
 
 def kill(net: SimNetwork, name: str) -> Detection:
-    """Stop a node and wait until all others know."""
+    """Kill a simulated node, and measure how long the others take to declare it dead.
+
+    Raises:
+        RuntimeError: If a node has not detected the failure after 180 virtual seconds.
+    """
     known_at: dict[str, float] = {}
 
     def note(node: Node, event: Event) -> None:
@@ -129,50 +154,52 @@ def kill(net: SimNetwork, name: str) -> Detection:
     net.kill(name)
     started, others = net.now, len(net.up)
     if not net.run(_TIMEOUT_S, lambda: len(known_at) == others, every_s=0.0):
-        raise RuntimeError(f"{name} died and {others - len(known_at)} nodes do not know")
+        raise RuntimeError(
+            f"{others - len(known_at)} nodes did not declare {name} dead within {_TIMEOUT_S:.0f} s"
+        )
     net.on_event = None
     times = known_at.values()
     return Detection(min(times) - started, max(times) - started)
 
 
 def _join(net: SimNetwork) -> Iterable[Measurement]:
-    yield "all know all after", until(net, net.all_alive)
+    yield "time until all nodes see each other as alive", until(net, net.all_alive)
 
 
 def _idle(net: SimNetwork) -> Iterable[Measurement]:
     before = sum(net.sent.values())
     net.run(60)
     packets = sum(net.sent.values()) - before
-    yield "packets a node and second", f"{packets / 60 / len(net.nodes):.2f}"
+    yield "idle packets per node per second", f"{packets / 60 / len(net.nodes):.2f}"
 
 
 def _update(net: SimNetwork) -> Iterable[Measurement]:
-    yield "all have one record after", _spread(net)
+    yield "time until all nodes have the record", _spread(net)
 
 
 def _lossy(net: SimNetwork) -> Iterable[Measurement]:
     net.faults.loss = 0.2
-    yield "all have one record after", _spread(net)
+    yield "time until all nodes have the record", _spread(net)
     net.run(60)
     net.faults.loss = 0.0
-    yield "all alive after the loss ended", until(net, net.all_alive)
+    yield "time from end of packet loss until all nodes are alive", until(net, net.all_alive)
 
 
 def _death(net: SimNetwork) -> Iterable[Measurement]:
     found = kill(net, "n1")
-    yield "first to know after", _seconds(found.first_s)
-    yield "all know after", _seconds(found.all_s)
+    yield "time until the first node detects the failure", _seconds(found.first_s)
+    yield "time until all nodes detect the failure", _seconds(found.all_s)
 
 
 def _pause(net: SimNetwork) -> Iterable[Measurement]:
     net.pause("n1")
     net.run(30)
     yield (
-        "takes it for dead",
+        "nodes that declared the paused node dead",
         str(sum(net.states(n.name)["n1"] is MemberState.DEAD for n in net.up)),
     )
     net.resume("n1")
-    yield "all alive after it woke", until(net, net.all_alive)
+    yield "time from resume until all nodes are alive", until(net, net.all_alive)
 
 
 def _partition(net: SimNetwork) -> Iterable[Measurement]:
@@ -181,19 +208,25 @@ def _partition(net: SimNetwork) -> Iterable[Measurement]:
     net.run(60)
     net.publish(names[0], NET, "key", b"v")
     net.heal()
-    yield "all alive after it healed", until(net, net.all_alive)
+    yield "time from end of partition until all nodes are alive", until(net, net.all_alive)
     holds = [net.protocol(name).holds for name in names]
 
     def have_all() -> bool:
         return all(holder(NET, names[0], "key") for holder in holds)
 
-    yield "from then on until all have what was said meanwhile", until(net, have_all)
+    yield (
+        "additional time until all nodes have a record written during the partition",
+        until(net, have_all),
+    )
 
 
 def _one_way(net: SimNetwork) -> Iterable[Measurement]:
     net.cut.add(("n1", "n0"))
     net.run(60)
-    yield "probes that only helpers answered", str(net.protocol("n0").counters.probes_relayed)
+    yield (
+        "probes acknowledged only through a relay",
+        str(net.protocol("n0").counters.probes_relayed),
+    )
 
 
 def _restart(net: SimNetwork) -> Iterable[Measurement]:
@@ -201,7 +234,7 @@ def _restart(net: SimNetwork) -> Iterable[Measurement]:
         net.kill(name)
     for name in net.nodes:
         net.restart(name)
-    yield "all know all after", until(net, net.all_alive)
+    yield "time until all nodes see each other as alive", until(net, net.all_alive)
 
 
 def _spread(net: SimNetwork) -> str:
@@ -211,9 +244,13 @@ def _spread(net: SimNetwork) -> str:
 
 
 def until(net: SimNetwork, holds: Callable[[], bool]) -> str:
-    """Return how long it takes until something holds, or say that it does not come."""
+    """Run the simulation until a condition is true, for at most 180 virtual seconds.
+
+    Returns:
+        The elapsed time formatted for display, or a timeout message.
+    """
     started = net.now
-    every_s = 0.001 if len(net.nodes) < 100 else 0.05  # noqa: PLR2004 - asking all is dear
+    every_s = 0.001 if len(net.nodes) < 100 else 0.05  # noqa: PLR2004 - checks are costly
     if not net.run(_TIMEOUT_S, holds, every_s=every_s):
         return _TIMED_OUT
     return _seconds(net.now - started)
@@ -224,14 +261,14 @@ def _seconds(value: float) -> str:
 
 
 SCENARIOS = {
-    "death": Scenario("One node stops without a word.", _death),
-    "idle": Scenario("Nothing happens for a minute.", _idle),
-    "join": Scenario("All nodes start at once and look for the first.", _join, 60, joins=True),
-    "lossy": Scenario("A fifth of all packets is lost for a minute.", _lossy),
-    "one-way": Scenario("One node no longer hears another, which hears it.", _one_way),
-    "partition": Scenario("The network is parted for a minute, and heals.", _partition),
-    "pause": Scenario("One node sleeps for 30 s, and wakes.", _pause),
-    "restart": Scenario("All nodes restart at once, keeping their disks.", _restart),
+    "death": Scenario("One node fails without warning.", _death),
+    "idle": Scenario("The cluster is idle for 60 s.", _idle),
+    "join": Scenario("All nodes start at the same time.", _join, 60, joins=True),
+    "lossy": Scenario("20% of all packets are lost for 60 s.", _lossy),
+    "one-way": Scenario("The link between two nodes fails in one direction.", _one_way),
+    "partition": Scenario("The network is partitioned for 60 s, then restored.", _partition),
+    "pause": Scenario("One node is paused for 30 s, then resumed.", _pause),
+    "restart": Scenario("All nodes restart at once, keeping their stored state.", _restart),
     "update": Scenario("One record is published.", _update),
 }
-"""By name."""
+"""The scenarios of `hivewire sim`, by name."""

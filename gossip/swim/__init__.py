@@ -1,9 +1,9 @@
 """Failure detection: SWIM with the Lifeguard extensions (pure).
 
 Modules:
-    membership: What follows when a member is listed, answers, fails to answer, leaves or is removed
+    membership: State transitions of members after handshakes, probes, departures and removals
         (pure).
-    probe_schedule: Decides when a node probes which member (pure).
-    probing: Who answers and who does not: SWIM's probes, with Lifeguard's local health (pure).
-    suspicion: How long each suspect has to answer (pure).
+    probe_schedule: Schedules when a node probes which member (pure).
+    probing: SWIM's direct and indirect probes, with Lifeguard's local health score (pure).
+    suspicion: Suspicion timeouts, after which an unresponsive member is declared dead (pure).
 """

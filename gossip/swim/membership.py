@@ -1,11 +1,12 @@
-"""What follows when a member is listed, answers, fails to answer, leaves or is removed (pure).
+"""State transitions of members after handshakes, probes, departures and removals (pure).
 
-What others say only makes this node look for itself: it greets whom they hold up, and probes whom
-they accuse. So no word about a member needs a signature, and none can be false for long.
+Reports from other nodes only trigger a check by this node: a handshake with a member that is
+reported as live, or a probe of a member that is reported as suspect. Membership messages therefore
+need no signatures, and a false report has no lasting effect.
 
 Invariants:
-    only a member's own answer makes it ALIVE, only this node's own unanswered probes SUSPECT;
-    whoever is not listed is gone at once.
+    Only a member's own response makes it ALIVE. Only this node's failed probes make it SUSPECT.
+    A node that is removed from the member list is dropped immediately.
 """
 
 from __future__ import annotations
@@ -27,12 +28,14 @@ from gossip.views import IdentityConflict, MemberChanged, PathChanged
 
 _SUSPECT_REPORTS_PER_S = 50.0
 _SUSPECT_REPORTS_BURST = 512.0
-"""Members that are probed because others accuse them; a liar gains no more than these pings."""
+"""Burst size of processed Suspect messages, which limits the probes that a malicious node can
+cause.
+"""
 _ALARM_PAUSE_S = 60.0
 
 
 class Membership:
-    """One node's dealings with members."""
+    """Maintains the state of each member, based on handshakes, probes and suspicion timeouts."""
 
     def __init__(
         self,
@@ -42,7 +45,16 @@ class Membership:
         disseminator: Disseminator,
         on_return: Callable[[str, float], None],
     ) -> None:
-        """`on_return`: is told of members that were not up and are."""
+        """Create and connect the components of the failure detector.
+
+        Args:
+            core: Shared protocol state.
+            outbox: Buffer for outgoing messages.
+            scopes: Record store, which is notified of state changes.
+            disseminator: Broadcasts Suspect messages.
+            on_return: Called with the node ID and the monotonic time when a member becomes live or
+                has restarted.
+        """
         self.reachability = Reachability(
             config=core.config,
             on_change=lambda node_id, is_bad: core.events.append(PathChanged(node_id, is_bad)),
@@ -64,13 +76,22 @@ class Membership:
         self._alarms = TokenBucket(rate=1 / _ALARM_PAUSE_S, burst=1)
 
     def set_members(self, listed: Iterable[MemberEntry], *, now: float) -> None:
-        """Take the managers' list of nodes, without this one, in place of the last."""
+        """Replace the member list, and start handshakes with new members.
+
+        Args:
+            listed: The managers' member list, excluding this node.
+            now: Current monotonic time, in seconds.
+        """
         for member in self._core.members.set_members(listed, now=now):
             self._forget(member)
         self.handshakes.schedule_hellos(now=now)
 
     def handle_suspect(self, suspect: Suspect, *, now: float) -> None:
-        """Probe whom another accuses, and pass the accusation on if it matters."""
+        """Probe the subject of a Suspect message, and rebroadcast the message if it is new.
+
+        The message is ignored unless both its subject and its reporter are live. `now` is the
+        current monotonic time, in seconds.
+        """
         member = self._core.members.get(suspect.subject)
         reporter = self._core.members.get(suspect.reporter)
         if member is None or reporter is None or not (member.is_live and reporter.is_live):
@@ -82,20 +103,21 @@ class Membership:
             self.prober.check(member.node_id, now=now)
 
     def left(self, member: Member, *, now: float) -> None:
-        """Take a member's own, signed word that it leaves."""
+        """Mark a member as LEFT, after its signed departure record was received.
+
+        `now` is the current monotonic time, in seconds.
+        """
         if member.state is not MemberState.LEFT:
             self._core.members.set_state(member, MemberState.LEFT, now=now, by=member.node_id)
             self._forget(member)
 
     def _on_verified(self, member: Member, hello: Hello, salt: bytes, now: float) -> None:
-        """Take a member's answer to a question of this process."""
+        """Update a member after it has answered this process's handshake challenge."""
         is_new_incarnation = member.incarnation != hello.incarnation
         was_live = member.is_live
         member.salt = salt
         if is_new_incarnation:
-            if (
-                hello.incarnation == member.previous_incarnation
-            ):  # no process that has ended answers again
+            if hello.incarnation == member.previous_incarnation:  # an exited process cannot respond
                 self._core.counters.identity_conflicts += 1
                 if self._alarms.take(1, now=now):
                     self._core.events.append(IdentityConflict(member.node_id))
@@ -121,7 +143,7 @@ class Membership:
             self._changed(member)
 
     def _failed(self, node_id: str, now: float) -> None:
-        """Suspect a member that did not answer this node, and tell others."""
+        """Mark a member as SUSPECT after a failed probe, and broadcast the suspicion."""
         member, me = self._core.members.get(node_id), self._core.node_id
         if member is None or not member.is_live:
             return

@@ -1,12 +1,12 @@
-"""Decides when a node probes which member (pure).
+"""Schedules when a node probes which member (pure).
 
 In SWIM, each node shuffles the members independently, so a failed node can go unprobed for several
 intervals. Here, all nodes derive the same shuffle from Unix time: in each interval, every node
 probes the member at the same distance in circular ID order. This costs no additional packets.
 
 Invariants:
-    if healthy nodes agree on time and members, every member is probed exactly once per interval;
-    whatever a clock's offset, its node probes every member once per round, as in SWIM.
+    If healthy nodes agree on time and members, every member is probed exactly once per interval.
+    Regardless of clock skew, a node probes every member once per round, as in SWIM.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from random import Random
 from gossip.core import Core
 
 _LATENESS_RATIO_MAX = 0.25
-"""Share of an interval by which a late timer may shorten the following probe."""
+"""Fraction of an interval by which a late timer may shorten the following probe."""
 _CACHED_ROUNDS_MAX = 16
-"""Simulated nodes share the cache."""
+"""Size of the process-wide cache of probe orders, which simulated nodes share."""
 
 
 class ProbeSchedule:
-    """One node's part of the cluster's schedule. Times are in monotonic seconds."""
+    """Selects this node's probe times and targets. Times are in monotonic seconds."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
@@ -34,7 +34,10 @@ class ProbeSchedule:
         self._members_version = -1
 
     def next_start(self, intervals: int, *, now: float) -> float:
-        """Return the start of the first interval that is about `intervals` or more away."""
+        """Return the start of the first probe interval at least roughly `intervals` after `now`.
+
+        Both times are in monotonic seconds. Interval boundaries are aligned to Unix time.
+        """
         interval_s = self._core.config.probe_interval_s
         earliest = now + max(0.0, intervals - _LATENESS_RATIO_MAX) * interval_s
         return earliest + -self._core.clock.unix_s(earliest) % interval_s
@@ -43,7 +46,7 @@ class ProbeSchedule:
         """Return the member to probe, or None if none is live.
 
         Args:
-            now: Start of the interval.
+            now: Start of the interval, in monotonic seconds.
             skips_intervals: Whether poor local health slows this node down. It then takes the
                 least recently probed member, because it would miss some of the scheduled ones.
         """

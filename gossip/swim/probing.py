@@ -1,14 +1,15 @@
-"""Who answers and who does not: SWIM's probes, with Lifeguard's local health (pure).
+"""SWIM's direct and indirect probes, with Lifeguard's local health score (pure).
 
-One member is probed each interval: directly, and through helpers when it does not answer soon. A
-helper passes on a sealed ping, and the answer, and can read or make neither. A suspect is probed
-every interval until it answers or its time is up; its answer counts however late it comes.
+One member is probed in each interval: directly at first, and through relays if no ack arrives in
+time. A relay forwards the encrypted ping and ack, and can neither read nor forge them. A suspect is
+probed repeatedly until it responds or its suspicion times out. A late ack is still accepted.
 
 Invariants:
-    an ack says that the member was up after it was asked, whoever brought it;
-    at most `_RELAYS_MAX` packets are passed on for others at one time, `_RELAYS_EACH_MAX` for one.
+    An ack proves that the member was running after the ping was sent, whichever path it took.
+    At most `_RELAYS_MAX` relay requests are active, and at most `_RELAYS_EACH_MAX` per requester.
 
-Source: SWIM (Das et al. 2002); Lifeguard (Dadgar et al. 2017): health scales interval and timeout.
+Sources: SWIM (Das et al. 2002), and Lifeguard (Dadgar et al. 2017) for scaling the probe interval
+and timeout by local health.
 """
 
 from __future__ import annotations
@@ -28,25 +29,25 @@ from gossip.swim.probe_schedule import ProbeSchedule
 from gossip.swim.suspicion import Suspicions
 
 _PENDING_MAX = 1024
-"""Pings whose answers are waited for; the oldest is given up first."""
+"""Maximum number of pings that are awaiting an ack. On overflow, the oldest is discarded."""
 _RELAYS_MAX = 256
 _RELAYS_EACH_MAX = 64
 _FORWARDED_MAX = 8
-"""Packets between two nodes, both ways, that one request makes a helper pass on."""
+"""Maximum number of packets, in both directions together, that a relay forwards for one request."""
 
 
 @dataclass(slots=True, eq=False)
 class _Probe:
     target: str
     sequence: int
-    """Of the direct ping."""
+    """Sequence number of the direct ping."""
     sent_at: float
     timer: int = 0
     relay_nodes: set[str] = field(default_factory=set[str])
     nacks: set[str] = field(default_factory=set[str])
     is_answered: bool = False
     is_direct: bool = False
-    """The direct ping was answered."""
+    """Whether the direct ping was acknowledged."""
 
 
 @dataclass(slots=True, eq=False)
@@ -54,14 +55,14 @@ class _Relay:
     requester: Member
     target: Member
     sequence: int
-    """The requester's."""
+    """The requester's sequence number, which is echoed in a Nack."""
     is_answered: bool = False
     left: int = _FORWARDED_MAX
-    """Packets that may still be passed on."""
+    """Number of packets that may still be forwarded for this request."""
 
 
 class Prober:
-    """Probes members; what follows from a failure is the caller's."""
+    """Sends, answers and relays SWIM probes, and reports their results through callbacks."""
 
     def __init__(
         self,
@@ -74,48 +75,61 @@ class Prober:
         on_failure: Callable[[str, float], None],
     ) -> None:
         self.on_probe: Callable[[str, float], None] = lambda _node_id, _now: None
-        """Called when a member is probed: what else is to be said to it shares the packet.
+        """Callback that runs when a member is probed, so that other messages can share the packet.
 
-        Not when only helpers reached it last: it would lose what it is told, five times in a row.
+        It is skipped if the member's last probe succeeded only through a relay, because the direct
+        packet would probably be lost.
         """
         self.is_silent = False
-        """Answers nobody: this node has left."""
+        """Whether pings are ignored, because this node has left the cluster."""
         self.health = 0
-        """Lifeguard's score of this node's own health: 0 is healthy."""
+        """Lifeguard's local health score. Zero is healthy, and higher values slow down probing."""
         self._core, self._outbox, self._suspicions = core, outbox, suspicions
         self._reachability, self._on_answer, self._on_failure = reachability, on_answer, on_failure
         self._worsened_at = -1e9
         self._probe: _Probe | None = None
         self._checked: set[str] = set()
-        """Suspects that are probed each interval."""
+        """IDs of the suspects that are being probed repeatedly."""
         self._pending: OrderedDict[int, _Probe] = OrderedDict()
-        """By the numbers that answers hold."""
+        """Probes that are awaiting an ack, by ping sequence number."""
         self._schedule = ProbeSchedule(core)
         self._repeated = ""
         self._relays: dict[frozenset[bytes], _Relay] = {}
-        """By the tags of both ends."""
+        """Active relay requests, by the node tags of requester and target."""
         self._requesters: list[Member] = []
-        """Who has asked for each packet that is being passed on."""
+        """The requester of each active relay request, used to enforce the limits."""
 
     def start(self, *, now: float) -> None:
-        """Begin to probe."""
+        """Schedule the first probe after monotonic time `now`."""
         self._core.timers.at(self._schedule.next_start(0, now=now), self._next_probe)
 
     def stalled(self) -> None:
-        """Take note that this node slept: what it missed says nothing about others."""
+        """Abandon the current probe and worsen the local health score, after this process stalled.
+
+        An ack that was missed during a stall is no evidence that the target has failed.
+        """
         self._worsen()
         if self._probe is not None:
             self._core.timers.cancel(self._probe.timer)
             self._probe = None
 
     def check(self, node_id: str, *, now: float) -> None:
-        """Probe a suspect each interval until it is none any more."""
+        """Probe a suspect repeatedly until its suspicion ends, starting at monotonic time `now`."""
         if node_id not in self._checked:
             self._checked.add(node_id)
             self._check(node_id, None, now)
 
     def handle_ping(self, ping: Ping, member: Member, source: Address, *, now: float) -> None:
-        """Answer a ping; whoever is suspected may be slow itself, and probes more slowly."""
+        """Acknowledge a ping, unless this node has left the cluster.
+
+        If the sender suspects this node, the local health score worsens, at most once per interval.
+
+        Args:
+            ping: Received message.
+            member: Authenticated sender.
+            source: Source address of the datagram, to which the ack is sent.
+            now: Current monotonic time, in seconds.
+        """
         if self.is_silent:
             return
         self._outbox.send(member, Ack(ping.sequence), to=source)
@@ -124,7 +138,13 @@ class Prober:
             self._worsen()
 
     def handle_ack(self, ack: Ack, member: Member, *, now: float) -> None:
-        """Take a member's answer, whoever brought it."""
+        """Complete the probe that a direct or relayed ack belongs to.
+
+        Args:
+            ack: Received message.
+            member: Authenticated sender. The ack is ignored unless this is the probe's target.
+            now: Current monotonic time, in seconds.
+        """
         probe = self._pending.get(ack.sequence)
         if probe is None or probe.target != member.node_id:
             return
@@ -141,13 +161,19 @@ class Prober:
         self._on_answer(probe.target, now)
 
     def handle_nack(self, nack: Nack, member: Member) -> None:
-        """Take a helper's word that it works but the target did not answer it."""
+        """Record that the relay `member` is reachable but got no reply from the probe's target."""
         probe = self._probe
         if probe is not None and probe.sequence == nack.sequence:
             probe.nacks.add(member.node_id)
 
     def handle_ping_request(self, request: PingRequest, requester: Member, *, now: float) -> None:
-        """Pass a packet on for another."""
+        """Act as the relay of an indirect probe, and send a Nack if the target does not reply.
+
+        Args:
+            request: Received message, which contains the encrypted packet to forward.
+            requester: Authenticated sender.
+            now: Current monotonic time, in seconds.
+        """
         target = self._core.members.get(request.target)
         same = self._requesters.count(requester)
         if target is None or len(self._requesters) >= _RELAYS_MAX or same >= _RELAYS_EACH_MAX:
@@ -162,7 +188,11 @@ class Prober:
         timers.at(now + timeout_s, partial(self._give_up, ends, relay))
 
     def forward(self, packet: bytes, header: PacketHeader) -> bool:
-        """Pass a packet on between two nodes, if one of them asked for it; tell whether it did."""
+        """Forward a packet between two other nodes if a relay request for them is active.
+
+        Returns:
+            Whether the packet was forwarded.
+        """
         relay = self._relays.get(frozenset((header.sender, header.receiver)))
         if relay is None or not relay.left:
             return False
@@ -176,7 +206,16 @@ class Prober:
     def send_via_relays(
         self, target: Member, sequence: int, messages: Iterable[Message]
     ) -> list[str]:
-        """Let members pass something on to another, one message each; return who they are."""
+        """Send messages to a member through up to `indirect_probes` random live members.
+
+        Args:
+            target: Final receiver.
+            sequence: Number that the relays echo in their Nack messages.
+            messages: One message for each relay to forward.
+
+        Returns:
+            The node IDs of the relays.
+        """
         others = [node_id for node_id in self._core.members.live() if node_id != target.node_id]
         count = min(self._core.config.indirect_probes, len(others))
         relay_nodes = self._core.rng.sample(others, count)
@@ -221,7 +260,7 @@ class Prober:
         return probe
 
     def _number(self) -> int:
-        """Return a number that cannot be guessed: it would keep the dead up."""
+        """Return an unpredictable sequence number, so that acks cannot be prepared in advance."""
         return self._core.rng.getrandbits(64)
 
     def _request(self, probe: _Probe, number: int) -> None:
@@ -236,11 +275,11 @@ class Prober:
         self._core.timers.cancel(probe.timer)
         if probe.is_answered:
             if self._reachability.answered(probe.target, is_direct=probe.is_direct):
-                self._repeated = probe.target  # once more: was it only a lost packet?
+                self._repeated = probe.target  # probe again, in case one packet was lost
             return
         member = self._core.members.get(probe.target)
         if member is None or (member.state is MemberState.ALIVE and member.since > probe.sent_at):
-            return  # it has restarted since: that ping went to a process that had ended
+            return  # the ping was sent before the member restarted
         self._core.counters.probes_failed += 1
         if not probe.relay_nodes or not probe.nacks.issuperset(probe.relay_nodes):
             self._worsen()
@@ -262,14 +301,14 @@ class Prober:
             )
 
     def _pings(self, probe: _Probe) -> Iterable[Ping]:
-        """Yield pings with numbers of their own: an answer tells which way it came."""
+        """Yield pings with distinct sequence numbers, so that an ack identifies its path."""
         while True:
             number = self._number()
             self._request(probe, number)
             yield Ping(number)
 
     def _check(self, node_id: str, last: _Probe | None, now: float) -> None:
-        """Probe a suspect; four times at least before its time is up."""
+        """Probe a suspect. This runs at least four times before the suspicion times out."""
         member = self._core.members.get(node_id)
         if member is None or not member.is_live or node_id not in self._suspicions:
             self._checked.discard(node_id)  # any answer ended the suspicion
@@ -290,7 +329,7 @@ class Prober:
         self._suspicions.note_overdue(probe.target, sent_at=probe.sent_at)
 
     def _ping_again(self, node_id: str, now: float) -> None:
-        """Ask a suspect directly once more: packets may be lost."""
+        """Send a suspect an additional direct ping, to compensate for packet loss."""
         member = self._core.members.get(node_id)
         if member is not None and member.is_live and node_id in self._suspicions:
             self._begin(member, now=now)
@@ -299,11 +338,14 @@ class Prober:
 _SMOOTHING = 0.125
 """Weight of a new round-trip sample (RFC 6298)."""
 _RELAYED_PROBES = 5
-"""With 5 % of packets lost, one probe in 100,000 makes a false alarm; with 20 %, one in 170."""
+"""Number of consecutive probes acked only through relays after which a member is relay-only.
+
+The false-positive rate per probe is 1 in 100,000 at 5% packet loss, and 1 in 170 at 20%.
+"""
 
 
 class Reachability:
-    """How one node reaches the others."""
+    """Tracks each member's round-trip time, and whether it is reachable only through relays."""
 
     __slots__ = ("_config", "_on_change", "_relayed", "_round_trips")
 
@@ -313,16 +355,16 @@ class Reachability:
         self._relayed: dict[str, int] = {}
 
     def measured(self, node_id: str, sample_s: float) -> None:
-        """Take the time that a direct ack took."""
+        """Add the round-trip time of a direct probe to a member's moving average."""
         old = self._round_trips.get(node_id, sample_s)
         self._round_trips[node_id] = old + _SMOOTHING * (sample_s - old)
 
     def round_trip_s(self, node_id: str) -> float | None:
-        """Return the smoothed round trip of direct probes, if any was answered."""
+        """Return a member's smoothed round-trip time, or None if no direct probe has succeeded."""
         return self._round_trips.get(node_id)
 
     def timeout_s(self, node_id: str) -> float:
-        """Return how long to wait for a direct ack before helpers are asked."""
+        """Return how long to wait for a member's direct ack before sending indirect probes."""
         config = self._config
         known = self._round_trips.get(node_id)
         if known is None:
@@ -330,7 +372,11 @@ class Reachability:
         return min(config.probe_timeout_s, max(config.probe_timeout_min_s, 4 * known))
 
     def answered(self, node_id: str, *, is_direct: bool) -> bool:
-        """Take the outcome of a probe that was answered; tell whether to probe again at once."""
+        """Record whether a successful probe was acknowledged directly or only through a relay.
+
+        Returns:
+            Whether to probe the member again, to distinguish packet loss from a broken direct path.
+        """
         if is_direct and not self._relayed:
             return False
         was_relay_only = self.is_relay_only(node_id)
@@ -348,18 +394,18 @@ class Reachability:
         return True
 
     def was_relayed(self, node_id: str) -> bool:
-        """Tell whether only helpers reached a member when it was last probed."""
+        """Return whether a member's last successful probe was acknowledged only through a relay."""
         return node_id in self._relayed
 
     def is_relay_only(self, node_id: str) -> bool:
-        """Tell whether only helpers reach a member."""
+        """Return whether a member has repeatedly been reachable only through relays."""
         return self._relayed.get(node_id, 0) >= _RELAYED_PROBES
 
     def relay_only(self) -> int:
-        """Return how many members are reached through helpers only."""
+        """Return the number of members that are reachable only through relays."""
         return sum(count >= _RELAYED_PROBES for count in self._relayed.values())
 
     def forget(self, node_id: str) -> None:
-        """Drop what is remembered of a member that is gone."""
+        """Discard the measurements of a member that has left or was removed."""
         self._round_trips.pop(node_id, None)
         self._relayed.pop(node_id, None)

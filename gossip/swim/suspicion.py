@@ -1,13 +1,13 @@
-"""How long each suspect has to answer (pure).
+"""Suspicion timeouts, after which an unresponsive member is declared dead (pure).
 
-A suspicion starts long and shrinks as others confirm it (LHA-Suspicion; Lifeguard, Dadgar et al.
-2017, section IV-B). It does not run on while this node is isolated: whoever hears nobody cannot
-tell a dead member from one that it does not hear.
+A timeout starts at its maximum, and shrinks as other members confirm the suspicion (LHA-Suspicion;
+Lifeguard, Dadgar et al. 2017, section IV-B). It pauses while this node is isolated, because a node
+that receives no packets cannot distinguish a failed member from its own network failure.
 
 Invariants:
-    a suspicion lasts at least alpha * max(1, log10 n) intervals and `suspicion_floor_s`;
-    isolation adds to it at most the longest suspicion once more: then this node is cut off, not
-    slow. It adds nothing once nobody is left whom this node does not suspect.
+    A timeout is at least alpha * max(1, log10 n) intervals, and at least `suspicion_floor_s`.
+    Isolation extends a timeout by at most the maximum timeout, after which this node is assumed to
+        be partitioned. There is no extension if all live members are suspects.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ from gossip.views import ResponsivenessChanged
 
 
 class Isolation:
-    """How long one node has heard nobody: each silence counts from `isolated_after_s` on."""
+    """Accumulates the time during which this node received no packets from any live member.
+
+    The first `isolated_after_s` seconds of each gap are not counted.
+    """
 
     __slots__ = ("_after_s", "_isolated_s", "_last_packet_at")
 
@@ -32,17 +35,17 @@ class Isolation:
         self._isolated_s = 0.0
 
     def note_packet(self, now: float) -> None:
-        """Take note that a member spoke."""
+        """Record that a packet from a live member arrived at monotonic time `now`."""
         self._isolated_s += self._silent_s(now)
         self._last_packet_at = now
 
     def note_stall(self, lag_s: float) -> None:
-        """Take note that this node did not run for so long: that was no silence."""
+        """Exclude `lag_s` seconds, during which this process was stalled, from the current gap."""
         if self._last_packet_at is not None:
             self._last_packet_at += lag_s
 
     def isolated_s(self, now: float) -> float:
-        """Return how long this node has been isolated until now, all silences together."""
+        """Return the total seconds that this node has been isolated, up to monotonic time `now`."""
         return self._isolated_s + self._silent_s(now)
 
     def _silent_s(self, now: float) -> float:
@@ -57,16 +60,16 @@ class _Suspicion:
     started_at: float
     timer: int
     ends_at: float
-    """When the timer is due."""
+    """Monotonic time at which the timer fires."""
     expected_confirmations: int
     shortest_s: float
     longest_s: float
     isolated_s: float
-    """How long this node had been isolated when it began."""
+    """This node's accumulated isolation time when the suspicion started."""
     is_unresponsive: bool = False
 
     def duration_s(self) -> float:
-        """Return how long a node that is not isolated waits, by what has been said until now."""
+        """Return the timeout for the current number of confirmations, ignoring isolation."""
         expected, found = self.expected_confirmations, len(self.reporters) - 1
         if expected < 1:
             return self.shortest_s
@@ -76,7 +79,7 @@ class _Suspicion:
 
 
 class Suspicions:
-    """All suspicions of one node."""
+    """The suspicion timers of all members that this node currently suspects."""
 
     def __init__(self, core: Core, on_death: Callable[[str, float], None]) -> None:
         self._core, self._on_death = core, on_death
@@ -87,7 +90,16 @@ class Suspicions:
         return node_id in self._held
 
     def add(self, node_id: str, reporter: str, *, now: float) -> bool:
-        """Start or confirm a suspicion; tell whether the accuser adds anything that matters."""
+        """Start a suspicion, or add a confirmation that shortens its timeout.
+
+        Args:
+            node_id: The suspected member.
+            reporter: ID of the node whose probe failed.
+            now: Current monotonic time, in seconds.
+
+        Returns:
+            Whether the report started the suspicion or counted as a new confirmation.
+        """
         held = self._held.get(node_id)
         if held is None:
             self._start(node_id, reporter, now=now)
@@ -99,7 +111,7 @@ class Suspicions:
         return True
 
     def clear(self, node_id: str) -> None:
-        """End a suspicion, if there is one: the member answered, or is gone."""
+        """Cancel a member's suspicion, if any, because it responded, left or was removed."""
         held = self._held.pop(node_id, None)
         if held is not None:
             self._core.timers.cancel(held.timer)
@@ -107,9 +119,9 @@ class Suspicions:
                 self._core.events.append(ResponsivenessChanged(node_id, is_unresponsive=False))
 
     def note_overdue(self, node_id: str, *, sent_at: float) -> None:
-        """Mark a suspect as unresponsive, unless it has answered since a probe at `sent_at`."""
+        """Mark a suspect as unresponsive, unless it responded since monotonic time `sent_at`."""
         held = self._held.get(node_id)
-        # Any answer ends a suspicion, so a later start means that it was accused again.
+        # Any response ends a suspicion, so a later start time indicates a new suspicion.
         if held is not None and held.started_at <= sent_at and not held.is_unresponsive:
             held.is_unresponsive = True
             self._core.events.append(ResponsivenessChanged(node_id, is_unresponsive=True))
@@ -119,12 +131,19 @@ class Suspicions:
         return node_id in self._held and self._held[node_id].is_unresponsive
 
     def deadline(self, node_id: str) -> float | None:
-        """Return when a suspect is declared dead unless it answers, as things stand."""
+        """Return the monotonic time at which a suspect will be declared dead unless it responds.
+
+        Returns None if the member is not suspected. Confirmations and isolation can move the
+        deadline.
+        """
         held = self._held.get(node_id)
         return None if held is None else held.ends_at
 
     def postpone(self, lag_s: float, *, now: float) -> None:
-        """Give every suspect so much more time: this node slept."""
+        """Extend all suspicion timeouts by `lag_s`, the duration of a stall of this process.
+
+        `now` is the current monotonic time, in seconds.
+        """
         self.isolation.note_stall(lag_s)
         for node_id, held in self._held.items():
             held.started_at += lag_s
@@ -132,7 +151,7 @@ class Suspicions:
 
     def _start(self, node_id: str, reporter: str, *, now: float) -> None:
         config = self._core.config
-        nodes = len(self._core.members.live()) + 1  # dead members confirm nothing
+        nodes = len(self._core.members.live()) + 1  # dead members cannot confirm
         scale = max(1.0, math.log10(nodes)) * config.probe_interval_s
         shortest = max(config.suspicion_floor_s, config.suspicion_multiplier * scale)
         longest = shortest * config.suspicion_max_multiplier
@@ -154,12 +173,12 @@ class Suspicions:
         isolated_s = self.isolation.isolated_s(now) - suspicion.isolated_s
         if isolated_s > 0 and any(other not in self._held for other in self._core.members.live()):
             return ends_at + min(isolated_s, suspicion.longest_s)
-        return ends_at  # also when nobody is left who could be heard
+        return ends_at  # not isolated, or all live members are suspects
 
     def _expire(self, node_id: str, now: float) -> None:
         held = self._held[node_id]
         ends_at = self._ends_at(held, now=now)
-        if ends_at > now:  # it may still be isolated, and the end recede
+        if ends_at > now:  # ongoing isolation may extend the timeout further
             held.ends_at = max(ends_at, now + self._core.config.probe_interval_s)
             held.timer = self._core.timers.at(held.ends_at, partial(self._expire, node_id))
             return

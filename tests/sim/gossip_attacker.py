@@ -1,6 +1,6 @@
-"""A listed worker that lies: it has its own keys, hears every packet, and knows the code.
+"""A compromised worker that has valid keys and can capture every packet.
 
-It cannot seal in another's name, so it says as itself whatever could harm others.
+It cannot encrypt as another node, so it sends harmful messages under its own identity.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _ALL_BUCKETS = 2**64 - 1
 
 
 class _ScriptedProtocol(GossipProtocol):
-    """A machine that says what it is told to, beside what it says by itself."""
+    """A protocol instance that can send arbitrary messages in addition to its normal traffic."""
 
     def send(self, to: str, messages: tuple[Message, ...]) -> None:
         self._outbox.send(self._core.members.known(to), *messages)
@@ -53,10 +53,10 @@ class _ScriptedProtocol(GossipProtocol):
 
 
 class AttackerNetwork(SimNetwork):
-    """Honest nodes, and one that is not."""
+    """A simulated network of honest nodes and one attacker."""
 
     def make_protocol(self, name: str, *, clock_s: float = 0.0) -> GossipProtocol:
-        """See `SimNetwork`."""
+        """Create a protocol instance, which is scriptable if it belongs to the attacker."""
         if name != NAME:
             return super().make_protocol(name, clock_s=clock_s)
         self.scripted = _ScriptedProtocol(
@@ -71,29 +71,29 @@ class AttackerNetwork(SimNetwork):
 
 
 class Attacker:
-    """What the liar does."""
+    """The attacks that the compromised worker can perform."""
 
     def __init__(self, net: AttackerNetwork, rng: Random) -> None:
         self.captured: deque[bytes] = deque(maxlen=500)
-        """What all nodes were told lately, sealed."""
+        """Encrypted packets that were recently delivered to any node."""
         self.forges_acks = False
-        """Whether it answers itself when it is asked to pass a ping on."""
+        """Whether the attacker answers indirect probes itself instead of only forwarding them."""
         self._net = net
         self._rng = rng
         self._logs = {n.name: n.protocol.own_deltas(s) for n in net.up for s in (NODES, SCOPE)}
         net.on_packet = self._capture
 
     def send(self, to: str, *messages: Message) -> None:
-        """Seal something for a node, truly as itself."""
+        """Send messages to a node, correctly encrypted under the attacker's own identity."""
         self._net.do(NAME, lambda _: self._net.scripted.send(to, messages))
 
     def inject(self, node: Node, data: bytes, source: Address) -> None:
-        """Let bytes arrive from wherever it likes."""
+        """Deliver raw bytes to a node, with a spoofed source address."""
         now = self._net.now
         self._net.do(node.name, lambda m: m.receive_datagram(data, source, now=now))
 
     def attack(self) -> None:
-        """Do one bad thing."""
+        """Perform one random attack."""
         rng, net = self._rng, self._net
         honest = [node for node in net.up if node.name != NAME]
         node, victim = rng.choice(honest), rng.choice(honest)
@@ -102,7 +102,7 @@ class Attacker:
         self.send(node.name, *rng.choice((self._false_logs, self._false_membership))(victim))
 
     def contradict_itself(self, to: str) -> None:
-        """Tell a node one of the logs that it could have written, and others that it has."""
+        """Send one node a random signed version of the attacker's log, and others only its head."""
         rng, scripted = self._rng, self._net.scripted
         (stamp,) = [entry.stamp for entry in scripted.positions(SCOPE) if entry.owner == NAME]
         versions = rng.sample(range(100, 106), rng.randint(1, 3))
@@ -131,7 +131,7 @@ class Attacker:
                 )
 
     def _replay(self, node: Node, victim: Node) -> None:
-        """Send a recording, perhaps bent, from its own address or another's."""
+        """Replay a captured packet, possibly corrupted or from a spoofed address."""
         data = bytearray(self._rng.choice(self.captured or [b"nothing"]))
         if self._rng.random() < 0.5:
             data[self._rng.randrange(len(data))] ^= 1 << self._rng.randrange(8)
@@ -139,7 +139,7 @@ class Attacker:
         self.inject(node, bytes(data), source)
 
     def _false_logs(self, victim: Node) -> list[Message]:
-        """Return a lie about what a node, or the liar itself, has written."""
+        """Return messages with forged records of the victim or of the attacker."""
         rng, incarnation = self._rng, victim.protocol.identity[1]
         scope = rng.choice([SCOPE, NODES, "elsewhere"])
         stamp = Stamp(rng.choice([incarnation, incarnation + 1, 2**63]), rng.choice([0, 1, 2, 7]))
@@ -166,7 +166,7 @@ class Attacker:
         return rng.choice(lies)
 
     def _false_membership(self, victim: Node) -> list[Message]:
-        """Return a lie about who is up, and where."""
+        """Return messages with false claims about the liveness and addresses of members."""
         rng, net, incarnation = self._rng, self._net, victim.protocol.identity[1]
         lies: list[list[Message]] = [
             [Suspect(victim.name, incarnation, name) for name in (NAME, *net.nodes, "nobody")],

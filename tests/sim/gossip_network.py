@@ -1,4 +1,4 @@
-"""The seeds that gossip scenarios run with, and the simulator they use."""
+"""Seeds and helpers shared by the gossip simulations."""
 
 from __future__ import annotations
 
@@ -14,19 +14,20 @@ from gossip.simulation.network import SimNetwork
 __all__ = ["SEEDS", "Node", "SimNetwork", "decrypt_packet", "size"]
 
 SEEDS = range(int(os.environ.get("HIVEWIRE_SEEDS", "5")))
-"""Seeds each scenario runs with."""
+"""The seeds that each simulation runs with."""
 
 
 def size(seed: int, full: int, *, small: tuple[int, int], full_every: int = 10) -> int:
-    """Return how large a scenario is that takes too long to be of full size with all seeds.
+    """Return the size of a simulation that is too slow to run at full size for every seed.
 
-    One seed in `full_every` runs it at full size, the others at a size drawn within `small`.
+    One seed in `full_every` uses the size `full`. The others use a random size in the range
+    `small`.
     """
     return full if seed % full_every == 0 else Random(seed).randint(*small)
 
 
 def decrypt_packet(net: SimNetwork, packet: bytes) -> tuple[str, str, list[Message]]:
-    """Return who sealed a packet, for whom, and what it says: the simulator has all keys."""
+    """Decrypt a simulated packet, and return its sender, its receiver and its messages."""
     names = {node_tag(name): name for name in net.nodes}
     header = parse_header_untrusted(packet)
     sender, receiver = names[header.sender], names[header.receiver]

@@ -1,4 +1,4 @@
-"""Random faults, then none: nothing impossible is seen meanwhile, and everything heals after."""
+"""Invariants hold during random faults, and the cluster converges after the faults end."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _STAYS_S = 10.0
 
 
 class _World:
-    """A cluster under random faults and writes, and what its owners have said."""
+    """A cluster under random faults and writes, with the expected records of each owner."""
 
     def __init__(self, seed: int) -> None:
         self.rng = Random(seed)
@@ -78,30 +78,30 @@ class _World:
             self.net.publish(name, "net", key, value)
 
     def check(self, node: Node) -> None:
-        """Check what must hold at every step of every node."""
+        """Check the invariants that must hold after every step of every node."""
         if self.rng.random() < 0.9:
-            return  # a sample is enough, and ten times as fast
+            return  # check a 10% sample, for speed
         states = self.net.states(node.name)
         for view in node.protocol.records("net"):
             assert states[view.owner] in {MemberState.ALIVE, MemberState.SUSPECT}
             assert (view.owner, view.key, view.value) in self.published
         for scope in (NODES, "net"):
             for entry in node.protocol.positions(scope):
-                # An id may be used again.
+                # A node ID can be reused by a later incarnation.
                 held = (node.protocol, scope, entry.owner, entry.stamp.incarnation)
                 position = _position(entry)
-                if scope == NODES or position[1:] != (0, 0):  # a hollow log shows none
+                if scope == NODES or position[1:] != (0, 0):  # an evicted log reports (0, 0)
                     assert self.positions.get(held, ()) <= position
                     self.positions[held] = position
 
     def note(self, _node: Node, event: Event) -> None:
-        """Check that restarts, partitions and loss look like no copied disk."""
+        """Check that restarts, partitions and packet loss never cause an identity conflict."""
         assert not isinstance(event, IdentityConflict)
 
     def stays_healed(self) -> bool:
-        """Tell whether all has been well for a while.
+        """Return whether the cluster has been converged for `_STAYS_S` seconds.
 
-        At first it may be so by chance: a node that slept has not probed yet who died meanwhile.
+        Early convergence can be accidental: a resumed node may not yet have probed a dead member.
         """
         if not self.is_healed():
             self.unhealed_at = self.net.now
@@ -123,7 +123,7 @@ def _position(entry: DigestEntry) -> tuple[int, ...]:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_everything_heals_after_random_faults(seed: int) -> None:
+def test_cluster_converges_after_random_faults(seed: int) -> None:
     world = _World(seed)
     net = world.net
     end = net.now + _FAULTS_S

@@ -1,4 +1,4 @@
-"""The failure detector among many: broken ways, and ports that are translated."""
+"""Failure detection with broken network paths and with NAT."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Happened = list[tuple[str, Event]]
 
 
 def _listen(net: SimNetwork) -> Happened:
-    """Return what the nodes notice from now on, by whom."""
+    """Return a list that collects all further events, as (node name, event) pairs."""
     happened: Happened = []
     net.on_event = lambda node, event: happened.append((node.name, event))
     return happened
@@ -27,8 +27,8 @@ def _paths(happened: Happened) -> list[tuple[str, str, bool]]:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_one_way_links_make_no_storm(seed: int) -> None:
-    """n1 hears n2 but cannot reach it, n3 hears nobody."""
+def test_traffic_stays_low_with_one_way_links(seed: int) -> None:
+    """Packets from n1 to n2 are dropped, and n3 receives no packets at all."""
     nodes, seconds = size(seed, 8, small=(4, 5)), size(seed, 120, small=(30, 40))
     net = SimNetwork(nodes, seed=seed)
     net.run(5)
@@ -47,8 +47,8 @@ def test_one_way_links_make_no_storm(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_whoever_hears_nobody_for_45_seconds_buries_nobody(seed: int) -> None:
-    """n3 sends, and what it should have heard is lost: without patience it buried five of 15."""
+def test_isolated_node_declares_no_member_dead_for_45_seconds(seed: int) -> None:
+    """Node n3 can send but not receive, so its suspicion timers must pause."""
     net = SimNetwork(16, seed=seed)
     net.run(5)
     net.cut = {(name, "n3") for name in net.nodes if name != "n3"}
@@ -60,7 +60,7 @@ def test_whoever_hears_nobody_for_45_seconds_buries_nobody(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_member_behind_a_broken_way_is_flagged_by_those_who_cannot_reach_it(seed: int) -> None:
+def test_member_is_flagged_relay_only_when_direct_path_is_broken(seed: int) -> None:
     net = SimNetwork(6, seed=seed)
     net.run(10)
     net.cut |= {("n1", "n2"), ("n2", "n1")}
@@ -78,7 +78,7 @@ def test_member_behind_a_broken_way_is_flagged_by_those_who_cannot_reach_it(seed
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_few_lost_packets_flag_nobody(seed: int) -> None:
+def test_no_member_is_flagged_relay_only_at_low_packet_loss(seed: int) -> None:
     net = SimNetwork(8, seed=seed, loss=0.01)
     happened = _listen(net)
     net.run(size(seed, 120, small=(20, 50)))
@@ -87,13 +87,13 @@ def test_few_lost_packets_flag_nobody(seed: int) -> None:
 
 
 class _Translated(SimNetwork):
-    """A network in which n2's packets leave through another port, which lets in answers alone."""
+    """A network in which n2 is behind a NAT that changes its port and admits only replies."""
 
     _OPEN_S = 30.0
-    """So long after a packet to somebody, its answers are let in (RFC 4787 asks for more)."""
+    """Lifetime of a NAT mapping after an outgoing packet. RFC 4787 requires a longer one."""
 
     def begin(self) -> None:
-        """Translate from now on."""
+        """Enable the NAT."""
         node = self.nodes["n2"]
         node.source = (node.address[0], 40000)
         self._by_address[node.source] = node
@@ -109,7 +109,7 @@ class _Translated(SimNetwork):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_member_whose_port_is_translated_stays_alive_and_gets_records(seed: int) -> None:
+def test_member_stays_alive_and_receives_records_behind_nat(seed: int) -> None:
     net = _Translated(size(seed, 16, small=(3, 8)), seed=seed)
     net.begin()
     for name in net.nodes:

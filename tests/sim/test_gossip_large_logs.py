@@ -1,4 +1,4 @@
-"""Logs of thousands of records and deletions: joins, outages and loss while they are written."""
+"""Replication of large, constantly changing logs during joins, outages and packet loss."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from tests.sim.gossip_network import SEEDS, SimNetwork, size
 
 _SCOPE = "net"
 _SETTLED_S = 3.0
-"""What was written longer ago than this is to be seen as it is."""
+"""Age after which a write must be visible on other nodes."""
 
 
 class _Writer:
-    """One node with a large log, which it changes all the time."""
+    """A node that continuously modifies a large log."""
 
     def __init__(self, net: SimNetwork, name: str, count: int, *, pause_s: float = 0.2) -> None:
-        """`pause_s`: between what `write_for` writes."""
+        """Publish `count` records. `pause_s` is the delay between the writes of `write_for`."""
         self.truth: dict[str, bytes] = {}
         self._net = net
         self._name = name
@@ -30,7 +30,7 @@ class _Writer:
             self._publish(f"k{number}")
 
     def write(self) -> None:
-        """Replace, add or delete something."""
+        """Update, add or delete a random record."""
         key = self._rng.choice(list(self.truth))
         if self._rng.random() < 0.5:
             self._publish(f"k{self._rng.randrange(2 * len(self.truth))}")
@@ -40,14 +40,14 @@ class _Writer:
             self._net.withdraw(self._name, _SCOPE, key)
 
     def write_for(self, seconds: float) -> None:
-        """Write one thing after another."""
+        """Keep writing for `seconds` of virtual time."""
         end = self._net.now + seconds
         while self._net.now < end:
             self.write()
             self._net.run(self._pause_s)
 
     def is_seen_by(self, name: str) -> bool:
-        """Tell whether a node sees all that was not changed just now, and nothing else."""
+        """Return whether a node's copy of the log is correct, ignoring very recent writes."""
         seen = {key: value for (owner, key), value in self._net.seen(name, _SCOPE).items()
                 if owner == self._name}  # fmt: skip
         then = self._net.now - _SETTLED_S
@@ -62,7 +62,7 @@ class _Writer:
 
 
 def _pause_s(count: int) -> float:
-    """Return a pause with which a log of so many records is not all deleted meanwhile."""
+    """Return a delay between writes that keeps a log of `count` records from being emptied."""
     return 0.2 if count >= 1000 else 0.4
 
 
@@ -76,9 +76,10 @@ def _network(nodes: int, *, seed: int, loss: float, tombstone_s: float = 20.0) -
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_whoever_was_away_learns_a_log_that_is_written_all_the_time(seed: int) -> None:
-    """For so long that it let the records go, and the owner its tombstones."""
-    # An isolated node needs up to 7 s to suspect all three peers, and 24 s more for its verdict.
+def test_node_catches_up_on_busy_log_after_long_partition(seed: int) -> None:
+    """The outage is so long that the node evicts the records and the owner removes tombstones."""
+    # An isolated node needs up to 7 s to suspect all three peers, and 24 s more to declare them
+    # dead.
     count, seconds = size(seed, 1500, small=(100, 200)), size(seed, 70, small=(33, 36))
     net = _network(4, seed=seed, loss=0.1, tombstone_s=seconds / 3.5)
     writer = _Writer(net, "n1", count, pause_s=_pause_s(count))
@@ -94,14 +95,14 @@ def test_whoever_was_away_learns_a_log_that_is_written_all_the_time(seed: int) -
         writer.write_for(1)
     writer.write_for(6)
 
-    # One log from each, at most, and what it hears anyway.
+    # At most one snapshot from each peer, plus the regular traffic.
     bytes_max = min(1_200_000, 800 * count + 100_000)
     assert net.protocol("n3").counters.bytes_in - before < bytes_max
     assert writer.is_seen_by("n3")
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_newcomer_learns_a_log_that_is_written_all_the_time(seed: int) -> None:
+def test_joining_node_catches_up_on_busy_log(seed: int) -> None:
     count, seconds = size(seed, 1500, small=(150, 250)), size(seed, 40, small=(6, 12))
     net = _network(4, seed=seed, loss=0.1, tombstone_s=seconds / 2)
     writer = _Writer(net, "n1", count, pause_s=_pause_s(count))
@@ -113,14 +114,14 @@ def test_a_newcomer_learns_a_log_that_is_written_all_the_time(seed: int) -> None
     writer.write_for(10)
 
     assert writer.is_seen_by("late")
-    # What is written meanwhile is checked one by one, and a few datagrams of whoever is asked first
-    # and has not heard of the newcomer: it gets no stream.
+    # Only concurrent writes are verified individually, plus a few datagrams from a first peer that
+    # cannot open a stream to the joining node yet.
     one_by_one = min(500, len(writer.truth))
     assert net.protocol("late").counters.checked - checked < one_by_one
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_ten_thousand_records_reach_a_newcomer_through_loss_and_a_partition(seed: int) -> None:
+def test_joining_node_receives_ten_thousand_records_despite_loss_and_partition(seed: int) -> None:
     net = _network(4, seed=seed, loss=0.2)
     count = size(seed, 2500, small=(30, 60), full_every=50)
     writers = [_Writer(net, name, count) for name in net.nodes]
@@ -137,6 +138,6 @@ def test_ten_thousand_records_reach_a_newcomer_through_loss_and_a_partition(seed
     net.heal()
 
     assert net.run(40, lambda: all(w.is_seen_by("late") for w in writers), every_s=0.5)
-    # 10,000 once are 1.7 MB; each of the first rounds may bring a few anew.
+    # One copy of 10,000 records is 1.7 MB. Each of the first rounds may resend some of them.
     assert net.protocol("late").counters.bytes_in < 2400 * count + 50_000
     assert sum(net.sent.values()) < 2000

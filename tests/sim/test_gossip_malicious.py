@@ -1,4 +1,4 @@
-"""A listed worker that lies changes nothing but its own rows."""
+"""A compromised worker can change only its own records."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _ATTACKS = 60
 
 
 class World:
-    """Honest nodes, a liar among them, and what must stay as it is."""
+    """Honest nodes and one attacker, with the state that must remain unchanged."""
 
     def __init__(self, seed: int, *, size: int | None = None) -> None:
         rng = Random(seed)
@@ -24,7 +24,7 @@ class World:
         net.add(NAME)
         self.truth: dict[tuple[str, str], bytes] = {}
         self.alarms: Counter[str] = Counter()
-        """What honest nodes noticed of each other."""
+        """Number of state changes that honest nodes observed for each other, by new state."""
         for name in net.nodes:
             net.attach(name, SCOPE)
             net.publish(name, SCOPE, "key", name.encode())
@@ -42,11 +42,11 @@ class World:
         return [node for node in self.net.up if node.name != NAME]
 
     def agrees(self) -> bool:
-        """Tell whether honest nodes see what honest nodes have written."""
+        """Return whether all honest nodes see exactly the records that honest nodes published."""
         return all(self._seen(node) == self.truth for node in self.honest)
 
     def check(self) -> None:
-        """Check that what honest nodes believe of honest nodes is as it was."""
+        """Check that the honest nodes' views of each other are unchanged."""
         assert self.agrees()
         for node in self.honest:
             assert self.net.seen(node.name, "elsewhere") == {}
@@ -66,16 +66,16 @@ class World:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_liar_changes_nothing_but_its_own_rows(seed: int) -> None:
+def test_attacker_can_change_only_its_own_records(seed: int) -> None:
     world = World(seed)
     net, rng = world.net, Random(seed)
-    for count in range(10 * _ATTACKS):  # with some seeds the first ones forge nothing that matters
+    for count in range(10 * _ATTACKS):  # some seeds need more attacks to hit a forgery
         if count >= _ATTACKS and any(n.protocol.counters.refused_forged for n in world.honest):
             break
         world.attacker.attack()
         net.run(rng.expovariate(10))
         world.check()
-    assert not world.alarms  # nobody is suspected even for a moment
+    assert not world.alarms  # no honest node was ever suspected
     for node in world.honest:
         value = world.truth[node.name, "key"] = b"new " + node.name.encode()
         net.publish(node.name, SCOPE, "key", value)
@@ -85,8 +85,8 @@ def test_a_liar_changes_nothing_but_its_own_rows(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_helper_that_lies_keeps_nobody_alive(seed: int) -> None:
-    """It is always asked: there are two helpers only."""
+def test_dead_member_is_detected_although_relay_forges_acks(seed: int) -> None:
+    """With only two possible relays, the attacker is always selected."""
     world = World(seed, size=3)
     net = world.net
     world.attacker.forges_acks = True
@@ -102,8 +102,8 @@ def test_a_helper_that_lies_keeps_nobody_alive(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_recordings_raise_nobody(seed: int) -> None:
-    """Nor is one that has just joined told that the dead are there."""
+def test_replayed_packets_do_not_revive_dead_member(seed: int) -> None:
+    """This also applies to a node that joins after the member died."""
     world = World(seed)
     net, attacker = world.net, world.attacker
     logs = [delta for scope in (NODES, SCOPE) for delta in net.protocol("n1").own_deltas(scope)]
@@ -127,7 +127,7 @@ def test_recordings_raise_nobody(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_one_accuser_is_not_enough_however_often_it_speaks(seed: int) -> None:
+def test_repeated_suspect_messages_from_one_node_change_no_state(seed: int) -> None:
     world = World(seed)
     victim, *others = world.honest
     suspect = Suspect(victim.name, victim.protocol.identity[1], NAME)
@@ -141,8 +141,8 @@ def test_one_accuser_is_not_enough_however_often_it_speaks(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_one_that_contradicts_itself_makes_no_traffic_afterwards(seed: int) -> None:
-    """It signs several logs of its own for one version, and tells each node another."""
+def test_conflicting_signed_logs_converge_without_ongoing_traffic(seed: int) -> None:
+    """The attacker signs several logs for one version, and sends each node a different one."""
     world = World(seed)
     net, rng = world.net, Random(seed)
     for _ in range(6):

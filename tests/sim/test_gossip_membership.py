@@ -1,4 +1,4 @@
-"""Members find each other, and failures and returns are noticed, whatever the network does."""
+"""Members discover each other, and detect failures and recoveries, under network faults."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ def _detection_s(net: SimNetwork, name: str) -> float:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_all_nodes_learn_of_all_despite_loss(seed: int) -> None:
+def test_nodes_discover_each_other_despite_packet_loss(seed: int) -> None:
     net = SimNetwork(10, seed=seed, loss=0.05, duplicates=0.05)
 
     assert net.run(15, net.all_alive)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_sixty_nodes_that_join_at_once_know_each_other_within_three_seconds(seed: int) -> None:
-    """Each sends each other two packets: a greeting and an answer."""
+def test_sixty_nodes_discover_each_other_within_three_seconds(seed: int) -> None:
+    """Each node sends two packets to every other node: a challenge and a response."""
     nodes = size(seed, 60, small=(20, 40))
     net = SimNetwork(nodes, seed=seed)
     assert net.run(3, net.all_alive, every_s=0.05)
@@ -44,8 +44,8 @@ def test_sixty_nodes_that_join_at_once_know_each_other_within_three_seconds(seed
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_one_that_joins_much_later_sees_all_at_once(seed: int) -> None:
-    """Once all have the managers' list, after 0.2 s at most; a wrong clock changes nothing."""
+def test_late_joiner_discovers_all_members_immediately(seed: int) -> None:
+    """The member list reaches all nodes within 0.2 s. Clock skew has no effect."""
     net = cluster(8, seed=seed, scope="net", settle_s=70)
     net.publish("n3", "net", "key", b"v")
     net.add("late")
@@ -57,7 +57,7 @@ def test_one_that_joins_much_later_sees_all_at_once(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_one_that_joins_later_sees_those_that_only_others_reach(seed: int) -> None:
+def test_late_joiner_discovers_members_reachable_only_through_relays(seed: int) -> None:
     net = SimNetwork(size(seed, 8, small=(5, 7)), seed=seed, loss=0.05)
     net.run(70)
     net.cut |= {("late", "n3"), ("n3", "late"), ("late", "n4")}
@@ -67,8 +67,8 @@ def test_one_that_joins_later_sees_those_that_only_others_reach(seed: int) -> No
     assert net.run(20, net.all_alive, every_s=0.1)
 
 
-def test_death_is_known_as_soon_as_with_memberlist() -> None:
-    """The anchor, memberlist 0.6.0 at 8 nodes: median 5.88 s until all know (24 samples)."""
+def test_failure_detection_time_matches_memberlist() -> None:
+    """Reference: with 8 nodes, memberlist 0.6.0 needs a median of 5.88 s (24 samples)."""
     times: list[float] = []
     for seed in range(9):
         net = SimNetwork(8, seed=seed)
@@ -79,7 +79,7 @@ def test_death_is_known_as_soon_as_with_memberlist() -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_death_is_known_within_two_seconds_on_one_machine(seed: int) -> None:
+def test_failure_is_detected_within_two_seconds_with_local_profile(seed: int) -> None:
     net = SimNetwork(5, seed=seed, config=LOCAL, latency_s=(0.0001, 0.001))
     net.run(4 + net.rng.random())
 
@@ -87,13 +87,13 @@ def test_death_is_known_within_two_seconds_on_one_machine(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_each_of_successive_deaths_is_noticed_as_soon(seed: int) -> None:
-    """The last of three may be probed after 5 intervals, then a suspicion lasts 4 s."""
+def test_successive_failures_are_each_detected_within_bound(seed: int) -> None:
+    """The last of three nodes may be probed only after 5 intervals, plus 4 s of suspicion."""
     assert max(_successive_deaths_s(seed)) <= 10.5
 
 
-def test_successive_deaths_take_no_longer_than_the_first() -> None:
-    """The anchor, memberlist, counts the dead as confirmers: 5.9, 13.2, 25.9 s (medians)."""
+def test_detection_time_does_not_grow_with_successive_failures() -> None:
+    """Reference: memberlist expects dead nodes to confirm, and needs 5.9, 13.2 and 25.9 s."""
     runs = [_successive_deaths_s(seed) for seed in range(9)]
 
     assert max(statistics.median(times) for times in zip(*runs, strict=True)) <= 7.0
@@ -106,7 +106,7 @@ def _successive_deaths_s(seed: int) -> list[float]:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_nobody_is_declared_dead_for_lost_packets(seed: int) -> None:
+def test_no_member_is_declared_dead_at_high_packet_loss(seed: int) -> None:
     net = SimNetwork(8, seed=seed, loss=0.2)
     net.run(30)
 
@@ -116,8 +116,8 @@ def test_nobody_is_declared_dead_for_lost_packets(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_two_halves_find_each_other_soon_after_a_partition(seed: int) -> None:
-    """However small they are, and however long it lasted."""
+def test_cluster_reunites_soon_after_partition_ends(seed: int) -> None:
+    """This holds regardless of the size of the halves and the duration of the partition."""
     size = 2 * (1 + seed % 3)
     net = SimNetwork(size, seed=seed)
     net.run(5)
@@ -139,7 +139,7 @@ def _all_report_other_side_dead(net: SimNetwork) -> bool:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_one_way_link_harms_nobody(seed: int) -> None:
+def test_no_member_is_declared_dead_with_one_way_link(seed: int) -> None:
     net = SimNetwork(6, seed=seed)
     net.run(5)
     net.cut.add(("n1", "n2"))
@@ -150,7 +150,7 @@ def test_one_way_link_harms_nobody(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_nodes_that_reach_each_other_only_through_a_third_stay_alive(seed: int) -> None:
+def test_members_stay_alive_when_reachable_only_through_relay(seed: int) -> None:
     net = SimNetwork(5, seed=seed)
     net.run(5)
     net.cut |= {("n1", "n2"), ("n2", "n1")}
@@ -160,7 +160,7 @@ def test_nodes_that_reach_each_other_only_through_a_third_stay_alive(seed: int) 
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_paused_node_comes_back_and_accuses_nobody(seed: int) -> None:
+def test_paused_node_recovers_without_declaring_others_dead(seed: int) -> None:
     net = SimNetwork(6, seed=seed)
     net.run(5)
     net.pause("n2")
@@ -206,7 +206,7 @@ def test_mass_restart_does_not_split_the_cluster(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_all_bootstrap_nodes_restart_at_once(seed: int) -> None:
+def test_cluster_recovers_when_all_managers_restart_at_once(seed: int) -> None:
     net = SimNetwork(7, seed=seed)
     net.run(5)
     managers = ["n0", "n1", "n2"]
@@ -220,7 +220,7 @@ def test_all_bootstrap_nodes_restart_at_once(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_leaver_is_known_to_have_left_and_may_return(seed: int) -> None:
+def test_departed_node_is_marked_left_and_can_rejoin(seed: int) -> None:
     net = SimNetwork(5, seed=seed)
     net.run(5)
     net.do("n2", lambda m: m.leave(now=net.now))
@@ -234,7 +234,7 @@ def test_leaver_is_known_to_have_left_and_may_return(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_idle_traffic_is_small_and_flat(seed: int) -> None:
+def test_idle_traffic_is_low_and_independent_of_cluster_size(seed: int) -> None:
     rates: list[float] = []
     seconds = size(seed, 30, small=(8, 12), full_every=50)
     for nodes in (8, size(seed, 24, small=(5, 10), full_every=50)):
@@ -244,12 +244,12 @@ def test_idle_traffic_is_small_and_flat(seed: int) -> None:
         net.run(seconds)
         rates.append(sum(net.sent.values()) / nodes / seconds)
 
-    # A probe, its answer and a look at the successor: anti-entropy shares their packets.
+    # Anti-entropy is piggybacked on pings and acks, so it adds few packets.
     assert max(rates) <= 3.0
     assert rates[0] == pytest.approx(rates[1], rel=0.1)
 
 
-def test_same_seed_same_trace() -> None:
+def test_trace_is_identical_for_same_seed() -> None:
     def run() -> str:
         net = SimNetwork(8, seed=7, loss=0.1, duplicates=0.1)
         net.attach("n1", "net")
@@ -263,7 +263,7 @@ def test_same_seed_same_trace() -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_node_that_was_dead_and_has_a_wrong_clock_is_alive_again(seed: int) -> None:
+def test_dead_node_rejoins_despite_clock_skew(seed: int) -> None:
     net = SimNetwork(4, seed=seed)
     net.run(5)
     net.kill("n2")
@@ -275,8 +275,8 @@ def test_node_that_was_dead_and_has_a_wrong_clock_is_alive_again(seed: int) -> N
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_copied_disk_is_noticed_and_disturbs_nobody_else(seed: int) -> None:
-    """Two machines have one id and one secret: the last that greets is the one that others hear."""
+def test_cloned_node_is_reported_and_does_not_affect_other_members(seed: int) -> None:
+    """Two hosts share one ID and key. Peers use the one that completed the latest handshake."""
     net = SimNetwork(5, seed=seed)
     net.run(15)
     alarms: list[str] = []
@@ -292,7 +292,7 @@ def test_copied_disk_is_noticed_and_disturbs_nobody_else(seed: int) -> None:
     bystanders = ("n0", "n1", "n3", "n4")
     net.on_event = note
     copy = net.add("copy")
-    net.remove("copy")  # the managers list one n2
+    net.remove("copy")  # the member list has only one n2
     copy.begin(net.make_protocol("n2"))
     copy.protocol.set_members(net.nodes["n2"].listed, now=net.now)
     net.do("copy", lambda m: m.start(copy.address, "10.1.0.1", now=net.now))
@@ -300,6 +300,6 @@ def test_copied_disk_is_noticed_and_disturbs_nobody_else(seed: int) -> None:
     net.run(120)
 
     assert set(alarms) == set(bystanders)
-    assert len(alarms) <= 3 * len(bystanders)  # one a minute at most
+    assert len(alarms) <= 3 * len(bystanders)  # at most one per minute
     assert changes <= {"n2", "copy"}
-    assert max(net.sent.values()) < 10 * 120  # a storm: thousands
+    assert max(net.sent.values()) < 10 * 120  # a broadcast storm would send thousands

@@ -1,4 +1,4 @@
-"""Records reach everyone who should see them, nobody else, and never come back after a delete."""
+"""Records reach exactly the attached nodes, and never reappear after deletion."""
 
 from __future__ import annotations
 
@@ -73,12 +73,12 @@ def test_missed_update_is_repaired_within_five_seconds(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_comparison_that_is_not_answered_is_made_with_another_member_soon(seed: int) -> None:
-    """A lost packet costs half a second, not a whole interval."""
+def test_unanswered_sync_is_retried_soon_with_another_member(seed: int) -> None:
+    """A lost packet delays anti-entropy by half a second, not by a whole interval."""
     net = cluster(3, seed=seed, scope="net", settle_s=10)
     asked: list[tuple[float, str]] = []
     crossed: list[float] = []
-    """When the member that does not answer had asked by itself, and so said what it knows."""
+    """Times at which the unresponsive member sent its own digest, which counts as a response."""
 
     def look(node: Node, data: bytes) -> None:
         digests = [m for m in decrypt_packet(net, data)[2] if isinstance(m, Digest)]
@@ -104,8 +104,8 @@ def test_comparison_that_is_not_answered_is_made_with_another_member_soon(seed: 
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_comparison_is_repeated_ever_later_and_thrice_at_most(seed: int) -> None:
-    """Who hears nobody does not ask ever more."""
+def test_unanswered_sync_is_retried_three_times_with_backoff(seed: int) -> None:
+    """An isolated node must not keep increasing its traffic."""
     config = GossipConfig(sync_interval_max_s=12.0)
     net = cluster(4, seed=seed, config=config, scope="net", settle_s=40)
     asked: list[float] = []
@@ -118,14 +118,14 @@ def test_comparison_is_repeated_ever_later_and_thrice_at_most(seed: int) -> None
     net.cut |= {(name, "n0") for name in net.nodes}
     net.on_packet = look
     net.run(15, lambda: bool(asked))
-    net.run(8)  # the next round is later
+    net.run(8)  # ends before the next regular round
 
     pauses = [after - before for before, after in pairwise(asked)]
     assert pauses == pytest.approx([0.5, 1.0, 2.0], abs=0.01)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_repetitions_of_all_networks_have_one_budget(seed: int) -> None:
+def test_sync_retries_share_one_rate_limit_across_scopes(seed: int) -> None:
     net = cluster(3, seed=seed, settle_s=1)
     for number in range(60):
         for name in net.nodes:
@@ -139,8 +139,8 @@ def test_repetitions_of_all_networks_have_one_budget(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_comparison_with_a_member_that_knows_less_is_not_repeated(seed: int) -> None:
-    """It takes what it lacked, and says no more."""
+def test_sync_is_not_retried_when_peer_is_behind(seed: int) -> None:
+    """The member merges the missing records, and sends no further response."""
     only_compares = GossipConfig(fanout=0)
     net = cluster(12, seed=seed, config=only_compares, scope="net", settle_s=5)
     for name in net.nodes:
@@ -156,14 +156,14 @@ def test_comparison_with_a_member_that_knows_less_is_not_repeated(seed: int) -> 
 
 @pytest.mark.parametrize("loss", [0.0, 0.2])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_random_life_converges_and_shows_only_what_is_current(seed: int, loss: float) -> None:
+def test_random_workload_converges_and_shows_only_current_records(seed: int, loss: float) -> None:
     workload = _Workload(seed, loss=loss)
     net = workload.net
     for step in range(80):
         workload.step(step)
     net.faults.loss = 0.0
 
-    # A nap may last so long that the others rightly take the sleeper for dead.
+    # A pause may be long enough for the other nodes to declare the node dead.
     assert net.run(60, lambda: not any(node.is_paused for node in net.up), every_s=0.1)
     assert net.run(120, workload.is_right, every_s=0.1)
     net.run(10)
@@ -171,7 +171,7 @@ def test_random_life_converges_and_shows_only_what_is_current(seed: int, loss: f
 
 
 class _Workload:
-    """Nodes that join, leave and sleep, and attach to networks, and write; and what they wrote."""
+    """Random joins, departures, pauses, attachments and writes, with the expected records."""
 
     def __init__(self, seed: int, *, loss: float) -> None:
         self.rng = Random(seed)
@@ -187,7 +187,7 @@ class _Workload:
         self.net.run(2)
 
     def step(self, step: int) -> None:
-        """Do something at random."""
+        """Perform one random action."""
         net, rng = self.net, self.rng
         here = [name for name in net.nodes if name not in self.gone]
         name, scope = rng.choice(here), rng.choice(self.scopes)
@@ -199,7 +199,7 @@ class _Workload:
             case 0 if held is not None:
                 net.detach(name, scope)
                 del self.truth[name, scope]
-                self.positions.pop(name, None)  # it forgot all of the scope
+                self.positions.pop(name, None)  # detaching discards the scope's logs
             case 2 | 3 | 4 | 5 if held is not None:
                 key = f"k{rng.randint(0, 5)}"
                 held[key] = b"%d" % step
@@ -219,7 +219,7 @@ class _Workload:
                 net.run(rng.expovariate(2))
 
     def is_right(self) -> bool:
-        """Tell whether all see what was written, and nothing else."""
+        """Return whether every node sees exactly the expected records."""
         return all(_all_see(self.net, scope, self._truth_in(scope)) for scope in self.scopes)
 
     def _truth_in(self, scope: str) -> Truth:
@@ -238,14 +238,14 @@ class _Workload:
         self.net.at(1.0, lambda: self.net.kill(name))
 
     def _check(self, node: Node) -> None:
-        """Check what must hold after every step of every node."""
-        for scope in node.scopes:  # whoever looked whenever told to knows what there is to see
+        """Check the invariants that must hold after every step of every node."""
+        for scope in node.scopes:  # a watcher that reacts to every event is up to date
             assert self.watched.get((node.name, scope), ()) == node.protocol.records(scope)
-        if self.net.delivered % 5 == 0:  # a sample is enough, and far faster
+        if self.net.delivered % 5 == 0:  # check a sample, for speed
             self._check_monotone(node)
 
     def _fold(self, node: Node, event: Event) -> None:
-        """Do what a watcher does: look again when told to."""
+        """Reread the records after each change event, as a watcher would."""
         if isinstance(event, RecordsChanged):
             records = node.protocol.records(event.scope)
             peers = {node.name, *node.protocol.peers(event.scope)}
@@ -253,7 +253,7 @@ class _Workload:
             self.watched[node.name, event.scope] = records
 
     def _check_monotone(self, node: Node) -> None:
-        """Check that stored attachments and (maximum, gc) of one life never decrease."""
+        """Check that attachment versions and (maximum, gc) never decrease within an incarnation."""
         before = self.positions.get(node.name, {})
         after = self.positions[node.name] = {
             (scope, entry.owner, entry.stamp.incarnation): _position(entry)
@@ -268,8 +268,8 @@ def _position(entry: DigestEntry) -> tuple[int, ...]:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_records_are_back_at_once_after_a_cable_pull(seed: int) -> None:
-    """An old engine forgot them for hours (moby#53141)."""
+def test_records_reappear_immediately_after_link_is_restored(seed: int) -> None:
+    """Older Docker Engines lost these records for hours (moby#53141)."""
     net = _cluster(6, seed=seed)
     pull_s = net.rng.uniform(10.0, 30.0)
     for name in net.nodes:
@@ -292,7 +292,7 @@ def test_records_are_back_at_once_after_a_cable_pull(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_what_was_written_during_a_partition_is_everywhere_soon_after(seed: int) -> None:
+def test_records_written_during_partition_replicate_soon_after_it_ends(seed: int) -> None:
     net = _cluster(8, seed=seed)
     net.split(["n0", "n1", "n2", "n3"])
     net.run(25)
@@ -306,12 +306,12 @@ def test_what_was_written_during_a_partition_is_everywhere_soon_after(seed: int)
     healed = net.now
     assert net.run(5, lambda: _all_see(net, "net", truth), every_s=0.05)
     net.run(3)
-    assert sum(net.sent.values()) < 25 * 8 * (net.now - healed)  # a storm: hundreds
+    assert sum(net.sent.values()) < 25 * 8 * (net.now - healed)  # far below a broadcast storm
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_records_are_back_after_an_outage_in_which_they_were_let_go(seed: int) -> None:
-    """However many datagrams, or a stream, they take."""
+def test_evicted_records_are_restored_after_long_outage(seed: int) -> None:
+    """This covers transfers in one datagram, in several datagrams, and over a stream."""
     count, outage_s = (3, 30, 100)[seed % 3], size(seed, 1000, small=(150, 250), full_every=25)
     config = replace(GossipConfig.lan(), tombstone_s=outage_s - 100)
     net = _cluster(3, seed=seed, config=config)
@@ -327,8 +327,8 @@ def test_records_are_back_after_an_outage_in_which_they_were_let_go(seed: int) -
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_deleted_record_never_comes_back(seed: int) -> None:
-    """Whoever was away, for less or longer than a tombstone lives."""
+def test_deleted_record_never_reappears(seed: int) -> None:
+    """A node is offline for a time that is shorter or longer than the tombstone retention."""
     config = replace(GossipConfig.lan(), tombstone_s=30.0)
     net = SimNetwork(5, seed=seed, config=config)
     outage_s, stops = net.rng.uniform(5, 120), net.rng.choice(["pause", "split"])
@@ -357,7 +357,7 @@ def test_deleted_record_never_comes_back(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_node_that_joins_after_a_delete_does_not_see_it(seed: int) -> None:
+def test_deleted_record_is_not_visible_to_late_joiner(seed: int) -> None:
     net = _cluster(4, seed=seed)
     net.publish("n1", "net", "gone", b"1")
     net.withdraw("n1", "net", "gone")
@@ -370,7 +370,7 @@ def test_node_that_joins_after_a_delete_does_not_see_it(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_leave_join_and_create_in_one_tick(seed: int) -> None:
+def test_reattach_replaces_old_records_within_one_tick(seed: int) -> None:
     net = _cluster(6, seed=seed)
     net.publish("n2", "net", "old", b"1")
     net.run(1)
@@ -382,7 +382,7 @@ def test_leave_join_and_create_in_one_tick(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_leaving_and_joining_a_hundred_times_leaves_nothing_behind(seed: int) -> None:
+def test_repeated_reattach_leaves_no_stale_records(seed: int) -> None:
     net = _cluster(5, seed=seed)
     for number in range(100):
         net.detach("n2", "net")
@@ -395,7 +395,7 @@ def test_leaving_and_joining_a_hundred_times_leaves_nothing_behind(seed: int) ->
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_records_of_one_who_left_the_cluster_are_gone(seed: int) -> None:
+def test_records_are_removed_when_owner_leaves_cluster(seed: int) -> None:
     net = _cluster(4, seed=seed)
     net.publish("n2", "net", "key", b"x")
     net.run(1)
@@ -419,7 +419,7 @@ def test_restarted_owner_starts_with_no_records(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_who_is_not_attached_holds_nothing(seed: int) -> None:
+def test_unattached_node_stores_no_records(seed: int) -> None:
     net = _cluster(3, seed=seed)
     net.add("outside")
     net.publish("n1", "net", "key", b"x")
@@ -430,8 +430,8 @@ def test_who_is_not_attached_holds_nothing(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", sorted({*SEEDS, 29}))
-def test_join_with_many_records_makes_no_storm(seed: int) -> None:
-    """Whether streams can be opened or not. With seed 29 the end of a log comes before the rest."""
+def test_join_causes_no_broadcast_storm_with_many_records(seed: int) -> None:
+    """Runs with and without streams. With seed 29, the end of a log arrives before the rest."""
     streams = seed % 2 == 0
     net = SimNetwork(4, seed=seed, streams=streams)
     for name in net.nodes:
@@ -450,12 +450,12 @@ def test_join_with_many_records_makes_no_storm(seed: int) -> None:
 
     assert net.run(30, lambda: len(net.seen("late", "net")) == 2 * count, every_s=0.1)
     net.run(2)
-    assert sum(net.sent.values()) < 600  # a storm: thousands
+    assert sum(net.sent.values()) < 600  # a broadcast storm would send thousands
     assert net.protocol("late").counters.updates_new == 0
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_every_packet_is_within_the_budget_when_all_queues_are_full(seed: int) -> None:
+def test_packets_stay_within_size_limit_when_queues_are_full(seed: int) -> None:
     net = _cluster(4, seed=seed)
     scopes = [f"s{n}" for n in range(5)]
     for name in net.nodes:
@@ -486,7 +486,7 @@ def test_own_record_is_sent_despite_a_flood_of_relayed_ones(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_two_owners_with_one_key_are_both_seen(seed: int) -> None:
+def test_records_of_two_owners_are_both_visible_with_same_key(seed: int) -> None:
     net = _cluster(3, seed=seed)
     net.publish("n1", "net", "key", b"1")
     net.publish("n2", "net", "key", b"2")

@@ -1,4 +1,4 @@
-"""A node that the managers removed is out, whoever restarts, parts or lags meanwhile."""
+"""A node that the managers removed stays excluded despite restarts, partitions and delays."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class World:
         assert net.run(5, lambda: all(self._holds(node) for node in net.up))
         self.rng = net.rng
         self.seen: list[str] = []
-        """Nodes that were told, and saw it all the same."""
+        """Nodes that still saw the removed node after they received the new member list."""
         net.on_step = self._look
 
     def restart(self, name: str) -> None:
@@ -33,7 +33,7 @@ class World:
             self.net.publish(GONE, SCOPE, "key", b"back")
 
     def check_gone(self, within_s: float = 10.0) -> None:
-        """Check that it is gone for all, and stays so, and that nobody else is."""
+        """Check that all nodes drop the removed node permanently, and keep all other members."""
         assert self.net.run(within_s, self._is_gone, every_s=0.1)
         self.net.run(5)
         assert self._is_gone()
@@ -61,7 +61,7 @@ class World:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_it_stays_out_though_all_restart(seed: int) -> None:
+def test_removed_node_stays_excluded_when_other_nodes_restart(seed: int) -> None:
     world = World(seed)
     world.net.remove(GONE)
     world.net.run(world.rng.uniform(0.0, 1.0))
@@ -72,7 +72,7 @@ def test_it_stays_out_though_all_restart(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_it_stays_out_however_often_it_begins_anew(seed: int) -> None:
+def test_removed_node_stays_excluded_when_it_restarts_repeatedly(seed: int) -> None:
     world = World(seed)
     world.net.remove(GONE)
     for _ in range(10):
@@ -82,7 +82,7 @@ def test_it_stays_out_however_often_it_begins_anew(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_side_without_managers_learns_of_it_by_its_sessions(seed: int) -> None:
+def test_partitioned_nodes_drop_removed_node_after_reconnecting_to_managers(seed: int) -> None:
     world = World(seed)
     net = world.net
     net.split(["n3", "n4", GONE])
@@ -92,7 +92,7 @@ def test_a_side_without_managers_learns_of_it_by_its_sessions(seed: int) -> None
     world.restart("n3")
     world.restart(GONE)
     net.run(world.rng.uniform(5.0, 20.0))
-    assert net.states("n4")[GONE] is MemberState.ALIVE  # nobody has told it
+    assert net.states("n4")[GONE] is MemberState.ALIVE  # n4 has the old member list
     net.heal()
     net.disconnected.clear()
     net.distribute_members()

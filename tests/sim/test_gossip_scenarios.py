@@ -1,4 +1,4 @@
-"""Bugs of other gossip layers, designed out: each scenario once broke somebody's cluster."""
+"""Regression scenarios based on known bugs in other gossip implementations."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from tests.sim.gossip_network import SEEDS, Node, SimNetwork, size
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_delete_that_overtakes_its_create_is_final(seed: int) -> None:
-    """NetworkDB left no tombstone, and the create came back (moby PR 49932)."""
+def test_record_stays_deleted_when_delete_arrives_before_create(seed: int) -> None:
+    """Docker's NetworkDB stored no tombstone, so the record reappeared (moby PR 49932)."""
     net = cluster(5, seed=seed, scope="net", settle_s=2)
     net.faults.reorder, net.faults.reorder_s = 0.5, 1.0
     net.faults.duplicates = 0.3
@@ -43,7 +43,7 @@ def test_slow_node_is_not_declared_dead(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_node_that_blocks_in_turn_declares_nobody_dead(seed: int) -> None:
+def test_repeatedly_paused_node_declares_no_member_dead(seed: int) -> None:
     net = cluster(8, seed=seed, settle_s=5)
     for _ in range(3):
         net.pause("n3")
@@ -57,7 +57,7 @@ def test_node_that_blocks_in_turn_declares_nobody_dead(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_clock_that_jumps_and_is_corrected_harms_nobody(seed: int) -> None:
+def test_clock_jump_affects_neither_records_nor_liveness(seed: int) -> None:
     net = cluster(5, seed=seed, scope="net", settle_s=2)
     net.publish("n2", "net", "before", b"1")
     net.run(1)
@@ -77,7 +77,7 @@ def test_clock_that_jumps_and_is_corrected_harms_nobody(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_join_of_a_network_with_ten_thousand_records_makes_no_storm(seed: int) -> None:
+def test_attach_causes_no_broadcast_storm_with_ten_thousand_records(seed: int) -> None:
     count = size(seed, 2000, small=(100, 200), full_every=50)
     net = SimNetwork(6, seed=seed)
     owners = ["n0", "n1", "n2", "n3", "n4"]
@@ -97,4 +97,4 @@ def test_join_of_a_network_with_ten_thousand_records_makes_no_storm(seed: int) -
     assert net.run(30, lambda: holds_all("n5"), every_s=0.1)
     net.run(5)
     assert len(net.protocol("n5").records("net")) == count * len(owners)
-    assert sum(net.sent.values()) < 400  # a storm: thousands
+    assert sum(net.sent.values()) < 400  # a broadcast storm would send thousands

@@ -1,4 +1,4 @@
-"""The simulator itself: it repeats itself bit for bit."""
+"""The simulator is deterministic."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def eventful(seed: int) -> str:
 
 @pytest.mark.parametrize("hash_seed", SEEDS[:2])
 def test_same_seed_gives_the_same_trace_in_another_process(hash_seed: int) -> None:
-    """However its sets of strings are ordered: `make chaos` tries many orders."""
+    """The trace must not depend on set iteration order. `make chaos` tries many hash seeds."""
     code = "from tests.sim.test_gossip_simulator import eventful\nprint(eventful(0))"
     environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
     command = [sys.executable, "-c", code]

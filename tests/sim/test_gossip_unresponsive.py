@@ -27,7 +27,7 @@ def test_all_nodes_notice_a_power_cut_within_three_seconds(seed: int) -> None:
     assert all(unresponsive(net, node.name) == {"n1"} for node in net.up)
 
 
-def test_one_answer_makes_a_member_responsive_again() -> None:
+def test_member_is_responsive_again_after_one_ack() -> None:
     net = cluster(5, seed=1, config=GossipConfig.lan())
     net.pause("n1")
     assert net.run(3, lambda: unresponsive(net, "n2") == {"n1"})
@@ -37,7 +37,7 @@ def test_one_answer_makes_a_member_responsive_again() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_false_accusations_make_no_member_unresponsive(seed: int) -> None:
+def test_false_suspect_messages_make_no_member_unresponsive(seed: int) -> None:
     world = World(seed)
     for _ in range(40):
         for victim in world.honest:

@@ -1,6 +1,6 @@
-"""Short walks through the protocol: who says what to whom, and what follows. Read `testdata/*.txt`.
+"""Golden tests that compare packet traces with the annotated ones in `testdata/*.txt`.
 
-`REWRITE=1 pytest ...` records them anew.
+Run `REWRITE=1 pytest ...` to regenerate the files.
 """
 
 from __future__ import annotations
@@ -37,22 +37,22 @@ _LIST_S = 0.05
 
 
 @pytest.mark.parametrize("path", _FILES, ids=lambda path: path.stem)
-def test_walk(path: Path) -> None:
+def test_packet_trace_matches_golden_file(path: Path) -> None:
     run_file(path, _Walk().handle)
 
 
 class _Recorded(SimNetwork):
-    """Nodes that know each other; what they say and believe from now on is written down."""
+    """A converged cluster that logs its messages and state changes."""
 
     def __init__(self, size: int, scope: str) -> None:
         self.lines: list[str] = []
         self.began = 0.0
-        """When the last thing was done to the nodes."""
+        """Virtual time of the last command, which log timestamps are relative to."""
         self.kinds: set[str] = set()
-        """Messages that are written down."""
+        """Names of the message types that are logged."""
         self._seen: dict[str, str] = {}
         self._numbers: defaultdict[int, int] = defaultdict(count(1).__next__)
-        """Short names of random numbers."""
+        """Small sequential aliases for random numbers."""
         latency_s, list_delay_s = (_LATENCY_S, _LATENCY_S), (_LIST_S, _LIST_S)
         super().__init__(
             size, seed=1, latency_s=latency_s, list_delay_s=list_delay_s, skip_handshakes=True
@@ -89,7 +89,7 @@ class _Recorded(SimNetwork):
     def _text(self, message: Message) -> str:
         match message:
             case Hello(challenge=challenge, response=response):
-                batch = {"question": challenge, "answer": response}
+                batch = {"challenge": challenge, "response": response}
                 text = ", ".join(f"{k} {self._numbers[n]}" for k, n in batch.items() if n)
             case Ping(sequence) | Ack(sequence) | Nack(sequence):
                 text = str(self._numbers[sequence])
@@ -110,10 +110,10 @@ class _Recorded(SimNetwork):
 
 
 class _Walk:
-    """One file's network."""
+    """The interpreter for the commands of one golden file."""
 
     def handle(self, commands: str) -> str:
-        """Do one thing after another, and return what was written down meanwhile."""
+        """Run the commands in order, and return the log lines that they produced."""
         for command in commands.splitlines():
             self._do(*command.split())
         lines, self.net.lines = self.net.lines, []

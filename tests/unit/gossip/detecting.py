@@ -1,4 +1,4 @@
-"""A prober and suspicions, nothing else: what they send, whom they fail and declare dead."""
+"""A test harness for the prober and suspicion timers, without the rest of the protocol."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ CONFIG = GossipConfig.lan()
 
 
 def make_core(names: str, config: GossipConfig = CONFIG) -> Core:
-    """Return what the parts of node `me` share; it has met the members `names`."""
+    """Return the protocol state of node `me`, with one ALIVE member per character of `names`."""
     core = Core(
         node_id="me",
         incarnation=1,
@@ -38,7 +38,7 @@ def make_core(names: str, config: GossipConfig = CONFIG) -> Core:
 
 
 class Bench:
-    """A prober with members a, b, c, ... and what it did."""
+    """A prober with members a, b, c and so on, and a record of its callbacks."""
 
     def __init__(self, names: str, *, config: GossipConfig = CONFIG) -> None:
         self.failures: list[str] = []
@@ -69,11 +69,11 @@ class Bench:
         self.suspicions.add(name, "me", now=now)
 
     def suspect(self, name: str, reporter: str = "me", *, now: float = 0.0) -> bool:
-        """Accuse a member."""
+        """Report a member as suspect, and return whether the report was new."""
         return self.suspicions.add(name, reporter, now=now)
 
     def sent(self) -> list[tuple[Message, Address]]:
-        """Return what was said since the last call."""
+        """Return the messages sent since the last call, with their destinations."""
         found: list[tuple[Message, Address]] = []
         for data, to in self.outbox.drain():
             member = self.core.members.by_tag(parse_header_untrusted(data).receiver)
@@ -83,17 +83,17 @@ class Bench:
         return found
 
     def requests(self) -> dict[str, PingRequest]:
-        """Return what was asked of helpers since the last call."""
+        """Return the ping requests sent since the last call, by relay name."""
         names = {address(m.node_id): m.node_id for m in self.core.members.all()}
         return {names[to]: m for m, to in self.sent() if isinstance(m, PingRequest)}
 
     def start_probe(self) -> tuple[str, Ping]:
-        """Run to the first probe; return whom it asks what."""
+        """Start the prober, and return the target and the ping of its first probe."""
         self.prober.start(now=0.0)
         return self.next_probe()
 
     def next_probe(self) -> tuple[str, Ping]:
-        """Let time pass until the next probe; return whom it asks what."""
+        """Advance time to the next probe, and return its target and its ping."""
         while True:
             self.now = self.timers.due
             self.timers.fire(self.now)
@@ -102,11 +102,11 @@ class Bench:
                     return next(n for n in "abcdefghxyz" if address(n) == to), message
 
     def ack(self, number: int, name: str, *, after_s: float = 0.01) -> None:
-        """Let a member say that it heard a ping."""
+        """Deliver an ack with the sequence number `number` from member `name`."""
         self.prober.handle_ack(Ack(number), self.core.members.known(name), now=self.now + after_s)
 
     def ack_through(self, request: PingRequest) -> None:
-        """Let the target answer the ping that a helper has passed on."""
+        """Deliver the target's ack for the ping in a ping request."""
         target = self.core.members.known(request.target)
         body = self._packet_cipher.decrypt_untrusted(request.packet, self.core.cipher(target))
         (ping,) = unpack_untrusted(body)
@@ -114,15 +114,15 @@ class Bench:
         self.ack(ping.sequence, request.target, after_s=0.6)
 
     def run_until(self, now: float) -> None:
-        """Let time pass."""
+        """Run all timers that are due up to time `now`."""
         while self.timers.due <= now:
             self.timers.fire(self.timers.due)
 
     def assert_only_death(self, name: str, at: float) -> None:
-        """Check that one member was declared dead, and when."""
+        """Check that only member `name` was declared dead, at time `at`."""
         assert [dead for dead, _ in self.deaths] == [name]
         assert self.deaths[0][1] == pytest.approx(at)
 
     def mark_dead(self, name: str) -> None:
-        """Let a member be dead."""
+        """Set a member's state to DEAD."""
         self.core.members.set_state(self.core.members.known(name), MemberState.DEAD, now=0.0)

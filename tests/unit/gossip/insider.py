@@ -1,4 +1,4 @@
-"""A listed node that says what it likes: the worst that gossip has to bear."""
+"""A member with valid keys that sends arbitrary messages: the strongest attacker in the model."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.unit.gossip.pair import address, name_of
 
 
 class Insider:
-    """Seals and signs as `name`, in a life of its own choice."""
+    """A scripted member that encrypts and signs as `name`, with a chosen incarnation."""
 
     def __init__(self, name: str = "z", *, incarnation: int = 50, cluster_id: str = "c") -> None:
         self.name = name
@@ -34,17 +34,17 @@ class Insider:
         self._packet_cipher = PacketCipher(name, cluster_id, incarnation.to_bytes(8, "big"))
 
     def hello(self, *, challenge: int = 0, response: int = 0, home: Address | None = None) -> Hello:
-        """Return an introduction."""
+        """Return a Hello from this member that advertises the address `home`."""
         return Hello(
             self.incarnation, *(home or address(self.name)), "10.0.0.1", challenge, response
         )
 
     def encrypt(self, receiver: str, *batch: Message) -> bytes:
-        """Return a packet for a node."""
+        """Return an encrypted packet with the given messages for node `receiver`."""
         return self.encrypt_body(receiver, pack([encode(message) for message in batch]))
 
     def encrypt_body(self, receiver: str, body: bytes) -> bytes:
-        """Return a packet of any bytes."""
+        """Return an encrypted packet with an arbitrary body for node `receiver`."""
         cipher = self._keys.pair(MemoryKeys(receiver).public)
         return self._packet_cipher.encrypt(body, cipher, node_tag(receiver))
 
@@ -55,17 +55,17 @@ class Insider:
         now: float = 1.0,
         source: Address | None = None,
     ) -> None:
-        """Hand over a packet."""
+        """Deliver the given messages to `protocol` in one datagram."""
         packet = self.encrypt(name_of(protocol), *batch)
         protocol.receive_datagram(packet, source or address(self.name), now=now)
 
     def send_frame(self, protocol: GossipProtocol, *batch: Message, now: float = 1.0) -> bool:
-        """Hand over a frame of a stream; return whether the stream may go on."""
+        """Deliver the given messages in one stream frame, and return whether it was accepted."""
         body = pack([encode(message) for message in batch])
         return protocol.receive_frame(body, peer=self.name, now=now)
 
     def received(self, protocol: GossipProtocol) -> list[tuple[Message, Address]]:
-        """Return what a machine says to this node, and where; the rest is lost."""
+        """Drain `protocol`, and return its messages for this member with their destinations."""
         cipher = self._keys.pair(MemoryKeys(name_of(protocol)).public)
         return [
             (message, to)
@@ -77,10 +77,10 @@ class Insider:
     def meet(
         self, protocol: GossipProtocol, *, now: float = 1.0, source: Address | None = None
     ) -> None:
-        """Shake hands with a machine, in whose list this node is."""
+        """Complete a handshake with `protocol`, whose member list must contain this member."""
         self.send(protocol, self.hello(challenge=7), now=now, source=source)
         hellos = [m for m, _ in self.received(protocol) if isinstance(m, Hello)]
-        challenge = max(hello.challenge for hello in hellos)  # 0: it has asked before
+        challenge = max(hello.challenge for hello in hellos)  # 0 if the challenge was sent earlier
         assert challenge
         self.send(protocol, self.hello(response=challenge), now=now, source=source)
 
@@ -93,18 +93,18 @@ class Insider:
         scope: str = "net",
         hlc: int = 0,
     ) -> Update:
-        """Return a signed record of this node; its attachments have version 1."""
+        """Return a signed record of this member, with attachment version 1."""
         stamp = Stamp(self.incarnation, 0 if scope == NODES else 1)
         return self.signatures.sign_update(
             Update(scope, self.name, stamp, Record(key, version, hlc, value))
         )
 
     def attach(self, protocol: GossipProtocol, *, now: float = 1.0) -> None:
-        """Let a machine attach to scope net, and be attached, too."""
+        """Attach both `protocol` and this member to the scope `net`."""
         protocol.attach("net", now=now)
         self.send(protocol, self.write("net", 1, b"", scope=NODES), now=now)
 
     def join(self, protocol: GossipProtocol, *, now: float = 1.0) -> None:
-        """Meet a machine, and be attached to scope net with it."""
+        """Complete a handshake with `protocol`, and attach both sides to the scope `net`."""
         self.meet(protocol, now=now)
         self.attach(protocol, now=now)

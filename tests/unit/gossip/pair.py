@@ -1,4 +1,4 @@
-"""Machines in one process without a network: the test hands over what each wants sent."""
+"""Helpers that connect protocol instances in one process, by passing their packets directly."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from gossip.views import MemberView, RecordView
 
 
 def address(name: str) -> Address:
-    """Return where a node is reached."""
+    """Return the gossip address of the named test node."""
     return (f"10.0.0.{ord(name[0])}", 7946)
 
 
 def listed(names: Iterable[str]) -> list[MemberEntry]:
-    """Return the managers' list of some nodes."""
+    """Return a member list with the named nodes."""
     return [MemberEntry(n, *address(n), "10.0.0.1", MemoryKeys(n).public) for n in names]
 
 
@@ -32,7 +32,7 @@ def make_protocol(
     config: GossipConfig | None = None,
     unix_s: float = 0.0,
 ) -> GossipProtocol:
-    """Return a machine that has started at time 0; `others`: who is listed with it."""
+    """Return a protocol instance started at time 0, with one member per character of `others`."""
     protocol = GossipProtocol(
         node_id=name,
         cluster_id=cluster_id,
@@ -47,7 +47,7 @@ def make_protocol(
 
 
 def exchange(*protocols: GossipProtocol, now: float = 0.0) -> int:
-    """Hand over packets until nobody has any; return how many there were."""
+    """Deliver packets between the instances until none are pending, and return their number."""
     count = 0
     by_address = {address(name_of(protocol)): protocol for protocol in protocols}
     for _ in range(20):
@@ -63,7 +63,7 @@ def exchange(*protocols: GossipProtocol, now: float = 0.0) -> int:
 
 
 def meet(*protocols: GossipProtocol, also: str = "", now: float = 0.0) -> None:
-    """Let all machines know each other; `also`: who else is listed."""
+    """Complete the handshakes between all instances. `also` names additional listed members."""
     names = [*map(name_of, protocols), *also]
     for protocol in protocols:
         protocol.set_members(listed(names), now=now)
@@ -74,7 +74,7 @@ def meet(*protocols: GossipProtocol, also: str = "", now: float = 0.0) -> None:
 
 
 def run(*protocols: GossipProtocol, start: float, end: float, is_lost: bool = False) -> None:
-    """Let time pass, in steps of 10 ms; `is_lost`: nothing arrives."""
+    """Advance time from `start` to `end` in 10 ms steps. If `is_lost`, all packets are dropped."""
     for step in range(round((end - start) * 100)):
         now = start + step / 100
         for protocol in protocols:
@@ -86,16 +86,16 @@ def run(*protocols: GossipProtocol, start: float, end: float, is_lost: bool = Fa
 
 
 def name_of(protocol: GossipProtocol) -> str:
-    """Return a machine's node id."""
+    """Return the node ID of a protocol instance."""
     return protocol.identity[0]
 
 
 def member(protocol: GossipProtocol, name: str) -> MemberView | None:
-    """Return what a machine believes of a member; None if they have not met."""
+    """Return an instance's view of a member, or None if they have not completed a handshake."""
     return next((view for view in protocol.members() if view.node_id == name), None)
 
 
 def records(protocol: GossipProtocol, scope: str) -> dict[tuple[str, str], bytes]:
-    """Return the records a machine sees."""
+    """Return the values of the records that are visible in a scope, keyed by (owner, key)."""
     found: list[RecordView] = list(protocol.records(scope))
     return {(view.owner, view.key): view.value for view in found}

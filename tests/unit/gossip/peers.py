@@ -1,4 +1,4 @@
-"""Peers over real loopback sockets with a cluster's certificates, and who harms them."""
+"""Helpers that run peers on loopback sockets with real certificates, and send them invalid data."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _ROOT = new_root_ca(_NOW)
 
 
 def contexts_of(directory: Path, name: str, *, cluster: str = CLUSTER) -> TlsContexts:
-    """Return the TLS contexts of a node, which has a certificate of the one authority."""
+    """Return the TLS contexts of a node, with a certificate issued by the shared test CA."""
     request = new_request()
     certificate = issue(
         _ROOT, request.csr, node=NodeId(name), role=Role.WORKER, cluster=ClusterId(cluster),
@@ -49,18 +49,18 @@ def contexts_of(directory: Path, name: str, *, cluster: str = CLUSTER) -> TlsCon
 
 
 def node_of_untrusted(certificate: bytes) -> str | None:
-    """Return the node that a certificate of this cluster was issued to."""
+    """Return the node ID in a certificate, or None if it belongs to another cluster."""
     identity = read_identity_untrusted(certificate)
     return identity.node if identity.cluster == CLUSTER else None
 
 
 def keys_of(name: str) -> SecretKeys:
-    """Return a node's keys."""
+    """Return deterministic gossip keys for the named node."""
     return SecretKeys(name[:1].encode() * 32)
 
 
 def make_peer(directory: Path, name: str, *, config: GossipConfig = CALM) -> Peer:
-    """Return a peer that does not run yet."""
+    """Return a peer that has not been started."""
     contexts = contexts_of(directory, name)
     return Peer(
         node_id=name,
@@ -76,7 +76,7 @@ def make_peer(directory: Path, name: str, *, config: GossipConfig = CALM) -> Pee
 
 
 def listed(name: str, address: Address) -> MemberEntry:
-    """Return a node as the managers' list has it."""
+    """Return the member list entry of a node at `address`."""
     return MemberEntry(name, *address, "127.0.0.1", keys_of(name).public)
 
 
@@ -84,7 +84,7 @@ def listed(name: str, address: Address) -> MemberEntry:
 async def running(
     *peers: Peer, also: Sequence[MemberEntry] = ()
 ) -> AsyncGenerator[list[MemberEntry]]:
-    """Let peers run that are told of each other, and `also` of others; lend their list."""
+    """Run the peers with a member list of each other plus `also`, and yield that list."""
     async with asyncio.timeout(20), asyncio.TaskGroup() as group:
         tasks: list[asyncio.Task[None]] = []
         for peer in peers:
@@ -99,45 +99,45 @@ async def running(
 
 
 def stop(name: str) -> None:
-    """End a running peer as if its process had died."""
+    """Stop a running peer abruptly, as if its process had crashed."""
     (task,) = (task for task in asyncio.all_tasks() if task.get_name() == name)
     task.cancel()
 
 
 def address_of(peer: Peer) -> Address:
-    """Return where a running peer is reached."""
+    """Return the advertised address of a running peer."""
     assert peer.advertised is not None
     return peer.advertised
 
 
 async def wait_until(peers: Sequence[Peer], holds: Callable[[], bool]) -> None:
-    """Wait for changes of `peers`, one after the other, until `holds()`."""
+    """Wait until `holds()` is true, rechecking whenever one of `peers` reports a change."""
     for peer in peers:
         with peer.watch() as changed:
             while not holds():
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(0.1):  # another peer's change may be the last
+                    async with asyncio.timeout(0.1):  # the change may be on another peer
                         await changed.wait()
                 changed.clear()
 
 
 async def wait_until_met(*peers: Peer) -> None:
-    """Wait until all peers know each other."""
+    """Wait until all peers have completed their handshakes with each other."""
     await wait_until(peers, lambda: all(len(states_of(peer)) == len(peers) for peer in peers))
 
 
 def states_of(peer: Peer) -> dict[str, MemberState]:
-    """Return what a peer believes of others and itself."""
+    """Return the state of each member in a peer's local view, including the peer itself."""
     return {view.node_id: view.state for view in peer.members()}
 
 
 def records_of(peer: Peer) -> dict[tuple[str, str], bytes]:
-    """Return the records that a peer sees."""
+    """Return the values of a peer's visible records in the scope `net`, keyed by (owner, key)."""
     return {(view.owner, view.key): view.value for view in peer.records("net")}
 
 
 async def send_junk(address: Address, *, context: ssl.SSLContext | None = None) -> None:
-    """Send datagrams and streams of junk, these in TLS if there is a context for it."""
+    """Send invalid datagrams and streams. The streams use TLS if `context` is given."""
     loop, rng = asyncio.get_running_loop(), Random(1)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
         sender.setblocking(False)
@@ -150,7 +150,7 @@ async def send_junk(address: Address, *, context: ssl.SSLContext | None = None) 
 async def send_stream(
     address: Address, data: bytes, *, context: ssl.SSLContext | None = None
 ) -> None:
-    """Open a connection, send something, and close it."""
+    """Open a TCP connection, send `data`, and close it."""
     _, writer = await asyncio.open_connection(*address, ssl=context)
     writer.write(data)
     with contextlib.suppress(ConnectionError):
@@ -160,7 +160,7 @@ async def send_stream(
 
 
 def fill(*peers: Peer) -> None:
-    """Let the first have more to tell the others than datagrams are for: `MANY` records."""
+    """Attach all peers, and publish `MANY` records on the first, enough to require a stream."""
     for peer in peers:
         peer.attach("net")
     for number in range(MANY):

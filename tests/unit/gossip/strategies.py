@@ -1,4 +1,4 @@
-"""Hypothesis strategies for what nodes say to each other."""
+"""Hypothesis strategies for gossip messages."""
 
 from __future__ import annotations
 

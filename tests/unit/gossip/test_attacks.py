@@ -99,7 +99,7 @@ def test_withheld_answer_expires_although_the_challenge_is_repeated() -> None:
     a, b = start("a"), start("b")
     deliver(a, b, 0.0)
     withheld = sent(b, 0.0)
-    for now in range(1, 60):  # each change of the address makes `a` greet again
+    for now in range(1, 60):  # each address change makes `a` send another Hello
         a.set_members([replace(NODES["b"], port=now)], now=now)
         assert sent(a, now)
     for packet in withheld:

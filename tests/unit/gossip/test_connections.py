@@ -1,4 +1,4 @@
-"""Who has to give way when there are too many connections."""
+"""Ownership and eviction of connections in `AcceptQueue` and `ConnectionLimit`."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from gossip.connections import AcceptQueue, ConnectionLimit
 
 
 @pytest.mark.parametrize("has_begun", [False, True])
-async def test_a_connection_that_is_served_is_not_closed_with_the_queue(*, has_begun: bool) -> None:
-    """Its number would be another socket's, while the event loop still reads it."""
+async def test_claimed_connection_stays_open_when_queue_closes(*, has_begun: bool) -> None:
+    """Otherwise its file descriptor could be reused while the event loop still reads from it."""
     listener = socket.socket()
     listener.bind(("127.0.0.1", 0))
     listener.setblocking(False)
@@ -26,7 +26,7 @@ async def test_a_connection_that_is_served_is_not_closed_with_the_queue(*, has_b
         accepted.close()
 
 
-def test_the_oldest_of_whoever_holds_most_gives_way() -> None:
+def test_limit_evicts_oldest_connection_of_largest_holder() -> None:
     limit = ConnectionLimit[int](4)
     assert [limit.add("greedy", number) for number in range(3)] == [None] * 3
     assert limit.add("modest", 3) is None
@@ -35,23 +35,23 @@ def test_the_oldest_of_whoever_holds_most_gives_way() -> None:
     assert len(limit) == 4
 
 
-def test_among_equals_the_oldest_gives_way() -> None:
+def test_limit_evicts_oldest_connection_when_holders_are_equal() -> None:
     limit = ConnectionLimit[int](3)
     assert [limit.add(f"host {number}", number) for number in range(6)] == [None] * 3 + [0, 1, 2]
 
 
-def test_one_holder_has_no_more_than_his_share() -> None:
+def test_limit_per_holder_is_enforced() -> None:
     limit = ConnectionLimit[int](10, per_holder_max=2)
     assert [limit.add("greedy", number) for number in range(4)] == [None, None, 0, 1]
     assert len(limit) == 2
 
 
-def test_a_connection_that_ended_is_not_counted() -> None:
+def test_removed_connection_is_not_counted() -> None:
     limit = ConnectionLimit[int](1)
     limit.add("a", 1)
     limit.remove("a", 1)
     assert len(limit) == 0
     assert limit.add("b", 2) is None
     assert limit.add("b", 3) == 2
-    limit.remove("b", 2)  # it gave way already
+    limit.remove("b", 2)  # already evicted
     assert len(limit) == 1

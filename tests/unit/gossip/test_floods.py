@@ -1,4 +1,4 @@
-"""A member that sends junk costs others little, and nobody else suffers."""
+"""A flooding member consumes only bounded resources, and does not affect other members."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import exchange, listed, make_protocol, meet, run
 
 _ALL = Digest("net", DigestStage.COMPARE, 2**64 - 1)
-"""Asks for everything there is."""
+"""A digest that requests all records of the scope."""
 _STAMP = Stamp(50, 0)
 
 
 @pytest.fixture
 def a() -> GossipProtocol:
-    """Return a node with much to tell."""
+    """Return a node with 1,000 records."""
     protocol = make_protocol("a", "z")
     protocol.attach("net", now=0.0)
     for number in range(1000):
@@ -52,7 +52,9 @@ def _bytes_out(protocol: GossipProtocol) -> int:
     return sum(len(data) for data, _ in protocol.datagrams_to_send())
 
 
-def test_many_questions_in_one_packet_are_not_all_answered(a: GossipProtocol, z: Insider) -> None:
+def test_responses_are_rate_limited_for_many_digests_in_one_packet(
+    a: GossipProtocol, z: Insider
+) -> None:
     for _ in range(12):
         z.send(a, *[_ALL] * 100)
 
@@ -60,7 +62,9 @@ def test_many_questions_in_one_packet_are_not_all_answered(a: GossipProtocol, z:
     assert a.counters.responses_deferred > 500
 
 
-def test_a_flood_of_questions_leaves_answers_for_others(a: GossipProtocol, z: Insider) -> None:
+def test_digest_flood_does_not_block_responses_to_other_members(
+    a: GossipProtocol, z: Insider
+) -> None:
     b = make_protocol("b")
     b.attach("net", now=0.0)
     meet(a, b, also="z", now=1.0)
@@ -74,7 +78,7 @@ def test_a_flood_of_questions_leaves_answers_for_others(a: GossipProtocol, z: In
     assert "b" in [push.node_id for push in a.streams_to_send()]
 
 
-def test_whoever_asks_for_streams_gets_few(a: GossipProtocol, z: Insider) -> None:
+def test_streams_are_rate_limited_per_member(a: GossipProtocol, z: Insider) -> None:
     pushed = 0
     for _ in range(100):
         z.send(a, _ALL)
@@ -85,7 +89,7 @@ def test_whoever_asks_for_streams_gets_few(a: GossipProtocol, z: Insider) -> Non
     assert 0 < pushed <= 8
 
 
-def test_hellos_are_not_all_answered(a: GossipProtocol, z: Insider) -> None:
+def test_hello_responses_are_rate_limited(a: GossipProtocol, z: Insider) -> None:
     for _ in range(3000):
         z.send(a, z.hello(challenge=1))
         a.datagrams_to_send()
@@ -93,14 +97,14 @@ def test_hellos_are_not_all_answered(a: GossipProtocol, z: Insider) -> None:
     assert 900 < a.counters.datagrams_out < 1100
 
 
-def test_streams_carry_nothing_that_asks(a: GossipProtocol, z: Insider) -> None:
+def test_requests_in_stream_frames_are_ignored(a: GossipProtocol, z: Insider) -> None:
     a.datagrams_to_send()
     assert z.send_frame(a, *[_ALL] * 1000, Ping(1))
 
     assert a.datagrams_to_send() == []
 
 
-def test_a_frame_of_one_delta_again_and_again_is_refused_before_it_is_looked_at(
+def test_frame_with_too_many_deltas_is_rejected_before_processing(
     a: GossipProtocol, z: Insider
 ) -> None:
     delta = Delta(NODES, "z", _STAMP, 0, 9, 0, (Record("s", 5, 0, b"", b"x" * 64),))
@@ -115,23 +119,23 @@ def _forged(number: int) -> Delta:
     return Delta(NODES, "z", _STAMP, number - 1, number, 0, (record,))
 
 
-def test_one_frame_has_only_so_many_signatures_checked(a: GossipProtocol, z: Insider) -> None:
+def test_signature_checks_are_limited_per_frame_and_per_second(
+    a: GossipProtocol, z: Insider
+) -> None:
     before = a.counters.checked
 
     assert z.send_frame(a, *map(_forged, range(1, 2001)))
     assert a.counters.checked - before == 1000
     assert a.counters.checks_deferred == 1000
     assert z.send_frame(a, _forged(1))
-    assert a.counters.checked - before == 1001  # the next frame has its own
+    assert a.counters.checked - before == 1001  # each frame has its own budget
     for _ in range(10):
         z.send_frame(a, *map(_forged, range(1, 1001)))
-    assert a.counters.checked - before == 8000 - 1000 - 1 + 1001  # but no more than this a second
+    assert a.counters.checked - before == 8000 - 1000 - 1 + 1001  # the sender's burst limit
 
 
-def test_heads_cost_what_it_takes_to_look_at_the_log_that_is_held(
-    a: GossipProtocol, z: Insider
-) -> None:
-    """Each says that a log of thousands of records is another, of one."""
+def test_head_verification_is_charged_by_size_of_stored_log(a: GossipProtocol, z: Insider) -> None:
+    """Each head claims that a stored log of 4,096 records contains only one."""
     records = [Record(f"s{n}", n, 0, None) for n in range(1, 4097)]
     head = z.signatures.sign_head(NODES, _STAMP, head_of(records, maximum=4096, gc=0, hlc=1))
     assert z.send_frame(a, Delta(NODES, "z", _STAMP, 0, 4096, 0, tuple(records), head))
@@ -147,7 +151,7 @@ def test_heads_cost_what_it_takes_to_look_at_the_log_that_is_held(
     assert 0 < a.counters.checked - before < 150
 
 
-def test_hashes_that_differ_everywhere_cost_what_comparing_everybody_takes() -> None:
+def test_bucket_comparison_is_charged_by_number_of_members() -> None:
     names = [chr(number) for number in range(1000, 1500)]
     a, z = make_protocol("a"), Insider()
     a.set_members([*listed(names), *listed("z")], now=0.0)
@@ -158,8 +162,8 @@ def test_hashes_that_differ_everywhere_cost_what_comparing_everybody_takes() -> 
     assert a.counters.responses_deferred > 500
 
 
-def test_what_one_member_writes_is_bounded(a: GossipProtocol, z: Insider) -> None:
-    """Its records, their bytes, the scopes it is attached to, and what is queued of it."""
+def test_storage_per_member_is_bounded(a: GossipProtocol, z: Insider) -> None:
+    """The limits cover record count, total size, attached scopes and queued updates."""
     z.attach(a)
     for number in range(2, SCOPES_PER_OWNER_MAX + 100):
         z.send(a, z.write(f"s{number}", number, b"", scope=NODES), now=1.0 + number)
@@ -174,7 +178,7 @@ def test_what_one_member_writes_is_bounded(a: GossipProtocol, z: Insider) -> Non
     assert a.stats().queued <= QUEUE_MAX
 
 
-def test_what_is_remembered_of_a_log_that_changes_all_the_time_is_bounded() -> None:
+def test_history_of_busy_log_is_bounded() -> None:
     log = RecordLog(_STAMP)
     for version in range(1, 5000):
         log.set(Record("k", version, 0, b""))
@@ -184,7 +188,7 @@ def test_what_is_remembered_of_a_log_that_changes_all_the_time_is_bounded() -> N
     assert len(log.ahead) <= 1024
 
 
-def test_relayed_records_push_out_no_own_ones(a: GossipProtocol, z: Insider) -> None:
+def test_relayed_updates_do_not_displace_own_updates(a: GossipProtocol, z: Insider) -> None:
     b = make_protocol("b")
     meet(a, b, also="z", now=1.0)
     z.attach(a)
@@ -202,7 +206,7 @@ def test_relayed_records_push_out_no_own_ones(a: GossipProtocol, z: Insider) -> 
     assert b.holds("net", "a", "own")
 
 
-def test_help_for_one_member_is_bounded(a: GossipProtocol, z: Insider) -> None:
+def test_relayed_packets_are_limited_per_requester(a: GossipProtocol, z: Insider) -> None:
     meet(a, make_protocol("b"), also="z", now=1.0)
     a.datagrams_to_send()
     for number in range(100):

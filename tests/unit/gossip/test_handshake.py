@@ -1,4 +1,4 @@
-"""How two nodes meet: only an answer to a fresh question shows that the other is up."""
+"""The handshake: only a response to a fresh challenge proves that a member is running."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _state(protocol: GossipProtocol, name: str) -> MemberState | None:
 
 
 def _deliver(sender: GossipProtocol, receiver: GossipProtocol, *, now: float) -> list[bytes]:
-    """Hand over what a machine has for another; return it."""
+    """Deliver the pending packets from `sender` to `receiver`, and return them."""
     to = address(name_of(receiver))
     packets = [data for data, where in sender.datagrams_to_send() if where == to]
     for packet in packets:
@@ -37,7 +37,7 @@ def _deliver(sender: GossipProtocol, receiver: GossipProtocol, *, now: float) ->
     return packets
 
 
-def test_two_meet_with_three_packets() -> None:
+def test_handshake_takes_three_packets() -> None:
     a, b = make_protocol("a", "b"), make_protocol("b", "a")
     b.datagrams_to_send()
     a.handle_timer(now=0.0)
@@ -49,7 +49,7 @@ def test_two_meet_with_three_packets() -> None:
     assert _state(b, "a") is MemberState.ALIVE
 
 
-def test_two_that_greet_each_other_at_once_meet_with_four() -> None:
+def test_simultaneous_handshake_takes_four_packets() -> None:
     a, b = make_protocol("a", "b"), make_protocol("b", "a")
     for protocol in (a, b):
         protocol.handle_timer(now=0.0)
@@ -58,7 +58,7 @@ def test_two_that_greet_each_other_at_once_meet_with_four() -> None:
     assert (_state(a, "b"), _state(b, "a")) == (MemberState.ALIVE, MemberState.ALIVE)
 
 
-def test_a_restarted_node_is_met_again_without_disk_or_clock() -> None:
+def test_restarted_node_is_verified_without_stored_state_or_correct_clock() -> None:
     a, b = make_protocol("a"), make_protocol("b")
     for protocol in (a, b):
         protocol.attach("net", now=0.0)
@@ -78,7 +78,7 @@ def test_a_restarted_node_is_met_again_without_disk_or_clock() -> None:
 
 
 def _recorded(a: GossipProtocol, b: GossipProtocol) -> list[bytes]:
-    """Return all that `b` has told `a` in a life with a handshake, pings and updates."""
+    """Return all packets from `b` to `a` during a handshake, probes and updates."""
     found: list[bytes] = []
     for protocol in (a, b):
         protocol.attach("net", now=0.0)
@@ -96,8 +96,8 @@ def _recorded(a: GossipProtocol, b: GossipProtocol) -> list[bytes]:
 
 
 @pytest.mark.parametrize("restarted", ["a", "both"])
-def test_recorded_packets_raise_nobody_and_change_nothing(restarted: str) -> None:
-    """Neither at a node that has restarted since, nor in the name of one that has."""
+def test_replayed_packets_change_no_state_after_restart(restarted: str) -> None:
+    """The packets are replayed after the receiver, or both nodes, have restarted."""
     a, b = make_protocol("a", "b"), make_protocol("b", "a")
     packets = _recorded(a, b)
     assert len(packets) > 5
@@ -119,7 +119,7 @@ def test_recorded_packets_raise_nobody_and_change_nothing(restarted: str) -> Non
     assert len(a.datagrams_to_send()) <= 4 * len(packets)
 
 
-def test_a_packet_said_again_is_a_replay() -> None:
+def test_duplicate_packet_is_counted_as_replay() -> None:
     a, b = make_protocol("a"), make_protocol("b")
     meet(a, b)
     b.handle_timer(now=1.0)
@@ -132,7 +132,7 @@ def test_a_packet_said_again_is_a_replay() -> None:
 
 
 @pytest.mark.parametrize(("change", "delay_s"), [(1, 0.0), (0, 11.0)])
-def test_a_wrong_answer_or_an_old_one_proves_nothing(change: int, delay_s: float) -> None:
+def test_wrong_or_expired_response_is_ignored(change: int, delay_s: float) -> None:
     a, z = make_protocol("a", "z"), Insider()
     a.handle_timer(now=0.0)
     (hello,) = (m for m, _ in z.received(a) if isinstance(m, Hello))
@@ -141,8 +141,8 @@ def test_a_wrong_answer_or_an_old_one_proves_nothing(change: int, delay_s: float
     assert member(a, "z") is None
 
 
-def test_before_a_node_has_shown_itself_it_gets_no_more_than_an_ack() -> None:
-    """All that it says may be a recording."""
+def test_unverified_member_receives_only_ack_and_hello() -> None:
+    """Any packet of an unverified member could be a replay."""
     a, z = make_protocol("a", "bz"), Insider()
     a.attach("net", now=0.0)
     a.publish("net", "k", b"v", now=0.0)
@@ -155,7 +155,7 @@ def test_before_a_node_has_shown_itself_it_gets_no_more_than_an_ack() -> None:
     assert set(records(a, "net")) == {("a", "k")}
 
 
-def test_a_recorded_introduction_leads_nobody_to_an_old_address() -> None:
+def test_replayed_hello_does_not_restore_old_address() -> None:
     a, z, old = make_protocol("a", "z"), Insider(), Insider(incarnation=49)
     z.meet(a)
     old.send(a, old.hello(home=ELSEWHERE), now=2.0, source=ELSEWHERE)
@@ -165,8 +165,8 @@ def test_a_recorded_introduction_leads_nobody_to_an_old_address() -> None:
     assert view.address == address("z")[0]
 
 
-def test_nobody_aims_others_packets_at_a_third() -> None:
-    """An address counts once the member speaks from there; until then it gets a greeting or two."""
+def test_advertised_address_is_adopted_only_after_packet_from_it() -> None:
+    """Until a packet arrives from the new address, at most a Hello is sent there."""
     a, z = make_protocol("a", "z"), Insider()
     z.meet(a)
     z.send(a, z.hello(home=ELSEWHERE), now=2.0)
@@ -183,13 +183,13 @@ def test_nobody_aims_others_packets_at_a_third() -> None:
     assert view.address == ELSEWHERE[0]
 
 
-def test_a_member_whose_port_is_translated_is_answered_where_it_is_heard_from() -> None:
+def test_replies_go_to_source_port_when_member_is_behind_nat() -> None:
     a, b = make_protocol("a"), make_protocol("b")
     meet(a, b)
     host, port = address("b")
 
     def ask_from(source: tuple[str, int], now: float) -> set[tuple[str, int]]:
-        """Let the second one ask from there, and return where the first one sends to then."""
+        """Deliver the packets of `b` from `source`, and return the destinations that `a` uses."""
         b.handle_timer(now=now)
         for data, _ in b.datagrams_to_send():
             a.receive_datagram(data, source, now=now)
@@ -201,8 +201,8 @@ def test_a_member_whose_port_is_translated_is_answered_where_it_is_heard_from() 
 
 
 @pytest.mark.parametrize(("missing", "pause_s"), [("b", 5.0), ("bcdefghijklmnopq", 60.0)])
-def test_who_does_not_answer_is_greeted_ever_less_often(missing: str, pause_s: float) -> None:
-    """But one of all the missing every five seconds or so."""
+def test_handshake_retries_back_off_for_unreachable_member(missing: str, pause_s: float) -> None:
+    """The backoff is capped so that some unreachable member is tried about every five seconds."""
     a = make_protocol("a", missing)
     hello_times: list[float] = []
     for step in range(30_000):

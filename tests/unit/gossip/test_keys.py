@@ -1,4 +1,4 @@
-"""Seals between two nodes, and signatures: nobody else can make, open or alter them."""
+"""Packet encryption and record signatures: third parties cannot forge, read or modify them."""
 
 from __future__ import annotations
 
@@ -31,21 +31,21 @@ def _open(packet: bytes, *, keys: SecretKeys = B, cluster: str = "c") -> bytes:
 
 
 @given(st.binary(max_size=1400))
-def test_the_other_node_opens_what_one_has_sealed(body: bytes) -> None:
+def test_packet_is_decrypted_by_its_receiver(body: bytes) -> None:
     packet = _encrypt(body)
 
     assert _open(packet) == body
     assert len(packet) == len(body) + ENCRYPTION_OVERHEAD_BYTES
 
 
-def test_packet_on_the_wire_does_not_change_unnoticed() -> None:
+def test_encrypted_packet_matches_golden_bytes() -> None:
     assert _encrypt().hex() == (
         "685740f89e395b66422f8472c2e34d854f7573616c7473616c7400000001"
         "7a616e78d116835a4f49605999ee8b12a8a13542"
     )
 
 
-def test_nobody_else_opens_it() -> None:
+def test_decryption_fails_with_other_key_or_cluster() -> None:
     with pytest.raises(InvalidTag):
         _open(_encrypt(), keys=C)
     with pytest.raises(InvalidTag):
@@ -53,17 +53,17 @@ def test_nobody_else_opens_it() -> None:
 
 
 @given(st.integers(0, ENCRYPTION_OVERHEAD_BYTES + 3), st.integers(1, 255))
-def test_no_byte_can_be_changed(at: int, change: int) -> None:
-    """Neither of the body nor of the header: who sent it, to whom, and its number."""
+def test_decryption_fails_when_any_byte_is_modified(at: int, change: int) -> None:
+    """This covers the body and the header, with its sender, receiver and nonce."""
     packet = bytearray(_encrypt())
     packet[at] ^= change
     with pytest.raises(InvalidTag):
         _open(bytes(packet))
 
 
-def test_no_nonce_comes_twice() -> None:
+def test_salt_changes_when_counter_wraps() -> None:
     packet_cipher = PacketCipher("a", "c", SALT)
-    packet_cipher._counter = 2**32 - 3  # pyright: ignore[reportPrivateUsage]  # after 100 years
+    packet_cipher._counter = 2**32 - 3  # pyright: ignore[reportPrivateUsage]  # about to wrap
     cipher = A.pair(B.public)
     headers = [
         parse_header_untrusted(packet_cipher.encrypt(b"", cipher, b"b" * 8)) for _ in range(5)
@@ -75,7 +75,7 @@ def test_no_nonce_comes_twice() -> None:
 
 
 @given(st.binary(max_size=100))
-def test_junk_has_no_envelope(data: bytes) -> None:
+def test_header_parser_raises_only_malformed_for_random_input(data: bytes) -> None:
     for packet in (data, b"hW" + data):
         with contextlib.suppress(MalformedPacketError):
             header = parse_header_untrusted(packet)
@@ -83,14 +83,14 @@ def test_junk_has_no_envelope(data: bytes) -> None:
             assert packet[2:10] == header.sender
 
 
-def test_keys_come_from_the_secret_alone() -> None:
+def test_keys_are_derived_deterministically_from_secret() -> None:
     assert SecretKeys(b"a" * 32).public == A.public
     assert len({A.public, B.public, C.public}) == 3
     assert len(A.public) == 65
 
 
-def test_a_listed_key_that_is_none_harms_nobody() -> None:
-    """A node may register what it likes; zeros would give a secret that everybody knows."""
+def test_invalid_public_key_yields_no_shared_cipher_or_valid_signature() -> None:
+    """A node can register any bytes. An all-zero key would yield a publicly known secret."""
     for public in (b"", bytes(65), b"\1" + bytes(64), b"x" * 10):
         packet = A.pair(public).encrypt(b"n" * 12, b"body", b"")
         with pytest.raises(InvalidTag):
@@ -99,7 +99,7 @@ def test_a_listed_key_that_is_none_harms_nobody() -> None:
 
 
 @given(st.binary(max_size=100), st.binary(max_size=70))
-def test_signatures_are_their_owners_alone(data: bytes, junk: bytes) -> None:
+def test_signature_is_valid_only_for_its_signer_and_data(data: bytes, junk: bytes) -> None:
     signature = A.sign(data)
 
     assert len(signature) == 64

@@ -1,4 +1,4 @@
-"""The managers' list: who is known, whose packets are new, and where each node is reached."""
+"""The member table: list updates, replay windows and member addresses."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _b(members: Members) -> Member:
 
 
 @given(st.lists(st.integers(1, 400) | st.integers(2**32 - 200, 2**32 - 1), max_size=60))
-def test_a_packet_counts_once_and_not_when_it_is_long_overdue(counters: list[int]) -> None:
+def test_replay_window_rejects_duplicate_and_old_counters(counters: list[int]) -> None:
     member = _b(_members())
     taken = {0}
     for counter in counters:
@@ -36,7 +36,7 @@ def test_a_packet_counts_once_and_not_when_it_is_long_overdue(counters: list[int
             taken.add(counter)
 
 
-def test_only_who_is_listed_is_known() -> None:
+def test_member_is_dropped_when_removed_from_list() -> None:
     members = _members("bcd")
     members.mark_alive(members.all())
     tag = _b(members).tag
@@ -50,7 +50,7 @@ def test_only_who_is_listed_is_known() -> None:
     assert members.set_members(listed("cde"), now=2.0) == []
 
 
-def test_states_decide_who_is_live() -> None:
+def test_member_is_live_only_when_alive_or_suspect() -> None:
     members = _members()
     for state in MemberState:
         members.set_state(_b(members), state, now=1.0, by="c")
@@ -59,10 +59,10 @@ def test_states_decide_who_is_live() -> None:
         assert (_b(members) in members.not_live()) is not is_live
 
 
-def test_new_keys_or_another_address_in_the_list_take_effect() -> None:
+def test_changed_key_or_address_in_list_takes_effect() -> None:
     members = _members()
     old = _b(members)
-    old.cipher, old.translated = object(), ELSEWHERE  # type: ignore[assignment]  # any will do
+    old.cipher, old.translated = object(), ELSEWHERE  # type: ignore[assignment]  # placeholder
     (b, c) = listed("bc")
     members.set_members([replace(b, host="10.0.0.9"), c], now=1.0)
     assert old.reached_at == ("10.0.0.9", 7946)
@@ -73,18 +73,18 @@ def test_new_keys_or_another_address_in_the_list_take_effect() -> None:
     assert old.cipher is None
 
 
-def test_a_member_whose_port_is_translated_is_reached_where_it_is_heard_from() -> None:
+def test_member_is_reached_at_source_port_behind_nat() -> None:
     members = _members()
     b = _b(members)
     members.note_source(b, ELSEWHERE)
     assert b.reached_at == ELSEWHERE
-    members.note_source(b, address("c"))  # another host: a helper has passed it on
+    members.note_source(b, address("c"))  # another host, so the packet was relayed
     assert b.reached_at == ELSEWHERE
     members.note_source(b, HOME)
     assert b.reached_at == HOME
 
 
-def test_a_helper_at_the_same_host_is_not_taken_for_the_member() -> None:
+def test_relay_on_same_host_is_not_mistaken_for_nat() -> None:
     members = Members()
     b, c = listed("bc")
     members.set_members([b, replace(c, host=HOME[0], port=7950)], now=0.0)

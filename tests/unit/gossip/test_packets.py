@@ -1,4 +1,4 @@
-"""The gossip codec: round trip, golden bytes, and junk never escapes."""
+"""The gossip codec: round trips, golden bytes, and rejection of invalid input."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ from tests.unit.gossip.strategies import messages
 
 
 @given(st.lists(messages, max_size=20))
-def test_round_trip(batch: list[Message]) -> None:
+def test_messages_survive_round_trip(batch: list[Message]) -> None:
     assert unpack_untrusted(pack([encode(message) for message in batch])) == batch
 
 
-def test_bytes_on_the_wire_do_not_change_unnoticed() -> None:
+def test_encoded_messages_match_golden_bytes() -> None:
     batch: list[Message] = [
         Ping(7),
         Ack(7),
@@ -56,7 +56,7 @@ def test_bytes_on_the_wire_do_not_change_unnoticed() -> None:
 
 
 @given(st.binary(max_size=200))
-def test_junk_raises_only_malformed(data: bytes) -> None:
+def test_random_input_raises_only_malformed(data: bytes) -> None:
     with contextlib.suppress(MalformedPacketError):
         unpack_untrusted(data)
 
@@ -83,12 +83,12 @@ def test_mutated_message_raises_only_malformed(
         b"\xc9\xff\xff\xff\xff\x01",  # an extension
         b"\x91\x93\x00\xff\xc2",  # a negative sequence number
         b"\x91\x92\x63\x00",  # an unknown kind
-        b"\x91\x93\x00\xc3\xc2",  # true for a number
+        b"\x91\x93\x00\xc3\xc2",  # a boolean in place of a number
         b"\xdc\x08\x00" + (b"\xdc\x02\x00" + b"\x90" * 512) * 2048,  # a million empty arrays
         (b"\xdc\x08\x00" + b"\x90" * 2047) * 512,  # the same, nested
     ],
 )
-def test_lies_about_sizes_cost_no_memory(body: bytes) -> None:
+def test_invalid_body_is_rejected_with_bounded_memory(body: bytes) -> None:
     tracemalloc.start()
     with pytest.raises(MalformedPacketError):
         unpack_untrusted(body)
@@ -119,15 +119,15 @@ def test_record_outside_its_delta_is_malformed() -> None:
         Digest("s", DigestStage.PULL, entries=(DigestEntry("z", Stamp(0, 0), 0, 0),) * 4096),
     ],
 )
-def test_a_frame_of_very_many_small_parts_is_malformed(part: Message) -> None:
-    """Each costs far more than its bytes: the event loop would stand still."""
+def test_frame_with_too_many_values_is_malformed(part: Message) -> None:
+    """Decoding cost depends on the number of values, so such a frame would block the event loop."""
     data = encode(part)
     with pytest.raises(MalformedPacketError, match=r"too many values|max_array_len"):
         unpack_untrusted(pack([data] * min(65535, (1 << 20) // len(data))))
 
 
-def test_a_frame_of_as_much_as_honest_nodes_say_is_taken() -> None:
-    """See `transfer`: messages for 64 KiB, and one more as long as a log can be."""
+def test_largest_legitimate_frame_is_accepted() -> None:
+    """`transfer` sends at most 64 KiB of messages plus one maximum-size log in a frame."""
     small = Delta("s", "z", Stamp(1, 1), 0, 9, 0, (Record("k", 1, 0, b"", b"s" * 64),))
     large = Delta("s", "z", Stamp(1, 1), 0, 9, 0, (Record("k", 1, 0, b"", b"s" * 64),) * 4096)
     data = encode(small)

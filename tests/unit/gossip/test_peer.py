@@ -1,4 +1,4 @@
-"""Peers over real loopback sockets: datagrams, streams, junk, and leaving."""
+"""Peers on real loopback sockets: datagrams, streams, invalid input and departure."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.unit.gossip.peers import (
 )
 
 
-async def test_peers_meet_share_records_and_notice_a_death(tmp_path: Path) -> None:
+async def test_peers_replicate_records_and_detect_failure(tmp_path: Path) -> None:
     peers = [make_peer(tmp_path, name, config=FAST) for name in (A, B, C)]
     for peer in peers:
         peer.attach("net")
@@ -51,7 +51,7 @@ async def test_peers_meet_share_records_and_notice_a_death(tmp_path: Path) -> No
         assert all(records_of(peer) == {} for peer in rest)
 
 
-async def test_leaver_is_known_to_have_left(tmp_path: Path) -> None:
+async def test_departed_peer_is_marked_left(tmp_path: Path) -> None:
     a, b = make_peer(tmp_path, A), make_peer(tmp_path, B)
     async with running(a, b):
         await wait_until_met(a, b)
@@ -59,7 +59,7 @@ async def test_leaver_is_known_to_have_left(tmp_path: Path) -> None:
         await wait_until([a], lambda: states_of(a)[B] is MemberState.LEFT)
 
 
-async def test_much_goes_over_a_stream(tmp_path: Path) -> None:
+async def test_large_transfer_uses_stream(tmp_path: Path) -> None:
     a, b = make_peer(tmp_path, A), make_peer(tmp_path, B)
     fill(a, b)
     async with running(a, b):
@@ -69,7 +69,7 @@ async def test_much_goes_over_a_stream(tmp_path: Path) -> None:
         assert b.stats().transport.streams_broken == 0
 
 
-async def test_junk_in_and_outside_tls_is_counted_and_harms_nobody(
+async def test_invalid_input_is_counted_and_harmless_with_and_without_tls(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     a, b = make_peer(tmp_path, A), make_peer(tmp_path, B)
@@ -88,21 +88,21 @@ async def test_junk_in_and_outside_tls_is_counted_and_harms_nobody(
     assert [r for r in caplog.records if r.levelno >= logging.WARNING] == []
 
 
-async def test_addresses_that_cannot_be_reached_harm_nobody(tmp_path: Path) -> None:
+async def test_unreachable_member_addresses_do_not_affect_other_members(tmp_path: Path) -> None:
     a, b = make_peer(tmp_path, A), make_peer(tmp_path, B)
     async with running(a, b, also=[listed(C, ("::1", 9)), listed(Z, ("255.255.255.255", 9))]):
         await wait_until_met(a, b)
         assert b.stats().transport.send_errors >= 1
 
 
-async def test_port_that_is_taken_is_an_error(tmp_path: Path) -> None:
+async def test_run_fails_when_port_is_in_use(tmp_path: Path) -> None:
     a, b = make_peer(tmp_path, A), make_peer(tmp_path, B)
     async with running(a):
         with pytest.raises(OSError, match="in use"):
             await b.run(address_of(a), address_of(a))
 
 
-async def test_watch_is_silent_when_nothing_changes(tmp_path: Path) -> None:
+async def test_watch_event_is_not_set_when_nothing_changes(tmp_path: Path) -> None:
     a = make_peer(tmp_path, A)
     async with running(a) as everybody:
         a.attach("net")
@@ -116,7 +116,7 @@ async def test_watch_is_silent_when_nothing_changes(tmp_path: Path) -> None:
             assert not changed.is_set()
 
 
-async def test_unusable_arguments_are_refused(tmp_path: Path) -> None:
+async def test_invalid_node_id_and_address_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(InvalidError):
         make_peer(tmp_path, "n" * 33)
     with pytest.raises(InvalidError):

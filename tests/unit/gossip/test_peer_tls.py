@@ -1,4 +1,4 @@
-"""Streams in TLS with a cluster's real certificates: whose they are, the certificate says."""
+"""Gossip streams with real cluster certificates, which identify the remote node."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _BODY = pack([encode(Delta("net", B, Stamp(1, 1), 0, 0, 0, ()))])
 FRAME = len(_BODY).to_bytes(4, "big") + _BODY
 
 
-async def test_frames_are_taken_from_listed_nodes_only(tmp_path: Path) -> None:
+async def test_frames_are_accepted_only_from_listed_nodes(tmp_path: Path) -> None:
     a = make_peer(tmp_path, A)
     context = contexts_of(tmp_path, Z).gossip_client
     async with running(a) as everybody:
@@ -48,8 +48,8 @@ async def test_frames_are_taken_from_listed_nodes_only(tmp_path: Path) -> None:
         assert a.stats().transport.streams_broken == 1
 
 
-async def test_a_certificate_of_another_cluster_opens_nothing(tmp_path: Path) -> None:
-    """Even one that the same authority has signed."""
+async def test_stream_is_rejected_with_certificate_of_another_cluster(tmp_path: Path) -> None:
+    """This holds even if the same CA signed the certificate."""
     a = make_peer(tmp_path, A)
     context = contexts_of(tmp_path, Z, cluster="other").gossip_client
     async with running(a, also=[listed(Z, ("127.0.0.1", 9))]):
@@ -59,8 +59,8 @@ async def test_a_certificate_of_another_cluster_opens_nothing(tmp_path: Path) ->
         assert a.stats().protocol.counters.deltas_in == 0
 
 
-async def test_a_stream_goes_only_to_the_node_that_it_is_for(tmp_path: Path) -> None:
-    """A liar says that it is where another listens, and lacks much."""
+async def test_stream_is_aborted_when_another_node_answers(tmp_path: Path) -> None:
+    """An attacker advertises another node's address, and requests many records."""
     a, b, z = (make_peer(tmp_path, name) for name in (A, B, Z))
     fill(a, b, z)
     async with running(a, b) as everybody, asyncio.TaskGroup() as group:
@@ -79,7 +79,9 @@ async def test_a_stream_goes_only_to_the_node_that_it_is_for(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("hosts", [FIVE_HOSTS[:1], FIVE_HOSTS])
-async def test_half_open_connections_shut_out_nobody(tmp_path: Path, hosts: Sequence[str]) -> None:
+async def test_half_open_connections_do_not_block_members(
+    tmp_path: Path, hosts: Sequence[str]
+) -> None:
     a = make_peer(tmp_path, A)
     context = contexts_of(tmp_path, Z).gossip_client
     async with (

@@ -1,4 +1,4 @@
-"""The machine as a whole: junk, records from one node to another, and limits of its callers."""
+"""`GossipProtocol` as a whole: invalid input, replication between nodes, and argument limits."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def _snapshot(protocol: GossipProtocol) -> object:
 
 
 @given(st.binary(max_size=300))
-def test_junk_changes_no_state_and_is_not_answered(data: bytes) -> None:
+def test_invalid_datagram_changes_no_state_and_gets_no_response(data: bytes) -> None:
     protocol = make_protocol("a", "z")
     protocol.datagrams_to_send()
     before = _snapshot(protocol)
@@ -34,7 +34,7 @@ def test_junk_changes_no_state_and_is_not_answered(data: bytes) -> None:
 
 
 @given(st.binary(max_size=300))
-def test_junk_in_a_stream_of_a_member_changes_no_state(data: bytes) -> None:
+def test_invalid_frame_changes_no_state(data: bytes) -> None:
     protocol = make_protocol("a", "z")
     protocol.datagrams_to_send()
     before = _snapshot(protocol)
@@ -45,7 +45,7 @@ def test_junk_in_a_stream_of_a_member_changes_no_state(data: bytes) -> None:
 
 @settings(max_examples=60)
 @given(st.lists(messages, max_size=12))
-def test_whatever_a_member_says_the_machine_goes_on(batch: list[Message]) -> None:
+def test_protocol_survives_arbitrary_messages_from_member(batch: list[Message]) -> None:
     protocol, insider = make_protocol("a", "z"), Insider()
     protocol.attach("net", now=0.0)
     protocol.publish("net", "mine", b"1", now=0.0)
@@ -61,14 +61,14 @@ def test_whatever_a_member_says_the_machine_goes_on(batch: list[Message]) -> Non
     assert protocol.members()[0].state is MemberState.ALIVE
 
 
-def test_records_of_strangers_of_other_scopes_and_of_this_node_are_refused() -> None:
+def test_updates_are_rejected_for_unknown_owner_unattached_scope_or_own_id() -> None:
     a, z = make_protocol("a", "z"), Insider()
     z.join(a)
     a.publish("net", "key", b"1", now=0.0)
     record = Record("k", 1, 0, b"v")
     held = a.stats().records
     for number in range(500):
-        z.send(a, Update("net", f"stranger{number}", Stamp(1, 1), record))
+        z.send(a, Update("net", f"unknown{number}", Stamp(1, 1), record))
         z.send(a, z.write("k", 1, scope=f"scope{number}"))
     z.send(a, Update("net", "a", Stamp(2**63, 1), Record("key", 9, 0, b"forged")))
 
@@ -77,7 +77,7 @@ def test_records_of_strangers_of_other_scopes_and_of_this_node_are_refused() -> 
     assert records(a, "net") == {("a", "key"): b"1"}
 
 
-def test_lag_of_a_record_is_counted_by_how_it_came() -> None:
+def test_replication_lag_is_recorded_by_delivery_path() -> None:
     a, b = make_protocol("a"), make_protocol("b")
     for protocol in (a, b):
         protocol.attach("net", now=0.0)
@@ -99,20 +99,20 @@ def test_lag_of_a_record_is_counted_by_how_it_came() -> None:
     assert 0.7 < counted.lag_repaired.total_s < 10
     assert counted.repairs >= 1
     b.counters.lag_eager.observe(0.0)
-    assert sum(counted.lag_eager.counts) == before + 1, "stats are a picture"
+    assert sum(counted.lag_eager.counts) == before + 1, "stats() returns a snapshot"
 
 
 @pytest.mark.parametrize(
     ("lag_s", "bucket"), [(-1.0, 0), (0.01, 0), (0.011, 1), (30.0, len(LAG_BOUNDS_S) - 1), (31, -1)]
 )
-def test_lags_fall_in_buckets(lag_s: float, bucket: int) -> None:
+def test_lag_is_counted_in_correct_bucket(lag_s: float, bucket: int) -> None:
     lags = LagHistogram()
     lags.observe(lag_s)
     assert lags.counts[bucket] == 1
     assert lags.total_s == max(0.0, lag_s)
 
 
-def test_publishing_the_same_again_says_nothing() -> None:
+def test_repeated_publish_and_attach_change_nothing() -> None:
     a = make_protocol("a")
     a.attach("net", now=0.0)
     a.publish("net", "key", b"1", now=0.0)
@@ -130,7 +130,7 @@ def test_publishing_the_same_again_says_nothing() -> None:
     ("scope", "key", "value"),
     [("other", "k", b""), ("net", "", b""), ("net", "k" * 129, b""), ("net", "k", b"v" * 1025)],
 )
-def test_unusable_record_is_refused(scope: str, key: str, value: bytes) -> None:
+def test_invalid_record_is_rejected(scope: str, key: str, value: bytes) -> None:
     a = make_protocol("a")
     a.attach("net", now=0.0)
 
@@ -139,7 +139,7 @@ def test_unusable_record_is_refused(scope: str, key: str, value: bytes) -> None:
 
 
 @pytest.mark.parametrize("scope", ["", NODES, "s" * 65])
-def test_unusable_scope_is_refused(scope: str) -> None:
+def test_invalid_scope_name_is_rejected(scope: str) -> None:
     with pytest.raises(InvalidError):
         make_protocol("a").attach(scope, now=0.0)
 
@@ -167,6 +167,6 @@ def test_largest_record_fits_one_datagram() -> None:
     assert a.counters.oversized == 0
 
 
-def test_running_twice_is_refused() -> None:
+def test_second_start_is_rejected() -> None:
     with pytest.raises(InvalidError):
         make_protocol("a").start(address("a"), "10.0.0.1", now=0.0)

@@ -1,4 +1,4 @@
-"""Queued updates: who goes first, how often, and how many may wait."""
+"""Broadcast queues: priorities, transmit limits and the size limit."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from hypothesis import strategies as st
 from gossip.queues import QUEUE_MAX, Priority, Queues
 
 
-def test_own_go_before_relayed_however_old() -> None:
+def test_own_updates_are_sent_before_older_relayed_ones() -> None:
     queues = Queues()
     queues.put("net", Priority.RELAYED_RECORD, "r", b"relayed", packets=2)
     queues.put("net", Priority.OWN_RECORD, "o", b"own", packets=2)
-    queues.put("_nodes", Priority.OWN_SUSPECT, "a", b"accusation", packets=2)
+    queues.put("_nodes", Priority.OWN_SUSPECT, "a", b"suspect", packets=2)
 
-    assert queues.take(100, {"net", "_nodes"}) == [b"accusation", b"own", b"relayed"]
+    assert queues.take(100, {"net", "_nodes"}) == [b"suspect", b"own", b"relayed"]
 
 
-def test_least_sent_goes_first_and_leaves_when_its_budget_is_spent() -> None:
+def test_least_transmitted_update_is_sent_first_until_its_limit() -> None:
     queues = Queues()
     queues.put("net", Priority.OWN_RECORD, "a", b"a", packets=2)
     assert queues.take(1, {"net"}) == [b"a"]
@@ -29,7 +29,7 @@ def test_least_sent_goes_first_and_leaves_when_its_budget_is_spent() -> None:
     assert not queues.has("net")
 
 
-def test_newer_of_the_same_name_takes_the_place() -> None:
+def test_newer_update_replaces_queued_one_with_same_name() -> None:
     queues = Queues()
     for number in range(1000):
         queues.put("net", Priority.OWN_RECORD, "name", b"%d" % number, packets=3)
@@ -38,7 +38,7 @@ def test_newer_of_the_same_name_takes_the_place() -> None:
     assert queues.take(100, {"net"}) == [b"999"]
 
 
-def test_scopes_do_not_mix() -> None:
+def test_updates_are_taken_only_from_requested_scopes() -> None:
     queues = Queues()
     queues.put("net", Priority.OWN_RECORD, "a", b"a", packets=1)
     queues.put("other", Priority.OWN_RECORD, "b", b"b", packets=1)
@@ -48,7 +48,7 @@ def test_scopes_do_not_mix() -> None:
     assert len(queues) == 0
 
 
-def test_what_does_not_fit_waits_for_a_larger_packet() -> None:
+def test_update_stays_queued_when_it_does_not_fit() -> None:
     queues = Queues()
     queues.put("net", Priority.OWN_RECORD, "a", b"a" * 50, packets=1)
     queues.put("net", Priority.OWN_RECORD, "b", b"b" * 5, packets=1)
@@ -57,7 +57,7 @@ def test_what_does_not_fit_waits_for_a_larger_packet() -> None:
     assert queues.take(50, {"net"}) == [b"a" * 50]
 
 
-def test_flood_drops_the_oldest_relayed_and_never_own() -> None:
+def test_overflow_drops_oldest_relayed_update_and_keeps_own() -> None:
     queues = Queues()
     queues.put("net", Priority.OWN_RECORD, "own", b"own", packets=1)
     for number in range(QUEUE_MAX + 10):
@@ -72,7 +72,7 @@ def test_flood_drops_the_oldest_relayed_and_never_own() -> None:
     st.lists(st.tuples(st.sampled_from(Priority), st.integers(1, 60)), max_size=40),
     st.integers(0, 200),
 )
-def test_packet_is_never_over_its_room(
+def test_taken_updates_never_exceed_capacity(
     puts: list[tuple[Priority, int]], capacity_bytes: int
 ) -> None:
     queues = Queues()

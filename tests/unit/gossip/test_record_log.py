@@ -1,4 +1,4 @@
-"""Logs merge to what their owner wrote, in whatever order and however often parts arrive."""
+"""Replicas converge to the owner's log, regardless of the order and duplication of updates."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def _delta(table: LogTable, start: int) -> Delta:
 
 
 def _merge(table: LogTable, delta: Delta) -> MergeResult:
-    """Merge what the head proves, as `Validator` does."""
+    """Merge a delta if the result matches its head, as `Validator` does."""
     records = table.records_after(delta)
     assert delta.head is not None
     if records is None or not is_proven(records, delta.head):
@@ -49,9 +49,7 @@ def _live(table: LogTable) -> dict[str, bytes]:
 
 
 @given(writes, st.randoms(use_true_random=False))
-def test_updates_merge_to_the_same_in_any_order(
-    steps: list[tuple[str, bytes | None]], rng: Random
-) -> None:
+def test_updates_converge_in_any_order(steps: list[tuple[str, bytes | None]], rng: Random) -> None:
     owner, updates = _owner(steps)
     received = [*updates, *rng.sample(updates, len(updates) // 2)]
     rng.shuffle(received)
@@ -66,10 +64,10 @@ def test_updates_merge_to_the_same_in_any_order(
 
 @settings(max_examples=200)
 @given(writes, st.data())
-def test_updates_and_deltas_merge_to_what_the_owner_wrote(
+def test_updates_and_deltas_converge_to_owner_log(
     steps: list[tuple[str, bytes | None]], data: st.DataObject
 ) -> None:
-    """The owner forgets tombstones meanwhile, and parts get lost; positions never decrease."""
+    """Positions never decrease, although messages are lost and tombstones are removed."""
     owner, table = LogTable(), LogTable()
     last = (0, 0)
     for key, value in steps:
@@ -99,10 +97,10 @@ def test_updates_and_deltas_merge_to_what_the_owner_wrote(
 
 @settings(max_examples=300)
 @given(writes, st.data())
-def test_a_head_proves_what_it_speaks_of_though_newer_records_are_here(
+def test_head_is_verified_although_newer_records_have_arrived(
     steps: list[tuple[str, bytes | None]], data: st.DataObject
 ) -> None:
-    """Heads come late or never; what they speak of can be told again, by the owner and others."""
+    """Heads arrive late or never. Owner and replica can both reconstruct the log at a head."""
     owner, table = LogTable(), LogTable()
     heads: list[tuple[Delta, set[Record]]] = []
     updates: list[Update] = []
@@ -144,7 +142,7 @@ def _merge_head(table: LogTable, delta: Delta, snapshot: set[Record]) -> None:
         assert _live(table) == live or delta.gc > position[1]
 
 
-def test_deleted_record_does_not_come_back_after_its_tombstone_is_gone() -> None:
+def test_deleted_record_does_not_reappear_after_tombstone_is_removed() -> None:
     owner, (create, _) = _owner([("a", b"1"), ("a", None)])
     table = LogTable()
     _merge(table, _delta(owner, 0))
@@ -155,7 +153,7 @@ def test_deleted_record_does_not_come_back_after_its_tombstone_is_gone() -> None
     assert table.put(create) is MergeResult.STALE
 
 
-def test_delta_that_does_not_join_on_is_refused() -> None:
+def test_delta_is_rejected_when_it_leaves_gap() -> None:
     owner, updates = _owner([("a", b"1"), ("b", b"2"), ("c", b"3")])
     table = LogTable()
     table.put(updates[0])
@@ -164,7 +162,7 @@ def test_delta_that_does_not_join_on_is_refused() -> None:
     assert table.logs("net")["o"].maximum == 1
 
 
-def test_delta_of_an_owner_that_forgot_more_than_is_known_is_refused() -> None:
+def test_delta_is_rejected_when_replica_missed_removed_tombstone() -> None:
     owner, updates = _owner([("a", b"1"), ("a", None), ("b", b"2")])
     table = LogTable()
     table.put(updates[0])
@@ -186,7 +184,7 @@ def test_newer_stamp_replaces_the_log_and_an_older_one_is_ignored() -> None:
     assert _live(table) == {"b": b"2"}
 
 
-def test_hollow_log_is_filled_only_by_what_reaches_as_far() -> None:
+def test_evicted_log_is_restored_only_by_snapshot_that_reaches_its_position() -> None:
     owner, updates = _owner([("a", b"1"), ("b", b"2"), ("a", None)])
     early, _ = _owner([("a", b"1")])
     table = LogTable()
@@ -215,14 +213,14 @@ def test_log_is_limited_for_owner_and_receiver() -> None:
     assert len(table.logs("net")["o"].records) == RECORDS_PER_LOG_MAX
 
 
-def test_a_judged_record_is_news_until_it_is_known_that_it_was_written() -> None:
+def test_update_is_classified_new_until_its_version_was_received() -> None:
     _, (first, second) = _owner([("a", b"1"), ("a", b"2")])
     table = LogTable()
     assert table.classify(second) is MergeResult.NEW
     table.put(second)
 
     assert table.classify(second) is MergeResult.KNOWN
-    assert table.classify(first) is MergeResult.NEW  # so whoever says it must have signed it
+    assert table.classify(first) is MergeResult.NEW  # so its signature must be verified
     table.put(first)
     assert table.classify(first) is MergeResult.KNOWN
     assert _live(table) == {"a": b"2"}

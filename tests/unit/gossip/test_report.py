@@ -1,4 +1,4 @@
-"""What people are shown of the tables: hidden and deleted records too."""
+"""Views of stored logs and records, including hidden and deleted ones."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from gossip.views import LogView, StoredView
 from tests.unit.gossip.pair import make_protocol, meet, run
 
 
-def test_logs_and_records_as_they_are_held() -> None:
+def test_views_include_hidden_and_deleted_records() -> None:
     a, b = make_protocol("a"), make_protocol("b")
     for protocol in (a, b):
         protocol.attach("net", now=0.0)
@@ -28,7 +28,7 @@ def test_logs_and_records_as_they_are_held() -> None:
         StoredView("b", "gone", 3, None, is_visible=False, written_at=1.0),
         StoredView("b", "key", 2, 5, is_visible=True, written_at=0.5),
     ]
-    run(a, start=2.0, end=60.0)  # the other is dead
+    run(a, start=2.0, end=60.0)  # b is declared dead
     log = log_of(a, "net", "b")
     assert (log.records, log.is_visible) == (1, False)
     assert [view.is_visible for view in a.stored("net")] == [False, False]

@@ -1,4 +1,4 @@
-"""What is visible: records of owners that are up and attached, under their current stamp."""
+"""A record is visible only if its owner is live and attached, and its stamp is current."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.unit.gossip.detecting import CONFIG, make_core
 
 
 class _View:
-    """A node `me`, attached to scope net, and what it holds of `x`."""
+    """The node `me`, attached to the scope `net`, with its copy of the records of member `x`."""
 
     def __init__(self) -> None:
         self.left: list[str] = []
@@ -63,7 +63,7 @@ def test_record_is_not_visible_before_its_owner_is_known_to_be_attached() -> Non
     assert view.seen() == [b"v"]
 
 
-def test_suspect_is_visible_and_dead_is_hidden_and_back_at_once(view: _View) -> None:
+def test_records_are_visible_for_suspect_and_hidden_while_owner_is_dead(view: _View) -> None:
     view.set_state(MemberState.SUSPECT)
     assert view.seen() == [b"v"]
     view.set_state(MemberState.DEAD)
@@ -74,7 +74,7 @@ def test_suspect_is_visible_and_dead_is_hidden_and_back_at_once(view: _View) -> 
     assert view.seen() == [b"v"]
 
 
-def test_records_of_one_who_left_or_restarted_are_dropped(view: _View) -> None:
+def test_records_are_dropped_when_owner_leaves_or_restarts(view: _View) -> None:
     view.set_state(MemberState.LEFT)
     assert not view.digests.entries("net")
 
@@ -87,7 +87,7 @@ def test_records_of_one_who_left_or_restarted_are_dropped(view: _View) -> None:
     assert not view.digests.entries("net")
 
 
-def test_detached_owner_is_hidden_and_starts_anew(view: _View) -> None:
+def test_records_are_hidden_after_detach_and_start_empty_after_reattach(view: _View) -> None:
     view.attachment(2, is_on=False)
     assert view.seen() == []
     view.attachment(3)
@@ -99,7 +99,7 @@ def test_detached_owner_is_hidden_and_starts_anew(view: _View) -> None:
     assert view.seen() == [b"new"]
 
 
-def test_dead_owners_records_are_let_go_after_a_while_but_not_how_far_they_were(
+def test_records_of_dead_owner_are_evicted_after_retention_time(
     view: _View,
 ) -> None:
     view.set_state(MemberState.DEAD, now=0.0)
@@ -113,7 +113,7 @@ def test_dead_owners_records_are_let_go_after_a_while_but_not_how_far_they_were(
     assert view.seen() == []  # a snapshot is needed
 
 
-def test_own_tombstone_is_forgotten_after_a_while() -> None:
+def test_own_tombstone_is_removed_after_retention_time() -> None:
     scopes = _View().scopes
     scopes.publish("net", "k", b"1", hlc=0)
     scopes.publish("net", "stays", b"1", hlc=0)
@@ -126,7 +126,7 @@ def test_own_tombstone_is_forgotten_after_a_while() -> None:
     assert (log.gc, sorted(log.records)) == (3, ["stays"])
 
 
-def test_hash_kept_up_to_date_equals_one_made_anew(view: _View) -> None:
+def test_incremental_hash_equals_recomputed_hash(view: _View) -> None:
     steps: list[Callable[[], object]] = [
         lambda: view.scopes.publish("net", "k", b"1", hlc=0),
         lambda: view.record(2, None),
@@ -146,7 +146,7 @@ def test_hash_kept_up_to_date_equals_one_made_anew(view: _View) -> None:
 
 
 @pytest.mark.parametrize(
-    ("mine", "other", "lead"),
+    ("mine", "other", "order"),
     [
         ((5, 1, 9, 0), (5, 1, 9, 0), DigestOrder.NONE),
         ((5, 1, 9, 0), (5, 1, 8, 0), DigestOrder.MINE),
@@ -156,7 +156,7 @@ def test_hash_kept_up_to_date_equals_one_made_anew(view: _View) -> None:
         ((5, 1, 8, 4), (5, 1, 9, 0), DigestOrder.THEIRS),
     ],
 )
-def test_who_knows_more(
+def test_compare_identifies_more_recent_digest_entry(
     mine: tuple[int, int, int, int], other: tuple[int, int, int, int], order: DigestOrder
 ) -> None:
     def entry(incarnation: int, attachment: int, maximum: int, gc: int) -> DigestEntry:
@@ -165,7 +165,7 @@ def test_who_knows_more(
     assert compare(entry(*mine), entry(*other)) is order
 
 
-def test_what_an_earlier_attachment_said_begins_no_log_again(view: _View) -> None:
+def test_update_from_earlier_attachment_is_rejected(view: _View) -> None:
     update = Update("net", "x", Stamp(10, 1), Record("k", 1, 0, b"v"))
     view.attachment(2, is_on=False)
     assert view.scopes.table.get("net", "x") is None
@@ -178,16 +178,16 @@ def test_what_an_earlier_attachment_said_begins_no_log_again(view: _View) -> Non
     assert view.scopes.classify_update(replace(update, stamp=Stamp(11, 1))) is MergeResult.NEW
 
 
-def test_whoever_says_that_it_leaves_has_left() -> None:
+def test_departure_record_triggers_on_left_callback() -> None:
     view = _View()
     view.scopes.merge_update(Update(NODES, "x", Stamp(10, 0), Record(LEFT_KEY, 1, 0, b"")))
 
     assert view.left == ["x"]
 
 
-def test_records_count_only_with_the_life_that_their_owner_has_shown() -> None:
-    """So a recorded log of an earlier life does not come back, nor one of a later life early."""
+def test_records_are_accepted_only_for_verified_incarnation() -> None:
+    """This rejects replays of an earlier incarnation, and records of an unverified later one."""
     view = _View()
-    for owner, incarnation in (("x", 9), ("x", 11), ("me", 1), ("stranger", 0)):
+    for owner, incarnation in (("x", 9), ("x", 11), ("me", 1), ("unknown", 0)):
         update = Update("net", owner, Stamp(incarnation, 1), Record("k", 1, 0, b"v"))
         assert view.scopes.classify_update(update) is MergeResult.REJECTED

@@ -1,4 +1,4 @@
-"""Timers fire in order, once, and not when cancelled."""
+"""Timers, token buckets and the hybrid logical clock."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from functools import partial
 from gossip.timers import HybridClock, Timers, TokenBuckets
 
 
-def test_timers_fire_in_order_of_time_then_of_setting() -> None:
+def test_timers_fire_in_order_of_time_then_creation() -> None:
     timers, fired = Timers(), list[str]()
     for when, name in ((2.0, "c"), (1.0, "a"), (1.0, "b"), (3.0, "d")):
         timers.at(when, partial(_note, fired, name))
@@ -18,7 +18,7 @@ def test_timers_fire_in_order_of_time_then_of_setting() -> None:
     assert timers.due == 3.0
 
 
-def test_cancelled_timer_does_not_fire_and_its_id_is_not_used_again() -> None:
+def test_canceled_timer_does_not_fire_and_its_id_is_not_reused() -> None:
     timers, fired = Timers(), list[str]()
     first = timers.at(1.0, partial(_note, fired, "first"))
     timers.cancel(first)
@@ -31,16 +31,16 @@ def test_cancelled_timer_does_not_fire_and_its_id_is_not_used_again() -> None:
     assert fired == ["second"]
 
 
-def test_cancelled_timers_take_no_memory() -> None:
+def test_canceled_timers_do_not_accumulate() -> None:
     timers = Timers()
     for _ in range(10_000):
         timers.cancel(timers.at(1.0, print))
 
     assert timers.due == float("inf")
-    assert len(timers._heap) < 200  # pyright: ignore[reportPrivateUsage]  # what is tested
+    assert len(timers._heap) < 200  # pyright: ignore[reportPrivateUsage]  # under test
 
 
-def test_each_account_has_a_bucket_of_its_own_and_most_recent_ones_are_kept() -> None:
+def test_token_buckets_are_independent_and_bounded_in_number() -> None:
     buckets = TokenBuckets(rate=2.0, burst=3.0)
     assert [buckets.take("a", now=0.0) for _ in range(4)] == [True, True, True, False]
     assert buckets.take("b", now=0.0)
@@ -48,10 +48,10 @@ def test_each_account_has_a_bucket_of_its_own_and_most_recent_ones_are_kept() ->
     for number in range(10_000):
         buckets.take(str(number), now=0.5)
 
-    assert len(buckets._accounts) == 4096  # pyright: ignore[reportPrivateUsage]  # what is tested
+    assert len(buckets._accounts) == 4096  # pyright: ignore[reportPrivateUsage]  # under test
 
 
-def test_hybrid_clock_never_goes_back_though_the_wall_clock_does() -> None:
+def test_hybrid_clock_is_monotonic_when_wall_clock_goes_backward() -> None:
     clock = HybridClock(1000.0)
     first = clock.next(1.0)
     clock.wall_offset_s = 0.0

@@ -1,4 +1,4 @@
-"""The shell around the machine: frames of streams are taken in turns."""
+"""The gossip transport yields to the event loop between stream frames."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.unit.gossip.peers import LOOPBACK, A, Z, contexts_of, send_stream
 _FRAMES = 20
 
 
-async def test_others_have_their_turn_between_two_frames_of_a_stream(tmp_path: Path) -> None:
-    """However many of them come at once."""
+async def test_transport_yields_to_event_loop_between_frames(tmp_path: Path) -> None:
+    """This holds even if many frames arrive at once."""
     turn = 0
     turns: list[int] = []
 

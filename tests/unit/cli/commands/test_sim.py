@@ -41,13 +41,13 @@ def test_scenarios_are_listed() -> None:
 
 
 def test_sim_fails_when_scenario_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    never = Scenario("Waits in vain.", lambda net: [("comes", until(net, lambda: False))])
+    never = Scenario("Never finishes.", lambda net: [("result", until(net, lambda: False))])
     monkeypatch.setitem(SCENARIOS, "death", never)
 
     result = CliRunner().invoke(main, ["sim", "death", "--nodes", "3"])
 
     assert result.exit_code == 1
-    assert "comes: not within 180 s" in result.output
+    assert "result: timed out after 180 s" in result.output
 
 
 def test_interrupted_run_exits_with_130() -> None:

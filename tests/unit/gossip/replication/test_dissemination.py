@@ -1,4 +1,4 @@
-"""Eager dissemination: batches, rounds, taking turns, and the limit on packets."""
+"""Broadcasting of updates: batching, rounds, peer rotation and the packet rate limit."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class _Bench:
         self.disseminator.put(NODES, Priority.OWN_RECORD, name, update, now=now)
 
     def run(self, until: float) -> list[tuple[float, str]]:
-        """Return (when, to whom) of each packet."""
+        """Run the timers up to `until`, and return the time and destination of each packet."""
         sent: list[tuple[float, str]] = []
         while self.timers.due <= until:
             now = self.timers.due
@@ -37,7 +37,7 @@ class _Bench:
         return sent
 
 
-def test_update_goes_to_every_one_of_a_few_peers_in_growing_steps() -> None:
+def test_update_reaches_all_peers_in_rounds_with_increasing_delay() -> None:
     bench = _Bench("bcdef")
     bench.put("a")
     bench.put("b", now=0.001)
@@ -51,7 +51,7 @@ def test_update_goes_to_every_one_of_a_few_peers_in_growing_steps() -> None:
     assert len(bench.queues) == 0
 
 
-def test_without_peers_nothing_is_queued() -> None:
+def test_update_is_not_queued_without_peers() -> None:
     bench = _Bench("")
     bench.put("a")
 
@@ -59,7 +59,7 @@ def test_without_peers_nothing_is_queued() -> None:
     assert len(bench.queues) == 0
 
 
-def test_packets_per_second_are_limited_but_all_updates_go_out() -> None:
+def test_packet_rate_is_limited_without_dropping_updates() -> None:
     bench = _Bench("bcdef")
     for number in range(300):
         bench.put(f"k{number}", b"v" * 900)
@@ -72,7 +72,7 @@ def test_packets_per_second_are_limited_but_all_updates_go_out() -> None:
     assert len(bench.queues) == 0
 
 
-def test_update_that_fits_no_packet_is_left_to_anti_entropy() -> None:
+def test_oversized_update_is_not_broadcast() -> None:
     bench = _Bench("bc")
     bench.put("k" * 100, b"v" * 1300)
 

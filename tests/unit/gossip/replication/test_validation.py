@@ -1,4 +1,4 @@
-"""Whose records are taken, one by one and as whole logs."""
+"""Signature verification of individual records and of whole logs."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ FORGERIES: tuple[Callable[[Update], Update], ...] = (
 
 
 @pytest.mark.parametrize("forge", FORGERIES)
-def test_record_that_its_owner_did_not_sign_changes_nothing(
+def test_record_is_rejected_without_valid_owner_signature(
     a: GossipProtocol, z: _Owner, forge: Callable[[Update], Update]
 ) -> None:
     a.attach("net2", now=0.0)
@@ -86,7 +86,7 @@ def test_record_that_its_owner_did_not_sign_changes_nothing(
     assert a.counters.refused_forged == 2
 
 
-def test_a_known_record_costs_no_check(a: GossipProtocol, z: _Owner) -> None:
+def test_known_record_is_not_verified_again(a: GossipProtocol, z: _Owner) -> None:
     update = z.write("k", 1)
     z.send(a, update)
     checked = a.counters.checked
@@ -97,7 +97,7 @@ def test_a_known_record_costs_no_check(a: GossipProtocol, z: _Owner) -> None:
     assert _seen(a) == {"k": b"v"}
 
 
-def test_a_thousand_records_cost_one_check(a: GossipProtocol, z: _Owner) -> None:
+def test_signed_head_verifies_thousand_records_with_one_check(a: GossipProtocol, z: _Owner) -> None:
     checked = a.counters.checked
     updates = [z.write(f"k{n}", n + 1) for n in range(1000)]
     z.send(a, z.delta(*updates))
@@ -109,18 +109,20 @@ def test_a_thousand_records_cost_one_check(a: GossipProtocol, z: _Owner) -> None
     assert a.counters.checked == checked + 1
 
 
-def test_what_a_head_does_not_prove_counts_record_by_record(a: GossipProtocol, z: _Owner) -> None:
+def test_records_are_verified_individually_when_head_does_not_match(
+    a: GossipProtocol, z: _Owner
+) -> None:
     first, second, third = z.write("k", 1), z.write("l", 2), z.write("m", 3)
     whole = z.delta(first, second, third)
     z.send(a, replace(whole, records=(first.record, third.record)))
 
     assert _seen(a) == {"k": b"v", "m": b"v"}
-    assert _position(a) == (1, 0)  # the second may not pass for known
+    assert _position(a) == (1, 0)  # version 2 is still missing
     z.send(a, second)
     assert _position(a) == (3, 0)
 
 
-def test_records_cannot_be_left_out_of_a_snapshot(a: GossipProtocol, z: _Owner) -> None:
+def test_snapshot_is_rejected_when_records_are_omitted(a: GossipProtocol, z: _Owner) -> None:
     first, second = z.write("k", 1), z.write("l", 2)
     z.send(a, z.delta(first, second))
     for forged in (
@@ -139,7 +141,7 @@ def test_records_cannot_be_left_out_of_a_snapshot(a: GossipProtocol, z: _Owner) 
 _NONE = Head(0, 0, 0, b"", 0)
 
 
-def test_a_head_that_another_has_signed_is_forged(a: GossipProtocol, z: _Owner) -> None:
+def test_head_is_rejected_when_signed_by_another_member(a: GossipProtocol, z: _Owner) -> None:
     y = _Owner("y")
     y.meet(a)
     update = z.write("k", 1)
@@ -152,8 +154,8 @@ def test_a_head_that_another_has_signed_is_forged(a: GossipProtocol, z: _Owner) 
     assert a.counters.refused_forged == 2
 
 
-def test_a_head_alone_closes_gaps(a: GossipProtocol, z: _Owner) -> None:
-    updates = z.write("k", 2), z.write("l", 4)  # the first and the third were replaced
+def test_head_without_records_closes_version_gaps(a: GossipProtocol, z: _Owner) -> None:
+    updates = z.write("k", 2), z.write("l", 4)  # versions 1 and 3 were overwritten
     z.send(a, *updates)
     assert _position(a) == (0, 0)
     head = z.head(tuple(u.record for u in updates), 4, 0)
@@ -162,7 +164,7 @@ def test_a_head_alone_closes_gaps(a: GossipProtocol, z: _Owner) -> None:
     assert _position(a) == (4, 0)
 
 
-def test_an_old_head_takes_nothing_back(a: GossipProtocol, z: _Owner) -> None:
+def test_old_head_does_not_roll_back_log(a: GossipProtocol, z: _Owner) -> None:
     first = z.write("k", 1)
     old = z.delta(first)
     gone = z.write("k", 2, None)
@@ -174,7 +176,7 @@ def test_an_old_head_takes_nothing_back(a: GossipProtocol, z: _Owner) -> None:
     assert _position(a) == (2, 0)
 
 
-def test_what_a_head_has_proven_no_single_record_changes(a: GossipProtocol, z: _Owner) -> None:
+def test_single_record_cannot_change_versions_covered_by_head(a: GossipProtocol, z: _Owner) -> None:
     z.send(a, z.delta(z.write("k", 2), z.write("l", 4)))
     z.send(a, z.write("k", 2, b"other"), z.write("k", 3, b"other"), z.write("m", 1))
 
@@ -184,7 +186,7 @@ def test_what_a_head_has_proven_no_single_record_changes(a: GossipProtocol, z: _
 
 
 def _two_logs(z: _Owner) -> tuple[Delta, Delta]:
-    """Return two logs of one version, the second with the later head."""
+    """Return two conflicting logs with the same version. The second has the later head."""
     first, second = z.delta(z.write("k", 1, b"1")), z.delta(z.write("k", 1, b"2"))
     return first, replace(second, head=z.head(second.records, 1, 0, hlc=2))
 
@@ -194,9 +196,7 @@ def _pull_requests(z: _Owner, protocol: GossipProtocol) -> list[Digest]:
     return [m for m in batch if isinstance(m, Digest) and m.stage is DigestStage.PULL]
 
 
-def test_of_two_logs_of_one_version_the_one_with_the_later_head_is_right(
-    a: GossipProtocol, z: _Owner
-) -> None:
+def test_later_head_wins_when_logs_conflict(a: GossipProtocol, z: _Owner) -> None:
     first, second = _two_logs(z)
     z.send(a, first)
     a.datagrams_to_send()
@@ -217,14 +217,14 @@ _HEADS = st.builds(Head, st.just(1), st.just(0), st.just(1), st.binary(min_size=
 
 
 @given(_HEADS, _HEADS)
-def test_what_digests_tell_of_two_heads_agrees_with_which_is_taken(one: Head, other: Head) -> None:
-    """Else one node would tell of its log for ever, and the other never take it."""
+def test_head_mark_order_is_consistent_with_head_order(one: Head, other: Head) -> None:
+    """Otherwise one node would resend its log indefinitely, and the other would never accept it."""
     earlier, later = sorted((one, other), key=head_order)
 
     assert head_mark(earlier) <= head_mark(later)
 
 
-def test_a_log_that_contradicts_itself_is_asked_for_now_and_then(
+def test_snapshot_requests_are_rate_limited_for_conflicting_log(
     a: GossipProtocol, z: _Owner
 ) -> None:
     first, second = _two_logs(z)
@@ -235,7 +235,7 @@ def test_a_log_that_contradicts_itself_is_asked_for_now_and_then(
     assert len(_pull_requests(z, a)) == 3
 
 
-def test_a_head_that_comes_before_its_records_asks_for_nothing(
+def test_no_snapshot_is_requested_when_head_arrives_before_records(
     a: GossipProtocol, z: _Owner
 ) -> None:
     z.send(a, z.delta(z.write("k", 1)))
@@ -246,7 +246,7 @@ def test_a_head_that_comes_before_its_records_asks_for_nothing(
     assert _pull_requests(z, a) == []
 
 
-def test_heads_are_signed_at_most_once_a_second_and_never_at_rest() -> None:
+def test_heads_are_signed_at_most_once_per_second_and_never_when_idle() -> None:
     a = make_protocol("a")
     a.attach("net", now=0.0)
     for tick in range(100):
@@ -254,7 +254,7 @@ def test_heads_are_signed_at_most_once_a_second_and_never_at_rest() -> None:
         a.handle_timer(now=tick / 50)
     a.handle_timer(now=3.0)
     signed = a.counters.signed
-    assert signed <= 1 + 100 + 1 + 3  # attachment, records, heads of both
+    assert signed <= 1 + 100 + 1 + 3  # attachment, records, heads of both logs
     for tick in range(60):
         a.handle_timer(now=4.0 + tick)
 

@@ -1,4 +1,4 @@
-"""What follows from what is said of members: a node looks for itself, and believes nobody."""
+"""Member state transitions: a node verifies reports about members instead of trusting them."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ def _send_suspect(
     z.send(protocol, Suspect(name, incarnation, reporter), now=now)
 
 
-def test_accusations_kill_nobody_who_answers() -> None:
-    """However many there are, and in whose name."""
+def test_responsive_member_stays_alive_despite_suspect_messages() -> None:
+    """This holds for any number of Suspect messages, and for any claimed reporter."""
     a, b, c = _three()
     z = Insider()
     z.meet(a, now=2.0)
@@ -58,7 +58,7 @@ def test_accusations_kill_nobody_who_answers() -> None:
     assert len(records(a, "net")) == 3
 
 
-def test_an_accused_that_does_not_answer_is_dead_sooner() -> None:
+def test_unresponsive_member_is_declared_dead_sooner_when_others_confirm() -> None:
     found: list[float] = []
     for is_reported in (False, True):
         a, b, c = _three()
@@ -76,7 +76,7 @@ def test_an_accused_that_does_not_answer_is_dead_sooner() -> None:
     assert found[1] < found[0]
 
 
-def test_a_liar_gains_fifty_probes_a_second() -> None:
+def test_probes_triggered_by_suspect_messages_are_rate_limited() -> None:
     names = [chr(number) for number in range(1000, 1700)]
     a, z = make_protocol("a"), Insider()
     a.set_members([*listed(names), *listed("z")], now=0.0)
@@ -88,13 +88,13 @@ def test_a_liar_gains_fifty_probes_a_second() -> None:
         z.send(a, *(Suspect(name, incarnations[name], "z") for name in names), now=1.0)
 
     assert a.stats().counters.suspicions == 512
-    assert len(a.datagrams_to_send()) == 512, "each is probed at once"
+    assert len(a.datagrams_to_send()) == 512, "each suspect is probed immediately"
     assert a.stats().suspect == 0
 
 
-def test_who_is_not_listed_is_not_heard() -> None:
+def test_packets_from_unlisted_nodes_are_ignored() -> None:
     a, b, c = _three()
-    z = Insider()  # nobody has met it
+    z = Insider()  # has not completed a handshake
     a.set_members(listed("ac"), now=2.0)
     assert a.events()[0] == MemberChanged("b", MemberState.LEFT)
     assert set(records(a, "net")) == {("a", "k"), ("c", "k")}
@@ -111,8 +111,8 @@ def test_who_is_not_listed_is_not_heard() -> None:
     assert set(records(a, "net")) == {("a", "k"), ("c", "k")}
 
 
-def test_a_missing_member_is_greeted_at_once_when_the_managers_list_another_key() -> None:
-    """Without its secret it was deaf to all greetings, and they had become rare."""
+def test_handshake_is_retried_immediately_when_member_key_changes() -> None:
+    """The member could not decrypt Hellos for its old key, so the backoff delay has grown."""
     a, _, c = _three()
     run(a, c, start=2.0, end=200.0)
     assert MemberChanged("b", MemberState.DEAD) in a.events()
@@ -125,7 +125,7 @@ def test_a_missing_member_is_greeted_at_once_when_the_managers_list_another_key(
         assert (address("b") in [to for _, to in a.datagrams_to_send()]) is expects_hello
 
 
-def test_another_cluster_is_not_heard() -> None:
+def test_packets_from_another_cluster_are_rejected() -> None:
     a, b = make_protocol("a"), make_protocol("b", cluster_id="other")
     meet(a, b)
 
@@ -133,7 +133,7 @@ def test_another_cluster_is_not_heard() -> None:
     assert a.counters.unauthentic > 0
 
 
-def test_a_leaver_has_left_by_its_own_word_alone() -> None:
+def test_member_is_marked_left_only_by_its_own_signed_record() -> None:
     a, b, c = _three()
     z = Insider()
     z.join(a, now=2.0)
@@ -152,10 +152,10 @@ def test_a_leaver_has_left_by_its_own_word_alone() -> None:
     assert b.members()[0].state is MemberState.LEFT
     assert ("b", "k") not in records(a, "net")
     run(a, b, c, start=2.5, end=10.0)
-    assert member(a, "b").state is MemberState.LEFT  # type: ignore[union-attr]  # seen above
+    assert member(a, "b").state is MemberState.LEFT  # type: ignore[union-attr]  # checked above
 
 
-def test_the_dead_are_back_at_once_with_their_records() -> None:
+def test_records_reappear_immediately_when_dead_member_returns() -> None:
     a, b, _ = _three()
     run(a, start=2.0, end=60.0)
     assert a.stats().dead == 2
@@ -167,7 +167,7 @@ def test_the_dead_are_back_at_once_with_their_records() -> None:
     assert set(records(a, "net")) == {("a", "k"), ("b", "k")}
 
 
-def test_sleeping_makes_nobody_suspect() -> None:
+def test_local_stall_makes_no_member_suspect() -> None:
     a, b = make_protocol("a"), make_protocol("b")
     meet(a, b)
     a.handle_timer(now=1.0)
@@ -179,13 +179,13 @@ def test_sleeping_makes_nobody_suspect() -> None:
     assert a.stats().health == 1
 
 
-def test_two_machines_with_one_secret_raise_an_alarm_now_and_then() -> None:
-    """A life that has ended is back."""
+def test_identity_conflict_is_reported_with_rate_limit() -> None:
+    """A conflict is detected when a member returns with its previous incarnation."""
     a = make_protocol("a", "z")
     incarnations = Insider(incarnation=50), Insider(incarnation=60)
     incarnations[0].meet(a, now=1.0)
     incarnations[1].meet(a, now=20.0)
-    assert IdentityConflict("z") not in a.events(), "a restart is none"
+    assert IdentityConflict("z") not in a.events(), "a restart is not a conflict"
     alarms = 0
     for turn in range(20):
         incarnations[turn % 2].meet(a, now=30.0 + 10 * turn)
@@ -195,7 +195,7 @@ def test_two_machines_with_one_secret_raise_an_alarm_now_and_then() -> None:
     assert a.counters.identity_conflicts == 20
 
 
-def test_a_restarted_member_is_not_suspected_for_what_it_was_asked_before() -> None:
+def test_member_is_not_suspected_for_probe_sent_before_its_restart() -> None:
     for tenth in range(10):
         a, b, c = _three()
         killed_at = 2.0 + tenth / 10

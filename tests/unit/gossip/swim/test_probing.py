@@ -1,4 +1,4 @@
-"""Probes, step by step: who is asked, whom that fails, and what it says of this node itself."""
+"""Direct and indirect probes, relaying, and the local health score."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def _other(name: str) -> str:
     return "c" if name == "b" else "b"
 
 
-def test_answered_probe_fails_nobody() -> None:
+def test_probe_succeeds_when_acked() -> None:
     bench = Bench("b")
     name, ping = bench.start_probe()
     bench.ack(ping.sequence, name)
@@ -27,7 +27,7 @@ def test_answered_probe_fails_nobody() -> None:
     assert bench.prober.health == 0
 
 
-def test_unanswered_probe_asks_helpers_then_fails() -> None:
+def test_probe_fails_after_indirect_probes_when_not_acked() -> None:
     bench = Bench("bcd")
     name, _ = bench.start_probe()
     bench.run_until(bench.now + 0.99)
@@ -37,11 +37,11 @@ def test_unanswered_probe_asks_helpers_then_fails() -> None:
     bench.run_until(bench.now + 1.0)
 
     assert bench.failures == [name]
-    assert bench.prober.health == 1  # two helpers said nothing: the fault may be here
+    assert bench.prober.health == 1  # no nacks from either relay, so the fault may be local
 
 
 @pytest.mark.parametrize(("nacks", "health"), [(2, 0), (1, 1)])
-def test_nacks_of_all_helpers_clear_this_node_of_blame(nacks: int, health: int) -> None:
+def test_local_health_is_unaffected_when_all_relays_nack(nacks: int, health: int) -> None:
     bench = Bench("bcd")
     name, ping = bench.start_probe()
     bench.run_until(bench.now + 0.9)
@@ -53,8 +53,8 @@ def test_nacks_of_all_helpers_clear_this_node_of_blame(nacks: int, health: int) 
     assert bench.prober.health == health
 
 
-def test_numbers_of_probes_cannot_be_guessed_from_earlier_ones() -> None:
-    """Or a liar that is suspected answers before it is asked."""
+def test_probe_sequence_numbers_are_unpredictable() -> None:
+    """Otherwise a malicious suspect could send acks before it receives the pings."""
     bench = Bench("b")
     name, first = bench.start_probe()
     bench.ack(first.sequence, name)
@@ -63,7 +63,7 @@ def test_numbers_of_probes_cannot_be_guessed_from_earlier_ones() -> None:
     assert abs(second.sequence - first.sequence) > 1000
 
 
-def test_suspects_are_told_so_and_whoever_is_told_slows_down_once_an_interval() -> None:
+def test_suspect_flag_in_ping_worsens_local_health_once_per_interval() -> None:
     bench = Bench("b")
     bench.suspect("b")
     _, ping = bench.start_probe()
@@ -74,7 +74,7 @@ def test_suspects_are_told_so_and_whoever_is_told_slows_down_once_an_interval() 
     assert bench.prober.health == 1
 
 
-def test_health_is_bounded_and_stretches_interval_and_timeout() -> None:
+def test_local_health_is_bounded_and_scales_interval_and_timeout() -> None:
     bench = Bench("bcd")
     for _ in range(20):
         bench.prober.stalled()
@@ -95,7 +95,9 @@ def test_health_is_bounded_and_stretches_interval_and_timeout() -> None:
 @pytest.mark.parametrize(
     ("round_trip_s", "wait_s"), [(0.0001, 0.05), (0.02, 0.08), (0.1, 0.4), (0.3, 0.5)]
 )
-def test_helpers_are_asked_after_four_round_trips(round_trip_s: float, wait_s: float) -> None:
+def test_indirect_probes_start_after_four_round_trip_times(
+    round_trip_s: float, wait_s: float
+) -> None:
     bench = Bench("bc")
     for name in "bc":
         bench.reachability.measured(name, round_trip_s)
@@ -107,7 +109,7 @@ def test_helpers_are_asked_after_four_round_trips(round_trip_s: float, wait_s: f
     assert len(bench.requests()) == 1
 
 
-def test_what_the_target_answers_through_a_helper_counts() -> None:
+def test_probe_succeeds_when_acked_through_relay() -> None:
     bench = Bench("bcd")
     bench.start_probe()
     bench.run_until(bench.now + 0.5)
@@ -125,7 +127,9 @@ LIES: tuple[Callable[[Bench, str, Ping], None], ...] = (
 
 
 @pytest.mark.parametrize("lie", LIES)
-def test_nobody_answers_for_another(lie: Callable[[Bench, str, Ping], None]) -> None:
+def test_ack_is_ignored_with_wrong_sender_or_sequence(
+    lie: Callable[[Bench, str, Ping], None],
+) -> None:
     bench = Bench("bcd")
     name, ping = bench.start_probe()
     lie(bench, name, ping)
@@ -134,32 +138,32 @@ def test_nobody_answers_for_another(lie: Callable[[Bench, str, Ping], None]) -> 
     assert bench.failures == [name]
 
 
-def test_member_that_only_helpers_reach_is_flagged_until_it_answers_itself() -> None:
+def test_member_is_relay_only_until_it_acks_directly() -> None:
     bench = Bench("bcd")
     ridden: list[str] = []
     bench.prober.on_probe = lambda name, _now: ridden.append(name)
     target, ping = bench.start_probe()
     name = target
-    for _ in range(5):  # it is probed again and again
+    for _ in range(5):  # the same member is probed repeatedly
         bench.run_until(bench.now + 0.6)
         bench.ack_through(next(iter(bench.requests().values())))
         name, ping = bench.next_probe()
         assert name == target or bench.paths
     assert bench.paths == [(target, True)]
-    assert ridden[:-1] == [target], "nothing rides on probes that may be lost"
+    assert ridden[:-1] == [target], "nothing is piggybacked on probes that may be lost"
     assert bench.reachability.relay_only() == 1
     while name != target:
         bench.ack(ping.sequence, name)
         name, ping = bench.next_probe()
-    bench.ack(ping.sequence, name, after_s=0.7)  # late, but its own
+    bench.ack(ping.sequence, name, after_s=0.7)  # late, but direct
     bench.next_probe()
 
     assert bench.paths == [(target, True), (target, False)]
     assert bench.failures == []
 
 
-def test_a_suspect_is_asked_eight_times_before_its_time_is_up() -> None:
-    """Of these four times through helpers, too."""
+def test_suspect_is_pinged_eight_times_before_timeout() -> None:
+    """Four of the probes are also sent through relays."""
     bench = Bench("bcdefgh")
     for reporter in ("me", "c", "d"):
         bench.suspect("b", reporter)
@@ -175,7 +179,7 @@ def test_a_suspect_is_asked_eight_times_before_its_time_is_up() -> None:
 
 
 def _request(bench: Bench, target: str, requester: str, now: float = 0.0) -> int:
-    """Let a member ask for help; return how many packets are passed on."""
+    """Deliver a ping request from `requester`, and return the number of forwarded packets."""
     request = PingRequest(77, target, b"sealed")
     bench.prober.handle_ping_request(request, bench.core.members.known(requester), now=now)
     forwarded, bench.outbox.forwarded = bench.outbox.forwarded, []
@@ -189,7 +193,7 @@ def _forward(bench: Bench, sender: str, receiver: str) -> list[tuple[bytes, tupl
     return forwarded
 
 
-def test_helper_passes_answers_back_or_says_that_there_is_none() -> None:
+def test_relay_forwards_reply_or_sends_nack() -> None:
     bench = Bench("bcd")
     assert _request(bench, "b", "c") == 1
     assert _forward(bench, "b", "c") == [(b"answer", address("c"))]
@@ -199,13 +203,13 @@ def test_helper_passes_answers_back_or_says_that_there_is_none() -> None:
     bench.run_until(1.0 + 0.8 * CONFIG.probe_timeout_s)
     assert bench.sent() == [(Nack(77), address("d"))]
 
-    # The requester may be slow, and wait much longer than the helper's timeout.
+    # A slow requester may wait much longer than the relay's own timeout.
     assert _forward(bench, "b", "d") == [(b"answer", address("d"))]
     bench.run_until(10.0)
     assert _forward(bench, "b", "d") == []
 
 
-def test_helper_passes_nothing_on_that_nobody_asked_for_nor_to_who_is_not_listed() -> None:
+def test_relay_forwards_nothing_without_request_or_to_unlisted_node() -> None:
     bench = Bench("bcd")
     assert _request(bench, "x", "c") == 0
     assert _request(bench, "b", "c") == 1
@@ -213,14 +217,14 @@ def test_helper_passes_nothing_on_that_nobody_asked_for_nor_to_who_is_not_listed
         assert _forward(bench, sender, receiver) == []
 
 
-def test_one_request_is_good_for_few_packets() -> None:
+def test_relay_forwards_limited_packets_per_request() -> None:
     bench = Bench("bc")
     _request(bench, "b", "c")
 
     assert sum(len(_forward(bench, *ends)) for ends in ("bc", "cb") * 10) == 8
 
 
-def test_one_that_asks_for_much_help_leaves_some_to_others() -> None:
+def test_relay_requests_are_limited_per_requester_and_in_total() -> None:
     names = "bcdefgh"
     bench = Bench(names)
     asked = {n: sum(_request(bench, "b", n) for _ in range(1000)) for n in names[1:]}

@@ -1,4 +1,4 @@
-"""Suspicions: how long each lasts, and what shortens, postpones and ends it."""
+"""Suspicion timeouts, and how confirmations, stalls and isolation change them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _AFTER_S = CONFIG.isolated_after_s
 
 @pytest.mark.parametrize("confirmations", [0, 1, 2, 3])
 def test_suspicion_shrinks_with_confirmations(confirmations: int) -> None:
-    """Eight live nodes: shortest 4 s, longest 24 s, two confirmations wanted."""
+    """With eight live nodes, the timeout is 4 to 24 s and two confirmations are expected."""
     bench = Bench("bcdefgh")
     bench.suspect("b")
     for reporter in "cdefgh"[:confirmations]:
@@ -29,9 +29,9 @@ def test_suspicion_shrinks_with_confirmations(confirmations: int) -> None:
     bench.assert_only_death("b", 24 - 20 * share)
 
 
-@pytest.mark.parametrize(("others", "wanted"), [(1, 0), (2, 1), (3, 2), (7, 2)])
+@pytest.mark.parametrize(("others", "expected"), [(1, 0), (2, 1), (3, 2), (7, 2)])
 def test_only_live_members_are_expected_to_confirm(others: int, expected: int) -> None:
-    """K = min(alpha - 2, live others - 1): the dead, whose number is 4 here, confirm nothing."""
+    """K = min(alpha - 2, other live members - 1). The four dead members are not counted."""
     bench = Bench("bcdefgh"[:others] + "wxyz")
     for name in "wxyz":
         bench.mark_dead(name)
@@ -54,7 +54,7 @@ def test_cleared_suspicion_does_not_end_a_later_one_early() -> None:
     bench.assert_only_death("b", 44.0)
 
 
-def test_node_that_slept_gives_suspects_the_time_back() -> None:
+def test_suspicion_is_extended_by_local_stall() -> None:
     bench = Bench("b")
     bench.suspect("b")
     bench.suspicions.postpone(50.0, now=50.0)
@@ -64,10 +64,10 @@ def test_node_that_slept_gives_suspects_the_time_back() -> None:
 
 
 @given(st.lists(st.floats(0.0, 10.0), max_size=20), st.floats(0.0, 10.0))
-def test_only_what_is_too_long_of_each_silence_is_lost(silences: list[float], rest: float) -> None:
+def test_isolation_counts_only_time_beyond_threshold(silences: list[float], rest: float) -> None:
     isolation = Isolation(_AFTER_S)
     now = 5.0
-    assert isolation.isolated_s(now) == 0, "who never heard anybody is not isolated"
+    assert isolation.isolated_s(now) == 0, "isolation starts only after the first packet"
     isolation.note_packet(now)
     for silence in silences:
         now += silence
@@ -77,7 +77,7 @@ def test_only_what_is_too_long_of_each_silence_is_lost(silences: list[float], re
     assert isolation.isolated_s(now + rest) == pytest.approx(sum(lost), abs=1e-9)
 
 
-def test_sleep_is_no_silence() -> None:
+def test_local_stall_does_not_count_as_isolation() -> None:
     isolation = Isolation(_AFTER_S)
     isolation.note_packet(1.0)
     isolation.note_stall(50.0)
@@ -86,7 +86,7 @@ def test_sleep_is_no_silence() -> None:
     assert isolation.isolated_s(55.0) == pytest.approx(2.0)
 
 
-def test_suspects_get_the_time_that_a_node_was_isolated() -> None:
+def test_suspicion_is_extended_by_isolation_time() -> None:
     bench = Bench("bcdefgh")
     bench.suspicions.isolation.note_packet(0.0)
     bench.suspect("b")
@@ -98,7 +98,7 @@ def test_suspects_get_the_time_that_a_node_was_isolated() -> None:
     bench.assert_only_death("b", 24.0 + 10.0)
 
 
-def test_whoever_stays_isolated_is_cut_off_and_waits_for_twice_the_longest_suspicion() -> None:
+def test_suspicion_lasts_twice_the_maximum_under_permanent_isolation() -> None:
     bench = Bench("bcdefgh")
     bench.suspicions.isolation.note_packet(0.0)
     bench.suspect("b")
@@ -109,7 +109,7 @@ def test_whoever_stays_isolated_is_cut_off_and_waits_for_twice_the_longest_suspi
     bench.assert_only_death("b", 48.0)
 
 
-def test_nobody_waits_for_a_word_of_those_it_suspects() -> None:
+def test_suspicion_is_not_extended_when_all_members_are_suspects() -> None:
     bench = Bench("bc")
     bench.suspicions.isolation.note_packet(0.0)
     bench.suspect("b")
@@ -120,8 +120,8 @@ def test_nobody_waits_for_a_word_of_those_it_suspects() -> None:
     assert bench.deaths[0][1] <= 24.0 + CONFIG.probe_interval_s
 
 
-def test_end_that_recedes_wakes_the_node_once_an_interval() -> None:
-    """The suspicion would end a moment after the node became isolated."""
+def test_extended_suspicion_timer_fires_once_per_interval() -> None:
+    """The suspicion would have expired just after the node became isolated."""
     bench = Bench("bcdefgh", config=replace(CONFIG, isolated_after_s=24.0 - 1e-9))
     bench.suspicions.isolation.note_packet(0.0)
     bench.suspect("b")
