@@ -127,7 +127,7 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_sent_bytes_total",
-        "Bytes sent in gossip datagrams and streams, excluding IP, UDP and TCP headers.",
+        "Bytes sent in gossip datagrams, excluding IP and UDP headers. Streams are not counted.",
         lambda s: _counters(s).bytes_out,
     ),
     Metric(
@@ -266,8 +266,7 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_deltas_refused_total",
-        "Anti-entropy deltas rejected because they left a gap in the local log or exceeded its "
-        "capacity.",
+        "Anti-entropy deltas rejected: unknown owner, scope not joined, or outdated log.",
         lambda s: _counters(s).deltas_refused,
     ),
     Metric(
