@@ -4,7 +4,7 @@ Each object consists of a spec, which is the desired state set by the user, and 
 the cluster has derived or observed. IP addresses are strings here, so that the values can be
 serialized directly; `dataplane` uses `ipaddress` objects.
 
-Field names and enum values are part of the wire and disk formats (see `docs/formats.md`).
+Field names and enum values are part of the wire and disk formats (see `docs/reference/formats.md`).
 
 Modules:
     acme_certificate: Certificates for HTTPS hostnames that the cluster obtains automatically

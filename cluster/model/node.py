@@ -160,7 +160,7 @@ def check_release(description: NodeDescription) -> None:
     """Check that a node runs a release that can share a cluster with this one.
 
     Raises:
-        FailedPreconditionError: If the node runs 0.1 (see `docs/formats.md`).
+        FailedPreconditionError: If the node runs 0.1 (see `docs/reference/formats.md`).
     """
     if description.engine_version.startswith("0.1."):
         raise FailedPreconditionError(

@@ -1,4 +1,4 @@
-"""`docs/formats.md` matches the code, and lists all incompatibilities with the previous release."""
+"""`docs/reference/formats.md` matches the code, and lists all incompatibilities with the previous release."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.renamed_types import RENAMED
 from tests.unit import schema
 from tests.unit.schema import Member, Schema
 
-PAGE = (CHECKOUT / "docs/formats.md").read_text()
+PAGE = (CHECKOUT / "docs/reference/formats.md").read_text()
 VERSIONS = re.findall(r"^\|[^|]+\| `([^`]+)` \| `([\w.]+)\.(\w+)` \|", PAGE, re.MULTILINE)
 
 
