@@ -1,0 +1,139 @@
+"""The manual cites only tests, paths and Python names that exist, and its prose is wrapped."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from tests.previous_release import CHECKOUT
+
+COLUMNS_MAX = 100
+PAGES = sorted(
+    path
+    for path in (CHECKOUT / "README.md", *CHECKOUT.glob("docs/**/*.md"))
+    if "_build" not in path.relative_to(CHECKOUT).parts
+)
+each_page = pytest.mark.parametrize(
+    "page", PAGES, ids=[str(page.relative_to(CHECKOUT)) for page in PAGES]
+)
+
+TEST_NAME = re.compile(r"(?<![\w/.-])test_\w+(?:\.py)?")
+PATH = re.compile(
+    r"(?<![\w/.~-])(?:\./)?((?:cluster|gossip|dataplane|tests|bench|deploy|docs|\.ci)/[\w/.*-]*)"
+)
+DOTTED_NAME = re.compile(r"(?:`|-m )((?:cluster|gossip|dataplane|tests|bench|deploy)(?:\.\w+)+)")
+COMPOSE_DEPLOY_KEY = re.compile(
+    r"deploy\.(endpoint_mode|labels|mode|placement|replicas|resources|restart_policy"
+    r"|rollback_config|update_config)\b"
+)
+"""Keys of a Compose file, which look like names in the `deploy` package."""
+GENERATED_PATHS = ("docs/_build",)
+NOT_PYTHON_NAMES = {"gossip.secret"}
+BAD_NAME_EXAMPLES = {"test_disconnect"}
+"""Test names that the style guide advises against."""
+LINK = re.compile(r"\]\(\S+\)|https?://\S+")
+
+
+@cache
+def known_tests() -> set[str]:
+    """Return the names of all test functions and test files."""
+    names: set[str] = set()
+    for path in CHECKOUT.glob("tests/**/test_*.py"):
+        names |= {path.name, *re.findall(r"\bdef (test_\w+)", path.read_text())}
+    return names
+
+
+def missing_tests(text: str) -> set[str]:
+    return set(TEST_NAME.findall(text)) - known_tests() - BAD_NAME_EXAMPLES
+
+
+def missing_paths(text: str) -> set[str]:
+    cited = {path.rstrip("./") for path in PATH.findall(text)}
+    return {
+        path
+        for path in cited
+        if not path.startswith(GENERATED_PATHS) and not any(CHECKOUT.glob(path))
+    }
+
+
+def defined_names(module: Path) -> Iterator[str]:
+    """Yield the classes, functions and variables that a module defines, at any depth."""
+    for node in ast.walk(ast.parse(module.read_text())):
+        if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+            yield node.name
+        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+            yield node.id
+
+
+def is_defined(name: str) -> bool:
+    """Return whether a dotted name is a package, a module or a definition in a module."""
+    path, parts = CHECKOUT, name.split(".")
+    while parts and any((path / parts[0]).glob("*.py")):
+        path /= parts.pop(0)
+    if not parts:
+        return True
+    module = path / f"{parts[0]}.py"
+    return module.exists() and set(parts[1:]) <= set(defined_names(module))
+
+
+def missing_names(text: str) -> set[str]:
+    cited = set(DOTTED_NAME.findall(text)) - NOT_PYTHON_NAMES
+    return {name for name in cited if not COMPOSE_DEPLOY_KEY.match(name) and not is_defined(name)}
+
+
+def long_lines(text: str) -> list[int]:
+    """Return the numbers of overlong lines, except for code, tables and lines with a long link."""
+    found: list[int] = []
+    fence = ""
+    for number, line in enumerate(text.splitlines(), start=1):
+        content = line.strip()
+        if fence:
+            fence = "" if content == fence else fence
+        elif opening := re.match(r"`{3,}", content):
+            fence = opening[0]
+        elif not content.startswith("|") and len(LINK.sub("", line)) > COLUMNS_MAX:
+            found.append(number)
+    return found
+
+
+@each_page
+def test_cited_tests_exist(page: Path) -> None:
+    assert not missing_tests(page.read_text())
+
+
+@each_page
+def test_cited_paths_exist(page: Path) -> None:
+    assert not missing_paths(page.read_text())
+
+
+@each_page
+def test_cited_python_names_exist(page: Path) -> None:
+    assert not missing_names(page.read_text())
+
+
+@each_page
+def test_prose_is_wrapped(page: Path) -> None:
+    assert not long_lines(page.read_text())
+
+
+def test_only_stale_citations_are_reported() -> None:
+    text = """
+        `test_prose_is_wrapped`, `test_docs.py`, `test_gone`, `test_gone.py`
+        `tests/unit/`, `tests/sim/test_raft_*.py`, `cluster/gone.py`, `/opt/cluster/other`
+        `cluster.model`, `cluster.model.version.VERSION`, `deploy.replicas`
+        `cluster.gone`, `cluster.model.version.GONE`
+    """
+    assert missing_tests(text) == {"test_gone", "test_gone.py"}
+    assert missing_paths(text) == {"cluster/gone.py"}
+    assert missing_names(text) == {"cluster.gone", "cluster.model.version.GONE"}
+
+
+def test_only_prose_counts_as_overlong() -> None:
+    long = "x" * (COLUMNS_MAX + 1)
+    lines = ["x" * COLUMNS_MAX, f"| {long} |", "```sh", long, "```", f"[a]({long})", long]
+    assert long_lines("\n".join(lines)) == [7]
