@@ -1,0 +1,46 @@
+"""Every message that the troubleshooting guide quotes exists in the source code."""
+
+from __future__ import annotations
+
+import re
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from tests.unit.test_advice import ROOTS, texts
+
+GUIDE = Path(__file__).parents[2] / "docs/guides/troubleshooting.md"
+QUOTED = re.compile(r"^(?:###|\|) `([^`]+)`", re.MULTILINE)
+"""A message in a heading or in the first column of a table."""
+PLACEHOLDER = re.compile(r"\b(?!(?:CA|CPU|IP|MTU|NAT|VXLAN)\b)[A-Z]{2,}\b")
+"""A word in capitals that stands for a variable part of a message."""
+MESSAGES: list[str] = QUOTED.findall(GUIDE.read_text())
+
+
+@cache
+def source_strings() -> list[str]:
+    """Return the product's string literals, without docstrings."""
+    return [text for root in ROOTS for path in root.rglob("*.py") for text in texts(path)]
+
+
+def exists_in_source(message: str) -> bool:
+    """Return whether one string literal contains all fixed parts of `message`, in order."""
+    pattern = re.compile(".*".join(map(re.escape, filter(None, PLACEHOLDER.split(message)))))
+    return any(pattern.search(text) for text in source_strings())
+
+
+@pytest.mark.parametrize("message", MESSAGES)
+def test_quoted_message_exists_in_source(message: str) -> None:
+    assert exists_in_source(message), f"update this message in {GUIDE.name}"
+
+
+def test_every_entry_quotes_a_message() -> None:
+    headings = re.findall(r"^### .*", GUIDE.read_text(), re.MULTILINE)
+    assert headings
+    assert [heading for heading in headings if not QUOTED.fullmatch(heading)] == []
+
+
+def test_reworded_message_is_not_found() -> None:
+    assert exists_in_source("manifest for IMAGE not found")
+    assert not exists_in_source("manifest for IMAGE is missing")
