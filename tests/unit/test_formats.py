@@ -1,4 +1,4 @@
-"""`docs/reference/formats.md` matches the code, and lists all incompatibilities with the previous release."""
+"""`docs/reference/formats.md` matches the code, and lists all incompatible changes."""
 
 from __future__ import annotations
 
