@@ -32,7 +32,7 @@ def blocks() -> Iterator[str]:
 def describe_option(option: click.Option, context: click.Context) -> tuple[str, str]:
     """Return the default value and the description of an option, both as Markdown."""
     text, extra = option.help or "", option.get_help_extra(context)
-    default = f"`{extra['default']}`" if extra.get("default") else ""
+    default = f"`{value}`" if (value := extra.get("default")) else ""
     if isinstance(option.show_default, str):
         default = escape(option.show_default)
     elif match := _DEFAULT_IN_HELP.search(text):
