@@ -4,35 +4,34 @@ This package owns the domain model and connects the other two top-level packages
 `dataplane` from the replicated store and from `gossip`, which do not depend on each other.
 
 Modules:
-    acme: Orders certificates for names on the web by ACME (RFC 8555).
-    agent: The worker side of a node: runs its tasks, publishes their endpoints, plans its data
+    acme: An ACME client (RFC 8555) that obtains certificates for HTTPS hostnames.
+    agent: The worker side of a node: runs its tasks, publishes their endpoints, and plans its data
         plane.
     aio: Utilities for asyncio: task groups, server connections and the reconcile loop.
-    allocation: Signed endpoint records: what the managers allow a node to publish of each task
+    allocation: Signed endpoint records, which authorize a node to publish its tasks in gossip
         (pure).
     api: The subset of the Docker Engine API that the Docker and hivewire clients use.
-    ca: Trust: the cluster's certificate authority, join tokens and TLS contexts.
-    cli: The `hivewire` command: docker's verbs over the daemon's API, and the daemon itself.
+    ca: The cluster's certificate authority (CA), join tokens and TLS contexts.
+    cli: The `hivewire` command: Docker-style commands that call the Engine API, and the daemon.
     client: Client for the Docker Engine API, used by the CLI and by local clusters.
-    compose: Compose files -> what the API is asked for: the part of `docker stack deploy` that
-        thinks.
-    consensus: Agreement between managers: commands applied in one order, exactly once, and never
-        lost.
-    control: The managers' control loops: each is a pure `decide`, run on the leader by
-        `cluster.aio.reconcile`.
-    dispatch: Port 2377: joining, certificates, and the sessions between nodes and managers.
+    compose: Translates Compose files into Engine API requests, like the client side of `docker
+        stack deploy`.
+    consensus: Raft consensus between managers: a durable, ordered log of commands applied exactly
+        once.
+    control: The managers' control loops, as pure functions that the leader runs (pure).
+    dispatch: The control port (2377): joins, certificate renewal, and sessions between nodes and
+        managers.
     images: The node's image store: pulls, unpacks and garbage-collects container images.
     linux: Linux system calls, and safe handling of untrusted files and directory trees.
     local: Runs a multi-node cluster on one host, with each daemon in its own network namespace.
-    migration: A Docker Swarm's objects -> files that create the same here: the core of `hivewire
+    migration: Converts a Docker Swarm's objects into files that recreate them, for `hivewire
         import`.
-    model: The objects of a cluster as plain immutable values, named after SwarmKit's nomenclature
-        (pure).
-    node: One daemon: the composition root, where all the parts of a node meet.
+    model: Immutable values that describe the objects of a cluster, named as in SwarmKit (pure).
+    node: The daemon's composition root, which wires together all components of a node.
     runtime: Runs tasks as containers or host processes, in a network namespace that the caller
         provides.
-    state: The replicated state: a snapshot of all objects, and the changes that make the next one
+    state: The replicated state: snapshots of all objects, and the changes that transform them
         (pure).
-    store: One manager's copy of the replicated state, and the way to change it.
+    store: A manager's local copy of the replicated state, and the interface for changing it.
     volumes: The volumes of one node, and the preparation of its tasks' mounts.
 """

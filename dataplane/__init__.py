@@ -10,7 +10,7 @@ Modules:
     dns: The embedded DNS server: resolves service and task names, and forwards all other queries.
     driver: The interface that every data-plane driver implements, and its result types.
     ingress: The HTTPS proxy: terminates TLS or routes it by SNI, and load-balances across replicas.
-    kernel: The kernel driver: namespaces, bridges, VXLAN devices and nftables match the plan.
+    kernel: The kernel driver, which implements a plan with namespaces, bridges, VXLAN and nftables.
     libseccomp: The binding to libseccomp, which compiles system call rules into a BPF filter.
     memfd: Anonymous files in memory, for data that must not reach a disk.
     plan: The desired state of one node's data plane, as immutable values (pure).

@@ -8,12 +8,13 @@ Modules:
     admin: Administrative routes under `/hivewire`, and `/metrics`.
     backend: The interfaces through which the API reaches its node.
     dashboard: The web dashboard and its read model, which `hivewire top` also displays.
-    docker_json: Docker's JSON <-> the model's values (pure).
+    docker_json: Converts between the Docker Engine API's JSON and the cluster model (pure).
     engine: Engine API routes that concern one node: containers, images, volumes and events.
     http: HTTP support for all routes: requests, errors, filters, streaming and forwarding.
     node_proxy: Proxies API requests from a manager to the node that can handle them.
     server: The API server: listeners, route registration, version checks and error responses.
-    swarm: Engine API routes that concern the cluster: services, tasks, nodes and networks.
+    swarm: Engine API routes for swarm objects: services, tasks, nodes, networks, secrets and
+        configs.
     tcp_port: Serves the API on a manager's TCP port to users who authenticate with a client
         certificate.
 """
