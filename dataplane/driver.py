@@ -43,7 +43,7 @@ class DriverStats:
     observations: int = 0
     """Number of times the driver read the current state back from the kernel."""
     last_apply_ms: float = 0.0
-    forgotten: int = 0
+    flushed_flows: int = 0
     """Number of conntrack flush requests sent to the kernel. Each one scans the whole table."""
     dropped: int = 0
     """Number of conntrack flushes for removed endpoints that were skipped because too many were

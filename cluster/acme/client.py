@@ -53,8 +53,8 @@ class AcmeClient:
     async def new_order(self, names: tuple[str, ...]) -> AcmeResponse:
         """Create an order for a certificate that covers the given DNS names."""
         await self._register()
-        wanted = [{"type": "dns", "value": name} for name in names]
-        return await self._post(self._directory.new_order, {"identifiers": wanted})
+        identifiers = [{"type": "dns", "value": name} for name in names]
+        return await self._post(self._directory.new_order, {"identifiers": identifiers})
 
     async def post(self, url: str, body: dict[str, object] | None) -> AcmeResponse:
         """Send a signed POST request to `url`, or a POST-as-GET request if `body` is None."""

@@ -157,8 +157,8 @@ def plan_proxy_ports(
     for each in https:
         found = tuple(sorted(backends[each.service]))
         for name in each.names:
-            speech, credential = ProtocolMode(each.speech), credential_of(each)
-            route = ProxyRoute(name, found, speech, credential, each.proxy_protocol)
+            mode, credential = ProtocolMode(each.speech), credential_of(each)
+            route = ProxyRoute(name, found, mode, credential, each.proxy_protocol)
             if forward is not None and each.needs_site_key:
                 route = replace(forward, name=name)
             routes.setdefault(name, route)

@@ -160,7 +160,7 @@ class PlanLoop:
         remembered: GossipView,
         probe_host: HostProbe,
         has_predecessor: bool,
-        edge_ports: AbstractSet[Port],
+        proxy_ports: AbstractSet[Port],
         on_yield: Callable[[], None],
     ) -> None:
         """Create the loop. It applies nothing before `run`.
@@ -175,7 +175,7 @@ class PlanLoop:
             remembered: The gossip view that the previous daemon saved.
             probe_host: Checks whether the host of a dead member still responds.
             has_predecessor: Whether a previous daemon may have left its plan in the kernel.
-            edge_ports: The ports on which the previous daemon's HTTPS proxy listens.
+            proxy_ports: The ports on which the previous daemon's HTTPS proxy listens.
             on_yield: Called when the set of published ports that host programs occupy changes.
         """
         self._node = node
@@ -195,7 +195,7 @@ class PlanLoop:
         self._has_predecessor = has_predecessor
         self._changed = asyncio.Event()
         self._taken = HostPortMonitor(self._list_host_ports, self._changed.set)
-        self._proxy_ports = edge_ports
+        self._proxy_ports = proxy_ports
         """The HTTPS proxy's own ports, which do not count as conflicts."""
         self._skipped_ports: frozenset[Port] = frozenset()
         self._on_yield = on_yield

@@ -110,7 +110,7 @@ class Worker:
         boot_id: str,
         probe_host: HostProbe,
         now: Callable[[], float],
-        edge_ports: AbstractSet[Port] = frozenset(),
+        proxy_ports: AbstractSet[Port] = frozenset(),
         on_yield: Callable[[], None] = lambda: None,
     ) -> None:
         """Create the agent and load its saved state. It starts nothing before `run`.
@@ -129,7 +129,7 @@ class Worker:
             boot_id: Identifies the host's current boot.
             probe_host: Checks whether the host of a dead member still responds.
             now: Returns the Unix time in seconds.
-            edge_ports: The ports on which the previous daemon's HTTPS proxy listens.
+            proxy_ports: The ports on which the previous daemon's HTTPS proxy listens.
             on_yield: Called when the set of published ports that host programs occupy changes.
         """
         self._node_id = node_id
@@ -174,7 +174,7 @@ class Worker:
             remembered=self._saved.gossip_view,
             probe_host=probe_host,
             has_predecessor=self._saved.assignment is not None,
-            edge_ports=edge_ports,
+            proxy_ports=proxy_ports,
             on_yield=on_yield,
         )
         self._context = TaskContext(

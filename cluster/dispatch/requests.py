@@ -119,11 +119,10 @@ class LivenessEntry:
     is_restarting: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class LivenessReport:
+class LivenessReport(msgspec.Struct, frozen=True):
     """A manager's report to the leader on the nodes that have or recently had a session with it."""
 
-    sightings: tuple[LivenessEntry, ...]
+    entries: tuple[LivenessEntry, ...] = msgspec.field(name="sightings")
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,7 +184,7 @@ def decode_untrusted(data: bytes, kind: type[_B]) -> _B:
     if isinstance(body, JoinRequest):
         return cast("_B", _validated_join(body))
     if isinstance(body, LivenessReport):
-        for entry in body.sightings:
+        for entry in body.entries:
             if not 0.0 <= entry.age_s < float("inf"):
                 raise MalformedMessageError(
                     f"invalid age in liveness report: {entry.age_s} seconds"

@@ -83,12 +83,12 @@ class ContainerDriver:
         self._images = images
 
     async def prepare(
-        self, execution: RunSpec, directory: Path, on_progress: Callable[[str], None]
+        self, run_spec: RunSpec, directory: Path, on_progress: Callable[[str], None]
     ) -> None:
         """Pull the task's image, record it in `directory` and protect it from removal.
 
         Args:
-            execution: The task.
+            run_spec: The task.
             directory: The task's directory.
             on_progress: Called with human-readable progress messages of the pull.
 
@@ -97,20 +97,20 @@ class ContainerDriver:
                 is invalid.
         """
         if self._images is None:
-            raise TaskRuntimeError(f"No such image: {execution.image}")
+            raise TaskRuntimeError(f"No such image: {run_spec.image}")
         _runtime()
         try:
             image = await self._images.ensure(
-                execution.image,
-                execution.registry_auth,
-                lambda progress: on_progress(f"pulling {execution.image}: {progress}"),
-                is_restart=execution.is_restart,
+                run_spec.image,
+                run_spec.registry_auth,
+                lambda progress: on_progress(f"pulling {run_spec.image}: {progress}"),
+                is_restart=run_spec.is_restart,
             )
-            if not oci.arguments(execution, image.config):
+            if not oci.arguments(run_spec, image.config):
                 raise TaskRuntimeError("No command specified")
-            prepare.check_groups(image.layers, execution.options.groups)
+            prepare.check_groups(image.layers, run_spec.options.groups)
             await asyncio.to_thread(write_private, directory / IMAGE, msgspec.json.encode(image))
-            await self._images.hold(execution.task_id, image, directory / IMAGE)
+            await self._images.hold(run_spec.task_id, image, directory / IMAGE)
         except ImageError as error:
             raise TaskRuntimeError(str(error)) from error
 
@@ -130,7 +130,7 @@ class ContainerDriver:
         except ImageError as error:
             raise TaskRuntimeError(str(error)) from error
 
-    def files(self, execution: RunSpec, directory: Path) -> ImageFiles:  # noqa: ARG002
+    def files(self, run_spec: RunSpec, directory: Path) -> ImageFiles:  # noqa: ARG002
         """Return the layers and the declared volumes of the task's image."""
         image = image_of(directory)
         if image is None:
@@ -139,11 +139,11 @@ class ContainerDriver:
         volumes = tuple(path for path in image.config.volumes if not is_kernel_path(path))
         return ImageFiles(image.layers, volumes)
 
-    def shim_config(self, execution: RunSpec, directory: Path, sandbox: Path | None) -> ShimConfig:
+    def shim_config(self, run_spec: RunSpec, directory: Path, sandbox: Path | None) -> ShimConfig:
         """Return the launch parameters of a container, including its OCI configuration.
 
         Args:
-            execution: The task.
+            run_spec: The task.
             directory: The task's directory.
             sandbox: Path of its network namespace, or None to use the daemon's.
 
@@ -153,42 +153,42 @@ class ContainerDriver:
         """
         image = image_of(directory)
         if image is None:
-            raise TaskRuntimeError(f"task {execution.task_id} was not prepared")
+            raise TaskRuntimeError(f"task {run_spec.task_id} was not prepared")
         mounts = prepare.load_mounts(directory)
         configuration = oci.configuration(
-            execution,
+            run_spec,
             image.config,
-            _user(execution, image, directory),
+            _user(run_spec, image, directory),
             mounts=mounts,
             directory=directory,
             sandbox=sandbox,
-            init=_init() if execution.options.has_init else "",
+            init=_init() if run_spec.options.has_init else "",
         )
         return ShimConfig(
             directory=str(directory),
             layer=str(directory / prepare.LAYER),
             layers=image.layers,
-            console=prepare.console(execution),
-            log_bytes_max=prepare.log_bytes_max(execution),
+            console=prepare.console(run_spec),
+            log_bytes_max=prepare.log_bytes_max(run_spec),
             mounts=prepare.shim_mounts(mounts),
-            files=prepare.shim_files(execution),
+            files=prepare.shim_files(run_spec),
             arguments=_runtime(),
             environment=(("PATH", os.environ.get("PATH", os.defpath)),),
             container=msgspec.json.encode(configuration),
         )
 
-    def exec_config(self, execution: RunSpec, directory: Path, spec: ExecSpec) -> ShimConfig:
-        """Return the launch parameters of the exec process `spec` in the container `execution`.
+    def exec_config(self, run_spec: RunSpec, directory: Path, spec: ExecSpec) -> ShimConfig:
+        """Return the launch parameters of the exec process `spec` in the container `run_spec`.
 
         Raises:
             TaskRuntimeError: If the task in `directory` is not prepared, or its user is invalid.
         """
         image = image_of(directory)
         if image is None:
-            raise TaskRuntimeError(f"task {execution.task_id} was not prepared")
-        user = _user(execution, image, directory)
-        config = oci.configuration(execution, image.config, user, directory=directory, sandbox=None)
-        return oci.to_exec_config(config, spec, execution, image.config)
+            raise TaskRuntimeError(f"task {run_spec.task_id} was not prepared")
+        user = _user(run_spec, image, directory)
+        config = oci.configuration(run_spec, image.config, user, directory=directory, sandbox=None)
+        return oci.to_exec_config(config, spec, run_spec, image.config)
 
 
 def image_of(directory: Path, record: str = IMAGE) -> Image | None:
@@ -219,9 +219,9 @@ def _init() -> str:
     return found
 
 
-def _user(execution: RunSpec, image: Image, directory: Path) -> User:
-    name = execution.user or image.config.user
-    found = prepare.pinned_user(directory, image.layers, name, execution.options.groups)
+def _user(run_spec: RunSpec, image: Image, directory: Path) -> User:
+    name = run_spec.user or image.config.user
+    found = prepare.pinned_user(directory, image.layers, name, run_spec.options.groups)
     if reason := unmapped_user_error(found.uid) or unmapped_user_error(found.gid):
         raise TaskRuntimeError(reason)
     return found

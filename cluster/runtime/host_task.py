@@ -36,39 +36,39 @@ class HostTaskDriver:
 
     async def prepare(
         self,
-        execution: RunSpec,
+        run_spec: RunSpec,
         directory: Path,  # noqa: ARG002
         on_progress: Callable[[str], None],  # noqa: ARG002
     ) -> None:
         """Check that the root directory, command, user and working directory of a task exist.
 
         Args:
-            execution: The task.
+            run_spec: The task.
             directory: Unused.
             on_progress: Unused, because nothing is pulled.
 
         Raises:
             TaskRuntimeError: If the task cannot start as specified.
         """
-        prepare.check(execution, self._hidden)
+        prepare.check(run_spec, self._hidden)
 
-    def files(self, execution: RunSpec, directory: Path) -> ImageFiles:
+    def files(self, run_spec: RunSpec, directory: Path) -> ImageFiles:
         """Return the root directory, if any, from which new volumes are filled, and their owner."""
-        root = prepare.image_root(execution.image)
-        user = _user(execution, directory)
+        root = prepare.image_root(run_spec.image)
+        user = _user(run_spec, directory)
         return ImageFiles((root,) if root else (), owner=(user.uid, user.gid))
 
-    def shim_config(self, execution: RunSpec, directory: Path, sandbox: Path | None) -> ShimConfig:
+    def shim_config(self, run_spec: RunSpec, directory: Path, sandbox: Path | None) -> ShimConfig:
         """Return the launch parameters of a host or directory task.
 
         Args:
-            execution: The task.
+            run_spec: The task.
             directory: The task's directory.
             sandbox: Path of its network namespace, or None to use the daemon's.
         """
-        root = prepare.image_root(execution.image) or HOST_ROOT
+        root = prepare.image_root(run_spec.image) or HOST_ROOT
         changes_root = root == HOST_ROOT and self._is_host_writable
-        launch = oci.to_shim_config(_configuration(execution, directory, sandbox))
+        launch = oci.to_shim_config(_configuration(run_spec, directory, sandbox))
         launch.directory = str(directory)
         launch.sandbox = str(sandbox) if sandbox else ""
         launch.root = root
@@ -76,21 +76,21 @@ class HostTaskDriver:
         launch.hidden, launch.shared = self._hidden, self._shared
         launch.homes = _rootless_homes()
         launch.mounts = prepare.shim_mounts(prepare.load_mounts(directory))
-        launch.files = prepare.shim_files(execution)
-        launch.console = prepare.console(execution)
-        launch.log_bytes_max = prepare.log_bytes_max(execution)
+        launch.files = prepare.shim_files(run_spec)
+        launch.console = prepare.console(run_spec)
+        launch.log_bytes_max = prepare.log_bytes_max(run_spec)
         return launch
 
-    def exec_config(self, execution: RunSpec, directory: Path, spec: ExecSpec) -> ShimConfig:
+    def exec_config(self, run_spec: RunSpec, directory: Path, spec: ExecSpec) -> ShimConfig:
         """Return the launch parameters of an exec process in a host or directory task.
 
         Args:
-            execution: The running task.
+            run_spec: The running task.
             directory: The task's directory.
             spec: The command to run.
         """
-        config = _configuration(execution, directory, None)
-        return oci.to_exec_config(config, spec, execution, ImageConfig())
+        config = _configuration(run_spec, directory, None)
+        return oci.to_exec_config(config, spec, run_spec, ImageConfig())
 
 
 def _rootless_homes() -> tuple[str, ...]:
@@ -103,13 +103,13 @@ def _rootless_homes() -> tuple[str, ...]:
     return ()
 
 
-def _configuration(execution: RunSpec, directory: Path, sandbox: Path | None) -> oci.Json:
-    user = _user(execution, directory)
-    config = oci.configuration(execution, ImageConfig(), user, directory=directory, sandbox=sandbox)
+def _configuration(run_spec: RunSpec, directory: Path, sandbox: Path | None) -> oci.Json:
+    user = _user(run_spec, directory)
+    config = oci.configuration(run_spec, ImageConfig(), user, directory=directory, sandbox=sandbox)
     config["process"]["noNewPrivileges"] = True  # the host's setuid programs are within reach
     return config
 
 
-def _user(execution: RunSpec, directory: Path) -> User:
-    root = HOST_ROOT if execution.image == HOST_IMAGE else execution.image
-    return prepare.pinned_user(directory, [root], prepare.user(execution), execution.options.groups)
+def _user(run_spec: RunSpec, directory: Path) -> User:
+    root = HOST_ROOT if run_spec.image == HOST_IMAGE else run_spec.image
+    return prepare.pinned_user(directory, [root], prepare.user(run_spec), run_spec.options.groups)

@@ -59,18 +59,18 @@ _NO_LIMIT = 2**64 - 1
 Json = dict[str, Any]
 
 
-def arguments(execution: RunSpec, image: ImageConfig) -> tuple[str, ...]:
+def arguments(run_spec: RunSpec, image: ImageConfig) -> tuple[str, ...]:
     """Return a task's command line, merged with its image's.
 
     It is empty if neither has a command.
     """
-    if execution.entry_point:  # as in Docker, overriding the entry point also drops the image's Cmd
-        return execution.arguments
-    return (*image.entry_point, *(execution.command or image.command))
+    if run_spec.entry_point:  # as in Docker, overriding the entry point also drops the image's Cmd
+        return run_spec.arguments
+    return (*image.entry_point, *(run_spec.command or image.command))
 
 
 def configuration(
-    execution: RunSpec,
+    run_spec: RunSpec,
     image: ImageConfig,
     user: User,
     *,
@@ -82,7 +82,7 @@ def configuration(
     """Return the OCI runtime configuration (config.json) of a task.
 
     Args:
-        execution: The task.
+        run_spec: The task.
         image: Defaults from the task's image.
         user: The resolved user that runs the command.
         mounts: The task's mounts, which the shim stages in the bundle by their index.
@@ -91,18 +91,18 @@ def configuration(
         init: Host path of an init program to run as PID 1, or empty to run the command as PID 1.
     """
     network = {"type": "network", "path": str(sandbox)}
-    options = execution.options
+    options = run_spec.options
     all_mounts = [
         *_without(mounts, _mounts(directory)),
         *(_own_mount(directory, number, mount) for number, mount in enumerate(mounts)),
-        *_file_mounts(directory, [file.path for file in execution.files]),
+        *_file_mounts(directory, [file.path for file in run_spec.files]),
         *([_mount(INIT, "bind", init, "bind", "ro")] if init else ()),
     ]
     return {
         "ociVersion": "1.0.2",
-        "process": _process(execution, image, user, has_init=bool(init)),
+        "process": _process(run_spec, image, user, has_init=bool(init)),
         "root": {"path": ROOT, "readonly": options.is_read_only},
-        "hostname": prepare.hostname(execution),
+        "hostname": prepare.hostname(run_spec),
         # Kernel file systems come last, to cover any mount that a symlink has redirected there.
         "mounts": sorted(all_mounts, key=lambda mount: is_kernel_path(mount["destination"])),
         "linux": {
@@ -142,20 +142,20 @@ def to_shim_config(config: Json) -> ShimConfig:
 
 
 def to_exec_config(
-    config: Json, spec: ExecSpec, execution: RunSpec, image: ImageConfig
+    config: Json, spec: ExecSpec, run_spec: RunSpec, image: ImageConfig
 ) -> ShimConfig:
     """Return the process settings of a task with the overrides of an exec.
 
     Args:
         config: Configuration of the task.
         spec: The exec. As in Docker, its user is resolved later, in the task's current files.
-        execution: The task. Its additional groups and explicit HOME apply to every user.
+        run_spec: The task. Its additional groups and explicit HOME apply to every user.
         image: Configuration of the task's image, which can also set HOME.
     """
     launch = to_shim_config(config)
     if spec.user:
-        launch.user, launch.groups = spec.user, execution.options.groups
-        if "HOME" not in dict((*image.environment, *execution.environment)):
+        launch.user, launch.groups = spec.user, run_spec.options.groups
+        if "HOME" not in dict((*image.environment, *run_spec.environment)):
             launch.environment = tuple(it for it in launch.environment if it[0] != "HOME")
     launch.root = ""
     launch.arguments = spec.command
@@ -180,22 +180,22 @@ def _sysctls() -> dict[str, str]:
     }
 
 
-def _process(execution: RunSpec, image: ImageConfig, user: User, *, has_init: bool) -> Json:
+def _process(run_spec: RunSpec, image: ImageConfig, user: User, *, has_init: bool) -> Json:
     environment = {
         "PATH": DEFAULT_PATH,
-        "HOSTNAME": prepare.hostname(execution),
+        "HOSTNAME": prepare.hostname(run_spec),
         "HOME": user.home,
         **dict(image.environment),
-        **dict(execution.environment),
+        **dict(run_spec.environment),
     }
-    options = execution.options
+    options = run_spec.options
     capabilities = granted_capabilities(options)
     held = capabilities if user.uid == 0 else ()
     return {
         "terminal": options.has_tty,
-        "args": (*((INIT, "--") if has_init else ()), *arguments(execution, image)),
+        "args": (*((INIT, "--") if has_init else ()), *arguments(run_spec, image)),
         "env": [f"{name}={value}" for name, value in environment.items()],
-        "cwd": execution.working_directory or image.working_directory or "/",
+        "cwd": run_spec.working_directory or image.working_directory or "/",
         "user": {"uid": user.uid, "gid": user.gid, "additionalGids": user.groups},
         "capabilities": {"bounding": capabilities, "effective": held, "permitted": held},
         "noNewPrivileges": options.has_no_new_privileges,

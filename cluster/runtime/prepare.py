@@ -37,29 +37,29 @@ _LOCALHOST = """\
 """
 
 
-def check(execution: RunSpec, hidden: Sequence[str]) -> None:
+def check(run_spec: RunSpec, hidden: Sequence[str]) -> None:
     """Check the root directory, command, user and working directory of a host or directory task.
 
     Args:
-        execution: The task.
+        run_spec: The task.
         hidden: Absolute host paths that no task may see.
 
     Raises:
         TaskRuntimeError: If the task cannot start. The message matches Docker's where possible.
     """
-    root = image_root(execution.image)
+    root = image_root(run_spec.image)
     if root:
         _check_no_overlap(Path(root), hidden)
-    if not execution.arguments:
+    if not run_spec.arguments:
         raise TaskRuntimeError("No command specified")
-    check_groups([root or "/"], execution.options.groups)
-    directory = execution.working_directory or "/"
-    search_path = dict(execution.environment).get("PATH", rootfs.DEFAULT_PATH)
+    check_groups([root or "/"], run_spec.options.groups)
+    directory = run_spec.working_directory or "/"
+    search_path = dict(run_spec.environment).get("PATH", rootfs.DEFAULT_PATH)
     try:
-        find_user([root or "/"], execution.user)
+        find_user([root or "/"], run_spec.user)
         rootfs.check_directory(root, directory)
         rootfs.find_command(
-            root, execution.arguments[0], search_path=search_path, working_directory=directory
+            root, run_spec.arguments[0], search_path=search_path, working_directory=directory
         )
     except rootfs.StartError as error:
         raise TaskRuntimeError(str(error)) from error
@@ -95,13 +95,13 @@ def _is_in(path: Path, directory: Path) -> bool:
     )
 
 
-def user(execution: RunSpec) -> str:
+def user(run_spec: RunSpec) -> str:
     """Return the user of a host or directory task, in the format of `RunSpec.user`.
 
     A `host` task defaults to `nobody` where possible. An empty result means the daemon's user.
     """
-    if execution.user or execution.image != HOST_IMAGE:
-        return execution.user
+    if run_spec.user or run_spec.image != HOST_IMAGE:
+        return run_spec.user
     return f"{_NOBODY}:{_NOBODY}" if is_host_root() and has_user(_NOBODY) else ""
 
 
@@ -151,40 +151,40 @@ def pinned_user(directory: Path, layers: Sequence[str], name: str, groups: Seque
     return found
 
 
-def console(execution: RunSpec) -> str:
+def console(run_spec: RunSpec) -> str:
     """Return the value of `ShimConfig.console` for a task: terminal, open input, or neither."""
-    if execution.options.has_tty:
+    if run_spec.options.has_tty:
         return terminal.TERMINAL
-    return terminal.INPUT if execution.options.is_stdin_open else ""
+    return terminal.INPUT if run_spec.options.is_stdin_open else ""
 
 
-def log_bytes_max(execution: RunSpec) -> str:
+def log_bytes_max(run_spec: RunSpec) -> str:
     """Return the size limit of a task's log, in the format of `ShimConfig.log_bytes_max`."""
-    driver = execution.log_driver
+    driver = run_spec.log_driver
     return "0" if driver.name == "none" else str(driver.bytes_max or "")
 
 
-def hostname(execution: RunSpec) -> str:
+def hostname(run_spec: RunSpec) -> str:
     """Return the task's hostname, which defaults to a prefix of its ID."""
-    return execution.hostname or execution.task_id[:_HOSTNAME_LENGTH]
+    return run_spec.hostname or run_spec.task_id[:_HOSTNAME_LENGTH]
 
 
-def etc_files(execution: RunSpec) -> dict[str, str]:
+def etc_files(run_spec: RunSpec) -> dict[str, str]:
     """Return the contents of the files to bind into /etc, by file name.
 
     `resolv.conf` is omitted if the task has no DNS server.
     """
-    hosts = [f"{address}\t{name}\n" for address, name in execution.init_hosts]
+    hosts = [f"{address}\t{name}\n" for address, name in run_spec.init_hosts]
     files = {
-        "hostname": f"{hostname(execution)}\n",
+        "hostname": f"{hostname(run_spec)}\n",
         "hosts": _LOCALHOST + "".join(hosts),
     }
-    if execution.dns_servers:
-        lines = [f"nameserver {server}" for server in execution.dns_servers]
-        if execution.dns_search:
-            lines.append(" ".join(["search", *execution.dns_search]))
-        if execution.dns_options:
-            lines.append(" ".join(["options", *execution.dns_options]))
+    if run_spec.dns_servers:
+        lines = [f"nameserver {server}" for server in run_spec.dns_servers]
+        if run_spec.dns_search:
+            lines.append(" ".join(["search", *run_spec.dns_search]))
+        if run_spec.dns_options:
+            lines.append(" ".join(["options", *run_spec.dns_options]))
         files["resolv.conf"] = "\n".join(lines) + "\n"
     return files
 
@@ -207,9 +207,9 @@ def shim_mounts(mounts: Sequence[MountPoint]) -> Mounts:
     return tuple((it.target, it.source, ",".join(it.options), *it.hidden) for it in mounts)
 
 
-def shim_files(execution: RunSpec) -> TaskFiles:
+def shim_files(run_spec: RunSpec) -> TaskFiles:
     """Convert a task's secrets and configs to the format of `ShimConfig.files`."""
-    return tuple((f.path, f.content, f.uid, f.gid, f.mode) for f in execution.files)
+    return tuple((f.path, f.content, f.uid, f.gid, f.mode) for f in run_spec.files)
 
 
 def signal_number(name: str) -> int:

@@ -87,12 +87,12 @@ class TaskDriver(Protocol):
     """Prepares one kind of task, such as containers, and builds its launch parameters."""
 
     async def prepare(
-        self, execution: RunSpec, directory: Path, on_progress: Callable[[str], None]
+        self, run_spec: RunSpec, directory: Path, on_progress: Callable[[str], None]
     ) -> None:
         """Validate a task, and fetch everything that it needs in order to start.
 
         Args:
-            execution: The task.
+            run_spec: The task.
             directory: The task's directory, to which the driver may add files.
             on_progress: Called with human-readable progress messages of the image pull.
 
@@ -101,15 +101,15 @@ class TaskDriver(Protocol):
         """
         ...
 
-    def files(self, execution: RunSpec, directory: Path) -> ImageFiles:
+    def files(self, run_spec: RunSpec, directory: Path) -> ImageFiles:
         """Return the image data for creating and filling the volumes of a prepared task."""
         ...
 
-    def shim_config(self, execution: RunSpec, directory: Path, sandbox: Path | None) -> ShimConfig:
+    def shim_config(self, run_spec: RunSpec, directory: Path, sandbox: Path | None) -> ShimConfig:
         """Return the launch parameters of a prepared task, except for its cgroups. May block.
 
         Args:
-            execution: The task.
+            run_spec: The task.
             directory: The task's directory.
             sandbox: Path of its network namespace, or None to use the daemon's.
 
@@ -118,11 +118,11 @@ class TaskDriver(Protocol):
         """
         ...
 
-    def exec_config(self, execution: RunSpec, directory: Path, spec: ExecSpec) -> ShimConfig:
+    def exec_config(self, run_spec: RunSpec, directory: Path, spec: ExecSpec) -> ShimConfig:
         """Return the launch parameters of an exec process, based on the task's OCI settings.
 
         Args:
-            execution: The running task.
+            run_spec: The running task.
             directory: The task's directory.
             spec: The command to run.
 
@@ -195,26 +195,24 @@ class SupervisedRuntime:
         self._threads.shutdown(wait=False, cancel_futures=True)
         await self._launcher.close()
 
-    async def prepare(
-        self, execution: RunSpec, on_progress: Callable[[str], None] = ignore
-    ) -> None:
+    async def prepare(self, run_spec: RunSpec, on_progress: Callable[[str], None] = ignore) -> None:
         """Create a task's directory, pull its image and prepare its mounts. See `Runtime.prepare`.
 
         Raises:
             TaskRuntimeError: If the task cannot start as specified. Nothing is left behind.
         """
-        directory = self._task_directory(execution.task_id)
+        directory = self._task_directory(run_spec.task_id)
         if (directory / shim.ALIVE).exists():
             return
-        prepare.signal_number(execution.stop_signal)
-        self._check_device_access(execution)
+        prepare.signal_number(run_spec.stop_signal)
+        self._check_device_access(run_spec)
         try:
             directory.mkdir(mode=0o700, exist_ok=True)
             restart.permit(directory)
-            await self._driver_for(execution).prepare(execution, directory, on_progress)
-            await self._prepare_mounts(execution, directory)
+            await self._driver_for(run_spec).prepare(run_spec, directory, on_progress)
+            await self._prepare_mounts(run_spec, directory)
         except (ClusterError, OSError, TaskRuntimeError) as error:
-            await self._release_mounts(execution.task_id)
+            await self._release_mounts(run_spec.task_id)
             remove_tree(directory, ignore_errors=True)
             if isinstance(error, TaskRuntimeError):
                 raise
@@ -222,45 +220,45 @@ class SupervisedRuntime:
                 raise TaskRuntimeError(str(error)) from error
             raise TaskRuntimeError(f"failed to prepare the task: {error}") from error
 
-    async def start(self, execution: RunSpec, sandbox: Path | None) -> int:
+    async def start(self, run_spec: RunSpec, sandbox: Path | None) -> int:
         """Start a prepared task and return its shim's PID, or 0 if it has already exited.
 
         Raises:
             TaskRuntimeError: If the task is not prepared or fails to start.
         """
-        directory = self._task_directory(execution.task_id)
+        directory = self._task_directory(run_spec.task_id)
         if not directory.is_dir():
-            raise TaskRuntimeError(f"task {execution.task_id} was not prepared")
-        if execution.task_id in self._standbys:
+            raise TaskRuntimeError(f"task {run_spec.task_id} was not prepared")
+        if run_spec.task_id in self._standbys:
             try:
-                await self._prepare_mounts(replace(execution, is_standby=False), directory)
+                await self._prepare_mounts(replace(run_spec, is_standby=False), directory)
             except (ClusterError, OSError) as error:
                 raise TaskRuntimeError(f"failed to prepare mounts: {error}") from error
         if not (directory / shim.ALIVE).exists():
-            self._launching.add(execution.task_id)
+            self._launching.add(run_spec.task_id)
             try:
-                await self._launch(execution, directory, sandbox)
+                await self._launch(run_spec, directory, sandbox)
             except asyncio.CancelledError:
                 self._abandon(directory)  # `remove` deletes its cgroups later
                 raise
             except TaskRuntimeError:
                 self._abandon(directory)
-                await self._remove_cgroups(execution.task_id)
+                await self._remove_cgroups(run_spec.task_id)
                 raise
             finally:
-                self._launching.discard(execution.task_id)
+                self._launching.discard(run_spec.task_id)
         return shim_pid(directory)
 
-    async def renew_socket(self, execution: RunSpec) -> None:
+    async def renew_socket(self, run_spec: RunSpec) -> None:
         """Replace the stale API socket that a running task has mounted with this daemon's socket.
 
         Raises:
             TaskRuntimeError: If the socket cannot be replaced.
         """
-        targets = [mount.target for mount in execution.mounts if is_engine_socket(mount)]
+        targets = [mount.target for mount in run_spec.mounts if is_engine_socket(mount)]
         if not targets or self._mounts is None:
             return
-        shim = self.pid(execution.task_id)
+        shim = self.pid(run_spec.task_id)
         processes = await self._in_thread(partial(processes_of, shim))
         for target in targets if processes else ():
             if failure := await remount(processes[0].pid, self._mounts.socket, target):
@@ -303,20 +301,20 @@ class SupervisedRuntime:
             _send_signal(pidfd, number)
             os.close(pidfd)
 
-    async def execute(self, execution: RunSpec, spec: ExecSpec) -> Exec:
+    async def execute(self, run_spec: RunSpec, spec: ExecSpec) -> Exec:
         """Start an exec process in a running task.
 
         Raises:
             TaskRuntimeError: If the task is not running, or the command cannot be started.
         """
-        directory = self._task_directory(execution.task_id)
+        directory = self._task_directory(run_spec.task_id)
         shim = _open_shim(directory)
         if shim is None:
-            raise TaskRuntimeError(f"container {execution.task_id} is not running")
+            raise TaskRuntimeError(f"container {run_spec.task_id} is not running")
         try:
-            launch = self._driver_for(execution).exec_config(execution, directory, spec)
+            launch = self._driver_for(run_spec).exec_config(run_spec, directory, spec)
             launch.directory = str(directory)
-            launch.cgroups = self._cgroups.members_files(execution.task_id)
+            launch.cgroups = self._cgroups.members_files(run_spec.task_id)
             return await self._launcher.enter(launch, shim, has_input=spec.has_input)
         except OSError as error:
             raise TaskRuntimeError(f"failed to start the exec process: {error}") from error
@@ -338,25 +336,25 @@ class SupervisedRuntime:
             raise TaskRuntimeError(f"container {task_id} is not running")
         return await attach(directory, is_watching=is_watching)
 
-    async def reset(self, execution: RunSpec) -> None:
+    async def reset(self, run_spec: RunSpec) -> None:
         """Prepare an exited task for another `start`, with an empty writable layer.
 
         Raises:
             TaskRuntimeError: If the task is running, retired or evicted, or its image or a mount is
                 unavailable.
         """
-        task_id, directory = execution.task_id, self._task_directory(execution.task_id)
+        task_id, directory = run_spec.task_id, self._task_directory(run_spec.task_id)
         if not restart.is_permitted(directory) or self.pid(task_id) or task_id in self._evictions:
             raise TaskRuntimeError(f"task {task_id} cannot be restarted")
-        self._check_device_access(execution)
+        self._check_device_access(run_spec)
         try:
-            if is_container_image(execution.image):
+            if is_container_image(run_spec.image):
                 await self._containers.hold_again(task_id, directory)
             await self._remove_cgroups(task_id)
             async with self._layer_lock:
                 self._reclaimed.discard(task_id)
                 await asyncio.to_thread(restart.clear, directory)
-            await self._prepare_mounts(execution, directory)
+            await self._prepare_mounts(run_spec, directory)
         except (ClusterError, OSError) as error:
             raise TaskRuntimeError(f"failed to reset the task: {error}") from error
 
@@ -411,10 +409,10 @@ class SupervisedRuntime:
             )
         return self._directory / task_id
 
-    def _check_device_access(self, execution: RunSpec) -> None:
+    def _check_device_access(self, run_spec: RunSpec) -> None:
         """Reject a task that could create a device node in its /dev and open it."""
         can_create = (
-            "CAP_MKNOD" in granted_capabilities(execution.options) and not is_in_user_namespace()
+            "CAP_MKNOD" in granted_capabilities(run_spec.options) and not is_in_user_namespace()
         )
         if can_create and self._cgroups.device_parent is None:
             raise TaskRuntimeError(
@@ -422,8 +420,8 @@ class SupervisedRuntime:
                 "drop the capability, or make /sys/fs/cgroup writable for the daemon"
             )
 
-    def _driver_for(self, execution: RunSpec) -> TaskDriver:
-        return self._containers if is_container_image(execution.image) else self._processes
+    def _driver_for(self, run_spec: RunSpec) -> TaskDriver:
+        return self._containers if is_container_image(run_spec.image) else self._processes
 
     async def _in_thread(self, function: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._threads, function)
@@ -431,21 +429,21 @@ class SupervisedRuntime:
     async def _remove_cgroups(self, task_id: str) -> None:
         await self._in_thread(partial(self._cgroups.remove, task_id))
 
-    async def _prepare_mounts(self, execution: RunSpec, directory: Path) -> None:
-        for name, text in prepare.etc_files(execution).items():
+    async def _prepare_mounts(self, run_spec: RunSpec, directory: Path) -> None:
+        for name, text in prepare.etc_files(run_spec).items():
             path = directory / name
             path.write_text(text)
             # readable by all users of the task; the directory's mode keeps it private on the host
             path.chmod(0o644)
         if self._mounts is None:
             return
-        task_id, files = execution.task_id, self._driver_for(execution).files(execution, directory)
-        if execution.is_standby:  # a missing bind source should still reject it
-            others = [it for it in execution.mounts if it.kind is not MountKind.VOLUME]
+        task_id, files = run_spec.task_id, self._driver_for(run_spec).files(run_spec, directory)
+        if run_spec.is_standby:  # a missing bind source should still reject it
+            others = [it for it in run_spec.mounts if it.kind is not MountKind.VOLUME]
             await self._mounts.prepare(task_id, others, ImageFiles())
             self._standbys.add(task_id)
             return
-        if mounts := await self._mounts.prepare(task_id, execution.mounts, files):
+        if mounts := await self._mounts.prepare(task_id, run_spec.mounts, files):
             prepare.save_mounts(directory, mounts)
         self._standbys.discard(task_id)
 
@@ -453,20 +451,18 @@ class SupervisedRuntime:
         if self._mounts is not None:
             await self._mounts.release(task_id)
 
-    async def _launch(self, execution: RunSpec, directory: Path, sandbox: Path | None) -> None:
+    async def _launch(self, run_spec: RunSpec, directory: Path, sandbox: Path | None) -> None:
         limits = {
-            "memory_bytes_max": execution.memory_bytes_max,
-            "nano_cpus_max": execution.nano_cpus_max,
-            "pids_max": execution.pids_max,
+            "memory_bytes_max": run_spec.memory_bytes_max,
+            "nano_cpus_max": run_spec.nano_cpus_max,
+            "pids_max": run_spec.pids_max,
         }
-        make = partial(self._cgroups.create, execution.task_id, **limits)
+        make = partial(self._cgroups.create, run_spec.task_id, **limits)
         try:
             await self._in_thread(make)
-            describe = partial(
-                self._driver_for(execution).shim_config, execution, directory, sandbox
-            )
+            describe = partial(self._driver_for(run_spec).shim_config, run_spec, directory, sandbox)
             launch = await self._in_thread(describe)
-            launch.cgroups = self._cgroups.members_files(execution.task_id)
+            launch.cgroups = self._cgroups.members_files(run_spec.task_id)
             await self._launcher.launch(launch)
         except OSError as error:
             raise TaskRuntimeError(f"failed to start the task: {error}") from error

@@ -286,8 +286,8 @@ class KernelDriver:
 
     def stats(self) -> DriverStats:
         """Return the driver's counters of applied plans, operations, failures and flushes."""
-        forgotten = 0 if self._executor is None else self._executor.forgotten
-        return replace(self._stats, forgotten=forgotten, dropped=self._deferred.dropped)
+        flushed_flows = 0 if self._executor is None else self._executor.flushed_flows
+        return replace(self._stats, flushed_flows=flushed_flows, dropped=self._deferred.dropped)
 
     async def _apply_in_thread(self, plan: NodePlan, drift: Drift | None = None) -> ApplyResult:
         key = self.tunnel_key

@@ -137,7 +137,7 @@ class Executor:
         self.nft = nft
         self._rules = RuleWriter(directory, nft, kernel)
         self.kernel = kernel
-        self.forgotten = 0
+        self.flushed_flows = 0
         """Number of conntrack flush requests of any kind that were sent to the kernel."""
 
     def execute(self, operations: Iterable[diff.Operation]) -> OperationFailures:
@@ -208,7 +208,7 @@ class Executor:
                 self._flush(operation)
             case diff.FlushRemovedBackends(sandbox, flows):
                 run_in_namespace(self._sandbox_path(sandbox), lambda: resets.reset_flows(flows))
-                self.forgotten += len(flows)
+                self.flushed_flows += len(flows)
             case diff.FlushUnbalanced():
                 self._flush_unbalanced(operation)
             case diff.SetServices():
@@ -271,7 +271,7 @@ class Executor:
                     flows += datagrams
                 for flow in flows:
                     _flush_flow(channel, flow)
-                self.forgotten += len(flows)
+                self.flushed_flows += len(flows)
 
         run_in_namespace(self._sandbox_path(operation.sandbox), flush)
 
@@ -283,7 +283,7 @@ class Executor:
                 entries = channel.dump(conntrack.list_datagrams())
                 stale = (e for e in entries if conntrack.is_unbalanced(e, operation))
                 channel.request(*map(conntrack.delete, stale), ignore=_GONE)
-                self.forgotten += 1
+                self.flushed_flows += 1
 
         run_in_namespace(self._sandbox_path(operation.sandbox), flush)
 

@@ -2,10 +2,10 @@
 services:
   web:
     image: busybox
-    command: sh -c 'cp /run/secrets/greeting /site/index.html && exec httpd -f -h /site'
+    command: sh -c 'cp /run/secrets/message /site/index.html && exec httpd -f -h /site'
     ports: ["8088:80"]
     volumes: ["site:/site"]
-    secrets: [greeting]
+    secrets: [message]
     healthcheck:
       test: wget -q -O /dev/null http://127.0.0.1/
     deploy:
@@ -14,5 +14,5 @@ services:
 volumes:
   site:
 secrets:
-  greeting:
-    file: ./greeting.txt
+  message:
+    file: ./message.txt

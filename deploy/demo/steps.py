@@ -137,10 +137,10 @@ class Demo:
         if absent := [it for it in ("crun", "skopeo", "busybox") if not shutil.which(it)]:
             report(f"skipped the stack with container images: {', '.join(absent)} not installed")
             return
-        greeting = f"hello from a secret of {socket.gethostname()}\n"
+        message = f"hello from a secret of {socket.gethostname()}\n"
         with tempfile.TemporaryDirectory(prefix="hivewire-demo-stack-") as directory:
             shutil.copy(STACK, directory)
-            Path(directory, "greeting.txt").write_text(greeting)
+            Path(directory, "message.txt").write_text(message)
             started = time.monotonic()
             deployed = subprocess.run(
                 [sys.executable, "-m", "cluster.cli.main", "stack", "deploy", "-c", STACK.name,
@@ -153,7 +153,7 @@ class Demo:
 f"is healthy after {time.monotonic() - started:.2f} s")  # fmt: skip
         for node in self._layout.nodes:
             seen = fetch(self._layout, node, next(self._clients), STACK_PORT).decode()
-            check(seen == greeting, f"unexpected response from {node.name}: {seen!r}")
+            check(seen == message, f"unexpected response from {node.name}: {seen!r}")
         report("every node serves the content of the secret")
 
     def scaling(self) -> None:

@@ -61,9 +61,9 @@ class _Schedule:
     next_at: float
     extra_rounds_until: float = -math.inf
     """Monotonic time until which extra rounds for returning members are in progress."""
-    extra_asked: tuple[str, ...] = ()
+    extra_queried: tuple[str, ...] = ()
     """IDs of the peers of the latest extra rounds."""
-    asked: tuple[str, ...] = ()
+    queried: tuple[str, ...] = ()
     """IDs of the peers of the latest round and its retries."""
     repeat: int = 0
     """ID of the timer that retries the round if no peer responds."""
@@ -157,7 +157,7 @@ class Syncer:
     def answered(self, scope: str, node_id: str | None) -> None:
         """Cancel the retry of a scope's current round if `node_id` is one of its peers."""
         schedule = self._schedules.get(scope)
-        if schedule is not None and node_id in schedule.asked:
+        if schedule is not None and node_id in schedule.queried:
             self._timers.cancel(schedule.repeat)
 
     def pull_snapshot(self, delta: Delta, sender: Member, *, now: float) -> None:
@@ -228,18 +228,18 @@ class Syncer:
         schedule = self._schedules.get(scope)
         if schedule is None:
             return
-        asked = schedule.extra_asked
-        peers = [node_id for node_id in self._scopes.peers(scope) if node_id not in asked]
+        queried = schedule.extra_queried
+        peers = [node_id for node_id in self._scopes.peers(scope) if node_id not in queried]
         if peers:
             peer = self._rng.choice(peers)
-            schedule.extra_asked = (*asked, peer)[-len(self._config.sync_extra_s) :]
+            schedule.extra_queried = (*queried, peer)[-len(self._config.sync_extra_s) :]
             self._request(scope, peer, now=now)
 
     def _repeat_round(self, scope: str, repeats: int, now: float) -> None:
         """Retry an unanswered round, with a different peer if possible."""
-        asked = self._schedules[scope].asked
+        queried = self._schedules[scope].queried
         peers = self._scopes.peers(scope)
-        others = [node_id for node_id in peers if node_id not in asked] or peers
+        others = [node_id for node_id in peers if node_id not in queried] or peers
         if others and self._repeats.take(1.0, now=now):
             self._core.counters.syncs_repeated += 1
             self._request(scope, self._rng.choice(others), now=now, repeats=repeats)
@@ -249,7 +249,7 @@ class Syncer:
         member = self._core.members.known(node_id)
         schedule = self._schedules[scope]
         self._timers.cancel(schedule.repeat)
-        schedule.asked = (*schedule.asked, node_id) if repeats else (node_id,)
+        schedule.queried = (*schedule.queried, node_id) if repeats else (node_id,)
         if repeats < _REPEATS_MAX:
             again_at = now + self._config.sync_interval_s / 2 * 2**repeats
             again = partial(self._repeat_round, scope, repeats + 1)

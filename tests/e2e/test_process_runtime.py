@@ -51,9 +51,9 @@ from cluster.runtime.supervised import SupervisedRuntime
 from tests.images import DirectoryImages
 async def main():
     runtime = SupervisedRuntime(Path(sys.argv[1]), images=DirectoryImages())
-    execution = RunSpec("adopted", "web.1", "host", tuple(sys.argv[2:]))
-    await runtime.prepare(execution)
-    print(await runtime.start(execution, None), flush=True)
+    run_spec = RunSpec("adopted", "web.1", "host", tuple(sys.argv[2:]))
+    await runtime.prepare(run_spec)
+    print(await runtime.start(run_spec, None), flush=True)
     await asyncio.sleep(1000)
 asyncio.run(main())
 """
@@ -144,14 +144,14 @@ def image(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return root
 
 
-def execution(*command: str, image: str = "host") -> RunSpec:
+def run_spec(*command: str, image: str = "host") -> RunSpec:
     number = next(_numbers)
     # Cgroups are shared by the whole host, so task IDs must differ between test runs.
     return RunSpec(f"task{os.getpid()}x{number}", f"web.{number}", image, tuple(command))
 
 
 def script(text: str) -> RunSpec:
-    return execution("sh", "-c", text)
+    return run_spec("sh", "-c", text)
 
 
 async def run(
@@ -250,7 +250,7 @@ async def test_daemon_umask_does_not_hide_files_from_tasks(tmp_path: Path) -> No
         runtime = SupervisedRuntime(
             tmp_path / "tasks", images=DirectoryImages(), shared=[directory]
         )
-        task = execution("cat", str(directory / "page"))
+        task = run_spec("cat", str(directory / "page"))
         assert await run(runtime, task) == (Exit(0), ["hello"])
         await runtime.remove(task.task_id)
         await runtime.close()
@@ -337,7 +337,7 @@ async def test_secrets_and_configs_are_files_at_any_path(
     expected = ["hush", "deep", "listen 80", "root:x:0:0::/:/bin/sh"]
     expected += ["-rw-r----- 0 0", "-r-------- 0 0", "deep", "key"]
     for root in ("host", str(image)):
-        task = replace(execution("sh", "-c", text, image=root), files=files, user="0")
+        task = replace(run_spec("sh", "-c", text, image=root), files=files, user="0")
         assert await run(runtime, task) == (Exit(0), expected), root
     made = [etc / "hw-app" for etc in (Path("/etc"), image / "etc")]
     assert not any(path.exists() for path in made), "a mount point was left behind"
@@ -363,7 +363,7 @@ async def test_task_can_ping_but_cannot_open_raw_sockets(
         " try: s.socket(family, s.SOCK_RAW, s.IPPROTO_ICMP)\n"
         " except PermissionError: print('refused')\n"
     )
-    ended, lines = await run(runtime, execution(sys.executable, "-c", program), namespace)
+    ended, lines = await run(runtime, run_spec(sys.executable, "-c", program), namespace)
     assert (ended.code, lines) == (0, ["refused", "refused"])
 
 
@@ -397,7 +397,7 @@ async def test_names_are_resolved_in_the_sandbox(
     sockets = run_in_namespace(namespace, lambda: open_listening_sockets(RESOLVER_LISTENER))
     await server.serve("box", *sockets)
     _, lines = await run(runtime, script("getent hosts web nope"), namespace)
-    ended, _ = await run(runtime, execution(sys.executable, "-c", BIND_PORT_53), namespace)
+    ended, _ = await run(runtime, run_spec(sys.executable, "-c", BIND_PORT_53), namespace)
     server.close()
     assert [line.split() for line in lines] == [["10.0.0.2", "web"]]
     assert ended == Exit(0), "tasks must be able to bind port 53"
@@ -411,13 +411,13 @@ async def test_task_sees_only_its_image_with_private_changes(
         "ls /; cat /etc/hostname /etc/resolv.conf; echo mine > /file; ls /dev; id -u; "
         "mv /lower /upper && ls /upper"
     )
-    task = replace(execution("sh", "-c", text, image=str(image)), hostname="box")
+    task = replace(run_spec("sh", "-c", text, image=str(image)), hostname="box")
     ended, lines = await run(runtime, task)
     assert ended == Exit(0)
     assert {"box", "nameserver 127.0.0.11", "urandom", "0", "empty"} <= set(lines)
     assert "work" not in lines
     assert not (image / "file").exists(), "a task must not modify its image"
-    again = execution("ls", "/file", image=str(image))
+    again = run_spec("ls", "/file", image=str(image))
     assert (await run(runtime, again))[0].code != 0
 
 
@@ -431,14 +431,14 @@ async def test_program_starts_when_task_lacks_its_file_capability(
         os.setxattr(
             program, "security.capability", struct.pack("<5I", 0x02000001, 1 << 13, 0, 0, 0)
         )
-    assert (await run(runtime, execution("/ping", image=str(image))))[0] == Exit(0)
+    assert (await run(runtime, run_spec("/ping", image=str(image))))[0] == Exit(0)
 
 
 async def test_prepare_fails_when_image_lacks_command(
     runtime: SupervisedRuntime, image: Path
 ) -> None:
     with pytest.raises(TaskRuntimeError, match="executable file not found"):
-        await runtime.prepare(execution("python3", image=str(image)))
+        await runtime.prepare(run_spec("python3", image=str(image)))
 
 
 async def test_image_is_rejected_when_it_overlaps_private_paths(
@@ -447,7 +447,7 @@ async def test_image_is_rejected_when_it_overlaps_private_paths(
     (tmp_path / "alias").symlink_to(tmp_path)
     for image in ("/", tmp_path, tmp_path / "alias", tmp_path / "shared/keys"):
         with pytest.raises(TaskRuntimeError, match="it overlaps the node's private path"):
-            await runtime.prepare(execution("sh", image=str(image)))
+            await runtime.prepare(run_spec("sh", image=str(image)))
 
 
 async def test_task_reads_shared_files_but_not_hidden_ones(
@@ -484,7 +484,7 @@ async def test_error_suggests_share_when_program_is_not_visible(
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
     with pytest.raises(TaskRuntimeError, match=r"no such file .* share a directory with `--share"):
-        await run(runtime, execution(str(program)))
+        await run(runtime, run_spec(str(program)))
 
 
 @requires(OTHER_USERS)
@@ -496,8 +496,8 @@ async def test_error_suggests_user_when_program_is_not_accessible(
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
     with pytest.raises(TaskRuntimeError, match=r"the path exists, .* user with `--user`"):
-        await run(runtime, execution(str(program)))
-    assert (await run(runtime, replace(execution(str(program)), user="0")))[0] == Exit(0)
+        await run(runtime, run_spec(str(program)))
+    assert (await run(runtime, replace(run_spec(str(program)), user="0")))[0] == Exit(0)
 
 
 async def test_task_modifies_host_when_host_is_writable(tmp_path: Path) -> None:
@@ -518,7 +518,7 @@ async def test_task_modifies_host_when_host_is_writable(tmp_path: Path) -> None:
 
 
 async def test_seccomp_blocks_escape_syscalls(runtime: SupervisedRuntime) -> None:
-    ended, lines = await run(runtime, execution(sys.executable, "-I", "-S", "-c", ESCAPE_SYSCALLS))
+    ended, lines = await run(runtime, run_spec(sys.executable, "-I", "-S", "-c", ESCAPE_SYSCALLS))
     assert (ended, lines) == (Exit(0), [])
 
 
@@ -531,7 +531,7 @@ async def test_unprivileged_task_can_bind_port_80(
     runtime: SupervisedRuntime, namespace: Path
 ) -> None:
     program = "import socket; socket.create_server(('', 80))"
-    task = execution(sys.executable, "-I", "-S", "-c", program)
+    task = run_spec(sys.executable, "-I", "-S", "-c", program)
     assert await run(runtime, task, namespace) == (Exit(0), [])
 
 
@@ -564,7 +564,7 @@ async def test_oom_kill_is_reported(runtime: SupervisedRuntime) -> None:
 
 
 async def test_thirty_tasks_start_together(runtime: SupervisedRuntime) -> None:
-    tasks = [execution("sleep", "1000") for _ in range(30)]
+    tasks = [run_spec("sleep", "1000") for _ in range(30)]
     async with asyncio.timeout(10), asyncio.TaskGroup() as group:
         for task in tasks:
             await runtime.prepare(task)
@@ -622,7 +622,7 @@ class _SlowCgroups(Cgroups):
 async def test_slow_cgroup_operations_do_not_block_event_loop(tmp_path: Path) -> None:
     cgroups = _SlowCgroups(0)
     runtime = SupervisedRuntime(tmp_path / "tasks", images=DirectoryImages(), cgroups=cgroups)
-    task = execution("true")
+    task = run_spec("true")
     await runtime.prepare(task)
     for step in (runtime.start(task, None), runtime.remove(task.task_id)):
         cgroups.unblocked.clear()

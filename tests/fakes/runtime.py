@@ -80,27 +80,27 @@ class MemoryRuntime:
 
     async def prepare(
         self,
-        execution: RunSpec,
+        run_spec: RunSpec,
         on_progress: Callable[[str], None] = ignore,  # noqa: ARG002
     ) -> None:
         """See `Runtime.prepare`."""
-        if self._images is not None and execution.image not in self._images:
-            raise TaskRuntimeError(f"No such image: {execution.image}")
-        arguments = execution.arguments
+        if self._images is not None and run_spec.image not in self._images:
+            raise TaskRuntimeError(f"No such image: {run_spec.image}")
+        arguments = run_spec.arguments
         if arguments and arguments[0] not in _PROGRAMS:
             name = arguments[0]
             raise TaskRuntimeError(f'exec: "{name}": executable file not found in $PATH')
-        signal_number(execution.stop_signal)
-        self._tasks.setdefault(execution.task_id, _Task(arguments, self._clock_ns))
+        signal_number(run_spec.stop_signal)
+        self._tasks.setdefault(run_spec.task_id, _Task(arguments, self._clock_ns))
 
-    async def start(self, execution: RunSpec, sandbox: Path | None) -> int:  # noqa: ARG002
+    async def start(self, run_spec: RunSpec, sandbox: Path | None) -> int:  # noqa: ARG002
         """See `Runtime.start`. The PID is fake."""
-        task = self._tasks.get(execution.task_id)
+        task = self._tasks.get(run_spec.task_id)
         if task is None:
-            raise TaskRuntimeError(f"task {execution.task_id} was not prepared")
+            raise TaskRuntimeError(f"task {run_spec.task_id} was not prepared")
         if not task.is_started:
             task.start()
-        return self.pid(execution.task_id)
+        return self.pid(run_spec.task_id)
 
     def pid(self, task_id: str) -> int:
         """See `Runtime.pid`."""
@@ -112,13 +112,13 @@ class MemoryRuntime:
         """Return None, because simulated tasks have no image."""
         return None
 
-    async def execute(self, execution: RunSpec, spec: ExecSpec) -> Exec:
+    async def execute(self, run_spec: RunSpec, spec: ExecSpec) -> Exec:
         """See `Runtime.execute`."""
-        if not self.pid(execution.task_id):
-            raise TaskRuntimeError(f"container {execution.task_id} is not running")
+        if not self.pid(run_spec.task_id):
+            raise TaskRuntimeError(f"container {run_spec.task_id} is not running")
         return _Exec(_Task(spec.command, self._clock_ns))
 
-    async def renew_socket(self, execution: RunSpec) -> None:
+    async def renew_socket(self, run_spec: RunSpec) -> None:
         """Do nothing, because simulated tasks have no mounts."""
 
     def announce_client(self, task_id: str) -> None:
@@ -156,12 +156,12 @@ class MemoryRuntime:
         if task is not None and task.is_started:
             task.receive_signal(number)
 
-    async def reset(self, execution: RunSpec) -> None:
+    async def reset(self, run_spec: RunSpec) -> None:
         """See `Runtime.reset`."""
-        old = self._tasks.get(execution.task_id)
-        if old is None or old.is_retired or self.pid(execution.task_id):
-            raise TaskRuntimeError(f"task {execution.task_id} cannot be restarted")
-        new = self._tasks[execution.task_id] = _Task(execution.arguments, self._clock_ns)
+        old = self._tasks.get(run_spec.task_id)
+        if old is None or old.is_retired or self.pid(run_spec.task_id):
+            raise TaskRuntimeError(f"task {run_spec.task_id} cannot be restarted")
+        new = self._tasks[run_spec.task_id] = _Task(run_spec.arguments, self._clock_ns)
         new.lines, new.lines_written = old.lines, old.lines_written
 
     async def retire(self, task_id: str) -> None:

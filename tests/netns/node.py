@@ -43,7 +43,7 @@ async def answer(driver: KernelDriver) -> None:
         except DriverError as error:
             reply.error = str(error)
         reply.operations = driver.stats().operations
-        reply.forgotten = driver.stats().forgotten
+        reply.flushed_flows = driver.stats().flushed_flows
         reply.tunnel_key = driver.tunnel_key
         reply.ms = driver.stats().last_apply_ms
         sys.stdout.buffer.write(msgspec.json.encode(reply) + b"\n")

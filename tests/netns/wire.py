@@ -20,7 +20,7 @@ class NodeReply(msgspec.Struct):
     leftovers: tuple[str, ...] = ()
     operations: int = 0
     """Total number of operations since the process started."""
-    forgotten: int = 0
+    flushed_flows: int = 0
     """Total number of conntrack flush requests since the process started."""
     ms: float = 0.0
     tunnel_key: bytes = b""

@@ -58,8 +58,8 @@ class LocalTask:
     @property
     def is_stopping(self) -> bool:
         """Whether the task should be stopped, but its process may still be running."""
-        is_unwanted = self.is_deleted or is_ended(max(self.task.desired_state, self.status.state))
-        return is_unwanted and self.may_have_process
+        should_stop = self.is_deleted or is_ended(max(self.task.desired_state, self.status.state))
+        return should_stop and self.may_have_process
 
     @property
     def missed_status(self) -> TaskStatus | None:

@@ -94,7 +94,7 @@ class ServiceRow(Struct, frozen=True):
     """The service's VIP by network ID, or an empty string where it has none."""
     aliases: list[str]
     ports: list[str]
-    web_names: tuple[str, ...]
+    hostnames: tuple[str, ...]
     certificate: str
     update: Update | None
     can_roll_back: bool

@@ -248,7 +248,7 @@ def _service_row(
             + (" (host)" if p.mode is PublishMode.HOST else "")
             for p in (endpoint.ports if endpoint else ())
         ],
-        web_names=spec.https.names if spec.https else (),
+        hostnames=spec.https.names if spec.https else (),
         certificate=certificate,
         update=update,
         can_roll_back=service.previous_spec is not None,

@@ -146,7 +146,7 @@ class Deployment:
             self._reject("network", name, "exists outside this stack: add `external: true`")
         else:
             known = {key: found.get(key) for key in ("Driver", "Internal", "Attachable")}
-            asked = {key: request.get(key) for key in known}
+            requested = {key: request.get(key) for key in known}
             options = found.fields("Options")
             options.pop(_VNI_OPTION, None)
             if _ENCRYPTED_OPTION not in JsonObject(request).fields("Options") and self._daemon.get(
@@ -154,7 +154,8 @@ class Deployment:
             ).flag("EncryptNetworks"):
                 options.pop(_ENCRYPTED_OPTION, None)
             changed = differences(
-                {**known, "Options": options or None}, {**asked, "Options": request.get("Options")}
+                {**known, "Options": options or None},
+                {**requested, "Options": request.get("Options")},
             )
             if changed:
                 reason = f"a network cannot be changed ({'; '.join(changed)}): use another name"

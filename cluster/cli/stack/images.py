@@ -65,8 +65,8 @@ class ImageResolver:
         image = document.text("TaskTemplate.ContainerSpec.Image")
         headers = self._login(image)
         before: _Pinned | None = None
-        asked = document.fields("Labels").get(IMAGE_LABEL)
-        if stored is not None and stored.fields("Labels").get(IMAGE_LABEL) == asked:
+        requested = document.fields("Labels").get(IMAGE_LABEL)
+        if stored is not None and stored.fields("Labels").get(IMAGE_LABEL) == requested:
             before = _Pinned(
                 stored.text("TaskTemplate.ContainerSpec.Image"),
                 stored.get("TaskTemplate.Placement.Platforms"),

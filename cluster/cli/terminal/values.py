@@ -62,13 +62,13 @@ def filters(texts: Sequence[str]) -> dict[str, list[str]]:
     Raises:
         click.UsageError: If a filter has no `=`.
     """
-    wanted: dict[str, list[str]] = {}
+    filters: dict[str, list[str]] = {}
     for text in texts:
         key, equals, value = text.partition("=")
         if not equals:
             raise click.UsageError(f"invalid filter {text!r}: expected KEY=VALUE")
-        wanted.setdefault(key.strip(), []).append(value.strip())
-    return wanted
+        filters.setdefault(key.strip(), []).append(value.strip())
+    return filters
 
 
 def ports(texts: Iterable[str]) -> list[dict[str, object]]:

@@ -183,7 +183,7 @@ class SessionServer:
 
     def receive_liveness(self, manager: NodeId, report: LivenessReport) -> None:
         """Store the node liveness report of another manager."""
-        self._liveness.receive(manager, report.sightings, self._loop.time())
+        self._liveness.receive(manager, report.entries, self._loop.time())
 
     def reporting(self, within_s: float) -> set[NodeId]:
         """Return the other managers that sent a liveness report in the last `within_s` seconds."""

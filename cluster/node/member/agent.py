@@ -384,7 +384,7 @@ class Agent:
             boot_id=self._boot_id,
             probe_host=probe_host,
             now=self._clock,
-            edge_ports=self._proxy_ports(),
+            proxy_ports=self._proxy_ports(),
             on_yield=self._needs_registration.set,
         )
 

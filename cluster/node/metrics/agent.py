@@ -160,7 +160,7 @@ DRIVER: tuple[Metric[DriverStats], ...] = (
         MetricKind.COUNTER,
         "hivewire_driver_flushed_flows_total",
         "Conntrack deletion requests. Each one makes the kernel scan the whole table.",
-        lambda s: s.forgotten,
+        lambda s: s.flushed_flows,
     ),
     Metric(
         MetricKind.COUNTER,

@@ -44,8 +44,8 @@ def _degraded(state: Snapshot) -> int:
             for task in current
         )
         reachable = sum(task.node in up for task in current)
-        wanted = reachable if service.spec.mode.is_global else service.spec.replicas
-        count += healthy < wanted and not service.spec.mode.is_job
+        desired = reachable if service.spec.mode.is_global else service.spec.replicas
+        count += healthy < desired and not service.spec.mode.is_job
     return count
 
 

@@ -58,15 +58,15 @@ class KeyStore:
             InvalidArgumentError: If the key is wrong. The message matches Docker's.
         """
         try:
-            wanted = parse_unlock_key(unlock_key)
-            key = _decrypt((self.root / LOCK_FILE).read_bytes(), wanted)
+            parsed_key = parse_unlock_key(unlock_key)
+            key = _decrypt((self.root / LOCK_FILE).read_bytes(), parsed_key)
         except (InvalidArgumentError, StorageError) as error:
             raise InvalidArgumentError(
                 "swarm could not be unlocked: invalid key provided"
             ) from error
         self._take_key(key)
         self._reencrypt(key)
-        self._unlock_key = wanted
+        self._unlock_key = parsed_key
 
     def lock_with(self, unlock_key: bytes) -> None:
         """Protect all secrets with the raw `unlock_key`, or decrypt them if it is empty.

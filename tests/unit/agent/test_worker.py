@@ -887,8 +887,8 @@ async def test_task_never_serves_when_stopped_before_it_listens(tmp_path: Path) 
 class _Interrupted(MemoryRuntime):
     """A runtime that simulates a daemon crash just after a task has started."""
 
-    async def start(self, execution: RunSpec, sandbox: Path | None) -> int:
-        await super().start(execution, sandbox)
+    async def start(self, run_spec: RunSpec, sandbox: Path | None) -> int:
+        await super().start(run_spec, sandbox)
         await asyncio.sleep(1000)
         raise AssertionError("the wait should have been canceled")
 
@@ -994,13 +994,11 @@ async def test_task_starts_after_a_timeout_without_remote_records(tmp_path: Path
 class PullingRuntime(MemoryRuntime):
     """A runtime that reports progress every 0.1 s during a 5 s pull."""
 
-    async def prepare(
-        self, execution: RunSpec, on_progress: Callable[[str], None] = ignore
-    ) -> None:
+    async def prepare(self, run_spec: RunSpec, on_progress: Callable[[str], None] = ignore) -> None:
         for number in range(50):
             on_progress(f"{number} MB")
             await asyncio.sleep(0.1)
-        await super().prepare(execution, on_progress)
+        await super().prepare(run_spec, on_progress)
 
 
 @virtual

@@ -23,22 +23,20 @@ class _ContainerRuntime(SupervisedRuntime):
     Shells run under an init, because PID 1 of a container ignores signals that it does not handle.
     """
 
-    async def prepare(
-        self, execution: RunSpec, on_progress: Callable[[str], None] = ignore
-    ) -> None:
-        await super().prepare(_contained(execution), on_progress)
+    async def prepare(self, run_spec: RunSpec, on_progress: Callable[[str], None] = ignore) -> None:
+        await super().prepare(_contained(run_spec), on_progress)
 
-    async def reset(self, execution: RunSpec) -> None:
-        await super().reset(_contained(execution))
+    async def reset(self, run_spec: RunSpec) -> None:
+        await super().reset(_contained(run_spec))
 
-    async def start(self, execution: RunSpec, sandbox: Path | None) -> int:
-        return await super().start(_contained(execution), sandbox)
+    async def start(self, run_spec: RunSpec, sandbox: Path | None) -> int:
+        return await super().start(_contained(run_spec), sandbox)
 
 
-def _contained(execution: RunSpec) -> RunSpec:
-    image = "tools" if execution.image == "host" else execution.image
+def _contained(run_spec: RunSpec) -> RunSpec:
+    image = "tools" if run_spec.image == "host" else run_spec.image
     return replace(
-        execution, image=image, options=ContainerOptions(has_init=execution.command[:1] == ("sh",))
+        run_spec, image=image, options=ContainerOptions(has_init=run_spec.command[:1] == ("sh",))
     )
 
 

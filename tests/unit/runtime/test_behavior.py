@@ -17,7 +17,7 @@ FOREVER = ("sh", "-c", "echo ready; sleep 1000")
 STUBBORN = ("sh", "-c", "trap '' TERM; echo ready; sleep 1000")
 
 
-def execution(*command: str, image: str = "host", stop_signal: str = "SIGTERM") -> RunSpec:
+def run_spec(*command: str, image: str = "host", stop_signal: str = "SIGTERM") -> RunSpec:
     number = next(_numbers)
     return RunSpec(
         f"task{os.getpid()}x{number}",
@@ -29,7 +29,7 @@ def execution(*command: str, image: str = "host", stop_signal: str = "SIGTERM") 
 
 
 async def started(runtime: Runtime, *command: str) -> str:
-    task = execution(*command)
+    task = run_spec(*command)
     await runtime.prepare(task)
     assert await runtime.start(task, None) >= 0
     return task.task_id
@@ -55,9 +55,9 @@ async def test_wait_returns_exit_code(runtime: Runtime) -> None:
 
 async def test_task_is_rejected_when_image_signal_or_command_is_invalid(runtime: Runtime) -> None:
     with pytest.raises(TaskRuntimeError, match="No such image: nginx"):
-        await runtime.prepare(execution("true", image="nginx"))
+        await runtime.prepare(run_spec("true", image="nginx"))
     with pytest.raises(TaskRuntimeError, match="Invalid signal: SIGNOPE"):
-        await runtime.prepare(execution("true", stop_signal="SIGNOPE"))
+        await runtime.prepare(run_spec("true", stop_signal="SIGNOPE"))
     assert list(await runtime.adopt()) == []
     with pytest.raises(
         TaskRuntimeError, match=r'^exec: "nope": executable file not found in \$PATH$'
@@ -66,7 +66,7 @@ async def test_task_is_rejected_when_image_signal_or_command_is_invalid(runtime:
 
 
 async def test_start_and_wait_fail_when_task_is_not_prepared_or_started(runtime: Runtime) -> None:
-    task = execution("true")
+    task = run_spec("true")
     with pytest.raises(TaskRuntimeError, match="was not prepared"):
         await runtime.start(task, None)
     await runtime.prepare(task)
@@ -121,7 +121,7 @@ async def test_stop_rejects_unknown_signal(runtime: Runtime) -> None:
 
 
 async def test_prepare_and_start_are_idempotent(runtime: Runtime) -> None:
-    task = execution(*FOREVER)
+    task = run_spec(*FOREVER)
     await runtime.prepare(task)
     pid = await runtime.start(task, None)
     await runtime.prepare(task)
@@ -170,7 +170,7 @@ async def test_adopt_lists_tasks_until_they_are_removed(runtime: Runtime) -> Non
 
 
 async def test_reset_task_runs_again_until_it_is_retired(runtime: Runtime) -> None:
-    task = execution("sh", "-c", "echo ready; exit 3")
+    task = run_spec("sh", "-c", "echo ready; exit 3")
     await runtime.prepare(task)
     for runs in (1, 2):
         await runtime.start(task, None)

@@ -13,7 +13,7 @@ from cluster.runtime.base import Exit
 from cluster.runtime.eviction import HISTORY_SAMPLES_MAX, Pressure
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.unit.dispatch.control_plane import wait_until
-from tests.unit.runtime.test_behavior import FOREVER, execution
+from tests.unit.runtime.test_behavior import FOREVER, run_spec
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,7 @@ async def test_only_ended_tasks_lose_their_layers_and_can_restart(
     process_runtime: SupervisedRuntime, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runtime, disk = process_runtime, ResourceSample(Resource.DISK_BYTES, 920, 1000)
-    prepared, running, ended = execution("true"), execution(*FOREVER), execution("true")
+    prepared, running, ended = run_spec("true"), run_spec(*FOREVER), run_spec("true")
     for task in (prepared, running, ended):
         await runtime.prepare(task)
     await runtime.start(running, None)

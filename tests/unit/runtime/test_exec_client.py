@@ -39,14 +39,14 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 class Task:
     """A running task; `run` executes a shell in it."""
 
-    def __init__(self, runtime: SupervisedRuntime, execution: RunSpec) -> None:
+    def __init__(self, runtime: SupervisedRuntime, run_spec: RunSpec) -> None:
         self.runtime = runtime
-        self.execution = execution
+        self.run_spec = run_spec
 
     async def run(self, script: str, sent: bytes = b"", user: str = "") -> tuple[int, str]:
         """Return the exit code, and standard output followed by standard error in brackets."""
         spec = ExecSpec((*SHELL, script), has_input=bool(sent), user=user)
-        command = await self.runtime.execute(self.execution, spec)
+        command = await self.runtime.execute(self.run_spec, spec)
         try:
             if sent:
                 await command.write(sent)
@@ -67,7 +67,7 @@ async def task(
     config = ImageConfig(environment=(("COLOR", "blue"),), working_directory="/srv")
     images = DirectoryImages(tools=directory_image([root], config))
     runtime = SupervisedRuntime(tmp_path / "tasks", images=images)
-    execution = RunSpec(
+    run_spec = RunSpec(
         f"x{os.getpid()}{request.param}",
         "web.1",
         {"host": "host", "directory": str(root), "container": "tools"}[request.param],
@@ -75,10 +75,10 @@ async def task(
         environment=(("SHAPE", "round"),),
         options=ContainerOptions(has_no_new_privileges=True, ulimits=(Ulimit("nofile", 500, 600),)),
     )
-    await runtime.prepare(execution)
-    await runtime.start(execution, None)
-    yield Task(runtime, execution)
-    await runtime.remove(execution.task_id)
+    await runtime.prepare(run_spec)
+    await runtime.start(run_spec, None)
+    yield Task(runtime, run_spec)
+    await runtime.remove(run_spec.task_id)
     await runtime.close()
 
 
@@ -94,7 +94,7 @@ async def test_exec_has_task_environment_and_namespaces(task: Task) -> None:
 
 async def test_exec_has_task_privileges_and_limits(task: Task) -> None:
     show = "grep -E '^(Cap(Prm|Eff|Bnd)|NoNewPrivs|Seccomp):' /proc/{}/status"
-    first = "1" if task.execution.image == "tools" else "2"
+    first = "1" if task.run_spec.image == "tools" else "2"
     assert await task.run(show.format("$$")) == await task.run(show.format(first))
     limits = "cat /proc/{}/limits"
     assert await task.run(limits.format("$$")) == await task.run(limits.format(first))
@@ -102,7 +102,7 @@ async def test_exec_has_task_privileges_and_limits(task: Task) -> None:
 
 async def test_exec_terminal_supports_resize_and_signals(task: Task) -> None:
     spec = ExecSpec((*SHELL, "read _; stty size; tty; kill -INT 0"), has_tty=True)
-    command = await task.runtime.execute(task.execution, spec)
+    command = await task.runtime.execute(task.run_spec, spec)
     command.resize(40, 120)
     await command.write(b"\n")
     text = b"".join([data async for _, data in command.output()])
@@ -112,7 +112,7 @@ async def test_exec_terminal_supports_resize_and_signals(task: Task) -> None:
 
 
 async def test_exec_is_killed_when_client_disconnects(task: Task) -> None:
-    command = await task.runtime.execute(task.execution, ExecSpec(("sleep", "1000")))
+    command = await task.runtime.execute(task.run_spec, ExecSpec(("sleep", "1000")))
     pidfd = syscalls.pidfd_open(command.pid)
     await command.close()
     ended = asyncio.Event()
@@ -124,10 +124,10 @@ async def test_exec_is_killed_when_client_disconnects(task: Task) -> None:
 
 async def test_exec_fails_when_command_is_missing_or_task_is_stopped(task: Task) -> None:
     with pytest.raises(TaskRuntimeError, match='exec: "nope": executable file not found'):
-        await task.runtime.execute(task.execution, ExecSpec(("nope",)))
-    await task.runtime.stop(task.execution.task_id, signal="SIGKILL", grace_s=1)
+        await task.runtime.execute(task.run_spec, ExecSpec(("nope",)))
+    await task.runtime.stop(task.run_spec.task_id, signal="SIGKILL", grace_s=1)
     with pytest.raises(TaskRuntimeError, match="is not running"):
-        await task.runtime.execute(task.execution, ExecSpec(("true",)))
+        await task.runtime.execute(task.run_spec, ExecSpec(("true",)))
 
 
 @needs_users
@@ -137,12 +137,12 @@ async def test_exec_runs_as_requested_user(task: Task) -> None:
 
 
 async def test_exec_uses_image_working_directory_and_environment(task: Task) -> None:
-    if task.execution.image == "tools":
+    if task.run_spec.image == "tools":
         assert await task.run("pwd; echo $COLOR") == (0, "/srv\nblue\n")
 
 
 async def test_shim_interpreter_is_on_read_only_mount(task: Task) -> None:
-    flags = os.statvfs(f"/proc/{task.runtime.pid(task.execution.task_id)}/exe").f_flag
+    flags = os.statvfs(f"/proc/{task.runtime.pid(task.run_spec.task_id)}/exe").f_flag
     assert flags & os.ST_RDONLY
 
 
@@ -159,16 +159,16 @@ async def test_container_options_take_effect(tmp_path: Path, root: Path) -> None
         is_read_only=True,
         oom_score_adjustment=7,
     )
-    execution = RunSpec(
+    run_spec = RunSpec(
         f"x{os.getpid()}options", "web.1", "tools", ("sleep", "1000"), options=options
     )
-    await runtime.prepare(execution)
-    await runtime.start(execution, None)
-    task = Task(runtime, execution)
+    await runtime.prepare(run_spec)
+    await runtime.start(run_spec, None)
+    task = Task(runtime, run_spec)
     status = await task.run("grep -E '^(CapEff|Groups)' /proc/1/status; cat /proc/1/oom_score_adj")
     assert status == (0, "Groups:\t0 1234 \nCapEff:\t0000000000000020\n7\n")
     assert await task.run("cat /proc/sys/kernel/msgmax") == (0, "5000\n")
     assert "50                   60" in (await task.run("grep 'open files' /proc/1/limits"))[1]
     assert "Read-only" in (await task.run("echo > /file"))[1]
-    await runtime.remove(execution.task_id)
+    await runtime.remove(run_spec.task_id)
     await runtime.close()

@@ -13,16 +13,16 @@ async def test_image_is_leased_until_task_exits(
     container_runtime: SupervisedRuntime, tmp_path: Path
 ) -> None:
     directory = tmp_path / "tasks/t1"
-    execution = RunSpec("t1", "web.1", "tools", ("sleep", "1000"))
-    await container_runtime.prepare(execution)
-    await container_runtime.start(execution, None)
+    run_spec = RunSpec("t1", "web.1", "tools", ("sleep", "1000"))
+    await container_runtime.prepare(run_spec)
+    await container_runtime.start(run_spec, None)
     assert image_of(directory)
     await container_runtime.stop("t1", signal="KILL", grace_s=5.0)
     await container_runtime.wait("t1")
     assert image_of(directory) is None
     assert container_runtime.image("t1"), "the image can still be inspected"
     assert directory.is_dir(), "the log can still be read"
-    assert await container_runtime.start(execution, None) == 0
+    assert await container_runtime.start(run_spec, None) == 0
 
 
 async def test_task_is_removed_when_a_power_loss_truncated_its_files(

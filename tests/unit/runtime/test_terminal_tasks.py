@@ -44,18 +44,18 @@ async def runtime(tmp_path: Path, _namespaces: None) -> AsyncIterator[Supervised
 @pytest.fixture(params=["host", "container"])
 def start(request: pytest.FixtureRequest, runtime: SupervisedRuntime) -> Start:
     async def start(script: str, options: ContainerOptions, *, is_announced: bool = False) -> str:
-        execution = RunSpec(
+        run_spec = RunSpec(
             f"x{os.getpid()}{request.param}{len(await runtime.adopt())}",
             "web.1",
             {"host": "host", "container": "tools"}[request.param],
             ("sh", "-c", script),
             options=options,
         )
-        await runtime.prepare(execution)
+        await runtime.prepare(run_spec)
         if is_announced:
-            runtime.announce_client(execution.task_id)
-        await runtime.start(execution, None)
-        return execution.task_id
+            runtime.announce_client(run_spec.task_id)
+        await runtime.start(run_spec, None)
+        return run_spec.task_id
 
     return start
 

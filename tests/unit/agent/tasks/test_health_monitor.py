@@ -27,10 +27,10 @@ class CheckedRuntime(MemoryRuntime):
     does = PASSES
     executed = 0
 
-    async def execute(self, execution: RunSpec, spec: ExecSpec) -> Exec:
+    async def execute(self, run_spec: RunSpec, spec: ExecSpec) -> Exec:
         assert spec.command == ("check",)
         self.executed += 1
-        return await super().execute(execution, ExecSpec(("sh", "-c", self.does)))
+        return await super().execute(run_spec, ExecSpec(("sh", "-c", self.does)))
 
 
 class Checked(Bench):

@@ -88,8 +88,8 @@ async def test_unhealthy_task_restarts_and_serves_only_when_healthy(
     bench = Bench(tmp_path)
     execute = bench.runtime.execute
 
-    async def fail(execution: RunSpec, _: ExecSpec) -> Exec:
-        return await execute(execution, ExecSpec(("false",)))
+    async def fail(run_spec: RunSpec, _: ExecSpec) -> Exec:
+        return await execute(run_spec, ExecSpec(("false",)))
 
     async with bench.worker() as worker:
         health = HealthCheck(("CMD", "sleep", "2"), interval_s=1, retries=1)

@@ -339,11 +339,11 @@ async def test_heartbeats_are_acknowledged_and_recorded(served: Served) -> None:
     sample = served.server.liveness()[node]
     assert sample.has_session
     assert sample.last_heartbeat_at == pytest.approx(NOW, abs=5)
-    await wait_until(lambda: bool(served.reports and served.reports[-1].sightings))
-    assert served.reports[-1].sightings[0].node == node
+    await wait_until(lambda: bool(served.reports and served.reports[-1].entries))
+    assert served.reports[-1].entries[0].node == node
     await end.channel.close(CloseCode.NORMAL, "")
     await wait_until(lambda: not served.server.liveness()[node].has_session)
-    await wait_until(lambda: not served.reports[-1].sightings[0].is_connected)
+    await wait_until(lambda: not served.reports[-1].entries[0].is_connected)
 
 
 @virtual

@@ -14,7 +14,7 @@ export interface Box {
 }
 
 export const hubsOf = (service: Service) => [
-  ...(service.ports.length || service.web_names.length ? [INGRESS] : []),
+  ...(service.ports.length || service.hostnames.length ? [INGRESS] : []),
   ...Object.keys(service.networks),
 ];
 

@@ -246,7 +246,7 @@ function caption(service: Service, tasks?: Task[], traffic?: Traffic): string {
     return `replica ${worst.name.slice(service.name.length + 1)} ${worst.state}`;
   }
   if (!tasks && service.desired && service.ready === service.desired) return "completed";
-  const entry = service.web_names[0] ?? service.ports[0]?.replace(/(\d+).*/, ":$1");
+  const entry = service.hostnames[0] ?? service.ports[0]?.replace(/(\d+).*/, ":$1");
   return [entry, traffic?.connections && `${count(traffic.connections)} conn/s`]
     .filter(Boolean)
     .join(" · ");

@@ -34,7 +34,7 @@ export interface Service extends StatusRow {
   networks: Record<string, string>;
   aliases: string[];
   ports: string[];
-  web_names: string[];
+  hostnames: string[];
   certificate: string;
   update: { state: string; message: string; started_at: number; done: number } | null;
   can_roll_back: boolean;

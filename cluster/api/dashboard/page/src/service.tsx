@@ -58,7 +58,7 @@ function Summary({ service }: { service: Service }) {
           of={{
             Replicas: `${service.ready}/${desired}`,
             "Connections/s": count(traffic.connections),
-            ...(service.web_names.length ? { "Requests/s": count(traffic.requests) } : {}),
+            ...(service.hostnames.length ? { "Requests/s": count(traffic.requests) } : {}),
             "Errors/s": count(traffic.errors),
             Received: byteRate(traffic.received_bytes),
             Sent: byteRate(traffic.sent_bytes),
@@ -216,7 +216,7 @@ function Addresses({ service, detail }: { service: Service; detail: Detail }) {
     )),
     "DNS names": networks.length ? [service.name, `tasks.${service.name}`, ...service.aliases] : [],
     "Published ports": service.ports,
-    "HTTPS hostnames": service.web_names,
+    "HTTPS hostnames": service.hostnames,
     Certificate: [service.certificate, isFinite(expiresAt) && `expires ${date(expiresAt)}`].filter(
       Boolean,
     ),
