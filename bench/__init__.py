@@ -4,10 +4,7 @@
 numbers are not is said in each module. Peers come from Debian and are installed where that may be.
 
 Modules:
-    certificates: Certificates of a made-up cluster, one directory for each node.
     churn: Memory of a manager and a worker while services, networks, secrets and tasks come and go.
-    commit_node: One manager of the commits benchmark: real consensus, real state, a bare HTTP
-        front.
     commits: Committed writes per second beside etcd, in the same run on the same disk.
     containers: What a container costs beside a plain process: its start, a health check, memory and
         disk.
@@ -17,15 +14,10 @@ Modules:
     detection_virtual: How long until all know of a death, beside memberlist (virtual time).
     failover: Time from a power cut to the last failed new connection: five daemons with default
         timers.
-    gossip_fleet: Many gossip processes on loopback, each a real one with its own sockets,
-        certificate and key.
     gossip_idle: Packets, hops and repairs of gossip (virtual time).
-    gossip_measures: What gossip among many simulated nodes is measured by, in virtual time.
     gossip_share: What gossip costs an idle daemon: processor time and memory of bare gossip
         processes.
     growth: What one change costs the leader of a small, a middle and a large cluster.
-    growth_cluster: A leader of many nodes in one process: its real loops and sessions, and agents
-        that only obey.
     growth_reads: What it costs to read a growing cluster: a snapshot, the list of tasks, one node's
         plan.
     https: TLS ended by a node's edge beside HAProxy, which does the same in HTTP mode.
@@ -34,25 +26,20 @@ Modules:
     ingress: Throughput of a published port beside HAProxy in TCP mode in the same place.
     joins: Sixty-one nodes are told of each other at one instant: how long until all know all,
         beside serf.
-    lab: Two nodes and a client in namespaces of their own, their data planes driven by plans.
     lifeguard: False alarms of our SWIM mode and of Lifeguard while some members are slow (virtual
         time).
-    loadgen: Closed-loop HTTP/1.1 clients on kept-alive connections, lean enough not to be what is
-        measured.
     orchestration: How long 10 and 30 replicas on an overlay take from the request until all run, in
         seconds.
     overlay: Throughput through an overlay network beside a VXLAN made by hand between the same
         namespaces.
-    peers: Runs the programs that benchmarks compare against. `deploy/setup` installs them.
-    report: Printing results in a form that machines find again.
-    serf: Agents of Debian's serf on loopback, asked over their own RPC protocol (msgpack over TCP).
+    reporting: Benchmark output, the results file, and the table and chart that are generated from
+        it.
     simulator: The simulator's own speed: idle clusters of objects, and what building one takes.
+    support: Test environments, load generators and peer programs that the benchmarks share.
     two_hosts: Throughput between two real hosts: bare link, overlay network, encrypted overlay
         network.
     ui: What the live page costs the node that serves it, and how soon Chromium shows a change.
     vip: New connections per second to a virtual IP beside direct ones to a replica.
-    virtual: Simulations by the dozen, over all cores.
-    web: nginx as the server behind every path that is compared, and wrk as the client.
     wireguard: Throughput of two speakers beside two processes of wireguard-go, whichever version is
         in PATH.
 """

@@ -5,8 +5,8 @@ from __future__ import annotations
 import importlib
 import sys
 
-from bench.peers import PeerMissingError
-from bench.report import machine, say
+from bench.reporting.output import machine, say
+from bench.support.peers import PeerMissingError
 
 NAMES = (
     "commits",

@@ -25,7 +25,7 @@ from pathlib import Path
 import pytest
 
 from bench.idle import all_pids, daemon_pid, parent_pid
-from bench.report import say, value
+from bench.reporting.output import say, value
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.local.layout import Layout
 from cluster.local.lifecycle import start, stop

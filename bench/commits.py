@@ -23,10 +23,10 @@ from pathlib import Path
 
 import aiohttp
 
-from bench import loadgen, peers
-from bench.certificates import CLUSTER, NOW, make_certificates
-from bench.loadgen import Result
-from bench.report import ratio, say
+from bench.reporting.output import ratio, say
+from bench.support import loadgen, peers
+from bench.support.certificates import CLUSTER, NOW, make_certificates
+from bench.support.loadgen import Result
 
 ROUNDS = 3
 SECONDS = 4.0
@@ -125,7 +125,7 @@ async def _form(nodes: Sequence[str], ports: Sequence[int]) -> None:
 async def _manager(directory: Path, number: int) -> AsyncGenerator[None]:
     with (directory / f"manager{number}.log").open("wb") as log:
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "bench.commit_node", str(directory), str(number),
+            sys.executable, "-m", "bench.support.commit_node", str(directory), str(number),
             stdin=subprocess.PIPE, stdout=log, stderr=log,
         )  # fmt: skip
     try:

@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from bench.orchestration import create
-from bench.report import ratio, say, value
+from bench.reporting.output import ratio, say, value
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.images.store import ImageStore
 from cluster.local.lifecycle import start, stop

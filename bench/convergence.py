@@ -1,7 +1,7 @@
 """How long until all nodes have one change, beside Docker's NetworkDB (virtual time).
 
 The scenario of moby's `networkdb/convergence_test.go`, rebuilt in our simulator: see
-`bench.gossip_measures`. 25 runs each, p50/p90/max in milliseconds. NetworkDB's figures are
+`bench.support.gossip_scenarios`. 25 runs each, p50/p90/max in milliseconds. NetworkDB's figures are
 from its own test on its own simulated network (moby HEAD, 25 runs; churn 10).
 
 What the numbers are not: wall-clock time. Links take 0.3 to 2 ms and a packet 50 us of a node's
@@ -10,9 +10,9 @@ time here; NetworkDB's network takes none. Neither counts system calls or encryp
 
 from __future__ import annotations
 
-from bench.gossip_measures import Change, converge_s, converge_under_churn_s, figures
-from bench.report import say, value
-from bench.virtual import simulate
+from bench.reporting.output import say, value
+from bench.support.gossip_scenarios import Change, converge_s, converge_under_churn_s, figures
+from bench.support.parallel import simulate
 
 _RUNS = 25
 _CHURN_RUNS = 10

@@ -14,9 +14,9 @@ import time
 from pathlib import Path
 from random import Random
 
-from bench import serf
-from bench.gossip_fleet import fleet, gather, wait_until_dead
-from bench.report import ratio, say, value
+from bench.reporting.output import ratio, say, value
+from bench.support import serf
+from bench.support.gossip_fleet import fleet, gather, wait_until_dead
 from gossip.peer import GossipConfig
 
 NODES = 30

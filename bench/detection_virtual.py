@@ -10,9 +10,9 @@ is known dead much sooner (`make bench NAME=detection`); nor of wall-clock time.
 
 from __future__ import annotations
 
-from bench.gossip_measures import detect, detect_in_turn, figures
-from bench.report import say, value
-from bench.virtual import simulate
+from bench.reporting.output import say, value
+from bench.support.gossip_scenarios import detect, detect_in_turn, figures
+from bench.support.parallel import simulate
 from gossip.simulation.scenarios import Detection
 
 _RUNS = 24

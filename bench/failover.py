@@ -11,7 +11,7 @@ import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 
-from bench.report import say, value
+from bench.reporting.output import say, value
 from tests.applications.lab import Node, running_lab
 from tests.applications.paths import ServicePath, deploy, wait_until_balanced
 

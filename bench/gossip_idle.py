@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import math
 
-from bench.gossip_measures import Load, figures, hops, idle, repair_s
-from bench.report import say, value
-from bench.virtual import simulate
+from bench.reporting.output import say, value
+from bench.support.gossip_scenarios import Load, figures, hops, idle, repair_s
+from bench.support.parallel import simulate
 
 _SIZES = (8, 16, 32, 64, 128, 256)
 _HOP_SIZES = (5, 10, 25, 50, 100, 200, 500)

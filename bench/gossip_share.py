@@ -18,9 +18,9 @@ import subprocess
 import sys
 import time
 
-from bench.gossip_fleet import fleet, gather
 from bench.idle import usage, watch
-from bench.report import say, value
+from bench.reporting.output import say, value
+from bench.support.gossip_fleet import fleet, gather
 from gossip.peer import GossipConfig
 
 NODES = 30

@@ -18,8 +18,8 @@ import time
 from collections.abc import Callable
 from random import Random
 
-from bench.growth_cluster import SimulatedCluster, at_rest, relabelled, scaled
-from bench.report import resident_mib, say, value
+from bench.reporting.output import resident_mib, say, value
+from bench.support.growth_cluster import SimulatedCluster, at_rest, relabelled, scaled
 from cluster.aio.task_group import TaskGroup
 from cluster.model.task import TaskState, TaskStatus
 from cluster.node.process.memory_tuning import after_start

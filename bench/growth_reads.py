@@ -18,8 +18,8 @@ from ipaddress import IPv4Network
 from random import Random
 
 from bench.growth import SIZES
-from bench.growth_cluster import at_rest
-from bench.report import value
+from bench.reporting.output import value
+from bench.support.growth_cluster import at_rest
 from cluster.agent import planner
 from cluster.agent.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.plan_cache import PlanCache

@@ -14,10 +14,10 @@ import statistics
 import tempfile
 from pathlib import Path
 
-from bench.lab import SERVER_PORT, Lab, inside, lab, node_address
-from bench.peers import need, running
-from bench.report import ratio, say
-from bench.web import SERVERS, haproxy_config, servers, wrk
+from bench.reporting.output import ratio, say
+from bench.support.lab import SERVER_PORT, Lab, inside, lab, node_address
+from bench.support.peers import need, running
+from bench.support.web import SERVERS, haproxy_config, servers, wrk
 from dataplane.addressing import GATEWAY_POOL, gateway_subnet
 from dataplane.ingress.client import SOCKET, ProxyClient
 from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute

@@ -15,7 +15,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench.report import say, value
+from bench.reporting.output import say, value
 from cluster.local.lifecycle import start, stop
 from cluster.model.errors import ClusterError
 

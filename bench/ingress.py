@@ -13,10 +13,10 @@ import statistics
 import tempfile
 from pathlib import Path
 
-from bench.lab import PORT, Lab, inside, lab, node_address
-from bench.peers import need, running
-from bench.report import ratio, say
-from bench.web import haproxy_config, servers, wrk
+from bench.reporting.output import ratio, say
+from bench.support.lab import PORT, Lab, inside, lab, node_address
+from bench.support.peers import need, running
+from bench.support.web import haproxy_config, servers, wrk
 
 ROUNDS = 5
 SECONDS = 2

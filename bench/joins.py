@@ -14,9 +14,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from bench import serf
-from bench.gossip_fleet import Fleet, fleet, wait_until_full
-from bench.report import say, value
+from bench.reporting.output import say, value
+from bench.support import serf
+from bench.support.gossip_fleet import Fleet, fleet, wait_until_full
 from gossip.peer import GossipConfig
 
 JOINERS = 60

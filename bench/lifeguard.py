@@ -3,7 +3,7 @@
 The Lifeguard paper's interval experiment with 128 members, alpha 5 and beta 6: C members are
 blocked for D and run for I, in turn, for 120 s. A false positive (FP) is a healthy member taken for
 dead, at any member; FP- only counts those at healthy members. SWIM mode is the same program without
-Lifeguard's health score and shrinking suspicions (`bench.gossip_measures.SWIM`).
+Lifeguard's health score and shrinking suspicions (`bench.support.gossip_scenarios.SWIM`).
 
 What the numbers are not: the paper's. It ran memberlist in one hundred virtual machines for all of
 C, D and I, and summed up; these are its prototype cells, one seed each, without a network card. Our
@@ -12,9 +12,9 @@ SWIM mode is better than the paper's: each node asks a suspect itself before it 
 
 from __future__ import annotations
 
-from bench.gossip_measures import CELLS, LIFEGUARD, SWIM, Alarms, Cell, false_alarms
-from bench.report import say, value
-from bench.virtual import simulate
+from bench.reporting.output import say, value
+from bench.support.gossip_scenarios import CELLS, LIFEGUARD, SWIM, Alarms, Cell, false_alarms
+from bench.support.parallel import simulate
 
 _SEED = 1
 _PAPER = "the paper: SWIM 339,002 FP / 1,326 FP-, Lifeguard 1.53 % / 1.89 % of them"

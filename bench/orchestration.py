@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from bench.report import say, value
+from bench.reporting.output import say, value
 from cluster.local import whoami
 from cluster.local.lifecycle import start, stop
 from cluster.model.errors import ClusterError

@@ -15,9 +15,17 @@ from contextlib import asynccontextmanager
 from ipaddress import IPv4Address
 from pathlib import Path
 
-from bench.lab import Lab, inside, ip_batch, lab, node_address, sandbox_address, tcp_gigabits
-from bench.peers import need, running
-from bench.report import ratio, say
+from bench.reporting.output import ratio, say
+from bench.support.lab import (
+    Lab,
+    inside,
+    ip_batch,
+    lab,
+    node_address,
+    sandbox_address,
+    tcp_gigabits,
+)
+from bench.support.peers import need, running
 from dataplane.kernel.netns import create_namespace, delete_namespace
 
 ROUNDS = 4

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import time
 
-from bench.report import resident_mib, say, value
+from bench.reporting.output import resident_mib, say, value
 from gossip.simulation.scenarios import cluster
 
 _SIZES = (100, 1000)

@@ -19,9 +19,9 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
-from bench.lab import inside, tcp_gigabits
-from bench.peers import need, running
-from bench.report import machine, ratio, say
+from bench.reporting.output import machine, ratio, say
+from bench.support.lab import inside, tcp_gigabits
+from bench.support.peers import need, running
 from dataplane.addressing import GATEWAY_POOL, endpoint_mac, gateway_subnet, wireguard_address
 from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.names import INGRESS_DEVICE

@@ -27,10 +27,10 @@ import aiohttp
 import msgspec
 from aiohttp import web
 
-from bench.growth_cluster import at_rest
 from bench.idle import daemon_pid, watch
-from bench.peers import PeerMissingError
-from bench.report import say, value
+from bench.reporting.output import say, value
+from bench.support.growth_cluster import at_rest
+from bench.support.peers import PeerMissingError
 from cluster.api.backend.node_context import LocalState, Membership
 from cluster.api.dashboard import sampling
 from cluster.api.dashboard.merge import targets_of

@@ -12,9 +12,9 @@ import statistics
 import tempfile
 from pathlib import Path
 
-from bench.lab import SERVER_PORT, VIP, lab, sandbox_address
-from bench.report import ratio, say
-from bench.web import servers, wrk
+from bench.reporting.output import ratio, say
+from bench.support.lab import SERVER_PORT, VIP, lab, sandbox_address
+from bench.support.web import servers, wrk
 
 ROUNDS = 5
 SECONDS = 2

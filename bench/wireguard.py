@@ -18,9 +18,9 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from bench.lab import inside, ip_batch, tcp_gigabits
-from bench.peers import need, running
-from bench.report import ratio, say
+from bench.reporting.output import ratio, say
+from bench.support.lab import inside, ip_batch, tcp_gigabits
+from bench.support.peers import need, running
 from dataplane.plan import VXLAN_PORT
 from dataplane.state import VXLAN_BYTES
 from tests.netns.encrypted import PORT, TUNNEL_MTU, WireGuardNode, two_wireguard_nodes

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from bench.lab import inside
+from bench.support.lab import inside
 from tests.netns.conftest import NEEDS_TUNNELS
 from tests.netns.encrypted import two_wireguard_nodes
 from tests.prerequisites import program, requires

@@ -2,7 +2,7 @@
 
 The same topology as a cluster of two machines: a bridge as the switch, one namespace per node with
 one interface, sandboxes below. Each node's `KernelDriver` runs in a process of its own inside the
-node's namespace (`python -m bench.lab DIRECTORY INDEX`), applies the node's plan and waits.
+node's namespace (`python -m bench.support.lab DIRECTORY INDEX`), applies the node's plan and waits.
 Everything is on this machine, so "the wire" is a veth pair: no number here says what a real network
 card does.
 """
@@ -216,7 +216,7 @@ def _wire(made: Lab, switch: Path) -> None:
 @asynccontextmanager
 async def _node(made: Lab, index: int) -> AsyncGenerator[None]:
     command = inside(
-        made.node(index), sys.executable, "-m", "bench.lab", str(made.directory), str(index)
+        made.node(index), sys.executable, "-m", "bench.support.lab", str(made.directory), str(index)
     )
     process = await asyncio.create_subprocess_exec(
         *command, stdin=subprocess.PIPE, stdout=subprocess.PIPE

@@ -14,7 +14,7 @@ from typing import cast
 
 import msgpack
 
-from bench.peers import free_ports, need
+from bench.support.peers import free_ports, need
 
 _START_S = 20.0
 _ANSWER_S = 10.0

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
-from bench.certificates import CLUSTER, make_certificates
+from bench.support.certificates import CLUSTER, make_certificates
 from cluster.ca.files import CertificateDirectory
 from cluster.ca.tls import node_of_untrusted, tls_contexts
 from cluster.model.ids import NodeId

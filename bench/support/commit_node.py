@@ -1,6 +1,6 @@
 """One manager of the commits benchmark: real consensus, real state, a bare HTTP front.
 
-`python -m bench.commit_node DIRECTORY NUMBER`: reads its certificates and ports below DIRECTORY.
+`python -m bench.support.commit_node DIRECTORY NUMBER`: reads its certificates and ports below DIRECTORY.
 `POST /put` proposes one transaction: the status of one of TASKS tasks, with the body as message.
 """
 

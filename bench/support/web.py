@@ -8,8 +8,8 @@ from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
-from bench.lab import SERVER_PORT, Lab, inside
-from bench.peers import need, running
+from bench.support.lab import SERVER_PORT, Lab, inside
+from bench.support.peers import need, running
 from dataplane.addressing import GATEWAY_POOL, gateway_subnet
 
 BIG_BYTES = 1 << 20
