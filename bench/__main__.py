@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import sys
 
-from bench.reporting.output import machine, say
+from bench.reporting.output import machine, print_line
 from bench.support.peers import PeerMissingError
 
 NAMES = (
@@ -39,16 +39,16 @@ def main() -> int:
     """Run what was asked for and return the exit code."""
     names = sys.argv[1:] or list(NAMES)
     if unknown := set(names) - {*NAMES, *LONG_NAMES}:
-        say(f"unknown: {', '.join(sorted(unknown))}; known: {', '.join(NAMES + LONG_NAMES)}")
+        print_line(f"unknown: {', '.join(sorted(unknown))}; known: {', '.join(NAMES + LONG_NAMES)}")
         return 2
-    say(f"machine: {machine()}")
+    print_line(f"machine: {machine()}")
     failed = 0
     for name in names:
-        say(f"== {name}")
+        print_line(f"== {name}")
         try:
             importlib.import_module(f"bench.{name}").main()
         except PeerMissingError as error:
-            say(f"cannot run: {error}")
+            print_line(f"cannot run: {error}")
             failed = 1
     return failed
 

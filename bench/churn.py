@@ -25,7 +25,7 @@ from pathlib import Path
 import pytest
 
 from bench.idle import all_pids, daemon_pid, parent_pid
-from bench.reporting.output import say, value
+from bench.reporting.output import print_line, value
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.local.layout import Layout
 from cluster.local.lifecycle import start, stop
@@ -72,7 +72,9 @@ def main() -> None:
 def _churn(layout: Layout, minutes: float) -> dict[int, dict[str, Memory]]:
     """Run rounds, and return the samples by the number of tasks started until then."""
     api = Api(layout.socket(layout.nodes[0]))
-    say("PSS in MiB (anonymous part); a node is its daemon, sidecars, supervisors and containers")
+    print_line(
+        "PSS in MiB (anonymous part); a node is its daemon, sidecars, supervisors and containers"
+    )
     _sample(layout, "idle")
     api.call("POST", "/networks/create", {"Name": _PERMANENT, "Driver": "overlay"})
     _create(api, _PERMANENT, TaskTemplate=_template([_PERMANENT]))
@@ -142,7 +144,7 @@ def _sample(layout: Layout, label: str) -> dict[str, Memory]:
         sample[f"{role}_daemon"] = _memory([daemon])
         sample[f"{role}_node"] = _memory(_node_pids(daemon, layout.data_root(node)))
     shown = (f"{name} {it.total_mib:.1f} ({it.anonymous_mib:.1f})" for name, it in sample.items())
-    say(f"{label}: {', '.join(shown)}")
+    print_line(f"{label}: {', '.join(shown)}")
     return sample
 
 

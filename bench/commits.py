@@ -23,10 +23,10 @@ from pathlib import Path
 
 import aiohttp
 
-from bench.reporting.output import ratio, say
+from bench.reporting.output import print_line, ratio
 from bench.support import loadgen, peers
 from bench.support.certificates import CLUSTER, NOW, make_certificates
-from bench.support.loadgen import Result
+from bench.support.loadgen import LoadResult
 
 ROUNDS = 3
 SECONDS = 4.0
@@ -40,7 +40,7 @@ def main() -> None:
 
 
 async def _main() -> None:
-    results: dict[tuple[str, int], list[Result]] = {}
+    results: dict[tuple[str, int], list[LoadResult]] = {}
     async with peers.etcd() as etcd_ports, _managers() as our_port:
         etcd_port = await _etcd_leader(etcd_ports)
         paths = {"hivewire": (our_port, _our_put), "etcd": (etcd_port, _etcd_put)}
@@ -56,7 +56,7 @@ async def _main() -> None:
         for name in paths:
             best = sorted(results[name, clients], key=lambda r: r.per_second)[ROUNDS // 2]
             rates[name] = statistics.median(r.per_second for r in results[name, clients])
-            say(f"{name}, {clients} clients: {best} (median of {ROUNDS})")
+            print_line(f"{name}, {clients} clients: {best} (median of {ROUNDS})")
         suffix = "" if clients == max(CLIENTS) else f"_{clients}_client"
         ratio(f"commits{suffix}", rates["hivewire"], rates["etcd"])
 
@@ -136,4 +136,4 @@ async def _manager(directory: Path, number: int) -> AsyncGenerator[None]:
         await process.wait()
         text = (directory / f"manager{number}.log").read_text()
         if "Traceback" in text:
-            say(text)
+            print_line(text)

@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from bench.orchestration import create
-from bench.reporting.output import ratio, say, value
+from bench.reporting.output import print_line, ratio, value
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.images.store import ImageStore
 from cluster.local.lifecycle import start, stop
@@ -68,7 +68,7 @@ async def _measure_runtime(directory: Path) -> None:
             await runtime.remove(task.task_id)
     await runtime.close()
     container, process = (statistics.median(started[name]) for name in (image, "host"))
-    say(f"start: container {container * 1000:.0f} ms, process {process * 1000:.0f} ms")
+    print_line(f"start: container {container * 1000:.0f} ms, process {process * 1000:.0f} ms")
     ratio("container_start", container, process)
     value("container_exec_ms", statistics.median(executed) * 1000)
     value("container_memory_mb", statistics.median(memory[image]) / 1e6)
@@ -108,5 +108,5 @@ def _measure_replicas() -> None:
         times = [create(api, f"s{number}", REPLICAS, IMAGE, command) for number in range(3)]
     finally:
         stop(layout)
-    say(f"{REPLICAS} replicas until all run: {', '.join(f'{it:.2f}' for it in times)} s")
+    print_line(f"{REPLICAS} replicas until all run: {', '.join(f'{it:.2f}' for it in times)} s")
     value("container_replicas_10_s", statistics.median(times))

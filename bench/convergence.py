@@ -10,8 +10,8 @@ time here; NetworkDB's network takes none. Neither counts system calls or encryp
 
 from __future__ import annotations
 
-from bench.reporting.output import say, value
-from bench.support.gossip_scenarios import Change, converge_s, converge_under_churn_s, figures
+from bench.reporting.output import print_line, value
+from bench.support.gossip_scenarios import Change, converge_s, converge_under_churn_s, distribution
 from bench.support.parallel import simulate
 
 _RUNS = 25
@@ -33,23 +33,23 @@ _PEER_CHURN = {5: "190/400/400", 10: "581/1400/1400", 25: "981/11981/11981"}
 
 def main() -> None:
     """Measure and print."""
-    cells = [
+    cases = [
         (change, nodes) for change in Change for nodes in _SIZES if _is_possible(change, nodes)
     ]
-    jobs = [(change, nodes, seed, 0.0) for change, nodes in cells for seed in range(_RUNS)]
+    jobs = [(change, nodes, seed, 0.0) for change, nodes in cases for seed in range(_RUNS)]
     times = dict(zip(jobs, simulate(_run, jobs), strict=True))
-    for change, nodes in cells:
-        found = figures(times[change, nodes, seed, 0.0] for seed in range(_RUNS))
+    for change, nodes in cases:
+        found = distribution(times[change, nodes, seed, 0.0] for seed in range(_RUNS))
         peer = _PEER.get((change, nodes), "not measured")
-        say(f"{change.value:17} N={nodes:<3} {found.text(1000):14} NetworkDB {peer}")
-    lossy = figures(simulate(_run, [(Change.CREATE, 25, s, _LOSS) for s in range(_RUNS)]))
-    say(f"create, 25 % lost N=25  {lossy.text(1000)}")
+        print_line(f"{change.value:17} N={nodes:<3} {found.text(1000):14} NetworkDB {peer}")
+    lossy = distribution(simulate(_run, [(Change.CREATE, 25, s, _LOSS) for s in range(_RUNS)]))
+    print_line(f"create, 25 % lost N=25  {lossy.text(1000)}")
     for nodes, peer in _PEER_CHURN.items():
-        busy = figures(simulate(_churn, [(nodes, seed) for seed in range(_CHURN_RUNS)]))
-        say(f"create in churn   N={nodes:<3} {busy.text(1000):14} NetworkDB {peer}")
+        busy = distribution(simulate(_churn, [(nodes, seed) for seed in range(_CHURN_RUNS)]))
+        print_line(f"create in churn   N={nodes:<3} {busy.text(1000):14} NetworkDB {peer}")
         if nodes == max(_PEER_CHURN):
             value("convergence_churn_p90_ms", 1000 * busy.at(0.9))
-    quiet = figures(times[Change.CREATE, 25, seed, 0.0] for seed in range(_RUNS))
+    quiet = distribution(times[Change.CREATE, 25, seed, 0.0] for seed in range(_RUNS))
     value("convergence_lossy_max_ms", 1000 * lossy.worst)
     value("convergence_p50_ms", 1000 * quiet.p50)
     value("convergence_max_ms", 1000 * quiet.worst)

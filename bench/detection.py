@@ -14,31 +14,31 @@ import time
 from pathlib import Path
 from random import Random
 
-from bench.reporting.output import ratio, say, value
+from bench.reporting.output import print_line, ratio, value
 from bench.support import serf
-from bench.support.gossip_fleet import fleet, gather, wait_until_dead
+from bench.support.gossip_fleet import fleet, form_cluster, wait_until_dead
 from gossip.peer import GossipConfig
 
 NODES = 30
 KILLS = 20
 SERF_KILLS = 3
-_PATIENCE_S = 30.0
+_TIMEOUT_S = 30.0
 _SETTLE_S = (1.0, 2.0)
 """Random, so that kills fall anywhere between probes."""
 
 
 def main() -> None:
     """Measure and print."""
-    theirs = _serf_kills()
+    serf_times = _serf_kills()
     firsts, lasts = _kills()
     for name, times in (("first", firsts), ("all", lasts)):
-        say(
+        print_line(
             f"{name}: median {statistics.median(times):.2f} s, p95 {_p95(times):.2f} s, "
             f"{min(times):.2f}-{max(times):.2f} s"
         )
     value("detection_first_p95_s", _p95(firsts))
     value("detection_all_p95_s", _p95(lasts))
-    ratio("detection", statistics.median(lasts), statistics.median(theirs))
+    ratio("detection", statistics.median(lasts), statistics.median(serf_times))
 
 
 def _p95(times: list[float]) -> float:
@@ -49,15 +49,15 @@ def _kills() -> tuple[list[float], list[float]]:
     rng = Random(1)  # noqa: S311 - when to kill whom
     firsts: list[float] = []
     lasts: list[float] = []
-    with fleet(NODES, GossipConfig.lan()) as made:
+    with fleet(NODES, GossipConfig.lan()) as processes:
         for _ in range(KILLS):
-            gather(made, _PATIENCE_S)
+            form_cluster(processes, _TIMEOUT_S)
             time.sleep(rng.uniform(*_SETTLE_S))
             victim = rng.randrange(1, NODES)
-            at = made.kill(victim)
-            times = wait_until_dead(made, victim, at, _PATIENCE_S)
+            at = processes.kill(victim)
+            times = wait_until_dead(processes, victim, at, _TIMEOUT_S)
             if len(times) < NODES - 1:
-                raise RuntimeError(f"only {len(times)} nodes noticed within {_PATIENCE_S} s")
+                raise RuntimeError(f"only {len(times)} nodes noticed within {_TIMEOUT_S} s")
             firsts.append(min(times.values()))
             lasts.append(max(times.values()))
     return firsts, lasts
@@ -72,15 +72,17 @@ def _serf_kills() -> list[float]:
     ):
         for agent in agents[1:]:  # one after the other: all at once, some never learn of all
             agent.join(agents[0].port)
-            agent.joined()
-        serf.full_after(agents, time.monotonic(), _PATIENCE_S, 0.2)
+            agent.finish_join()
+        serf.wait_until_joined(agents, time.monotonic(), _TIMEOUT_S, 0.2)
         left = list(agents)
         for _ in range(SERF_KILLS):
             time.sleep(rng.uniform(*_SETTLE_S))
             victim = left.pop(rng.randrange(1, len(left)))
             at = time.monotonic()
             victim.kill()
-            seen = serf.failed_after(left, victim.name, at, _PATIENCE_S)
-            say(f"serf: {len(seen)} of {len(left)}: first {min(seen):.2f} s, all {max(seen):.2f} s")
+            seen = serf.wait_until_failed(left, victim.name, at, _TIMEOUT_S)
+            print_line(
+                f"serf: {len(seen)} of {len(left)}: first {min(seen):.2f} s, all {max(seen):.2f} s"
+            )
             times.append(max(seen))
     return times

@@ -10,8 +10,8 @@ is known dead much sooner (`make bench NAME=detection`); nor of wall-clock time.
 
 from __future__ import annotations
 
-from bench.reporting.output import say, value
-from bench.support.gossip_scenarios import detect, detect_in_turn, figures
+from bench.reporting.output import print_line, value
+from bench.support.gossip_scenarios import detect, detect_in_turn, distribution
 from bench.support.parallel import simulate
 from gossip.simulation.scenarios import Detection
 
@@ -26,15 +26,15 @@ def main() -> None:
     worst_ratio = spread = 0.0
     for nodes, (first, everyone) in _PEER.items():
         found = simulate(_run, [(nodes, seed) for seed in range(_RUNS)])
-        ours_first = figures(one.first_s for one in found).p50
-        ours_all = figures(one.all_s for one in found)
+        ours_first = distribution(one.first_s for one in found).p50
+        ours_all = distribution(one.all_s for one in found)
         spread = max(spread, *(one.all_s - one.first_s for one in found))
         worst_ratio = max(worst_ratio, ours_all.p50 / everyone)
-        say(f"N={nodes:<4} first {ours_first:5.2f} all {ours_all.p50:5.2f} "
+        print_line(f"N={nodes:<4} first {ours_first:5.2f} all {ours_all.p50:5.2f} "
             f"(max {ours_all.worst:.1f}) s; memberlist {first:.2f} {everyone:.2f}")  # fmt: skip
     in_turn = simulate(_in_turn, range(_RUNS))
-    medians = [figures(times[which] for times in in_turn).p50 for which in range(_DEATHS)]
-    say(
+    medians = [distribution(times[which] for times in in_turn).p50 for which in range(_DEATHS)]
+    print_line(
         f"N=4, three deaths: {', '.join(f'{m:.1f}' for m in medians)} s; memberlist {_PEER_IN_TURN}"
     )
     value("detection_in_turn_s", max(medians))

@@ -11,7 +11,7 @@ import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 
-from bench.reporting.output import say, value
+from bench.reporting.output import print_line, value
 from tests.applications.lab import Node, running_lab
 from tests.applications.paths import ServicePath, deploy, wait_until_balanced
 
@@ -34,7 +34,7 @@ def main() -> None:
             time.sleep(3 + (0.05 + cut / _CUTS - time.time()) % 1)  # noqa: TID251
             victim = lab[f"w{2 + cut % 3}"]
             last_s = _last_failures(victim, paths)
-            say(f"cut {cut + 1}: " + ", ".join(f"{k} {v:.2f} s" for k, v in last_s.items()))
+            print_line(f"cut {cut + 1}: " + ", ".join(f"{k} {v:.2f} s" for k, v in last_s.items()))
             worst_s = max(worst_s, *last_s.values())
             victim.power_on()
     value("failover_last_failure_s", worst_s)

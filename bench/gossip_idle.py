@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import math
 
-from bench.reporting.output import say, value
-from bench.support.gossip_scenarios import Load, figures, hops, idle, repair_s
+from bench.reporting.output import print_line, value
+from bench.support.gossip_scenarios import GossipLoad, distribution, hops, idle, repair_s
 from bench.support.parallel import simulate
 
 _SIZES = (8, 16, 32, 64, 128, 256)
@@ -26,14 +26,14 @@ def main() -> None:
     """Measure and print."""
     loads = simulate(_idle, _SIZES)
     for nodes, load in zip(_SIZES, loads, strict=True):
-        say(f"idle N={nodes:<4} {load.packets:.2f} packets/s {load.bytes:.0f} B/s a node")
+        print_line(f"idle N={nodes:<4} {load.packets:.2f} packets/s {load.bytes:.0f} B/s a node")
     most = 0.0
     for nodes in _HOP_SIZES:
         worst = max(simulate(_hops, [(nodes, seed) for seed in range(_HOP_RUNS)]))
-        say(f"hops N={nodes:<4} at most {worst}, log3 N + 3 = {math.log(nodes, 3) + 3:.1f}")
+        print_line(f"hops N={nodes:<4} at most {worst}, log3 N + 3 = {math.log(nodes, 3) + 3:.1f}")
         most = max(most, worst - math.log(nodes, 3))
-    repairs = figures(simulate(_repair, range(_REPAIRS)))
-    say(f"repairs {repairs.text(1, 2)} s (p50/p90/max)")
+    repairs = distribution(simulate(_repair, range(_REPAIRS)))
+    print_line(f"repairs {repairs.text(1, 2)} s (p50/p90/max)")
     value("gossip_repair_p99_s", repairs.at(0.99))
     value("gossip_hops_over_log3", most)
     packets = [load.packets for load in loads]
@@ -41,7 +41,7 @@ def main() -> None:
     value("gossip_idle_packets", max(packets))
 
 
-def _idle(nodes: int) -> Load:
+def _idle(nodes: int) -> GossipLoad:
     return idle(nodes, seed=1)
 
 

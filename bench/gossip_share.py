@@ -19,14 +19,14 @@ import sys
 import time
 
 from bench.idle import usage, watch
-from bench.reporting.output import say, value
-from bench.support.gossip_fleet import fleet, gather
+from bench.reporting.output import print_line, value
+from bench.support.gossip_fleet import fleet, form_cluster
 from gossip.peer import GossipConfig
 
 NODES = 30
 SETTLE_S = 15.0
 MEASURE_S = 60.0
-_PATIENCE_S = 30.0
+_TIMEOUT_S = 30.0
 _SHARED = ("asyncio", "ssl", "msgpack", "cluster.ca.tls")
 """What a daemon imports whether or not it gossips."""
 
@@ -34,16 +34,16 @@ _SHARED = ("asyncio", "ssl", "msgpack", "cluster.ca.tls")
 def main() -> None:
     """Measure and print."""
     imported_mb = _import_mb()
-    with fleet(NODES, GossipConfig.lan()) as made:
-        gather(made, _PATIENCE_S)
+    with fleet(NODES, GossipConfig.lan()) as processes:
+        form_cluster(processes, _TIMEOUT_S)
         time.sleep(SETTLE_S)
         parent_mb = usage(os.getpid()).anonymous_mb
-        used = watch(made.pids(), MEASURE_S)
+        used = watch(processes.pids(), MEASURE_S)
     percents = [percent for _, percent in used]
     grown = [spent.anonymous_mb - parent_mb for spent, _ in used]
-    say(f"processor: median {statistics.median(percents):.2f} %, most {max(percents):.2f} %")
-    say(f"memory: running {statistics.median(grown):.1f} MB, most {max(grown):.1f} MB")
-    say(f"memory: importing gossip {imported_mb:.1f} MB")
+    print_line(f"processor: median {statistics.median(percents):.2f} %, most {max(percents):.2f} %")
+    print_line(f"memory: running {statistics.median(grown):.1f} MB, most {max(grown):.1f} MB")
+    print_line(f"memory: importing gossip {imported_mb:.1f} MB")
     value("gossip_cpu_percent", statistics.median(percents))
     value("gossip_rss_mb", max(grown) + imported_mb)
 

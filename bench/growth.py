@@ -18,8 +18,8 @@ import time
 from collections.abc import Callable
 from random import Random
 
-from bench.reporting.output import resident_mib, say, value
-from bench.support.growth_cluster import SimulatedCluster, at_rest, relabelled, scaled
+from bench.reporting.output import print_line, resident_mib, value
+from bench.support.growth_cluster import SimulatedCluster, converged_snapshot, relabel, scale_up
 from cluster.aio.task_group import TaskGroup
 from cluster.model.task import TaskState, TaskStatus
 from cluster.node.process.memory_tuning import after_start
@@ -42,7 +42,7 @@ def main() -> None:
 
 async def _measure(nodes: int) -> None:
     rng = Random(nodes)  # noqa: S311  (a made-up cluster)
-    snapshot = at_rest(nodes, rng)
+    snapshot = converged_snapshot(nodes, rng)
     cluster = SimulatedCluster(snapshot, rng)
     del snapshot
     after_start()
@@ -59,15 +59,15 @@ async def _measure(nodes: int) -> None:
 
         changes: dict[str, Callable[[], list[Change]]] = {
             "status": status,
-            "update": lambda: [relabelled(latest().services[rng.choice(services)], "new")],
-            "replica": lambda: [scaled(latest().services[rng.choice(services)])],
+            "update": lambda: [relabel(latest().services[rng.choice(services)], "new")],
+            "replica": lambda: [scale_up(latest().services[rng.choice(services)])],
         }
         for name, change in changes.items():
             costs = [await _cost_ms(cluster, change) for _ in range(RUNS)]
             value(f"growth_{name}_ms_{nodes}", min(costs) - idle_ms)
         value(f"growth_stall_ms_{nodes}", min([await _stall_ms(cluster) for _ in range(RUNS)]))
         started, cpu = time.monotonic(), time.process_time()
-        await cluster.lose([*latest().nodes][: nodes // LOST_SHARE])
+        await cluster.fail_nodes([*latest().nodes][: nodes // LOST_SHARE])
         await cluster.wait_until_all_run()
         value(f"growth_replaced_s_{nodes}", time.monotonic() - started)
         value(f"growth_replaced_cpu_s_{nodes}", time.process_time() - cpu)
@@ -108,5 +108,5 @@ async def _stall_ms(cluster: SimulatedCluster) -> float:
 
 
 if __name__ == "__main__":
-    say(f"{sys.argv[1]} nodes")
+    print_line(f"{sys.argv[1]} nodes")
     asyncio.run(_measure(int(sys.argv[1])))

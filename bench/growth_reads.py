@@ -19,7 +19,7 @@ from random import Random
 
 from bench.growth import SIZES
 from bench.reporting.output import value
-from bench.support.growth_cluster import at_rest
+from bench.support.growth_cluster import converged_snapshot
 from cluster.agent import planner
 from cluster.agent.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.plan_cache import PlanCache
@@ -42,14 +42,14 @@ def main() -> None:
     """Measure each size."""
     after_start()
     for nodes in SIZES:
-        data = encode_snapshot(at_rest(nodes, Random(nodes)))  # noqa: S311  (a made-up cluster)
+        data = encode_snapshot(converged_snapshot(nodes, Random(nodes)))  # noqa: S311  (a made-up cluster)
         replica = Replica()
-        value(f"growth_restore_ms_{nodes}", _least_ms(partial(replica.restore, data)))
+        value(f"growth_restore_ms_{nodes}", _min_cpu_ms(partial(replica.restore, data)))
         _lists(replica.snapshot())
         _plans(replica.snapshot())
 
 
-def _least_ms(work: Callable[[], object]) -> float:
+def _min_cpu_ms(work: Callable[[], object]) -> float:
     costs: list[float] = []
     for _ in range(RUNS):
         began = time.process_time()
@@ -61,26 +61,26 @@ def _least_ms(work: Callable[[], object]) -> float:
 def _lists(snapshot: Snapshot) -> None:
     with asyncio.Runner() as runner:
 
-        def ask(filters: Filters) -> None:
+        def run_query(filters: Filters) -> None:
             runner.run(list_tasks(snapshot, filters))
 
-        for name, wanted in {
+        for name, criteria in {
             "all": {},
             "service": {"service": ("service7",)},
             "node": {"node": ("host7",)},
             "label": {"label": ("com.docker.stack.namespace=none",)},
         }.items():
-            cost_ms = _least_ms(partial(ask, Filters(wanted)))
+            cost_ms = _min_cpu_ms(partial(run_query, Filters(criteria)))
             value(f"growth_tasks_{name}_ms_{len(snapshot.nodes)}", cost_ms)
 
 
 def _plans(snapshot: Snapshot) -> None:
     view, memo, nodes = _view(snapshot), PlanCache(), len(snapshot.nodes)
-    value(f"growth_plan_first_ms_{nodes}", _least_ms(partial(planner.plan, view)))
+    value(f"growth_plan_first_ms_{nodes}", _min_cpu_ms(partial(planner.plan, view)))
     network = min(view.assignment.networks)
     for name, scopes in (("endpoint", {network}), ("published", {network, INGRESS_SCOPE})):
         views = [_without(view, scopes, count) for count in range(RUNS)]
-        value(f"growth_plan_{name}_ms_{nodes}", _least_ms(partial(_plan_next, views, memo)))
+        value(f"growth_plan_{name}_ms_{nodes}", _min_cpu_ms(partial(_plan_next, views, memo)))
 
 
 def _plan_next(views: list[planner.PlanInputs], memo: PlanCache) -> None:

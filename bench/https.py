@@ -14,9 +14,9 @@ import statistics
 import tempfile
 from pathlib import Path
 
-from bench.reporting.output import ratio, say
+from bench.reporting.output import print_line, ratio
 from bench.support.lab import SERVER_PORT, Lab, inside, lab, node_address
-from bench.support.peers import need, running
+from bench.support.peers import require_program, running
 from bench.support.web import SERVERS, haproxy_config, servers, wrk
 from dataplane.addressing import GATEWAY_POOL, gateway_subnet
 from dataplane.ingress.client import SOCKET, ProxyClient
@@ -28,7 +28,7 @@ from tests.unit.dataplane.ingress.authority import authority
 ROUNDS = 5
 SECONDS = 2
 CONNECTIONS = 64
-_EDGE_PORT = 8443
+_PROXY_PORT = 8443
 _HAPROXY_PORT = 8444
 _BULK_CONNECTIONS = 16
 _TICKS = os.sysconf("SC_CLK_TCK")
@@ -36,7 +36,7 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 def main() -> None:
     """Measure and print."""
-    need("haproxy")
+    require_program("haproxy")
     asyncio.run(_main())
 
 
@@ -54,26 +54,28 @@ async def _main() -> None:
                 "http-request set-header X-Forwarded-Proto https",
             )
         )  # fmt: skip
-        async with lab(directory) as made, servers(made):
-            edge = run_in_namespace(made.node(1), lambda: _start(directory))
+        async with lab(directory) as testbed, servers(testbed):
+            proxy = run_in_namespace(testbed.node(1), lambda: _start(directory))
             try:
-                command = inside(made.node(1), "haproxy", "-db", "-f", str(config))
+                command = inside(testbed.node(1), "haproxy", "-db", "-f", str(config))
                 async with running(*command, log=directory / "haproxy.log") as haproxy:
                     await asyncio.sleep(0.5)  # haproxy has no way to say that it listens
                     proxies = {
-                        _EDGE_PORT: process_id(directory / SOCKET),
+                        _PROXY_PORT: process_id(directory / SOCKET),
                         _HAPROXY_PORT: haproxy.pid,
                     }
                     for _ in range(ROUNDS):
                         for kind in kinds:
                             for port, pid in proxies.items():
-                                figure = await _rate(made, kind, port, pid)
+                                figure = await _rate(testbed, kind, port, pid)
                                 found.setdefault((kind, port), []).append(figure)
             finally:
-                edge.stop()
+                proxy.stop()
     for kind in kinds:
-        ours, peers = (statistics.median(found[kind, port]) for port in (_EDGE_PORT, _HAPROXY_PORT))
-        say(f"{kind}: edge {ours:,.0f}, HAProxy {peers:,.0f} a second of its processor")
+        ours, peers = (
+            statistics.median(found[kind, port]) for port in (_PROXY_PORT, _HAPROXY_PORT)
+        )
+        print_line(f"{kind}: edge {ours:,.0f}, HAProxy {peers:,.0f} a second of its processor")
         ratio(kind, ours, peers)
 
 
@@ -83,27 +85,27 @@ def _start(directory: Path) -> ProxyClient:
     base = gateway_subnet(2, GATEWAY_POOL).network_address
     backends = tuple(ProxyBackend(base + 1 + int(name[1:]), SERVER_PORT) for name in SERVERS)
     route = ProxyRoute("", backends, ProtocolMode.HTTP, pair.digest)
-    edge = ProxyClient.start(directory)
-    with socket.create_server((str(node_address(1)), _EDGE_PORT), backlog=4096) as listener:
-        edge.apply((ProxyPort(_EDGE_PORT, (route,)),), (pair,), {_EDGE_PORT: listener})
-    return edge
+    proxy = ProxyClient.start(directory)
+    with socket.create_server((str(node_address(1)), _PROXY_PORT), backlog=4096) as listener:
+        proxy.apply((ProxyPort(_PROXY_PORT, (route,)),), (pair,), {_PROXY_PORT: listener})
+    return proxy
 
 
-async def _rate(made: Lab, kind: str, port: int, pid: int) -> float:
+async def _rate(testbed: Lab, kind: str, port: int, pid: int) -> float:
     """Return requests, or bytes, in a second of the proxy's processor time."""
     is_bulk = kind == "https_bulk"
-    before = _processor_s(pid)
+    before = _cpu_time_s(pid)
     requests, transferred = await wrk(
-        made.client,
+        testbed.client,
         f"https://{node_address(1)}:{port}/{'big' if is_bulk else ''}",
         connections=_BULK_CONNECTIONS if is_bulk else CONNECTIONS,
         seconds=SECONDS,
         close=kind == "https_handshakes",
     )
-    used = _processor_s(pid) - before
+    used = _cpu_time_s(pid) - before
     return (transferred if is_bulk else requests) * SECONDS / used
 
 
-def _processor_s(pid: int) -> float:
+def _cpu_time_s(pid: int) -> float:
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / _TICKS

@@ -15,7 +15,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench.reporting.output import say, value
+from bench.reporting.output import print_line, value
 from cluster.local.lifecycle import start, stop
 from cluster.model.errors import ClusterError
 
@@ -46,7 +46,7 @@ def main() -> None:
     finally:
         stop(layout)
     for name, (spent, percent) in used.items():
-        say(
+        print_line(
             f"{name}: {spent.rss_mb:.1f} MB (anonymous: {spent.anonymous_mb:.1f}), "
             f"{percent:.2f} % of a core"
         )

@@ -13,9 +13,9 @@ import statistics
 import tempfile
 from pathlib import Path
 
-from bench.reporting.output import ratio, say
+from bench.reporting.output import print_line, ratio
 from bench.support.lab import PORT, Lab, inside, lab, node_address
-from bench.support.peers import need, running
+from bench.support.peers import require_program, running
 from bench.support.web import haproxy_config, servers, wrk
 
 ROUNDS = 5
@@ -26,7 +26,7 @@ _HAPROXY_PORT = 8081
 
 def main() -> None:
     """Measure and print."""
-    need("haproxy")
+    require_program("haproxy")
     asyncio.run(_main())
 
 
@@ -38,16 +38,16 @@ async def _main() -> None:
         directory = Path(name)
         config = directory / "haproxy.cfg"
         config.write_text(haproxy_config("tcp", str(_HAPROXY_PORT)))
-        async with lab(directory) as made, servers(made):
-            command = inside(made.node(1), "haproxy", "-db", "-f", str(config))
+        async with lab(directory) as testbed, servers(testbed):
+            command = inside(testbed.node(1), "haproxy", "-db", "-f", str(config))
             async with running(*command, log=directory / "haproxy.log"):
                 await asyncio.sleep(0.5)  # haproxy has no way to say that it listens
                 for _ in range(ROUNDS):
                     for label, port in ports.items():
-                        bulk[label].append(await _bulk(made, port))
-                        short[label].append(await _short(made, port))
+                        bulk[label].append(await _bulk(testbed, port))
+                        short[label].append(await _short(testbed, port))
     for label in ports:
-        say(
+        print_line(
             f"{label}: {statistics.median(bulk[label]) * 8 / 1e9:.2f} Gb/s, "
             f"{statistics.median(short[label]):,.0f} connections/s (medians of {ROUNDS})"
         )
@@ -56,12 +56,12 @@ async def _main() -> None:
     ratio("ingress", statistics.median(bulk["hivewire"]), statistics.median(bulk["haproxy"]))
 
 
-async def _bulk(made: Lab, port: int) -> float:
+async def _bulk(testbed: Lab, port: int) -> float:
     url = f"http://{node_address(1)}:{port}/big"
-    return (await wrk(made.client, url, connections=CONNECTIONS, seconds=SECONDS))[1]
+    return (await wrk(testbed.client, url, connections=CONNECTIONS, seconds=SECONDS))[1]
 
 
-async def _short(made: Lab, port: int) -> float:
+async def _short(testbed: Lab, port: int) -> float:
     url = f"http://{node_address(1)}:{port}/"
-    rate, _ = await wrk(made.client, url, connections=CONNECTIONS, seconds=SECONDS, close=True)
+    rate, _ = await wrk(testbed.client, url, connections=CONNECTIONS, seconds=SECONDS, close=True)
     return rate

@@ -14,50 +14,50 @@ import tempfile
 import time
 from pathlib import Path
 
-from bench.reporting.output import say, value
+from bench.reporting.output import print_line, value
 from bench.support import serf
-from bench.support.gossip_fleet import Fleet, fleet, wait_until_full
+from bench.support.gossip_fleet import Fleet, fleet, wait_until_joined
 from gossip.peer import GossipConfig
 
 JOINERS = 60
 RUNS = 20
 SERF_RUNS = 2
 TARGET_S = 3.0
-_PATIENCE_S = 15.0
-_SERF_PATIENCE_S = 20.0
+_TIMEOUT_S = 15.0
+_SERF_TIMEOUT_S = 20.0
 _LEAD_S = 0.3
 """Between the command to join and the instant."""
 
 
 def main() -> None:
     """Measure and print."""
-    say(f"serf, {JOINERS} agents join one at once:")
+    print_line(f"serf, {JOINERS} agents join one at once:")
     for _ in range(SERF_RUNS):
         _serf_run()
     worst: list[float] = []
     complete = 0
-    with fleet(JOINERS + 1, GossipConfig.lan()) as made:
+    with fleet(JOINERS + 1, GossipConfig.lan()) as processes:
         for run in range(RUNS):
-            times = _run(made)
-            is_complete = len(times) == made.size
-            slowest = max(times) if is_complete else _PATIENCE_S
+            times = _run(processes)
+            is_complete = len(times) == processes.size
+            slowest = max(times) if is_complete else _TIMEOUT_S
             complete += is_complete and slowest <= TARGET_S
             worst.append(slowest)
-            known = f"{len(times)} of {made.size} know all"
-            say(f"run {run + 1}: {known}, the last after {slowest:.2f} s")
-    say(f"median of the last: {statistics.median(worst):.2f} s; worst: {max(worst):.2f} s")
+            known = f"{len(times)} of {processes.size} know all"
+            print_line(f"run {run + 1}: {known}, the last after {slowest:.2f} s")
+    print_line(f"median of the last: {statistics.median(worst):.2f} s; worst: {max(worst):.2f} s")
     value("joins_complete_runs", complete)
     value("joins_worst_s", max(worst))
 
 
-def _run(made: Fleet) -> list[float]:
-    made.start()
+def _run(processes: Fleet) -> list[float]:
+    processes.start()
     try:
         at = time.monotonic() + _LEAD_S
-        made.join(at)
-        return list(wait_until_full(made, at, _PATIENCE_S).values())
+        processes.join(at)
+        return list(wait_until_joined(processes, at, _TIMEOUT_S).values())
     finally:
-        made.stop()
+        processes.stop()
 
 
 def _serf_run() -> None:
@@ -69,7 +69,9 @@ def _serf_run() -> None:
         for agent in agents[1:]:
             agent.join(agents[0].port)
         for agent in agents[1:]:
-            agent.joined()
-        times = serf.full_after(agents, at, _SERF_PATIENCE_S, 0.5)
+            agent.finish_join()
+        times = serf.wait_until_joined(agents, at, _SERF_TIMEOUT_S, 0.5)
         last = f"the last after {max(times):.2f} s" if len(times) == len(agents) else "not all"
-        say(f"serf: {len(times)} of {len(agents)} know all within {_SERF_PATIENCE_S:.0f} s, {last}")
+        print_line(
+            f"serf: {len(times)} of {len(agents)} know all within {_SERF_TIMEOUT_S:.0f} s, {last}"
+        )

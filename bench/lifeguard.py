@@ -12,8 +12,15 @@ SWIM mode is better than the paper's: each node asks a suspect itself before it 
 
 from __future__ import annotations
 
-from bench.reporting.output import say, value
-from bench.support.gossip_scenarios import CELLS, LIFEGUARD, SWIM, Alarms, Cell, false_alarms
+from bench.reporting.output import print_line, value
+from bench.support.gossip_scenarios import (
+    LIFEGUARD,
+    PATTERNS,
+    SWIM,
+    BlockingPattern,
+    FailureCounts,
+    count_false_positives,
+)
 from bench.support.parallel import simulate
 
 _SEED = 1
@@ -22,25 +29,25 @@ _PAPER = "the paper: SWIM 339,002 FP / 1,326 FP-, Lifeguard 1.53 % / 1.89 % of t
 
 def main() -> None:
     """Replay all cells in both modes and print."""
-    jobs = [(cell, is_swim) for cell in CELLS for is_swim in (True, False)]
-    alarms = dict(zip(jobs, simulate(_run, jobs), strict=True))
-    say("   C   D ms  I ms | SWIM FP / FP- | Lifeguard FP / FP-")
+    jobs = [(case, is_swim) for case in PATTERNS for is_swim in (True, False)]
+    counts = dict(zip(jobs, simulate(_run, jobs), strict=True))
+    print_line("   C   D ms  I ms | SWIM FP / FP- | Lifeguard FP / FP-")
     totals = {True: [0, 0], False: [0, 0]}
-    for cell in CELLS:
-        both = [alarms[cell, is_swim] for is_swim in (True, False)]
-        where = f"{cell.blocked:4} {1000 * cell.blocked_s:6.0f} {1000 * cell.normal_s:5.0f}"
+    for case in PATTERNS:
+        both = [counts[case, is_swim] for is_swim in (True, False)]
+        where = f"{case.blocked:4} {1000 * case.blocked_s:6.0f} {1000 * case.normal_s:5.0f}"
         shown = " | ".join(f"{found.false:6} / {found.false_at_healthy:5}" for found in both)
-        say(f"{where} | {shown}")
+        print_line(f"{where} | {shown}")
         for is_swim, found in zip((True, False), both, strict=True):
             totals[is_swim][0] += found.false
             totals[is_swim][1] += found.false_at_healthy
-    say(f"   all cells      | {totals[True][0]} / {totals[True][1]} | "
+    print_line(f"   all cells      | {totals[True][0]} / {totals[True][1]} | "
         f"{totals[False][0]} / {totals[False][1]}")  # fmt: skip
-    say(_PAPER)
+    print_line(_PAPER)
     value("lifeguard_fp_at_healthy", totals[False][1])
-    say(f"ratio lifeguard {totals[False][0] / max(1, totals[True][0]):.4f}")
+    print_line(f"ratio lifeguard {totals[False][0] / max(1, totals[True][0]):.4f}")
 
 
-def _run(job: tuple[Cell, bool]) -> Alarms:
-    cell, is_swim = job
-    return false_alarms(cell, SWIM if is_swim else LIFEGUARD, seed=_SEED)
+def _run(job: tuple[BlockingPattern, bool]) -> FailureCounts:
+    case, is_swim = job
+    return count_false_positives(case, SWIM if is_swim else LIFEGUARD, seed=_SEED)

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from bench.reporting.output import say, value
+from bench.reporting.output import print_line, value
 from cluster.local import whoami
 from cluster.local.lifecycle import start, stop
 from cluster.model.errors import ClusterError
@@ -44,7 +44,7 @@ def main() -> None:
         stop(layout)
     for size, seconds in times.items():
         shown = ", ".join(f"{s:.2f}" for s in seconds)
-        say(f"{size} replicas until all run: {shown} s")
+        print_line(f"{size} replicas until all run: {shown} s")
         value(f"orchestration_{size}_s", statistics.median(seconds))
 
 
@@ -67,10 +67,10 @@ def create(api: Api, name: str, replicas: int, image: str, command: Sequence[str
     return took
 
 
-def _wait(condition: Callable[[], bool], complaint: str) -> None:
+def _wait(condition: Callable[[], bool], failure: str) -> None:
     deadline = time.monotonic() + TIMEOUT_S
     while time.monotonic() < deadline:
         if condition():
             return
         time.sleep(_POLL_S)
-    raise ClusterError(f"{complaint} in {TIMEOUT_S:.0f} s")
+    raise ClusterError(f"{failure} in {TIMEOUT_S:.0f} s")

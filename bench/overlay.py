@@ -15,7 +15,7 @@ from contextlib import asynccontextmanager
 from ipaddress import IPv4Address
 from pathlib import Path
 
-from bench.reporting.output import ratio, say
+from bench.reporting.output import print_line, ratio
 from bench.support.lab import (
     Lab,
     inside,
@@ -25,52 +25,52 @@ from bench.support.lab import (
     sandbox_address,
     tcp_gigabits,
 )
-from bench.support.peers import need, running
+from bench.support.peers import require_program, running
 from dataplane.kernel.netns import create_namespace, delete_namespace
 
 ROUNDS = 4
 SECONDS = 3
 _PORT = 5201
-_HAND_PORT = 4790
+_MANUAL_PORT = 4790
 
 
 def main() -> None:
     """Measure and print."""
-    need("iperf3")
+    require_program("iperf3")
     asyncio.run(_main())
 
 
 async def _main() -> None:
     with tempfile.TemporaryDirectory(prefix="hivewire-bench-") as name:
         directory = Path(name)
-        async with lab(directory) as made, _by_hand(made):
+        async with lab(directory) as testbed, _manual_vxlan(testbed):
             addresses = {"hivewire": sandbox_address("s1"), "by hand": IPv4Address("10.98.0.2")}
             best = dict.fromkeys(addresses, 0.0)
-            server = inside(made.sandbox("s1"), "iperf3", "-s")
+            server = inside(testbed.sandbox("s1"), "iperf3", "-s")
             async with running(*server, log=directory / "iperf3.log"):
                 await asyncio.sleep(0.5)  # iperf3 has no way to say that it listens
                 for _ in range(ROUNDS):
                     for label, address in addresses.items():
-                        rate = await tcp_gigabits(made.sandbox("c1"), address, SECONDS)
+                        rate = await tcp_gigabits(testbed.sandbox("c1"), address, SECONDS)
                         best[label] = max(best[label], rate)
     for label, gigabits in best.items():
-        say(f"{label}: {gigabits:.2f} Gb/s (best of {ROUNDS} x {SECONDS} s)")
+        print_line(f"{label}: {gigabits:.2f} Gb/s (best of {ROUNDS} x {SECONDS} s)")
     ratio("overlay", best["hivewire"], best["by hand"])
 
 
 @asynccontextmanager
-async def _by_hand(made: Lab) -> AsyncGenerator[None]:
+async def _manual_vxlan(testbed: Lab) -> AsyncGenerator[None]:
     """Make the peer: on each node a namespace with bridge and VXLAN, with a port in the sandbox."""
-    networks = [made.directory / f"handnet{i}" for i in (1, 2)]
+    networks = [testbed.directory / f"handnet{i}" for i in (1, 2)]
     try:
         for index, network in enumerate(networks, start=1):
-            sandbox = made.sandbox("c1" if index == 1 else "s1")
+            sandbox = testbed.sandbox("c1" if index == 1 else "s1")
             create_namespace(network)
             ip_batch(
-                made.node(index),
+                testbed.node(index),
                 [
                     (
-                        f"link add hand type vxlan id 99 dstport {_HAND_PORT} "
+                        f"link add hand type vxlan id 99 dstport {_MANUAL_PORT} "
                         f"local {node_address(index)} remote {node_address(3 - index)} nolearning"
                     ),
                     f"link set hand netns {network}",

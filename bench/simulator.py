@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import time
 
-from bench.reporting.output import resident_mib, say, value
+from bench.reporting.output import print_line, resident_mib, value
 from gossip.simulation.scenarios import cluster
 
 _SIZES = (100, 1000)
@@ -35,7 +35,7 @@ def _measure(nodes: int) -> float:
     node_seconds = nodes * _LASTS_S
     speed = node_seconds / (time.process_time() - began)
     packets, served = net.delivered - packets, net.served - served
-    say(
+    print_line(
         f"N={nodes:<4} {speed:.0f} node-seconds/s, in each {packets / node_seconds:.2f} packets"
         f" and {served / node_seconds:.2f} events"
     )

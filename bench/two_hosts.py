@@ -19,9 +19,9 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
-from bench.reporting.output import machine, ratio, say
+from bench.reporting.output import machine, print_line, ratio
 from bench.support.lab import inside, tcp_gigabits
-from bench.support.peers import need, running
+from bench.support.peers import require_program, running
 from dataplane.addressing import GATEWAY_POOL, endpoint_mac, gateway_subnet, wireguard_address
 from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.names import INGRESS_DEVICE
@@ -39,7 +39,7 @@ from dataplane.plan import (
     WireGuardConfig,
 )
 
-PORT, SEALED_PORT = 5200, 7947
+PORT, WIREGUARD_PORT = 5200, 7947
 ROUNDS, SECONDS = 4, 5
 SERVER, CLIENT = 1, 2
 """The two nodes' indexes."""
@@ -86,7 +86,9 @@ def plan(index: int, own: IPv4Address, other: IPv4Address, key: bytes) -> NodePl
         peers=(Peer(far, other),),
         networks=networks,
         sandboxes=(Sandbox(_SANDBOX, interfaces, gateway),),
-        encryption=WireGuardConfig(SEALED_PORT, (EncryptedPeer(far, other, key),) if key else ()),
+        encryption=WireGuardConfig(
+            WIREGUARD_PORT, (EncryptedPeer(far, other, key),) if key else ()
+        ),
     )
 
 
@@ -109,8 +111,8 @@ async def _node(
                 key = bytes.fromhex((await reader.readline()).decode())
             await driver.apply(plan(index, own, other, key))
             tunnels = await driver.tunnels(0.0)
-            encrypting = "the kernel" if tunnels and tunnels.is_kernel else "the speaker"
-            say(f"{own}: {machine()}; {encrypting} encrypts")
+            implementation = "the kernel" if tunnels and tunnels.is_kernel else "the speaker"
+            print_line(f"{own}: {machine()}; {implementation} encrypts")
             yield driver.sandbox_path(_SANDBOX)
         finally:
             await driver.apply(NodePlan())
@@ -119,26 +121,28 @@ async def _node(
 
 async def _serve() -> None:
     """Take part in one measurement after the other, until stopped."""
-    room = asyncio.Lock()
+    lock = asyncio.Lock()
 
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        async with room, AsyncExitStack() as stack:
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async with lock, AsyncExitStack() as stack:
             stack.callback(writer.close)
             sandbox = await stack.enter_async_context(_node(SERVER, reader, writer))
             with tempfile.NamedTemporaryFile(prefix="iperf3-") as log:
-                for place in (_HOST, sandbox):
-                    server = running(*inside(place, "iperf3", "-s"), log=Path(log.name))
+                for namespace in (_HOST, sandbox):
+                    server = running(*inside(namespace, "iperf3", "-s"), log=Path(log.name))
                     await stack.enter_async_context(server)
                 await asyncio.sleep(0.5)  # iperf3 has no way to say that it listens
                 writer.write(b"ready\n")
                 await reader.read()  # until the other has all figures
 
-    async with await asyncio.start_server(answer, "0.0.0.0", PORT) as server:  # noqa: S104
-        say(f"serves at port {PORT}; on the other host: python -m bench.two_hosts ask ADDRESS")
+    async with await asyncio.start_server(handle, "0.0.0.0", PORT) as server:  # noqa: S104
+        print_line(
+            f"serves at port {PORT}; on the other host: python -m bench.two_hosts ask ADDRESS"
+        )
         await server.serve_forever()
 
 
-async def _ask(address: str, rounds: int, seconds: int) -> None:
+async def _measure(address: str, rounds: int, seconds: int) -> None:
     """Measure and print."""
     reader, writer = await asyncio.open_connection(address, PORT, family=socket.AF_INET)
     bare = IPv4Address(writer.get_extra_info("peername")[0])
@@ -149,13 +153,13 @@ async def _ask(address: str, rounds: int, seconds: int) -> None:
                 raise ConnectionError("the other host cannot take part: see what it says")
         for _ in range(rounds):
             for name in best:
-                place, target = (
+                namespace, target = (
                     (sandbox, _address(name, SERVER)) if name in _SUBNETS else (_HOST, bare)
                 )
-                best[name] = max(best[name], await tcp_gigabits(place, target, seconds))
+                best[name] = max(best[name], await tcp_gigabits(namespace, target, seconds))
         writer.close()
     for name, gigabits in best.items():
-        say(f"{name}: {gigabits:.2f} Gb/s (best of {rounds} x {seconds} s)")
+        print_line(f"{name}: {gigabits:.2f} Gb/s (best of {rounds} x {seconds} s)")
     for name in _SUBNETS:
         ratio(name.replace(" ", "_"), best[name], best["bare link"])
 
@@ -174,18 +178,18 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="bench.two_hosts")
     commands = parser.add_subparsers(dest="command", required=True)
     commands.add_parser("serve")
-    asking = commands.add_parser("ask")
-    asking.add_argument("address")
-    asking.add_argument("--rounds", type=int, default=ROUNDS)
-    asking.add_argument("--seconds", type=int, default=SECONDS)
+    client = commands.add_parser("ask")
+    client.add_argument("address")
+    client.add_argument("--rounds", type=int, default=ROUNDS)
+    client.add_argument("--seconds", type=int, default=SECONDS)
     arguments = parser.parse_args()
     if _is_node():
         parser.error("hivewire runs on this machine, or ran: its networks would be lost")
-    need("iperf3")
+    require_program("iperf3")
     if arguments.command == "serve":
         asyncio.run(_serve())
     else:
-        asyncio.run(_ask(arguments.address, arguments.rounds, arguments.seconds))
+        asyncio.run(_measure(arguments.address, arguments.rounds, arguments.seconds))
 
 
 if __name__ == "__main__":

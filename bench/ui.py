@@ -28,8 +28,8 @@ import msgspec
 from aiohttp import web
 
 from bench.idle import daemon_pid, watch
-from bench.reporting.output import say, value
-from bench.support.growth_cluster import at_rest
+from bench.reporting.output import print_line, value
+from bench.support.growth_cluster import converged_snapshot
 from bench.support.peers import PeerMissingError
 from cluster.api.backend.node_context import LocalState, Membership
 from cluster.api.dashboard import sampling
@@ -89,11 +89,11 @@ class _Nodes:
 
     def _run(self, listener: socket.socket) -> None:
         app = web.Application()
-        app.router.add_get("/{node}", self._answer)
+        app.router.add_get("/{node}", self._handle)
         context = self.tls.gossip_server
         web.run_app(app, sock=listener, ssl_context=context, handle_signals=False, print=None)
 
-    async def _answer(self, request: web.Request) -> web.WebSocketResponse:
+    async def _handle(self, request: web.Request) -> web.WebSocketResponse:
         node, websocket = NodeId(request.match_info["node"]), web.WebSocketResponse()
         await websocket.prepare(request)
         is_detail = self._service.id.encode() in await websocket.receive_bytes()
@@ -148,7 +148,7 @@ class _Manager(MemoryBackend):
 
 
 async def _measure_large(directory: Path) -> None:
-    snapshot = at_rest(NODES, Random(1), TASKS_PER_NODE)  # noqa: S311
+    snapshot = converged_snapshot(NODES, Random(1), TASKS_PER_NODE)  # noqa: S311
     service, path = next(iter(snapshot.services.values())), directory / "api.sock"
     nodes = _Nodes(snapshot, service, World(directory, _now).certify(Role.MANAGER).contexts())
     http = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))
@@ -156,7 +156,9 @@ async def _measure_large(directory: Path) -> None:
         manager = _Manager(nodes, http, group)
         manager.replica.restore(encode_snapshot(snapshot))
         async with serve(manager, path):
-            say(f"{len(snapshot.tasks)} tasks, {len(snapshot.services)} services, {NODES} nodes")
+            print_line(
+                f"{len(snapshot.tasks)} tasks, {len(snapshot.services)} services, {NODES} nodes"
+            )
             for view in ("map", "nodes", "service"):
                 command = ("node", PAGE / "test/watch.js", path, f"#/{view}/{service.id}")
                 browser = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE)

@@ -12,7 +12,7 @@ import statistics
 import tempfile
 from pathlib import Path
 
-from bench.reporting.output import ratio, say
+from bench.reporting.output import print_line, ratio
 from bench.support.lab import SERVER_PORT, VIP, lab, sandbox_address
 from bench.support.web import servers, wrk
 
@@ -30,15 +30,15 @@ async def _main() -> None:
     targets = {"vip": VIP, "direct": sandbox_address("s1")}
     rates: dict[str, list[float]] = {label: [] for label in targets}
     with tempfile.TemporaryDirectory(prefix="hivewire-bench-") as name:
-        async with lab(Path(name)) as made, servers(made):
+        async with lab(Path(name)) as testbed, servers(testbed):
             for _ in range(ROUNDS):
                 for label, address in targets.items():
                     url = f"http://{address}:{SERVER_PORT}/"
                     rate, _ = await wrk(
-                        made.sandbox("c1"), url,
+                        testbed.sandbox("c1"), url,
                         connections=CONNECTIONS, seconds=SECONDS, close=True,
                     )  # fmt: skip
                     rates[label].append(rate)
     for label, values in rates.items():
-        say(f"{label}: {statistics.median(values):,.0f} connections/s (median of {ROUNDS})")
+        print_line(f"{label}: {statistics.median(values):,.0f} connections/s (median of {ROUNDS})")
     ratio("vip", statistics.median(rates["vip"]), statistics.median(rates["direct"]))

@@ -18,9 +18,9 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from bench.reporting.output import ratio, say
+from bench.reporting.output import print_line, ratio
 from bench.support.lab import inside, ip_batch, tcp_gigabits
-from bench.support.peers import need, running
+from bench.support.peers import require_program, running
 from dataplane.plan import VXLAN_PORT
 from dataplane.state import VXLAN_BYTES
 from tests.netns.encrypted import PORT, TUNNEL_MTU, WireGuardNode, two_wireguard_nodes
@@ -34,26 +34,26 @@ _START_S_MAX = 10.0
 _OVERLAY = IPv4Address("10.254.0.0")
 
 Nodes = tuple[WireGuardNode, WireGuardNode]
-Places = tuple[Path, ...]
+Namespaces = tuple[Path, ...]
 """Of the nodes, their network namespaces."""
 
 
 def main() -> None:
     """Measure and print."""
-    need("iperf3")
-    need("wireguard-go")
-    joined: dict[str, Callable[[Nodes], AbstractAsyncContextManager[Places]]]
-    joined = {"speaker": _speakers, "wireguard-go": _wireguard_go}
-    best = dict.fromkeys(joined, 0.0)
+    require_program("iperf3")
+    require_program("wireguard-go")
+    tunnels: dict[str, Callable[[Nodes], AbstractAsyncContextManager[Namespaces]]]
+    tunnels = {"speaker": _sidecars, "wireguard-go": _wireguard_go}
+    best = dict.fromkeys(tunnels, 0.0)
     for _ in range(ROUNDS):
-        for label, join in joined.items():
+        for label, join in tunnels.items():
             best[label] = max(best[label], asyncio.run(_measure(join)))
     for label, gigabits in best.items():
-        say(f"{label}: {gigabits:.2f} Gb/s (best of {ROUNDS} x {SECONDS} s)")
+        print_line(f"{label}: {gigabits:.2f} Gb/s (best of {ROUNDS} x {SECONDS} s)")
     ratio("wireguard", best["speaker"], best["wireguard-go"])
 
 
-async def _measure(join: Callable[[Nodes], AbstractAsyncContextManager[Places]]) -> float:
+async def _measure(join: Callable[[Nodes], AbstractAsyncContextManager[Namespaces]]) -> float:
     with tempfile.TemporaryDirectory(prefix="hivewire-bench-") as name:
         directory = Path(name)
         with two_wireguard_nodes(directory) as nodes:
@@ -66,13 +66,13 @@ async def _measure(join: Callable[[Nodes], AbstractAsyncContextManager[Places]])
                     return await tcp_gigabits(client, _OVERLAY + 2, SECONDS)
 
 
-def _make_overlay(places: Places, nodes: Nodes) -> None:
+def _make_overlay(namespaces: Namespaces, nodes: Nodes) -> None:
     """Join the places by a VXLAN through their tunnels, as encrypted networks do."""
     mtu = TUNNEL_MTU - VXLAN_BYTES
-    for place, node, other in zip(places, nodes, nodes[::-1], strict=True):
+    for namespace, node, other in zip(namespaces, nodes, nodes[::-1], strict=True):
         ends = f"local {node.inside} remote {other.inside}"
         ip_batch(
-            place,
+            namespace,
             [
                 f"link add overlay mtu {mtu} type vxlan id 1 dstport {VXLAN_PORT} {ends}",
                 f"addr add {_OVERLAY + node.number}/24 dev overlay",
@@ -82,20 +82,20 @@ def _make_overlay(places: Places, nodes: Nodes) -> None:
 
 
 @asynccontextmanager
-async def _speakers(nodes: Nodes) -> AsyncGenerator[Places]:
+async def _sidecars(nodes: Nodes) -> AsyncGenerator[Namespaces]:
     """Join the nodes by speakers, which end with the nodes; yield where the tunnels are."""
     first, second = nodes
-    speakers = [node.start_sidecar() for node in nodes]
-    keys = [speaker.public_key() for speaker in speakers]
-    speakers[0].set_peers([second.as_peer(keys[1])])
-    speakers[1].set_peers([first.as_peer(keys[0])])
+    sidecars = [node.start_sidecar() for node in nodes]
+    keys = [sidecar.public_key() for sidecar in sidecars]
+    sidecars[0].set_peers([second.as_peer(keys[1])])
+    sidecars[1].set_peers([first.as_peer(keys[0])])
     yield tuple(node.inner for node in nodes)
-    for speaker in speakers:
-        speaker.close()
+    for sidecar in sidecars:
+        sidecar.close()
 
 
 @asynccontextmanager
-async def _wireguard_go(nodes: Nodes) -> AsyncGenerator[Places]:
+async def _wireguard_go(nodes: Nodes) -> AsyncGenerator[Namespaces]:
     """Join the nodes by wireguard-go; yield where the tunnels are."""
     keys = [X25519PrivateKey.generate() for _ in nodes]
     async with AsyncExitStack() as stack:

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 
-def say(text: str) -> None:
+def print_line(text: str) -> None:
     """Print one line at once."""
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
@@ -16,12 +16,12 @@ def say(text: str) -> None:
 
 def ratio(name: str, ours: float, peer: float) -> None:
     """Print the ratio of ours to the peer's."""
-    say(f"ratio {name} {ours / peer:.2f}")
+    print_line(f"ratio {name} {ours / peer:.2f}")
 
 
 def value(name: str, figure: float) -> None:
     """Print an absolute figure."""
-    say(f"value {name} {figure:.2f}")
+    print_line(f"value {name} {figure:.2f}")
 
 
 def machine() -> str:

@@ -31,7 +31,7 @@ def make_certificates(directory: Path, count: int) -> list[NodeId]:
             now=NOW,
             validity_s=86400.0,
         )
-        made = Credentials(root.certificate, certificate, request.key)
-        CertificateDirectory(directory / node).save(made)
+        credentials = Credentials(root.certificate, certificate, request.key)
+        CertificateDirectory(directory / node).save(credentials)
         nodes.append(node)
     return nodes

@@ -49,7 +49,7 @@ async def fill(proposer: Proposer) -> None:
         )
 
 
-class Front(asyncio.Protocol):
+class HttpFrontend(asyncio.Protocol):
     """HTTP/1.1 on kept-alive connections, no more than the benchmark's client needs.
 
     A web framework costs more than the commit and would be what is measured.
@@ -62,30 +62,30 @@ class Front(asyncio.Protocol):
         self._group = group
         self._received = b""
         self._is_open = True
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Begin to answer."""
         self._transport = cast("asyncio.Transport", transport)
-        self._group.create_task(self._answer_all())
+        self._group.create_task(self._serve_requests())
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         """Stop answering."""
         self._is_open = False
-        self._news.set()
+        self._changed.set()
 
     def data_received(self, data: bytes) -> None:
         """Have it looked at."""
         self._received += data
-        self._news.set()
+        self._changed.set()
 
-    async def _answer_all(self) -> None:
+    async def _serve_requests(self) -> None:
         while self._is_open:
             head, end, rest = self._received.partition(b"\r\n\r\n")
             length = int(head.lower().partition(b"content-length:")[2].split(b"\r\n")[0] or 0)
             if not end or len(rest) < length:
-                self._news.clear()
-                await self._news.wait()
+                self._changed.clear()
+                await self._changed.wait()
                 continue
             self._received = rest[length:]
             text = (await self._serve(head.split(b" ", 2)[1].decode(), rest[:length])).encode()
@@ -93,7 +93,7 @@ class Front(asyncio.Protocol):
             self._transport.write(head + text)
 
 
-def serving(raft: RaftNode, proposer: Proposer) -> Callable[[str, bytes], Awaitable[str]]:
+def request_handler(raft: RaftNode, proposer: Proposer) -> Callable[[str, bytes], Awaitable[str]]:
     """Return what answers requests."""
     numbers = itertools.count()
 
@@ -148,9 +148,9 @@ async def run(directory: Path, number: int) -> None:
     async with asyncio.TaskGroup() as group:
         running = group.create_task(raft.run())
         accepting = group.create_task(port.run())
-        serve = serving(raft, Proposer(raft))
+        serve = request_handler(raft, Proposer(raft))
         server = await asyncio.get_running_loop().create_server(
-            lambda: Front(serve, group), "127.0.0.1", settings["http"][number]
+            lambda: HttpFrontend(serve, group), "127.0.0.1", settings["http"][number]
         )
         await asyncio.to_thread(sys.stdin.read)
         server.close()

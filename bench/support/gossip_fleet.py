@@ -31,7 +31,7 @@ from cluster.ca.tls import node_of_untrusted, tls_contexts
 from cluster.model.ids import NodeId
 from gossip.peer import GossipConfig, MemberEntry, MemberState, Peer, SecretKeys
 
-_LOOK_S = 0.05
+_POLL_S = 0.05
 _START_S = 60.0
 _LOOPBACK = ("127.0.0.1", 0)
 
@@ -44,7 +44,7 @@ class _Child:
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class FleetEvent:
     """What one process noticed."""
 
     number: int
@@ -107,14 +107,14 @@ class Fleet:
         """Return the processes that run."""
         return [child.pid for child in self._children.values()]
 
-    def reports(self, deadline: float) -> list[Report]:
+    def reports(self, deadline: float) -> list[FleetEvent]:
         """Wait for reports and return them; none when `deadline` has passed."""
         wait_s = max(0.0, deadline - time.monotonic())
         if not select.select([self._reports], [], [], wait_s)[0]:
             return []
         *lines, self._rest = (self._rest + os.read(self._reports, 1 << 16)).split(b"\n")
         fields = [line.decode().split() for line in lines]
-        return [Report(int(n), kind, float(at), int(value)) for n, kind, at, value in fields]
+        return [FleetEvent(int(n), kind, float(at), int(value)) for n, kind, at, value in fields]
 
     def stop(self) -> None:
         """End all."""
@@ -172,7 +172,7 @@ class Fleet:
             running = group.create_task(peer.run(_LOOPBACK, _LOOPBACK))
             await peer.ready.wait()
             _, bound = peer.advertised or _LOOPBACK
-            self._say(number, "ready", bound)
+            self._report(number, "ready", bound)
             watching: asyncio.Task[None] | None = None
             while line := await reader.readline():
                 at, *ports = line.decode().split()
@@ -199,16 +199,16 @@ class Fleet:
                 states = {NodeId(view.node_id): view.state for view in peer.members()}
                 up = sum(state <= MemberState.SUSPECT for state in states.values())
                 if up == self.size and not is_full:
-                    self._say(number, "full", 0)
+                    self._report(number, "full", 0)
                 is_full = up == self.size
                 gone = {node for node, state in states.items() if state is MemberState.DEAD}
                 for node in gone - dead:
-                    self._say(number, "dead", numbers[node])
+                    self._report(number, "dead", numbers[node])
                 dead = gone
                 await changed.wait()
-                await asyncio.sleep(_LOOK_S)
+                await asyncio.sleep(_POLL_S)
 
-    def _say(self, number: int, kind: str, value: int) -> None:
+    def _report(self, number: int, kind: str, value: int) -> None:
         os.write(self._reports_in, f"{number} {kind} {time.monotonic()} {value}\n".encode())
 
 
@@ -216,44 +216,46 @@ class Fleet:
 def fleet(size: int, config: GossipConfig) -> Generator[Fleet]:
     """Lend a fleet that does not run yet."""
     with tempfile.TemporaryDirectory(prefix="hivewire-bench-") as directory:
-        made = Fleet(size, config, Path(directory))
+        processes = Fleet(size, config, Path(directory))
         try:
-            yield made
+            yield processes
         finally:
             with contextlib.suppress(OSError):
-                made.close()
+                processes.close()
 
 
-def wait_until_full(made: Fleet, since: float, patience_s: float) -> dict[int, float]:
+def wait_until_joined(processes: Fleet, since: float, timeout_s: float) -> dict[int, float]:
     """Return when each process saw everybody, in seconds after `since`; a late one is missing."""
     full: dict[int, float] = {}
-    deadline = since + patience_s
-    while len(full) < made.size and time.monotonic() < deadline:
-        for report in made.reports(deadline):
+    deadline = since + timeout_s
+    while len(full) < processes.size and time.monotonic() < deadline:
+        for report in processes.reports(deadline):
             if report.kind == "full":
                 full.setdefault(report.number, report.at - since)
     return full
 
 
-def gather(made: Fleet, patience_s: float) -> None:
+def form_cluster(processes: Fleet, timeout_s: float) -> None:
     """Start what does not run, and let all meet.
 
     Raises:
         RuntimeError: not all see everybody in time.
     """
-    made.start()
+    processes.start()
     at = time.monotonic()
-    made.join(at)
-    if len(wait_until_full(made, at, patience_s)) < made.size:
-        raise RuntimeError(f"not all know all within {patience_s} s")
+    processes.join(at)
+    if len(wait_until_joined(processes, at, timeout_s)) < processes.size:
+        raise RuntimeError(f"not all know all within {timeout_s} s")
 
 
-def wait_until_dead(made: Fleet, number: int, since: float, patience_s: float) -> dict[int, float]:
+def wait_until_dead(
+    processes: Fleet, number: int, since: float, timeout_s: float
+) -> dict[int, float]:
     """Return when each other process declared one dead, in seconds after `since`."""
     dead: dict[int, float] = {}
-    deadline = since + patience_s
-    while len(dead) < made.size - 1 and time.monotonic() < deadline:
-        for report in made.reports(deadline):
+    deadline = since + timeout_s
+    while len(dead) < processes.size - 1 and time.monotonic() < deadline:
+        for report in processes.reports(deadline):
             if report.kind == "dead" and report.value == number:
                 dead.setdefault(report.number, report.at - since)
     return dead

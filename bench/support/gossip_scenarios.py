@@ -25,7 +25,7 @@ from gossip.simulation.network import SimNetwork
 from gossip.simulation.scenarios import NET, Detection, cluster, kill
 from gossip.views import Event, MemberChanged
 
-_CEILING_S = 180.0
+_TIMEOUT_S = 180.0
 _STEP_S = 0.001
 _SETTLE_S = 12.0
 _HEADERS_BYTES = 28
@@ -33,7 +33,7 @@ _HEADERS_BYTES = 28
 
 
 @dataclass(frozen=True, slots=True)
-class Figures:
+class Distribution:
     """Some numbers, smallest first."""
 
     samples: Sequence[float]
@@ -58,16 +58,16 @@ class Figures:
         return "/".join(f"{scale * part:.{digits}f}" for part in parts)
 
 
-def figures(samples: Iterable[float]) -> Figures:
+def distribution(samples: Iterable[float]) -> Distribution:
     """Return figures of at least one sample."""
-    return Figures(tuple(sorted(samples)))
+    return Distribution(tuple(sorted(samples)))
 
 
-def _wait_s(net: SimNetwork, holds: Callable[[], bool], what: str, every_s: float) -> float:
+def _wait_s(net: SimNetwork, holds: Callable[[], bool], description: str, every_s: float) -> float:
     """Return how long it takes until something holds. Raises RuntimeError if it does not."""
     started = net.now
-    if not net.run(_CEILING_S, holds, every_s=every_s):
-        raise RuntimeError(f"{what}: not within {_CEILING_S:.0f} s, seed {net.seed}")
+    if not net.run(_TIMEOUT_S, holds, every_s=every_s):
+        raise RuntimeError(f"{description}: not within {_TIMEOUT_S:.0f} s, seed {net.seed}")
     return net.now - started
 
 
@@ -94,8 +94,8 @@ def converge_s(change: Change, nodes: int, *, seed: int, loss: float = 0.0) -> f
         net.publish("n0", NET, "key", b"v")
     net.run(_SETTLE_S + net.rng.random())
     net.faults.loss = loss
-    has_it, names = _apply(net, change, late), list(net.nodes)
-    return _wait_s(net, lambda: all(map(has_it, names)), change.value, _STEP_S)
+    has_change, names = _apply(net, change, late), list(net.nodes)
+    return _wait_s(net, lambda: all(map(has_change, names)), change.value, _STEP_S)
 
 
 def converge_under_churn_s(nodes: int, *, seed: int) -> float:
@@ -104,8 +104,8 @@ def converge_under_churn_s(nodes: int, *, seed: int) -> float:
     stable = list(net.nodes)[:-1]
     _Churn(net, stable[1:], f"n{nodes - 1}").start()
     net.publish("n0", NET, "tracked", b"v")
-    has_it = _holder(net, "n0", "tracked")
-    return _wait_s(net, lambda: all(map(has_it, stable)), "churn", _STEP_S)
+    has_change = _holder(net, "n0", "tracked")
+    return _wait_s(net, lambda: all(map(has_change, stable)), "churn", _STEP_S)
 
 
 class _Churn:
@@ -181,7 +181,7 @@ def detect_in_turn(nodes: int, *, deaths: int, seed: int) -> list[Detection]:
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
+class GossipLoad:
     """Of one node, on average, each second."""
 
     packets: float
@@ -189,14 +189,14 @@ class Load:
     """With IP and UDP headers."""
 
 
-def idle(nodes: int, *, seed: int, lasts_s: float = 60.0) -> Load:
+def idle(nodes: int, *, seed: int, lasts_s: float = 60.0) -> GossipLoad:
     """Return what idle nodes send, all attached to one scope, anti-entropy included."""
     net = cluster(nodes, seed=seed, scope=NET, settle_s=2 * _SETTLE_S)
     before = _sent(net)
     net.run(lasts_s)
     packets, size = (now - then for now, then in zip(_sent(net), before, strict=True))
     node_seconds = nodes * lasts_s
-    return Load(packets / node_seconds, (size + packets * _HEADERS_BYTES) / node_seconds)
+    return GossipLoad(packets / node_seconds, (size + packets * _HEADERS_BYTES) / node_seconds)
 
 
 def hops(nodes: int, *, seed: int) -> int:
@@ -204,12 +204,12 @@ def hops(nodes: int, *, seed: int) -> int:
     net = cluster(nodes, seed=seed, scope=NET, settle_s=_SETTLE_S)
     found = {"n0": 0}
 
-    def note(node: Node) -> None:
+    def record(node: Node) -> None:
         if node.name not in found and node.protocol.holds(NET, "n0", "key"):
             found[node.name] = found.get(node.last_sender, 0) + 1
 
     net.publish("n0", NET, "key", b"v")
-    net.on_step = note
+    net.on_step = record
     _wait_s(net, lambda: len(found) == nodes, "an update", _STEP_S)
     return max(found.values())
 
@@ -245,7 +245,7 @@ def _sent(net: SimNetwork) -> tuple[int, int]:
 
 
 @dataclass(frozen=True, slots=True)
-class Cell:
+class BlockingPattern:
     """One run of Lifeguard's experiment."""
 
     blocked: int
@@ -256,8 +256,8 @@ class Cell:
     """I."""
 
 
-CELLS = tuple(
-    Cell(blocked, blocked_s, normal_s)
+PATTERNS = tuple(
+    BlockingPattern(blocked, blocked_s, normal_s)
     for blocked in (4, 16, 32)
     for blocked_s in (8.192, 32.768)
     for normal_s in (0.004, 0.256)
@@ -270,7 +270,7 @@ SWIM = replace(LIFEGUARD, health_max=0, suspicion_max_multiplier=1, isolated_aft
 
 
 @dataclass(frozen=True, slots=True)
-class Alarms:
+class FailureCounts:
     """What one run counted."""
 
     false: int
@@ -282,31 +282,33 @@ class Alarms:
     packets: int
 
 
-def false_alarms(cell: Cell, config: GossipConfig, *, seed: int, nodes: int = 128) -> Alarms:
+def count_false_positives(
+    case: BlockingPattern, config: GossipConfig, *, seed: int, nodes: int = 128
+) -> FailureCounts:
     """Run one cell."""
     net = cluster(nodes, seed=seed, config=config, settle_s=_SETTLE_S)
-    slow = set(net.rng.sample(list(net.nodes), cell.blocked))
+    slow = set(net.rng.sample(list(net.nodes), case.blocked))
     deaths: list[tuple[str, str]] = []
     """Who says it, and of whom."""
 
-    def note(node: Node, event: Event) -> None:
+    def record(node: Node, event: Event) -> None:
         if isinstance(event, MemberChanged) and event.state is MemberState.DEAD:
             deaths.append((node.name, event.node_id))
 
     def block(name: str) -> None:
         net.block(name)
-        net.at(cell.blocked_s, lambda: resume(name))
+        net.at(case.blocked_s, lambda: resume(name))
 
     def resume(name: str) -> None:
         net.unblock(name)
-        net.at(cell.normal_s, lambda: block(name))
+        net.at(case.normal_s, lambda: block(name))
 
-    net.on_event = note
+    net.on_event = record
     before = sum(net.sent.values())
     for name in sorted(slow):
         block(name)
     net.run(120.0)
-    false = [who for who, of in deaths if of not in slow]
-    at_healthy = sum(who not in slow for who in false)
+    false = [observer for observer, subject in deaths if subject not in slow]
+    at_healthy = sum(observer not in slow for observer in false)
     packets = sum(net.sent.values()) - before
-    return Alarms(len(false), at_healthy, len(deaths) - len(false), packets)
+    return FailureCounts(len(false), at_healthy, len(deaths) - len(false), packets)

@@ -74,7 +74,7 @@ HEARTBEAT_PERIOD_S = 3600.0
 """Heartbeats are not measured: they cost the same whether something changes or not."""
 
 
-def at_rest(nodes: int, rng: Random, tasks_per_node: int = TASKS_PER_NODE) -> Snapshot:
+def converged_snapshot(nodes: int, rng: Random, tasks_per_node: int = TASKS_PER_NODE) -> Snapshot:
     """Return a cluster whose tasks all run."""
     cluster = Cluster(
         ClusterId(new_id(rng)),
@@ -120,8 +120,8 @@ def _node(index: int, rng: Random) -> Node:
 def _service(number: int, network: NetworkId, rng: Random) -> Service:
     spec = TaskSpec("host", ("sleep", "inf"), networks=(NetworkAttachmentSpec(network),))
     ports = () if number % SERVICES_PER_PORT else (PortSpec("tcp", 80, 10_000 + number),)
-    made = ServiceSpec(f"service{number}", spec, replicas=REPLICAS, ports=ports)
-    return Service(ServiceId(new_id(rng)), made)
+    service_spec = ServiceSpec(f"service{number}", spec, replicas=REPLICAS, ports=ports)
+    return Service(ServiceId(new_id(rng)), service_spec)
 
 
 class SimulatedCluster:
@@ -168,10 +168,10 @@ class SimulatedCluster:
             for task in tasks:
                 task.cancel()
 
-    async def lose(self, nodes: Sequence[NodeId]) -> None:
+    async def fail_nodes(self, nodes: Sequence[NodeId]) -> None:
         """Let nodes vanish, as when a rack loses power, and skip the time to detect that."""
         for node in nodes:
-            self._agents[node].vanish()
+            self._agents[node].disconnect()
         self._dead.update(nodes)
         await self.proposer.propose([SetNodeState(node, NodeState.DOWN, "") for node in nodes])
 
@@ -202,14 +202,14 @@ class _Agent:
 
     def __init__(self, node: Node) -> None:
         registration = Registration(node.description, node.address, data_address=node.data_address)
-        self._answers: asyncio.Queue[bytes | None] = asyncio.Queue()
+        self._outgoing: asyncio.Queue[bytes | None] = asyncio.Queue()
         self._reports: deque[tuple[StatusReport, ...]] = deque()
         self._batch = 0
-        self._say(Hello(registration))
+        self._enqueue(Hello(registration))
 
-    def vanish(self) -> None:
+    def disconnect(self) -> None:
         """End the stream."""
-        self._answers.put_nowait(None)
+        self._outgoing.put_nowait(None)
 
     async def send(self, data: bytes) -> None:
         """Do what the manager says."""
@@ -220,13 +220,13 @@ class _Agent:
         elif kind in (FullAssignment, AssignmentDiff):
             match decode_from_manager_untrusted(data):
                 case FullAssignment(page=page) | AssignmentDiff(changed=page):
-                    self._obey([*page.tasks.values()])
+                    self._run_tasks([*page.tasks.values()])
                 case _:
                     pass
 
     async def receive(self) -> bytes:
         """Return what the node says next."""
-        data = await self._answers.get()
+        data = await self._outgoing.get()
         if data is None:
             raise ChannelClosedError(None, "the node is gone")
         return data
@@ -234,7 +234,7 @@ class _Agent:
     async def close(self, code: CloseCode, reason: str) -> None:
         """End the stream."""
 
-    def _obey(self, tasks: Sequence[Task]) -> None:
+    def _run_tasks(self, tasks: Sequence[Task]) -> None:
         is_idle = not self._reports
         left = [task for task in tasks if not is_ended(task.status.state)]
         starting = [
@@ -257,18 +257,18 @@ class _Agent:
     def _report(self) -> None:
         if self._reports:
             self._batch += 1
-            self._say(StatusBatch(self._batch, self._reports[0]))
+            self._enqueue(StatusBatch(self._batch, self._reports[0]))
 
-    def _say(self, message: NodeMessage) -> None:
-        self._answers.put_nowait(encode(message))
+    def _enqueue(self, message: NodeMessage) -> None:
+        self._outgoing.put_nowait(encode(message))
 
 
-def relabelled(service: Service, label: str) -> PutService:
+def relabel(service: Service, label: str) -> PutService:
     """Return the update of a service that replaces no task."""
     return PutService(replace(service, spec=replace(service.spec, labels={"is": label})))
 
 
-def scaled(service: Service) -> PutService:
+def scale_up(service: Service) -> PutService:
     """Return the change that asks for one replica more."""
     spec = replace(service.spec, replicas=service.spec.replicas + 1)
     return PutService(replace(service, spec=spec))

@@ -143,16 +143,16 @@ class Lab:
         index = next(i for i, names in _LAYOUT.items() if name in names)
         return KernelDriver(self.directory / f"run{index}").sandbox_path(name)
 
-    def forget_closed_connections(self) -> None:
+    def disable_time_wait(self) -> None:
         """Keep no TIME_WAIT anywhere.
 
         A client soon reuses its ports, and whoever has fewer addresses to go to would wait: direct
         connections to one replica, and HAProxy's, were measured at a fraction of what they can do.
         """
-        places = [self.client, *map(self.node, _LAYOUT)]
-        places += [self.sandbox(name) for names in _LAYOUT.values() for name in names]
-        for place in places:
-            run_in_namespace(place, partial(write_sysctl, "net/ipv4/tcp_max_tw_buckets", "0"))
+        namespaces = [self.client, *map(self.node, _LAYOUT)]
+        namespaces += [self.sandbox(name) for names in _LAYOUT.values() for name in names]
+        for namespace in namespaces:
+            run_in_namespace(namespace, partial(write_sysctl, "net/ipv4/tcp_max_tw_buckets", "0"))
 
 
 def inside(path: Path, *command: str) -> tuple[str, ...]:
@@ -178,17 +178,17 @@ def ip_batch(path: Path | None, lines: Sequence[str]) -> None:
 @asynccontextmanager
 async def lab(directory: Path) -> AsyncGenerator[Lab]:
     """Make the lab while the block runs."""
-    made = Lab(directory)
+    testbed = Lab(directory)
     switch = directory / "switch"
-    namespaces = [switch, made.client, *(made.node(i) for i in _LAYOUT)]
+    namespaces = [switch, testbed.client, *(testbed.node(i) for i in _LAYOUT)]
     try:
         for path in namespaces:
             create_namespace(path)
-        _wire(made, switch)
+        _wire(testbed, switch)
         async with contextlib.AsyncExitStack() as stack:
             for index in _LAYOUT:
-                await stack.enter_async_context(_node(made, index))
-            yield made
+                await stack.enter_async_context(_node(testbed, index))
+            yield testbed
     finally:
         for index in _LAYOUT:
             for pinned in (directory / f"run{index}").rglob("*"):
@@ -198,9 +198,9 @@ async def lab(directory: Path) -> AsyncGenerator[Lab]:
             delete_namespace(path)
 
 
-def _wire(made: Lab, switch: Path) -> None:
-    ends = {"client": (made.client, CLIENT_ADDRESS)}
-    ends |= {f"node{i}": (made.node(i), node_address(i)) for i in _LAYOUT}
+def _wire(testbed: Lab, switch: Path) -> None:
+    ends = {"client": (testbed.client, CLIENT_ADDRESS)}
+    ends |= {f"node{i}": (testbed.node(i), node_address(i)) for i in _LAYOUT}
     ip_batch(switch, ["link add br0 type bridge", "link set br0 up", "link set lo up"])
     for name, (path, address) in ends.items():
         ip_batch(
@@ -214,9 +214,14 @@ def _wire(made: Lab, switch: Path) -> None:
 
 
 @asynccontextmanager
-async def _node(made: Lab, index: int) -> AsyncGenerator[None]:
+async def _node(testbed: Lab, index: int) -> AsyncGenerator[None]:
     command = inside(
-        made.node(index), sys.executable, "-m", "bench.support.lab", str(made.directory), str(index)
+        testbed.node(index),
+        sys.executable,
+        "-m",
+        "bench.support.lab",
+        str(testbed.directory),
+        str(index),
     )
     process = await asyncio.create_subprocess_exec(
         *command, stdin=subprocess.PIPE, stdout=subprocess.PIPE

@@ -12,12 +12,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import cast
 
-Request = Callable[[int], bytes]
+RequestBuilder = Callable[[int], bytes]
 """Number of the request -> the whole HTTP request."""
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class LoadResult:
     """What a run measured."""
 
     count: int
@@ -35,7 +35,9 @@ def post(path: str, body: bytes) -> bytes:
     return head.encode() + body
 
 
-async def run(host: str, port: int, request: Request, *, clients: int, seconds: float) -> Result:
+async def run(
+    host: str, port: int, request: RequestBuilder, *, clients: int, seconds: float
+) -> LoadResult:
     """Return what `clients` in a closed loop got in `seconds`.
 
     Raises:
@@ -48,13 +50,13 @@ async def run(host: str, port: int, request: Request, *, clients: int, seconds: 
     running: list[_Client] = []
     for _ in range(clients):
         client = _Client(lambda: request(next(numbers)), latencies, end=begin + seconds)
-        await loop.create_connection(lambda made=client: made, host, port)  # type: ignore[misc]
+        await loop.create_connection(lambda protocol=client: protocol, host, port)  # type: ignore[misc]
         running.append(client)
     for client in running:
         await client.ended
     took = time.perf_counter() - begin
     latencies.sort()
-    return Result(
+    return LoadResult(
         count=len(latencies),
         per_second=len(latencies) / took,
         p50_ms=latencies[len(latencies) // 2] * 1000,
@@ -74,11 +76,11 @@ class _Client(asyncio.Protocol):
         self._latencies = latencies
         self._end = end
         self._received = b""
-        self._asked_at = 0.0
+        self._sent_at = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        self._ask()
+        self._send()
 
     def data_received(self, data: bytes) -> None:
         self._received += data
@@ -86,23 +88,23 @@ class _Client(asyncio.Protocol):
         if not found or len(body) < _content_length(head):
             return
         if b" 200 " not in head.partition(b"\r\n")[0] + b" ":
-            self._end_with(RuntimeError(f"answer {self._received[:200]!r}"))
+            self._finish(RuntimeError(f"answer {self._received[:200]!r}"))
             return
         self._received = b""
-        self._latencies.append(time.perf_counter() - self._asked_at)
-        self._ask()
+        self._latencies.append(time.perf_counter() - self._sent_at)
+        self._send()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._end_with(exc or RuntimeError("the connection ended"))
+        self._finish(exc or RuntimeError("the connection ended"))
 
-    def _ask(self) -> None:
-        self._asked_at = time.perf_counter()
-        if self._asked_at < self._end:
+    def _send(self) -> None:
+        self._sent_at = time.perf_counter()
+        if self._sent_at < self._end:
             self._transport.write(self._request())
         else:
-            self._end_with(None)
+            self._finish(None)
 
-    def _end_with(self, error: Exception | None) -> None:
+    def _finish(self, error: Exception | None) -> None:
         if not self.ended.done():
             self._transport.close()
             if error is None:

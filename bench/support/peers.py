@@ -20,7 +20,7 @@ class PeerMissingError(Exception):
     """A peer is not installed."""
 
 
-def need(command: str) -> None:
+def require_program(command: str) -> None:
     """Raise PeerMissing unless a program is on PATH."""
     if not shutil.which(command):
         raise PeerMissingError(f"{command} is not installed: run the benchmark with `make bench`")
@@ -71,7 +71,7 @@ async def running(*arguments: str, log: Path) -> AsyncGenerator[asyncio.subproce
 @asynccontextmanager
 async def etcd(members: int = 3) -> AsyncGenerator[list[int]]:
     """Run an etcd cluster on loopback, fsync on, TLS between its members; yield client ports."""
-    need("etcd")
+    require_program("etcd")
     ports = free_ports(members * 2)
     clients, peers = ports[:members], ports[members:]
     names = [f"e{i}" for i in range(members)]

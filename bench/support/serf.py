@@ -14,10 +14,10 @@ from typing import cast
 
 import msgpack
 
-from bench.support.peers import free_ports, need
+from bench.support.peers import free_ports, require_program
 
 _START_S = 20.0
-_ANSWER_S = 10.0
+_RESPONSE_TIMEOUT_S = 10.0
 _KEY = base64.b64encode(bytes(range(16))).decode()
 
 
@@ -46,7 +46,9 @@ class Agent:
         deadline = time.monotonic() + _START_S
         while self._socket is None:
             try:
-                self._socket = socket.create_connection(("127.0.0.1", self._rpc_port), _ANSWER_S)
+                self._socket = socket.create_connection(
+                    ("127.0.0.1", self._rpc_port), _RESPONSE_TIMEOUT_S
+                )
             except OSError:
                 if time.monotonic() > deadline:
                     raise
@@ -64,7 +66,7 @@ class Agent:
         """Ask the agent to join another, and wait for nothing."""
         self.send("join", {"Existing": [f"127.0.0.1:{port}"], "Replay": False})
 
-    def joined(self) -> None:
+    def finish_join(self) -> None:
         """Take the answer to `join`."""
         head = self._receive()
         if not head.get("Error"):
@@ -102,43 +104,47 @@ class Agent:
 @contextmanager
 def agents(size: int, directory: Path) -> Generator[list[Agent]]:
     """Run agents that know nobody yet."""
-    need("serf")
+    require_program("serf")
     ports = free_ports(2 * size)
-    made: list[Agent] = []
+    members: list[Agent] = []
     try:
         for number in range(size):
             log = directory / f"serf{number}.log"
-            made.append(Agent(f"s{number}", ports[number], ports[size + number], log))
-        for agent in made:
+            members.append(Agent(f"s{number}", ports[number], ports[size + number], log))
+        for agent in members:
             agent.connect()
-        yield made
+        yield members
     finally:
-        for agent in made:
+        for agent in members:
             agent.kill()
 
 
-def full_after(made: list[Agent], since: float, patience_s: float, every_s: float) -> list[float]:
+def wait_until_joined(
+    members: list[Agent], since: float, timeout_s: float, every_s: float
+) -> list[float]:
     """Ask in turns until all agents see all alive; return after how long each was seen to.
 
     Agents that do not within `patience_s` are missing.
     """
     times: list[float] = []
-    waiting = list(made)
-    while waiting and time.monotonic() < since + patience_s:
+    waiting = list(members)
+    while waiting and time.monotonic() < since + timeout_s:
         turn_at = time.monotonic()
         for agent in list(waiting):
-            if list(agent.members().values()).count("alive") == len(made):
+            if list(agent.members().values()).count("alive") == len(members):
                 times.append(time.monotonic() - since)
                 waiting.remove(agent)
         time.sleep(max(0.0, every_s - (time.monotonic() - turn_at)))
     return times
 
 
-def failed_after(made: list[Agent], name: str, since: float, patience_s: float) -> list[float]:
+def wait_until_failed(
+    members: list[Agent], name: str, since: float, timeout_s: float
+) -> list[float]:
     """Ask in turns until all agents say that one has failed; return after how long each did."""
     times: list[float] = []
-    waiting = list(made)
-    while waiting and time.monotonic() < since + patience_s:
+    waiting = list(members)
+    while waiting and time.monotonic() < since + timeout_s:
         for agent in list(waiting):
             if agent.members().get(name) == "failed":
                 times.append(time.monotonic() - since)

@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 from bench.support.lab import SERVER_PORT, Lab, inside
-from bench.support.peers import need, running
+from bench.support.peers import require_program, running
 from dataplane.addressing import GATEWAY_POOL, gateway_subnet
 
 BIG_BYTES = 1 << 20
@@ -18,19 +18,19 @@ _UNITS = {"KB": 1e3, "MB": 1e6, "GB": 1e9, "B": 1.0}
 
 
 @asynccontextmanager
-async def servers(made: Lab) -> AsyncGenerator[None]:
+async def servers(testbed: Lab) -> AsyncGenerator[None]:
     """Run nginx in every server sandbox while the block runs; `/` is short, `/big` is 1 MiB."""
-    need("nginx")
-    need("wrk")
-    made.forget_closed_connections()
-    (made.directory / "big").write_bytes(bytes(BIG_BYTES))
-    (made.directory / "small").write_bytes(b"hello\n")
+    require_program("nginx")
+    require_program("wrk")
+    testbed.disable_time_wait()
+    (testbed.directory / "big").write_bytes(bytes(BIG_BYTES))
+    (testbed.directory / "small").write_bytes(b"hello\n")
     async with AsyncExitStack() as stack:
         for name in SERVERS:
-            config = made.directory / f"nginx-{name}.conf"
-            config.write_text(_config(made.directory, name))
-            command = inside(made.sandbox(name), "nginx", "-c", str(config))
-            log = made.directory / f"nginx-{name}.log"
+            config = testbed.directory / f"nginx-{name}.conf"
+            config.write_text(_config(testbed.directory, name))
+            command = inside(testbed.sandbox(name), "nginx", "-c", str(config))
+            log = testbed.directory / f"nginx-{name}.log"
             await stack.enter_async_context(running(*command, log=log))
         await asyncio.sleep(0.5)  # nginx has no way to say that it listens
         yield
