@@ -5,6 +5,7 @@ numbers are not is said in each module. Peers come from Debian and are installed
 
 Modules:
     churn: Memory of a manager and a worker while services, networks, secrets and tasks come and go.
+    cli: Wall time of `hivewire service ls`, from the start of the process to its exit.
     commits: Committed writes per second beside etcd, in the same run on the same disk.
     containers: What a container costs beside a plain process: its start, a health check, memory and
         disk.
@@ -21,8 +22,7 @@ Modules:
     growth_reads: What it costs to read a growing cluster: a snapshot, the list of tasks, one node's
         plan.
     https: TLS ended by a node's edge beside HAProxy, which does the same in HTTP mode.
-    idle: What an idle node costs: memory (RSS) and processor time of every daemon of a local
-        cluster.
+    idle: Memory and CPU usage of an idle node.
     ingress: Throughput of a published port beside HAProxy in TCP mode in the same place.
     joins: Sixty-one nodes are told of each other at one instant: how long until all know all,
         beside serf.

@@ -12,20 +12,18 @@ growth rate is computed.
 from __future__ import annotations
 
 import base64
-import contextlib
 import json
 import os
 import statistics
 import tempfile
 import time
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
-from bench.idle import all_pids, daemon_pid, parent_pid
 from bench.reporting.output import print_line, value
+from bench.support.processes import ProportionalMemory, daemon_pid, node_pids, pss
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.local.layout import Layout
 from cluster.local.lifecycle import start, stop
@@ -41,14 +39,6 @@ TASKS_PER_ROUND = 4 * REPLICAS
 TIMEOUT_S = 180.0
 _POLL_S = 0.5
 _PERMANENT = "permanent"
-
-
-@dataclass(frozen=True, slots=True)
-class Memory:
-    """Proportional set size of one or more processes."""
-
-    total_mib: float
-    anonymous_mib: float
 
 
 def main() -> None:
@@ -69,7 +59,7 @@ def main() -> None:
             stop(layout)
 
 
-def _churn(layout: Layout, minutes: float) -> dict[int, dict[str, Memory]]:
+def _churn(layout: Layout, minutes: float) -> dict[int, dict[str, ProportionalMemory]]:
     """Run rounds, and return the samples by the number of tasks started until then."""
     api = Api(layout.socket(layout.nodes[0]))
     print_line(
@@ -78,7 +68,7 @@ def _churn(layout: Layout, minutes: float) -> dict[int, dict[str, Memory]]:
     _sample(layout, "idle")
     api.call("POST", "/networks/create", {"Name": _PERMANENT, "Driver": "overlay"})
     _create(api, _PERMANENT, TaskTemplate=_template([_PERMANENT]))
-    samples: dict[int, dict[str, Memory]] = {}
+    samples: dict[int, dict[str, ProportionalMemory]] = {}
     began, rounds = time.monotonic(), 0
     while time.monotonic() - began < minutes * 60:
         for _ in range(ROUNDS_PER_SAMPLE):
@@ -137,45 +127,18 @@ def _wait_for_tasks(api: Api, name: str, count: int, ignored: Collection[str] = 
         time.sleep(_POLL_S)
 
 
-def _sample(layout: Layout, label: str) -> dict[str, Memory]:
-    sample: dict[str, Memory] = {}
+def _sample(layout: Layout, label: str) -> dict[str, ProportionalMemory]:
+    sample: dict[str, ProportionalMemory] = {}
     for role, node in zip(("manager", "worker"), layout.nodes, strict=True):
         daemon = daemon_pid(layout.data_root(node))
-        sample[f"{role}_daemon"] = _memory([daemon])
-        sample[f"{role}_node"] = _memory(_node_pids(daemon, layout.data_root(node)))
+        sample[f"{role}_daemon"] = pss([daemon])
+        sample[f"{role}_node"] = pss(node_pids(layout.data_root(node)))
     shown = (f"{name} {it.total_mib:.1f} ({it.anonymous_mib:.1f})" for name, it in sample.items())
     print_line(f"{label}: {', '.join(shown)}")
     return sample
 
 
-def _node_pids(daemon: int, data_root: Path) -> set[int]:
-    """Return a node's daemon, its detached processes, and the descendants of both."""
-    parents = {pid: parent_pid(pid) for pid in all_pids()}
-    found = {daemon}
-    # The local cluster's init process, which started the daemon, adopts detached processes.
-    for pid in (pid for pid, parent in parents.items() if parent == parents[daemon]):
-        with contextlib.suppress(OSError):
-            files = (fd.readlink() for fd in Path(f"/proc/{pid}/fd").iterdir())
-            shares_network = Path(f"/proc/{pid}/ns/net").samefile(f"/proc/{daemon}/ns/net")
-            if shares_network or any(file.is_relative_to(data_root) for file in files):
-                found.add(pid)
-    while children := {pid for pid, parent in parents.items() if parent in found} - found:
-        found |= children
-    return found
-
-
-def _memory(pids: Collection[int]) -> Memory:
-    kib = {"Pss:": 0, "Pss_Anon:": 0}
-    for pid in pids:
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():
-                key, size, *_ = line.split()
-                if key in kib:
-                    kib[key] += int(size)
-    return Memory(kib["Pss:"] / 1024, kib["Pss_Anon:"] / 1024)
-
-
-def _summarize(samples: Mapping[int, Mapping[str, Memory]]) -> None:
+def _summarize(samples: Mapping[int, Mapping[str, ProportionalMemory]]) -> None:
     """Print the final sizes, and the growth per task during the second half of the run."""
     counts = sorted(samples)[len(samples) // 2 :]
     for name, last in samples[counts[-1]].items():

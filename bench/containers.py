@@ -18,8 +18,9 @@ from pathlib import Path
 
 import pytest
 
-from bench.orchestration import create
+from bench.orchestration import time_service
 from bench.reporting.output import print_line, ratio, value
+from bench.support.processes import pss
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.images.store import ImageStore
 from cluster.local.lifecycle import start, stop
@@ -60,8 +61,8 @@ async def _measure_runtime(directory: Path) -> None:
         for kind, (name, seconds) in enumerate(started.items()):
             task = RunSpec(f"b{os.getpid()}x{number}x{kind}", "b", name, ("sleep", "1000"))
             seconds.append(await _time(partial(_start, runtime, task)))
-            supervisor = runtime.pid(task.task_id)
-            memory[name].append(usage_of(supervisor).memory_bytes + _pss(supervisor))
+            shim = runtime.pid(task.task_id)
+            memory[name].append(usage_of(shim).memory_bytes + int(pss([shim]).total_mib * 2**20))
             if name == image:
                 executed.append(await _time(partial(_execute, runtime, task)))
                 disk = sum(it.stat().st_blocks for it in (directory / "tasks").rglob("*")) * 512
@@ -69,7 +70,7 @@ async def _measure_runtime(directory: Path) -> None:
     await runtime.close()
     container, process = (statistics.median(started[name]) for name in (image, "host"))
     print_line(f"start: container {container * 1000:.0f} ms, process {process * 1000:.0f} ms")
-    ratio("container_start", container, process)
+    ratio("container_start", container * 1000, process * 1000)
     value("container_exec_ms", statistics.median(executed) * 1000)
     value("container_memory_mb", statistics.median(memory[image]) / 1e6)
     value("container_disk_mb", disk / 1e6)
@@ -92,20 +93,14 @@ async def _execute(runtime: SupervisedRuntime, task: RunSpec) -> None:
     await command.close()
 
 
-def _pss(pid: int) -> int:
-    """Return the memory of one process, what it shares counted by its part, in bytes."""
-    lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
-    return next(int(line.split()[1]) * 1024 for line in lines if line.startswith("Pss:"))
-
-
 def _measure_replicas() -> None:
     layout = start(Path(tempfile.mkdtemp(prefix="hw-")), 3, 2, progress=lambda _: None)
     try:
         api = Api(layout.socket(layout.nodes[0]))
         api.call("POST", "/networks/create", {"Name": "bench", "Driver": "overlay"})
         command = ["sleep", "1000"]
-        create(api, "warm", REPLICAS, IMAGE, command)
-        times = [create(api, f"s{number}", REPLICAS, IMAGE, command) for number in range(3)]
+        time_service(api, "warm", REPLICAS, IMAGE, command)
+        times = [time_service(api, f"s{number}", REPLICAS, IMAGE, command) for number in range(3)]
     finally:
         stop(layout)
     print_line(f"{REPLICAS} replicas until all run: {', '.join(f'{it:.2f}' for it in times)} s")

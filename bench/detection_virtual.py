@@ -29,6 +29,7 @@ def main() -> None:
         ours_first = distribution(one.first_s for one in found).p50
         ours_all = distribution(one.all_s for one in found)
         spread = max(spread, *(one.all_s - one.first_s for one in found))
+        value(f"detection_simulated_s_{nodes}", ours_all.p50)
         worst_ratio = max(worst_ratio, ours_all.p50 / everyone)
         print_line(f"N={nodes:<4} first {ours_first:5.2f} all {ours_all.p50:5.2f} "
             f"(max {ours_all.worst:.1f}) s; memberlist {first:.2f} {everyone:.2f}")  # fmt: skip

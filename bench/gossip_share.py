@@ -18,9 +18,9 @@ import subprocess
 import sys
 import time
 
-from bench.idle import usage, watch
 from bench.reporting.output import print_line, value
 from bench.support.gossip_fleet import fleet, form_cluster
+from bench.support.processes import usage, watch
 from gossip.peer import GossipConfig
 
 NODES = 30
@@ -33,29 +33,29 @@ _SHARED = ("asyncio", "ssl", "msgpack", "cluster.ca.tls")
 
 def main() -> None:
     """Measure and print."""
-    imported_mb = _import_mb()
+    imported_mib = _import_mib()
     with fleet(NODES, GossipConfig.lan()) as processes:
         form_cluster(processes, _TIMEOUT_S)
         time.sleep(SETTLE_S)
-        parent_mb = usage(os.getpid()).anonymous_mb
+        parent_mib = usage(os.getpid()).anonymous_mib
         used = watch(processes.pids(), MEASURE_S)
     percents = [percent for _, percent in used]
-    grown = [spent.anonymous_mb - parent_mb for spent, _ in used]
+    grown = [spent.anonymous_mib - parent_mib for spent, _ in used]
     print_line(f"processor: median {statistics.median(percents):.2f} %, most {max(percents):.2f} %")
-    print_line(f"memory: running {statistics.median(grown):.1f} MB, most {max(grown):.1f} MB")
-    print_line(f"memory: importing gossip {imported_mb:.1f} MB")
+    print_line(f"memory: running {statistics.median(grown):.1f} MiB, most {max(grown):.1f} MiB")
+    print_line(f"memory: importing gossip {imported_mib:.1f} MiB")
     value("gossip_cpu_percent", statistics.median(percents))
-    value("gossip_rss_mb", max(grown) + imported_mb)
+    value("gossip_rss_mib", max(grown) + imported_mib)
 
 
-def _import_mb() -> float:
+def _import_mib() -> float:
     with_gossip, without = (
-        _interpreter_mb(modules) for modules in ((*_SHARED, "gossip.peer"), _SHARED)
+        _interpreter_mib(modules) for modules in ((*_SHARED, "gossip.peer"), _SHARED)
     )
     return with_gossip - without
 
 
-def _interpreter_mb(modules: tuple[str, ...]) -> float:
+def _interpreter_mib(modules: tuple[str, ...]) -> float:
     code = f"import {', '.join(modules)}; print(flush=True); input()"
     command = [sys.executable, "-c", code]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
@@ -63,4 +63,4 @@ def _interpreter_mb(modules: tuple[str, ...]) -> float:
             raise RuntimeError(f"cannot import {', '.join(modules)}")
         used = usage(process.pid)
         process.communicate(b"\n")
-    return used.anonymous_mb
+    return used.anonymous_mib

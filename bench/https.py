@@ -103,7 +103,7 @@ async def _rate(testbed: Lab, kind: str, port: int, pid: int) -> float:
         close=kind == "https_handshakes",
     )
     used = _cpu_time_s(pid) - before
-    return (transferred if is_bulk else requests) * SECONDS / used
+    return (transferred / 1e6 if is_bulk else requests) * SECONDS / used
 
 
 def _cpu_time_s(pid: int) -> float:

@@ -48,7 +48,7 @@ async def _main() -> None:
                         short[label].append(await _short(testbed, port))
     for label in ports:
         print_line(
-            f"{label}: {statistics.median(bulk[label]) * 8 / 1e9:.2f} Gb/s, "
+            f"{label}: {statistics.median(bulk[label]):.2f} Gb/s, "
             f"{statistics.median(short[label]):,.0f} connections/s (medians of {ROUNDS})"
         )
     ratio("ingress_connections", statistics.median(short["hivewire"]),
@@ -57,8 +57,9 @@ async def _main() -> None:
 
 
 async def _bulk(testbed: Lab, port: int) -> float:
+    """Return the throughput of 1 MiB responses in Gb/s."""
     url = f"http://{node_address(1)}:{port}/big"
-    return (await wrk(testbed.client, url, connections=CONNECTIONS, seconds=SECONDS))[1]
+    return (await wrk(testbed.client, url, connections=CONNECTIONS, seconds=SECONDS))[1] * 8 / 1e9
 
 
 async def _short(testbed: Lab, port: int) -> float:

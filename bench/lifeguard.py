@@ -45,7 +45,8 @@ def main() -> None:
         f"{totals[False][0]} / {totals[False][1]}")  # fmt: skip
     print_line(_PAPER)
     value("lifeguard_fp_at_healthy", totals[False][1])
-    print_line(f"ratio lifeguard {totals[False][0] / max(1, totals[True][0]):.4f}")
+    value("lifeguard_fp", totals[False][0])
+    value("lifeguard_fp_swim_mode", totals[True][0])
 
 
 def _run(job: tuple[BlockingPattern, bool]) -> FailureCounts:

@@ -39,7 +39,7 @@ def main() -> None:
         times: dict[int, list[float]] = {size: [] for size in SIZES}
         for number in range(ROUNDS):
             for size in SIZES:
-                times[size].append(create(api, f"s{number}-{size}", size, "host", COMMAND))
+                times[size].append(time_service(api, f"s{number}-{size}", size, "host", COMMAND))
     finally:
         stop(layout)
     for size, seconds in times.items():
@@ -48,8 +48,19 @@ def main() -> None:
         value(f"orchestration_{size}_s", statistics.median(seconds))
 
 
-def create(api: Api, name: str, replicas: int, image: str, command: Sequence[str]) -> float:
-    """Return how long it takes until so many replicas run; afterwards they are gone."""
+def start_service(api: Api, name: str, replicas: int, image: str, command: Sequence[str]) -> None:
+    """Create a service on the network `bench` and wait until all of its replicas are running.
+
+    Args:
+        api: API of a manager.
+        name: Service name.
+        replicas: Number of replicas.
+        image: Image reference, or `host` to run a program of the host.
+        command: Program and arguments of each task.
+
+    Raises:
+        ClusterError: If the request fails, or the tasks do not start within `TIMEOUT_S`.
+    """
     spec = {
         "Name": name,
         "TaskTemplate": {
@@ -58,12 +69,27 @@ def create(api: Api, name: str, replicas: int, image: str, command: Sequence[str
         },
         "Mode": {"Replicated": {"Replicas": replicas}},
     }
-    begin = time.monotonic()
     api.call("POST", "/services/create", spec)
-    _wait(lambda: len(api.running(name)) == replicas, f"{name}: not {replicas} replicas")
+    _wait(lambda: len(api.running(name)) == replicas, f"failed to start {replicas} tasks of {name}")
+
+
+def time_service(api: Api, name: str, replicas: int, image: str, command: Sequence[str]) -> float:
+    """Return the duration of `start_service` in seconds, and remove the service afterwards.
+
+    Args:
+        api: API of a manager whose cluster has no other services.
+        name: Service name.
+        replicas: Number of replicas.
+        image: Image reference, or `host` to run a program of the host.
+        command: Program and arguments of each task.
+    """
+    begin = time.monotonic()
+    start_service(api, name, replicas, image, command)
     took = time.monotonic() - begin
     api.call("DELETE", f"/services/{name}")
-    _wait(lambda: json.loads(api.call("GET", "/tasks")) == [], f"{name}: tasks left")
+    _wait(
+        lambda: json.loads(api.call("GET", "/tasks")) == [], f"failed to remove the tasks of {name}"
+    )
     return took
 
 
@@ -73,4 +99,4 @@ def _wait(condition: Callable[[], bool], failure: str) -> None:
         if condition():
             return
         time.sleep(_POLL_S)
-    raise ClusterError(f"{failure} in {TIMEOUT_S:.0f} s")
+    raise ClusterError(f"{failure} within {TIMEOUT_S:.0f} s")

@@ -15,6 +15,7 @@ import contextlib
 import shutil
 import socket
 import statistics
+import sys
 import tempfile
 import threading
 import time
@@ -27,10 +28,9 @@ import aiohttp
 import msgspec
 from aiohttp import web
 
-from bench.idle import daemon_pid, watch
 from bench.reporting.output import print_line, value
 from bench.support.growth_cluster import converged_snapshot
-from bench.support.peers import PeerMissingError
+from bench.support.processes import daemon_pid, watch
 from cluster.api.backend.node_context import LocalState, Membership
 from cluster.api.dashboard import sampling
 from cluster.api.dashboard.merge import targets_of
@@ -67,7 +67,9 @@ PAGE = Path(sampling.__file__).with_name("page")
 def main() -> None:
     """Measure and print."""
     if not (shutil.which("chromium") and (PAGE / "node_modules").exists()):
-        raise PeerMissingError("needs Chromium and Node.js: run `make setup-browser ui`")
+        sys.exit(
+            "Chromium or the dashboard's Node.js packages are missing: run `make setup-browser ui`"
+        )
     with tempfile.TemporaryDirectory(prefix="hw-") as directory:
         asyncio.run(_measure_large(Path(directory)))
     _measure_real()
@@ -159,19 +161,20 @@ async def _measure_large(directory: Path) -> None:
             print_line(
                 f"{len(snapshot.tasks)} tasks, {len(snapshot.services)} services, {NODES} nodes"
             )
+            cpu_percent: dict[str, float] = {}
             for view in ("map", "nodes", "service"):
                 command = ("node", PAGE / "test/watch.js", path, f"#/{view}/{service.id}")
                 browser = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE)
                 if not (browser.stdin and browser.stdout and await browser.stdout.readline()):
-                    raise PeerMissingError("the browser did not start")
-                value(f"ui_{view}_cpu_percent", await _change(manager, service))
+                    raise RuntimeError("failed to start Chromium")
+                cpu_percent[view] = await _change(manager, service)
                 browser.stdin.close()
                 *delays_ms, busy_ms = map(float, (await browser.communicate())[0].split())
                 value(f"ui_{view}_change_ms_p50", statistics.median(delays_ms))
                 value(f"ui_{view}_change_ms_p90", statistics.quantiles(delays_ms, n=10)[-1])
                 value(f"ui_{view}_browser_cpu_ms_per_change", busy_ms / CHANGES)
             await asyncio.sleep(sampling.PERIOD_S_MAX)
-            value("ui_closed_cpu_percent", await _change(manager, service))
+            _report_cpu("ui", cpu_percent | {"closed": await _change(manager, service)})
 
 
 async def _change(manager: _Manager, service: Service) -> float:
@@ -193,9 +196,19 @@ def _measure_real() -> None:
         create_web(api_of(layout, node.name), replicas=TASKS_PER_NODE - 1, port=0, name="others")
         client, pid = Client(f"unix://{layout.socket(node)}"), daemon_pid(layout.data_root(node))
         service = client.get("/services/web").text("ID")
+        cpu_percent: dict[str, float] = {}
         for view, path in (("closed", ""), ("map", "live"), ("service", f"live/{service}")):
             if path:
                 streams.enter_context(client.stream(f"/hivewire/ui/{path}"))
             time.sleep(sampling.PERIOD_S_MAX)
             # A whole minute, in which the driver compares itself with the kernel once.
-            value(f"ui_real_{view}_cpu_percent", watch([pid], 60)[0][1])
+            cpu_percent[view] = watch([pid], 60)[0][1]
+    _report_cpu("ui_real", cpu_percent)
+
+
+def _report_cpu(prefix: str, percent_by_view: dict[str, float]) -> None:
+    """Print each view's CPU usage, and its increase over that with the dashboard closed."""
+    for view, percent in percent_by_view.items():
+        value(f"{prefix}_{view}_cpu_percent", percent)
+        if view != "closed":
+            value(f"{prefix}_{view}_added_cpu_percent", percent - percent_by_view["closed"])

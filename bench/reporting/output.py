@@ -1,32 +1,61 @@
-"""Printing results in a form that machines find again."""
+"""Prints measurements as lines that `python -m bench` parses into the results file.
+
+A measurement is `value METRIC VALUE` or `ratio METRIC RATIO VALUE PEER_VALUE`. All other lines are
+for the reader only.
+"""
 
 from __future__ import annotations
 
 import os
 import platform
 import sys
+from collections.abc import Iterable
+from dataclasses import dataclass
 from pathlib import Path
 
 
+@dataclass(frozen=True, slots=True)
+class Measurement:
+    """One measured value, with the peer's value and their ratio if a peer ran too."""
+
+    value: float
+    peer_value: float | None = None
+    ratio: float | None = None
+
+
 def print_line(text: str) -> None:
-    """Print one line at once."""
+    """Write one line to standard output and flush it."""
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
 
 
-def ratio(name: str, ours: float, peer: float) -> None:
-    """Print the ratio of ours to the peer's."""
-    print_line(f"ratio {name} {ours / peer:.2f}")
+def ratio(metric: str, ours: float, peer: float) -> None:
+    """Print the ratio of hivewire's value to the peer's, followed by both values."""
+    print_line(f"ratio {metric} {ours / peer:.2f} {ours:.2f} {peer:.2f}")
 
 
-def value(name: str, figure: float) -> None:
-    """Print an absolute figure."""
-    print_line(f"value {name} {figure:.2f}")
+def value(metric: str, figure: float) -> None:
+    """Print a measurement that has no peer."""
+    print_line(f"value {metric} {figure:.2f}")
+
+
+def parse(lines: Iterable[str]) -> dict[str, Measurement]:
+    """Return the measurements in a benchmark's output, keyed by metric name."""
+    found: dict[str, Measurement] = {}
+    for line in lines:
+        match line.split():
+            case ["value", metric, ours]:
+                found[metric] = Measurement(float(ours))
+            case ["ratio", metric, quotient, ours, peer]:
+                found[metric] = Measurement(float(ours), float(peer), float(quotient))
+            case _:
+                pass
+    return found
 
 
 def machine() -> str:
-    """Return this machine in one line."""
-    model = "unknown processor"
+    """Return a one-line description of this host's CPU, memory, kernel and Python version."""
+    model = "unknown CPU"
     for line in Path("/proc/cpuinfo").read_text().splitlines():
         if line.startswith("model name"):
             model = line.partition(":")[2].strip()
@@ -39,6 +68,6 @@ def machine() -> str:
 
 
 def resident_mib() -> float:
-    """Return the memory that this process has."""
+    """Return the resident set size of this process in MiB."""
     pages = int(Path("/proc/self/statm").read_text().split()[1])
     return pages * os.sysconf("SC_PAGE_SIZE") / 2**20

@@ -14,6 +14,7 @@ Modules:
         measured.
     parallel: Simulations by the dozen, over all cores.
     peers: Runs the programs that benchmarks compare against. `deploy/setup` installs them.
+    processes: Finds a local node's processes and reads their memory and CPU usage from proc(5).
     serf: Agents of Debian's serf on loopback, asked over their own RPC protocol (msgpack over TCP).
     web: nginx as the server behind every path that is compared, and wrk as the client.
 """

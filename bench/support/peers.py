@@ -7,6 +7,7 @@ import contextlib
 import shutil
 import socket
 import subprocess
+import sys
 import tempfile
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
@@ -16,14 +17,10 @@ START_TIMEOUT_S = 20.0
 STOP_TIMEOUT_S = 5.0
 
 
-class PeerMissingError(Exception):
-    """A peer is not installed."""
-
-
 def require_program(command: str) -> None:
-    """Raise PeerMissing unless a program is on PATH."""
+    """Exit with an error message unless the program is on PATH."""
     if not shutil.which(command):
-        raise PeerMissingError(f"{command} is not installed: run the benchmark with `make bench`")
+        sys.exit(f"{command} is not installed: run the benchmark with `make bench`")
 
 
 def free_ports(count: int) -> list[int]:

@@ -1,0 +1,130 @@
+"""Generates the table and the chart in `docs/reference/benchmarks.md` from the results."""
+
+from __future__ import annotations
+
+import math
+import textwrap
+from collections.abc import Sequence
+from html import escape
+from pathlib import Path
+
+from bench.reporting.results import ROOT, MetricResult
+
+PAGE = ROOT / "docs/reference/benchmarks.md"
+CHART = ROOT / "docs/images/benchmarks.svg"
+_BEGIN = "<!-- Generated from bench/results.json by `make bench`. Do not edit. -->\n"
+_END = "<!-- End of generated text. -->\n"
+
+# Chart geometry, in pixels.
+_WIDTH, _TOP, _ROW, _BOTTOM = 800, 56, 36, 52
+_LABEL_RIGHT, _PLOT_LEFT, _PLOT_RIGHT = 330, 380, 750
+_FASTER, _SLOWER, _GRAY = "#2b6cb0", "#c05621", "#59636e"
+
+
+def generated_files(results: Sequence[MetricResult]) -> dict[Path, str]:
+    """Return the up-to-date contents of the page and the chart, keyed by path."""
+    before, rest = PAGE.read_text().split(_BEGIN)
+    _, after = rest.split(_END)
+    return {PAGE: f"{before}{_BEGIN}\n{table(results)}\n{_END}{after}", CHART: chart(results)}
+
+
+def write(results: Sequence[MetricResult]) -> None:
+    """Regenerate the page's table and the chart on disk."""
+    for path, text in generated_files(results).items():
+        path.write_text(text)
+
+
+def table(results: Sequence[MetricResult]) -> str:
+    """Return the results as a Markdown table, followed by their numbered notes."""
+    notes = list(dict.fromkeys(result.note for result in results if result.note))
+    lines = [
+        "| Benchmark | Metric | hivewire | Peer | Relative speed | Version |",
+        "|---|---|--:|---|--:|---|",
+    ]
+    for result in results:
+        title = result.title + (" (**simulated**)" if result.simulated else "")
+        note = f" [{notes.index(result.note) + 1}]" if result.note else ""
+        cells = (
+            f"`{result.benchmark}`",
+            title + note,
+            _value_cell(result),
+            _peer_cell(result),
+            f"{result.relative_speed:.2f}" if result.relative_speed else "",
+            result.run.release if result.run else "",
+        )
+        lines.append(f"| {' | '.join(cells)} |")
+    if notes:
+        lines += ["", "Notes:", ""]
+    for number, note in enumerate(notes, start=1):
+        lines.append(textwrap.fill(f"{number}. {note}", 100, subsequent_indent="   "))
+    return "\n".join(lines) + "\n"
+
+
+def _value_cell(result: MetricResult) -> str:
+    if result.value is None:
+        text = "not recorded" if result.run else "not measured"
+    else:
+        text = _quantity(result.value, result.unit)
+    if result.budget is None:
+        return text
+    is_exceeded = result.value is not None and result.value > result.budget
+    label = "**over budget** of" if is_exceeded else "budget"
+    return f"{text} ({label} {_quantity(result.budget, result.unit)})"
+
+
+def _peer_cell(result: MetricResult) -> str:
+    if result.peer_value is not None:
+        return f"{result.peer}: {_quantity(result.peer_value, result.unit)}"
+    return f"{result.reference} †" if result.reference else result.peer
+
+
+def _quantity(number: float, unit: str) -> str:
+    """Format a number with three significant digits, or as an integer if it has more."""
+    digits = f"{number:.3g}" if abs(number) < 100 else f"{number:,.0f}"  # noqa: PLR2004
+    return f"{digits}{'' if unit.startswith('/') else ' '}{unit}".strip()
+
+
+def chart(results: Sequence[MetricResult]) -> str:
+    """Return an SVG bar chart of the relative speeds, on a logarithmic axis."""
+    bars = [(it, it.relative_speed) for it in results if it.relative_speed]
+    bars.sort(key=lambda bar: -bar[1])
+    low = min(-1, *(math.floor(math.log2(speed)) for _, speed in bars))
+    high = max(1, *(math.ceil(math.log2(speed)) for _, speed in bars))
+    bottom = _TOP + _ROW * len(bars)
+
+    def x_of(speed: float) -> int:
+        share = (math.log2(speed) - low) / (high - low)
+        return round(_PLOT_LEFT + share * (_PLOT_RIGHT - _PLOT_LEFT))
+
+    title, parity = "Speed of hivewire relative to a peer in the same run", x_of(1)
+    parts = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{_WIDTH}" height="{bottom + _BOTTOM}" '
+        f'viewBox="0 0 {_WIDTH} {bottom + _BOTTOM}" font-family="sans-serif" role="img">',
+        f"<title>{title}</title>",
+        '<rect width="100%" height="100%" fill="white"/>',
+        _text(_WIDTH // 2, 30, title, "middle", size=17),
+        _text(parity - 12, bottom + 40, "← peer is faster", "end", color=_SLOWER),
+        _text(parity + 12, bottom + 40, "hivewire is faster →", "start", color=_FASTER),
+    ]
+    for exponent in range(low, high + 1):
+        x, color = x_of(2.0**exponent), "#dde1e6" if exponent else _GRAY
+        parts.append(f'<path d="M{x} {_TOP}V{bottom}" stroke="{color}"/>')
+        parts.append(_text(x, bottom + 18, f"{2.0**exponent:g}", "middle", color=_GRAY))
+    for row, (result, speed) in enumerate(bars):
+        x, y = x_of(speed), _TOP + _ROW * row
+        color, anchor, gap = (_FASTER, "start", 6) if speed >= 1 else (_SLOWER, "end", -6)
+        release = f" (hivewire {result.run.release})" if result.run else ""
+        label = result.title + (" (simulated)" if result.simulated else "")
+        parts += [
+            _text(_LABEL_RIGHT, y + 16, label, "end"),
+            _text(_LABEL_RIGHT, y + 29, f"vs. {result.peer}{release}", "end", size=11, color=_GRAY),
+            f'<rect x="{min(x, parity)}" y="{y + 8}" width="{max(1, abs(x - parity))}" '
+            f'height="20" fill="{color}"/>',
+            _text(x + gap, y + 23, f"{speed:.2f}", anchor),
+        ]
+    return "\n".join([*parts, "</svg>", ""])
+
+
+def _text(x: int, y: int, text: str, anchor: str, *, size: int = 13, color: str = "#1f2328") -> str:
+    style = f'text-anchor="{anchor}" font-size="{size}" fill="{color}"'
+    return f'<text x="{x}" y="{y}" {style}>{escape(text)}</text>'
