@@ -1,45 +1,41 @@
-"""Benchmarks: ratios against a peer in the same run, on the machine that is at hand.
+"""Benchmarks of hivewire, most of them compared with a peer program in the same run.
 
-`python -m bench [NAME]`; the last lines of each are `ratio NAME R` or `value NAME V`. What the
-numbers are not is said in each module. Peers come from Debian and are installed where that may be.
+Run them with `make bench [NAME=...]`. Each module describes its method and limitations, and
+`docs/reference/benchmarks.md` shows the latest results.
 
 Modules:
-    churn: Memory of a manager and a worker while services, networks, secrets and tasks come and go.
+    churn: Memory usage of a manager and a worker while services are repeatedly created and removed.
     cli: Wall time of `hivewire service ls`, from the start of the process to its exit.
-    commits: Committed writes per second beside etcd, in the same run on the same disk.
-    containers: What a container costs beside a plain process: its start, a health check, memory and
-        disk.
-    convergence: How long until all nodes have one change, beside Docker's NetworkDB (virtual time).
-    detection: One of thirty processes is killed with SIGKILL: how long until the others say so,
-        beside serf.
-    detection_virtual: How long until all know of a death, beside memberlist (virtual time).
-    failover: Time from a power cut to the last failed new connection: five daemons with default
+    commits: Committed Raft writes per second, compared with etcd on the same disk.
+    containers: Start time, health check time, memory usage and disk usage of a container.
+    convergence: Simulated time for a change to reach all nodes, compared with Docker's NetworkDB.
+    detection: Time to detect that one of 30 gossip processes was killed, compared with Serf.
+    detection_virtual: Simulated time until all nodes detect a failure, compared with memberlist.
+    failover: Time from a power cut to the last failed new connection, with five daemons and default
         timers.
-    gossip_idle: Packets, hops and repairs of gossip (virtual time).
-    gossip_share: What gossip costs an idle daemon: processor time and memory of bare gossip
-        processes.
-    growth: What one change costs the leader of a small, a middle and a large cluster.
-    growth_reads: What it costs to read a growing cluster: a snapshot, the list of tasks, one node's
-        plan.
-    https: TLS ended by a node's edge beside HAProxy, which does the same in HTTP mode.
+    gossip_idle: Simulated idle traffic, hop counts and repair times of gossip.
+    gossip_share: CPU and memory usage of gossip alone, without the rest of an idle daemon.
+    growth: Cost of one change on the leader of a simulated cluster of 100, 300 and 1,000 nodes.
+    growth_reads: CPU time to restore a snapshot, list tasks and compute a plan in large simulated
+        clusters.
+    https: Performance of the HTTPS proxy, compared with HAProxy in HTTP mode.
     idle: Memory and CPU usage of an idle node.
-    ingress: Throughput of a published port beside HAProxy in TCP mode in the same place.
-    joins: Sixty-one nodes are told of each other at one instant: how long until all know all,
-        beside serf.
-    lifeguard: False alarms of our SWIM mode and of Lifeguard while some members are slow (virtual
-        time).
-    orchestration: How long 10 and 30 replicas on an overlay take from the request until all run, in
-        seconds.
-    overlay: Throughput through an overlay network beside a VXLAN made by hand between the same
-        namespaces.
+    ingress: Throughput and connection rate of a published port, compared with HAProxy in TCP mode.
+    joins: Time for 61 gossip processes that join simultaneously to discover each other, compared
+        with Serf.
+    lifeguard: Simulated false failure reports while some members are slow, with and without
+        Lifeguard.
+    orchestration: Time to start 10 and 30 replicas on an overlay network, from the request until
+        all are running.
+    overlay: Throughput of an overlay network, compared with a manually configured VXLAN device.
     reporting: Benchmark output, the results file, and the table and chart that are generated from
         it.
-    simulator: The simulator's own speed: idle clusters of objects, and what building one takes.
+    simulator: Speed, startup time and memory usage of the gossip simulator with idle clusters.
     support: Test environments, load generators and peer programs that the benchmarks share.
-    two_hosts: Throughput between two real hosts: bare link, overlay network, encrypted overlay
-        network.
-    ui: What the live page costs the node that serves it, and how soon Chromium shows a change.
-    vip: New connections per second to a virtual IP beside direct ones to a replica.
-    wireguard: Throughput of two speakers beside two processes of wireguard-go, whichever version is
-        in PATH.
+    two_hosts: Throughput of the bare link, an overlay network and an encrypted one between two real
+        hosts.
+    ui: CPU usage of the dashboard on the serving node, and the delay until Chromium shows a change.
+    vip: Rate of new connections to a VIP, compared with direct connections to a replica.
+    wireguard: Throughput of the userspace WireGuard sidecar, compared with the wireguard-go on
+        PATH.
 """

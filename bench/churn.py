@@ -1,4 +1,4 @@
-"""Memory of a manager and a worker while services, networks, secrets and tasks come and go.
+"""Memory usage of a manager and a worker while services are repeatedly created and removed.
 
 Runs for `HIVEWIRE_MINUTES` (default 60). Each round creates a network, a secret and a service with
 a published port, updates and scales the service, and removes all three. It also replaces the tasks
@@ -42,7 +42,7 @@ _PERMANENT = "permanent"
 
 
 def main() -> None:
-    """Measure and print."""
+    """Print periodic memory samples, the final sizes and the growth per task."""
     minutes = float(os.environ.get("HIVEWIRE_MINUTES") or 60)
     with (
         running_registry() as registry,
@@ -62,9 +62,7 @@ def main() -> None:
 def _churn(layout: Layout, minutes: float) -> dict[int, dict[str, ProportionalMemory]]:
     """Run rounds, and return the samples by the number of tasks started until then."""
     api = Api(layout.socket(layout.nodes[0]))
-    print_line(
-        "PSS in MiB (anonymous part); a node is its daemon, sidecars, supervisors and containers"
-    )
+    print_line("PSS in MiB (anonymous part); a node includes its sidecars, shims and tasks")
     _sample(layout, "idle")
     api.call("POST", "/networks/create", {"Name": _PERMANENT, "Driver": "overlay"})
     _create(api, _PERMANENT, TaskTemplate=_template([_PERMANENT]))

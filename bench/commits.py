@@ -1,11 +1,13 @@
-"""Committed writes per second beside etcd, in the same run on the same disk.
+"""Committed Raft writes per second, compared with etcd on the same disk.
 
-Ours: three managers with TLS between them and every acknowledged write fsynced on a majority and
-encrypted at rest; a write is a transaction of the replicated state (a task's status of 200 bytes
-among 1,000 tasks), asked for over HTTP at the leader. etcd: three members with TLS between them,
-a put of 200 bytes among 1,000 keys over its HTTP gateway, at the leader. The same client, closed
-loop, 1 and 64 connections, shares the two cores with all of it: no capacity of either, and etcd's
-own gRPC clients cost it less than its gateway does.
+hivewire runs three managers with TLS between them. Each acknowledged write is encrypted at rest and
+fsynced on a majority. A write is one transaction that sets a 200-byte status on one of 1,000 tasks.
+etcd runs three members with TLS between them, and a write puts 200 bytes into one of 1,000 keys
+through the HTTP gateway. The same closed-loop client sends both over HTTP to the leader, on 1 and
+on 64 connections.
+
+The client shares the host with all servers, so the rates are not capacities. etcd's gateway is
+slower than its gRPC interface.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ VALUE = b"x" * 200
 
 
 def main() -> None:
-    """Measure and print."""
+    """Print the write rates and latencies of hivewire and etcd, and the ratios of the rates."""
     asyncio.run(_main())
 
 
@@ -118,7 +120,9 @@ async def _form(nodes: Sequence[str], ports: Sequence[int]) -> None:
             pass
         async with session.get(f"{url}/leader") as response:
             if await response.text() != "1 3":
-                raise RuntimeError("the first manager does not lead three")
+                raise RuntimeError(
+                    "failed to form a cluster: the first manager is not the leader of three members"
+                )
 
 
 @asynccontextmanager

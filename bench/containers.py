@@ -1,8 +1,8 @@
-"""What a container costs beside a plain process: its start, a health check, memory and disk.
+"""Start time, health check time, memory usage and disk usage of a container.
 
-One daemon's runtime, with an image that is unpacked already; then ten replicas on an overlay, from
-the request until all run. Peer in the same run: the same program as a process. Not measured: pulls,
-and what Docker needs (a real Swarm took 5.7 s for ten replicas of a warm image on such a machine).
+The first part calls the runtime directly, and compares the start of a container with the start of
+the same program as a host process. The second part times ten replicas on an overlay network, from
+the create request until all are running. The image is already unpacked, so pulls are not measured.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ REPLICAS = 10
 
 
 def main() -> None:
-    """Measure and print."""
+    """Print the costs of a single container and the start time of ten replicas."""
     with (
         running_registry() as registry,
         tempfile.TemporaryDirectory() as directory,
@@ -52,7 +52,7 @@ def main() -> None:
 async def _measure_runtime(directory: Path) -> None:
     images = ImageStore(directory / "images")
     runtime = SupervisedRuntime(directory / "tasks", images=images)
-    image = f"{IMAGE}@{(await images.ensure(IMAGE)).digest}"  # as managers pin it
+    image = f"{IMAGE}@{(await images.ensure(IMAGE)).digest}"  # pinned by digest, as managers do
     started: dict[str, list[float]] = {image: [], "host": []}
     memory: dict[str, list[int]] = {image: [], "host": []}
     executed: list[float] = []
@@ -103,5 +103,5 @@ def _measure_replicas() -> None:
         times = [time_service(api, f"s{number}", REPLICAS, IMAGE, command) for number in range(3)]
     finally:
         stop(layout)
-    print_line(f"{REPLICAS} replicas until all run: {', '.join(f'{it:.2f}' for it in times)} s")
+    print_line(f"time to start {REPLICAS} replicas: {', '.join(f'{it:.2f}' for it in times)} s")
     value("container_replicas_10_s", statistics.median(times))

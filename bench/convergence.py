@@ -1,11 +1,11 @@
-"""How long until all nodes have one change, beside Docker's NetworkDB (virtual time).
+"""Simulated time for a change to reach all nodes, compared with Docker's NetworkDB.
 
-The scenario of moby's `networkdb/convergence_test.go`, rebuilt in our simulator: see
-`bench.support.gossip_scenarios`. 25 runs each, p50/p90/max in milliseconds. NetworkDB's figures are
-from its own test on its own simulated network (moby HEAD, 25 runs; churn 10).
+The scenarios follow moby's `networkdb/convergence_test.go`; see `bench.support.gossip_scenarios`.
+Each has 25 runs (10 with churn) and is printed as p50/p90/max in milliseconds. The NetworkDB
+figures were recorded with that test, on its own simulated network.
 
-What the numbers are not: wall-clock time. Links take 0.3 to 2 ms and a packet 50 us of a node's
-time here; NetworkDB's network takes none. Neither counts system calls or encryption.
+All times are virtual. Here, a link has 0.3 to 2 ms of latency and a packet takes 50 µs to process,
+whereas NetworkDB's network has no delay. Neither includes system calls or encryption.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _PEER_CHURN = {5: "190/400/400", 10: "581/1400/1400", 25: "981/11981/11981"}
 
 
 def main() -> None:
-    """Measure and print."""
+    """Print the convergence times for each kind of change and cluster size."""
     cases = [
         (change, nodes) for change in Change for nodes in _SIZES if _is_possible(change, nodes)
     ]
@@ -43,10 +43,10 @@ def main() -> None:
         peer = _PEER.get((change, nodes), "not measured")
         print_line(f"{change.value:17} N={nodes:<3} {found.text(1000):14} NetworkDB {peer}")
     lossy = distribution(simulate(_run, [(Change.CREATE, 25, s, _LOSS) for s in range(_RUNS)]))
-    print_line(f"create, 25 % lost N=25  {lossy.text(1000)}")
+    print_line(f"create, 25 % loss N=25  {lossy.text(1000)}")
     for nodes, peer in _PEER_CHURN.items():
         busy = distribution(simulate(_churn, [(nodes, seed) for seed in range(_CHURN_RUNS)]))
-        print_line(f"create in churn   N={nodes:<3} {busy.text(1000):14} NetworkDB {peer}")
+        print_line(f"create with churn N={nodes:<3} {busy.text(1000):14} NetworkDB {peer}")
         if nodes == max(_PEER_CHURN):
             value("convergence_churn_p90_ms", 1000 * busy.at(0.9))
     quiet = distribution(times[Change.CREATE, 25, seed, 0.0] for seed in range(_RUNS))
@@ -56,8 +56,8 @@ def main() -> None:
 
 
 def _is_possible(change: Change, nodes: int) -> bool:
-    """Tell whether anyone is there before the one who joins."""
-    return nodes > 2 or change in {Change.CREATE, Change.DELETE}  # noqa: PLR2004 - a pair
+    """Return whether the cluster is large enough: a join needs two nodes already in the network."""
+    return nodes > 2 or change in {Change.CREATE, Change.DELETE}  # noqa: PLR2004
 
 
 def _run(job: tuple[Change, int, int, float]) -> float:

@@ -1,8 +1,9 @@
-"""One of thirty processes is killed with SIGKILL: how long until the others say so, beside serf.
+"""Time to detect that one of 30 gossip processes was killed, compared with Serf.
 
-Every node is a process of its own on loopback with `GossipConfig.lan()` (`gossip_fleet`). Serf's
-agents (profile lan, encrypted) are asked for their members all the time, which costs them something
-and rounds their times up by some 0.1 s. The time of the last node counts; the ratio is of medians.
+Each node is a separate process on loopback with `GossipConfig.lan()`, and the victim receives
+SIGKILL. Serf's agents (profile `lan`, encrypted) are polled continuously, which adds some load and
+about 0.1 s to their times. The ratio compares the median times until the last node detects the
+failure.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ KILLS = 20
 SERF_KILLS = 3
 _TIMEOUT_S = 30.0
 _SETTLE_S = (1.0, 2.0)
-"""Random, so that kills fall anywhere between probes."""
+"""Range of the random delay before a kill, which spreads the kills over the probe interval."""
 
 
 def main() -> None:
-    """Measure and print."""
+    """Print the times until the first and the last node detect the failure."""
     serf_times = _serf_kills()
     firsts, lasts = _kills()
     for name, times in (("first", firsts), ("all", lasts)):
@@ -46,7 +47,7 @@ def _p95(times: list[float]) -> float:
 
 
 def _kills() -> tuple[list[float], list[float]]:
-    rng = Random(1)  # noqa: S311 - when to kill whom
+    rng = Random(1)  # noqa: S311 - not used for security
     firsts: list[float] = []
     lasts: list[float] = []
     with fleet(NODES, GossipConfig.lan()) as processes:
@@ -57,20 +58,22 @@ def _kills() -> tuple[list[float], list[float]]:
             at = processes.kill(victim)
             times = wait_until_dead(processes, victim, at, _TIMEOUT_S)
             if len(times) < NODES - 1:
-                raise RuntimeError(f"only {len(times)} nodes noticed within {_TIMEOUT_S} s")
+                raise RuntimeError(
+                    f"only {len(times)} nodes detected the failure in {_TIMEOUT_S} s"
+                )
             firsts.append(min(times.values()))
             lasts.append(max(times.values()))
     return firsts, lasts
 
 
 def _serf_kills() -> list[float]:
-    rng = Random(1)  # noqa: S311 - when to kill whom
+    rng = Random(1)  # noqa: S311 - not used for security
     times: list[float] = []
     with (
         tempfile.TemporaryDirectory(prefix="hivewire-bench-") as directory,
         serf.agents(NODES, Path(directory)) as agents,
     ):
-        for agent in agents[1:]:  # one after the other: all at once, some never learn of all
+        for agent in agents[1:]:  # after simultaneous joins, some agents miss members
             agent.join(agents[0].port)
             agent.finish_join()
         serf.wait_until_joined(agents, time.monotonic(), _TIMEOUT_S, 0.2)

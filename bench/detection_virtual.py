@@ -1,11 +1,11 @@
-"""How long until all know of a death, beside memberlist (virtual time).
+"""Simulated time until all nodes detect a failure, compared with memberlist.
 
-A node of a quiet cluster stops without a word; 24 samples each. memberlist 0.6.0's figures are of
-virtual time too, with its LAN defaults. With four nodes, three stop one after another: memberlist
-goes on to count the dead among those who could confirm, and takes longer each time.
+One node of an idle cluster stops without notice, in 24 runs per cluster size. The figures for
+memberlist 0.6.0 were also recorded in virtual time, with its LAN defaults. In the last scenario,
+three of four nodes stop in turn. memberlist takes longer each time, because it still expects
+confirmations from dead members.
 
-What the numbers are not: of a process that ends on a living host, which refuses packets at once and
-is known dead much sooner (`make bench NAME=detection`); nor of wall-clock time.
+See `bench.detection` for wall-clock times of real processes.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _DEATHS = 3
 
 
 def main() -> None:
-    """Measure and print."""
+    """Print the detection times for each cluster size and for consecutive failures."""
     worst_ratio = spread = 0.0
     for nodes, (first, everyone) in _PEER.items():
         found = simulate(_run, [(nodes, seed) for seed in range(_RUNS)])
@@ -36,7 +36,7 @@ def main() -> None:
     in_turn = simulate(_in_turn, range(_RUNS))
     medians = [distribution(times[which] for times in in_turn).p50 for which in range(_DEATHS)]
     print_line(
-        f"N=4, three deaths: {', '.join(f'{m:.1f}' for m in medians)} s; memberlist {_PEER_IN_TURN}"
+        f"N=4, 3 failures: {', '.join(f'{m:.1f}' for m in medians)} s; memberlist {_PEER_IN_TURN}"
     )
     value("detection_in_turn_s", max(medians))
     value("detection_spread_s", spread)

@@ -1,8 +1,8 @@
-"""Time from a power cut to the last failed new connection: five daemons with default timers.
+"""Time from a power cut to the last failed new connection, with five daemons and default timers.
 
-Every node runs a replica. Each path gets 20 new connections per second. A connection fails if any
-step takes longer than `_TIMEOUT_S`, so one that a retry would rescue counts as failed too. A busy
-machine causes false failures. Needs root and the prerequisites of `make applications`.
+Every node runs a replica. Each path to the service gets 20 new connections per second. A connection
+fails if any step takes longer than `_TIMEOUT_S`, even if a retry would succeed. A busy host causes
+false failures. Requires root and the prerequisites of `make applications`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _CLIENTS_MAX = 128
 
 
 def main() -> None:
-    """Measure and print."""
+    """Print each path's failover time for each power cut, and the worst of them."""
     worst_s = 0.0
     with running_lab(workers=4) as lab:
         paths = deploy(lab)

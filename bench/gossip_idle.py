@@ -1,11 +1,12 @@
-"""Packets, hops and repairs of gossip (virtual time).
+"""Simulated idle traffic, hop counts and repair times of gossip.
 
-Idle: all nodes attached to one network, nothing happens;
-anti-entropy is included, and bytes count IP and UDP headers. Hops: over how many nodes one update
-came to the last one, 5 runs. Repairs: a node of 25 that heard nothing for the second in which an
-update and an attachment were spread.
+- Idle traffic: all nodes are attached to one network and nothing changes. Anti-entropy is included,
+  and byte counts include the IP and UDP headers.
+- Hops: the longest path that one update takes to any node, in five runs.
+- Repair: one of 25 nodes is partitioned for the second in which an update and an attachment are
+  disseminated, and must catch up afterwards.
 
-What the numbers are not: processor time or memory (`make bench NAME=idle`).
+See `bench.gossip_share` for CPU and memory usage.
 """
 
 from __future__ import annotations
@@ -23,10 +24,10 @@ _REPAIRS = 1000
 
 
 def main() -> None:
-    """Measure and print."""
+    """Print the idle traffic and hop counts by cluster size, and the repair times."""
     loads = simulate(_idle, _SIZES)
     for nodes, load in zip(_SIZES, loads, strict=True):
-        print_line(f"idle N={nodes:<4} {load.packets:.2f} packets/s {load.bytes:.0f} B/s a node")
+        print_line(f"idle N={nodes:<4} {load.packets:.2f} packets/s {load.bytes:.0f} B/s per node")
     most = 0.0
     for nodes in _HOP_SIZES:
         worst = max(simulate(_hops, [(nodes, seed) for seed in range(_HOP_RUNS)]))

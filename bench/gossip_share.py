@@ -1,13 +1,11 @@
-"""What gossip costs an idle daemon: processor time and memory of bare gossip processes.
+"""CPU and memory usage of gossip alone, without the rest of an idle daemon.
 
-Thirty processes of `gossip_fleet` (profile `lan`, loopback) know each other and do nothing else for
-a minute. A process is a peer, its event loop, TLS contexts and the pipe that the benchmark talks
-over, so what is shown is at least gossip's share. Memory is what the process has allocated since it
-was forked from a parent that had imported everything, plus what importing `gossip` takes (measured
-in an interpreter that has imported what a daemon needs in any case).
+Thirty processes (profile `lan`, on loopback) form a cluster and stay idle for a minute. Each also
+has an event loop, TLS contexts and a control pipe, so the result overstates gossip's part slightly.
+No records are published, so the cost of storing them is not included.
 
-What the numbers are not: the cost of tables; nobody publishes anything here. Serf's figures in
-docs/reference/benchmarks.md are of another day and machine.
+Memory is the amount that a process has allocated since it was forked, plus the cost of importing
+`gossip` into an interpreter that has already loaded the daemon's other dependencies.
 """
 
 from __future__ import annotations
@@ -28,11 +26,11 @@ SETTLE_S = 15.0
 MEASURE_S = 60.0
 _TIMEOUT_S = 30.0
 _SHARED = ("asyncio", "ssl", "msgpack", "cluster.ca.tls")
-"""What a daemon imports whether or not it gossips."""
+"""Modules that a daemon would import even without gossip."""
 
 
 def main() -> None:
-    """Measure and print."""
+    """Print the CPU and memory usage of the gossip processes."""
     imported_mib = _import_mib()
     with fleet(NODES, GossipConfig.lan()) as processes:
         form_cluster(processes, _TIMEOUT_S)
@@ -41,9 +39,11 @@ def main() -> None:
         used = watch(processes.pids(), MEASURE_S)
     percents = [percent for _, percent in used]
     grown = [spent.anonymous_mib - parent_mib for spent, _ in used]
-    print_line(f"processor: median {statistics.median(percents):.2f} %, most {max(percents):.2f} %")
-    print_line(f"memory: running {statistics.median(grown):.1f} MiB, most {max(grown):.1f} MiB")
-    print_line(f"memory: importing gossip {imported_mib:.1f} MiB")
+    print_line(f"CPU: median {statistics.median(percents):.2f} %, max {max(percents):.2f} %")
+    print_line(
+        f"allocated memory: median {statistics.median(grown):.1f} MiB, max {max(grown):.1f} MiB"
+    )
+    print_line(f"memory to import gossip: {imported_mib:.1f} MiB")
     value("gossip_cpu_percent", statistics.median(percents))
     value("gossip_rss_mib", max(grown) + imported_mib)
 
@@ -60,7 +60,7 @@ def _interpreter_mib(modules: tuple[str, ...]) -> float:
     command = [sys.executable, "-c", code]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         if process.stdout is None or not process.stdout.readline():
-            raise RuntimeError(f"cannot import {', '.join(modules)}")
+            raise RuntimeError(f"failed to import {', '.join(modules)}")
         used = usage(process.pid)
         process.communicate(b"\n")
     return used.anonymous_mib

@@ -1,11 +1,11 @@
-"""What one change costs the leader of a small, a middle and a large cluster.
+"""Cost of one change on the leader of a simulated cluster of 100, 300 and 1,000 nodes.
 
-The control loops, the store and the sessions are the real ones, and so are their messages; agents
-obey in memory (`growth_cluster`). Processor time is that of the whole process while the change and
-all that follows from it is done, less what an idle cluster takes in that time; the least of a few.
+The control loops, the store, the sessions and their messages are real, and the agents are simulated
+in memory. The cost is the CPU time of the whole process until the change has taken full effect,
+minus the CPU time of an idle cluster in the same period. The minimum of several runs is reported.
 
-What the numbers are not: Raft's replication, disks, TLS, sockets, gossip, heartbeats and the nodes'
-own work are not in them; the agents' share of encoding and decoding is.
+Raft replication, disks, TLS, sockets, gossip, heartbeats and the nodes' own work are excluded.
+Message encoding and decoding by the agents is included.
 """
 
 from __future__ import annotations
@@ -27,21 +27,21 @@ from cluster.state.changes import Change, ReportStatus
 
 SIZES = (100, 300, 1000)
 LOST_SHARE = 10
-"""One node of so many vanishes."""
+"""One node in this many fails during the replacement measurement."""
 RUNS = 7
 QUIET_S = 1.0
-"""After a change, until all that follows from it is done."""
+"""Time allowed for a change to take full effect."""
 TICK_S = 0.001
 
 
 def main() -> None:
-    """Measure each size in a process of its own, so that memory is that of one."""
+    """Measure each cluster size in a separate process, to keep the memory figures apart."""
     for nodes in SIZES:
         subprocess.run([sys.executable, "-m", "bench.growth", str(nodes)], check=True)
 
 
 async def _measure(nodes: int) -> None:
-    rng = Random(nodes)  # noqa: S311  (a made-up cluster)
+    rng = Random(nodes)  # noqa: S311  (not used for security)
     snapshot = converged_snapshot(nodes, rng)
     cluster = SimulatedCluster(snapshot, rng)
     del snapshot
@@ -75,7 +75,7 @@ async def _measure(nodes: int) -> None:
 
 
 async def _settle() -> None:
-    """Return when the process has been idle for a while."""
+    """Wait until the process has used less than 10 % of a core for `QUIET_S`."""
     busy_s = QUIET_S
     while busy_s > QUIET_S / 10:
         began = time.process_time()
@@ -84,7 +84,7 @@ async def _settle() -> None:
 
 
 async def _cost_ms(cluster: SimulatedCluster, change: Callable[[], list[Change]]) -> float:
-    """Return the processor time of a change and of all that follows from it."""
+    """Return the CPU time that a change and its consequences take."""
     changes = change()
     gc.collect(0)
     began = time.process_time()
@@ -95,7 +95,7 @@ async def _cost_ms(cluster: SimulatedCluster, change: Callable[[], list[Change]]
 
 
 async def _stall_ms(cluster: SimulatedCluster) -> float:
-    """Return how long the loop stands still, at most, while a thread encodes a snapshot."""
+    """Return the longest pause of the event loop while a thread encodes a snapshot."""
     longest_s = 0.0
     async with TaskGroup() as group:
         last = time.monotonic()

@@ -1,9 +1,7 @@
-"""What it costs to read a growing cluster: a snapshot, the list of tasks, one node's plan.
+"""CPU time to restore a snapshot, list tasks and compute a plan in large simulated clusters.
 
-Processor milliseconds, the least of a few runs, on the clusters of `growth_cluster`.
-
-What the numbers are not: the API's handler is called without HTTP and without Raft's read barrier;
-a plan is computed from records that are decoded already, and is not applied.
+Each result is the minimum of several runs, in milliseconds. The API handler is called without HTTP
+and without Raft's read barrier. A plan is computed from already decoded records and is not applied.
 """
 
 from __future__ import annotations
@@ -39,10 +37,10 @@ RUNS = 5
 
 
 def main() -> None:
-    """Measure each size."""
+    """Print the CPU times for each cluster size."""
     after_start()
     for nodes in SIZES:
-        data = encode_snapshot(converged_snapshot(nodes, Random(nodes)))  # noqa: S311  (a made-up cluster)
+        data = encode_snapshot(converged_snapshot(nodes, Random(nodes)))  # noqa: S311  (not used for security)
         replica = Replica()
         value(f"growth_restore_ms_{nodes}", _min_cpu_ms(partial(replica.restore, data)))
         _lists(replica.snapshot())
@@ -88,7 +86,7 @@ def _plan_next(views: list[planner.PlanInputs], memo: PlanCache) -> None:
 
 
 def _without(view: planner.PlanInputs, scopes: Collection[str], count: int) -> planner.PlanInputs:
-    """Return the view with `count` endpoints fewer in `scopes`, all as new objects."""
+    """Return the inputs with `count` fewer endpoints in each of `scopes`, all as new objects."""
     endpoints = {
         scope: tuple(map(replace, found[count if scope in scopes else 0 :]))
         for scope, found in view.reading.endpoints.items()
@@ -97,7 +95,7 @@ def _without(view: planner.PlanInputs, scopes: Collection[str], count: int) -> p
 
 
 def _view(snapshot: Snapshot) -> planner.PlanInputs:
-    """Return the view of one node that has received the records of all others."""
+    """Return the planner inputs of one node that has received the records of all other nodes."""
     cluster, issuer = view_of(snapshot), Issuer()
     node, *others = snapshot.nodes.values()
     own = assignment_of(cluster, node.id, issuer)

@@ -1,8 +1,9 @@
-"""TLS ended by a node's edge beside HAProxy, which does the same in HTTP mode.
+"""Performance of the HTTPS proxy, compared with HAProxy in HTTP mode.
 
-A client outside asks node 1, which ends TLS and leads to nginx in three sandboxes of node 2. The
-ratios are of what each proxy does in a second of its own processor time, one core each: wrk and
-nginx share the machine, and what it reaches as a whole would tell of them. Clients do not resume.
+An external client connects to node 1, which terminates TLS and forwards to nginx in three sandboxes
+on node 2. Each proxy uses one core. Rates are per second of the proxy's own CPU time, because wrk
+and nginx share the host and would dominate wall-clock rates. The client does not resume TLS
+sessions.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def main() -> None:
-    """Measure and print."""
+    """Print the request, handshake and download rates of both proxies."""
     require_program("haproxy")
     asyncio.run(_main())
 
@@ -59,7 +60,7 @@ async def _main() -> None:
             try:
                 command = inside(testbed.node(1), "haproxy", "-db", "-f", str(config))
                 async with running(*command, log=directory / "haproxy.log") as haproxy:
-                    await asyncio.sleep(0.5)  # haproxy has no way to say that it listens
+                    await asyncio.sleep(0.5)  # HAProxy does not signal readiness
                     proxies = {
                         _PROXY_PORT: process_id(directory / SOCKET),
                         _HAPROXY_PORT: haproxy.pid,
@@ -75,12 +76,12 @@ async def _main() -> None:
         ours, peers = (
             statistics.median(found[kind, port]) for port in (_PROXY_PORT, _HAPROXY_PORT)
         )
-        print_line(f"{kind}: edge {ours:,.0f}, HAProxy {peers:,.0f} a second of its processor")
+        print_line(f"{kind}: hivewire {ours:,.0f}, HAProxy {peers:,.0f} per CPU second")
         ratio(kind, ours, peers)
 
 
 def _start(directory: Path) -> ProxyClient:
-    """Start an edge in this network namespace."""
+    """Start the HTTPS proxy in the current network namespace."""
     pair = authority().issue("app.test")
     base = gateway_subnet(2, GATEWAY_POOL).network_address
     backends = tuple(ProxyBackend(base + 1 + int(name[1:]), SERVER_PORT) for name in SERVERS)
@@ -92,7 +93,7 @@ def _start(directory: Path) -> ProxyClient:
 
 
 async def _rate(testbed: Lab, kind: str, port: int, pid: int) -> float:
-    """Return requests, or bytes, in a second of the proxy's processor time."""
+    """Return the requests, or megabytes for `https_bulk`, per second of the proxy's CPU time."""
     is_bulk = kind == "https_bulk"
     before = _cpu_time_s(pid)
     requests, transferred = await wrk(

@@ -1,9 +1,8 @@
-"""Throughput of a published port beside HAProxy in TCP mode in the same place.
+"""Throughput and connection rate of a published port, compared with HAProxy in TCP mode.
 
-A client outside fetches 1 MiB answers through node 1; nginx runs in three sandboxes of node 2.
-HAProxy listens on another port of node 1 and balances round robin over the same three. Both carry
-the bytes over the same links. All of it shares this machine: the ratio compares costs here, it is
-no capacity; connections per second are printed too.
+An external client fetches 1 MiB responses through node 1 from nginx in three sandboxes on node 2.
+HAProxy listens on another port of node 1 and uses round robin over the same backends and links.
+Everything shares one host, so the ratios compare overhead and the rates are not capacities.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ _HAPROXY_PORT = 8081
 
 
 def main() -> None:
-    """Measure and print."""
+    """Print the throughput and connection rate through the published port and through HAProxy."""
     require_program("haproxy")
     asyncio.run(_main())
 
@@ -41,7 +40,7 @@ async def _main() -> None:
         async with lab(directory) as testbed, servers(testbed):
             command = inside(testbed.node(1), "haproxy", "-db", "-f", str(config))
             async with running(*command, log=directory / "haproxy.log"):
-                await asyncio.sleep(0.5)  # haproxy has no way to say that it listens
+                await asyncio.sleep(0.5)  # HAProxy does not signal readiness
                 for _ in range(ROUNDS):
                     for label, port in ports.items():
                         bulk[label].append(await _bulk(testbed, port))

@@ -1,10 +1,11 @@
-"""Sixty-one nodes are told of each other at one instant: how long until all know all, beside serf.
+"""Time for 61 gossip processes that join simultaneously to discover each other, compared with Serf.
 
-Every node is a process of its own on loopback (`gossip_fleet`); processes start before the clock
-does. Serf's agents (profile lan, encrypted) are told to join over connections that are open, at one
-instant as well, and are asked for their members every half second, which costs them something. All
-share this machine's cores: neither time is that of 61 machines, and neither counts what a daemon
-does before and after, such as getting its certificate.
+Each node is a separate process on loopback, started before the measurement begins. Serf's agents
+(profile `lan`, encrypted) receive their join commands simultaneously over open connections. They
+are polled every half second, which adds some load.
+
+All processes share this host's cores, so the times do not apply to 61 hosts. The other steps of a
+daemon's join, such as obtaining a certificate, are excluded.
 """
 
 from __future__ import annotations
@@ -26,12 +27,12 @@ TARGET_S = 3.0
 _TIMEOUT_S = 15.0
 _SERF_TIMEOUT_S = 20.0
 _LEAD_S = 0.3
-"""Between the command to join and the instant."""
+"""Delay between sending the join command and its scheduled execution."""
 
 
 def main() -> None:
-    """Measure and print."""
-    print_line(f"serf, {JOINERS} agents join one at once:")
+    """Print the time until every node has the full member list, for Serf and for hivewire."""
+    print_line(f"serf: {JOINERS} agents join the same agent simultaneously")
     for _ in range(SERF_RUNS):
         _serf_run()
     worst: list[float] = []
@@ -43,9 +44,9 @@ def main() -> None:
             slowest = max(times) if is_complete else _TIMEOUT_S
             complete += is_complete and slowest <= TARGET_S
             worst.append(slowest)
-            known = f"{len(times)} of {processes.size} know all"
+            known = f"{len(times)} of {processes.size} nodes have all members"
             print_line(f"run {run + 1}: {known}, the last after {slowest:.2f} s")
-    print_line(f"median of the last: {statistics.median(worst):.2f} s; worst: {max(worst):.2f} s")
+    print_line(f"slowest node: median {statistics.median(worst):.2f} s, max {max(worst):.2f} s")
     value("joins_complete_runs", complete)
     value("joins_worst_s", max(worst))
 
@@ -71,7 +72,5 @@ def _serf_run() -> None:
         for agent in agents[1:]:
             agent.finish_join()
         times = serf.wait_until_joined(agents, at, _SERF_TIMEOUT_S, 0.5)
-        last = f"the last after {max(times):.2f} s" if len(times) == len(agents) else "not all"
-        print_line(
-            f"serf: {len(times)} of {len(agents)} know all within {_SERF_TIMEOUT_S:.0f} s, {last}"
-        )
+        last = f"the last after {max(times):.2f} s" if len(times) == len(agents) else "timed out"
+        print_line(f"serf: {len(times)} of {len(agents)} agents have all members, {last}")

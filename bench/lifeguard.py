@@ -1,13 +1,13 @@
-"""False alarms of our SWIM mode and of Lifeguard while some members are slow (virtual time).
+"""Simulated false failure reports while some members are slow, with and without Lifeguard.
 
-The Lifeguard paper's interval experiment with 128 members, alpha 5 and beta 6: C members are
-blocked for D and run for I, in turn, for 120 s. A false positive (FP) is a healthy member taken for
-dead, at any member; FP- only counts those at healthy members. SWIM mode is the same program without
-Lifeguard's health score and shrinking suspicions (`bench.support.gossip_scenarios.SWIM`).
+This is the interval experiment of the Lifeguard paper, with 128 members, alpha 5 and beta 6. For
+120 s, C members alternate between being blocked for D and running for I. A false positive (FP) is a
+healthy member that any member declares dead; FP- counts only declarations by healthy members. SWIM
+mode is the same code without Lifeguard's health score and decreasing suspicion timeouts.
 
-What the numbers are not: the paper's. It ran memberlist in one hundred virtual machines for all of
-C, D and I, and summed up; these are its prototype cells, one seed each, without a network card. Our
-SWIM mode is better than the paper's: each node asks a suspect itself before it declares it dead.
+The results are not comparable with the paper's, which ran memberlist on real hosts and summed over
+a larger grid of C, D and I. This benchmark simulates a subset with one seed each. Its SWIM mode is
+also more accurate than the paper's, because each node probes a suspect before declaring it dead.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from bench.support.gossip_scenarios import (
 from bench.support.parallel import simulate
 
 _SEED = 1
-_PAPER = "the paper: SWIM 339,002 FP / 1,326 FP-, Lifeguard 1.53 % / 1.89 % of them"
+_PAPER = "Lifeguard paper: SWIM 339,002 FP / 1,326 FP-, Lifeguard 1.53 % / 1.89 % of those"
 
 
 def main() -> None:
-    """Replay all cells in both modes and print."""
+    """Print the false positives of each blocking pattern in both modes."""
     jobs = [(case, is_swim) for case in PATTERNS for is_swim in (True, False)]
     counts = dict(zip(jobs, simulate(_run, jobs), strict=True))
     print_line("   C   D ms  I ms | SWIM FP / FP- | Lifeguard FP / FP-")
@@ -41,7 +41,7 @@ def main() -> None:
         for is_swim, found in zip((True, False), both, strict=True):
             totals[is_swim][0] += found.false
             totals[is_swim][1] += found.false_at_healthy
-    print_line(f"   all cells      | {totals[True][0]} / {totals[True][1]} | "
+    print_line(f"   all cases     | {totals[True][0]} / {totals[True][1]} | "
         f"{totals[False][0]} / {totals[False][1]}")  # fmt: skip
     print_line(_PAPER)
     value("lifeguard_fp_at_healthy", totals[False][1])

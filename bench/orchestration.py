@@ -1,9 +1,7 @@
-"""How long 10 and 30 replicas on an overlay take from the request until all run, in seconds.
+"""Time to start 10 and 30 replicas on an overlay network, from the request until all are running.
 
-On a local cluster of five daemons on this machine; the tasks are tiny web servers as plain
-processes, so this is the control plane, the data plane and process start, not image pulls. For
-scale: a real Swarm of five dockerds on a machine of this kind took 4.6-6.8 s and 12.6-13.3 s for
-tiny containers.
+The local cluster has five daemons, and the tasks are small web servers that run as host processes.
+The result covers the control plane, the data plane and process startup, but no image pulls.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ _POLL_S = 0.02
 
 
 def main() -> None:
-    """Measure and print."""
+    """Print the start times for each number of replicas."""
     directory = Path(tempfile.mkdtemp(prefix="hw-"))
     layout = start(directory, managers=3, workers=2, progress=lambda _: None)
     try:
@@ -44,7 +42,7 @@ def main() -> None:
         stop(layout)
     for size, seconds in times.items():
         shown = ", ".join(f"{s:.2f}" for s in seconds)
-        print_line(f"{size} replicas until all run: {shown} s")
+        print_line(f"time to start {size} replicas: {shown} s")
         value(f"orchestration_{size}_s", statistics.median(seconds))
 
 

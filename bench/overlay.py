@@ -1,9 +1,9 @@
-"""Throughput through an overlay network beside a VXLAN made by hand between the same namespaces.
+"""Throughput of an overlay network, compared with a manually configured VXLAN device.
 
-Both go sandbox - bridge - VXLAN - node - switch - node - VXLAN - bridge - sandbox, from the same
-sandbox to the same sandbox (so both pass the sandboxes' own firewall tables) over the same veth
-pairs, one TCP stream (iperf3), rounds interleaved, best of each: the ratio says what our devices'
-set-up costs, nothing about real links.
+Both paths connect the same two sandboxes through a bridge and a VXLAN device on each node. They use
+the same veth pairs and pass through the same sandbox firewall rules. Rounds of one TCP stream
+(iperf3) are interleaved, and the best of each path is reported. The ratio shows the overhead of
+hivewire's device configuration, not the performance of a physical link.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _MANUAL_PORT = 4790
 
 
 def main() -> None:
-    """Measure and print."""
+    """Print the throughput of both paths and their ratio."""
     require_program("iperf3")
     asyncio.run(_main())
 
@@ -44,23 +44,23 @@ async def _main() -> None:
     with tempfile.TemporaryDirectory(prefix="hivewire-bench-") as name:
         directory = Path(name)
         async with lab(directory) as testbed, _manual_vxlan(testbed):
-            addresses = {"hivewire": sandbox_address("s1"), "by hand": IPv4Address("10.98.0.2")}
+            addresses = {"hivewire": sandbox_address("s1"), "plain VXLAN": IPv4Address("10.98.0.2")}
             best = dict.fromkeys(addresses, 0.0)
             server = inside(testbed.sandbox("s1"), "iperf3", "-s")
             async with running(*server, log=directory / "iperf3.log"):
-                await asyncio.sleep(0.5)  # iperf3 has no way to say that it listens
+                await asyncio.sleep(0.5)  # iperf3 does not signal readiness
                 for _ in range(ROUNDS):
                     for label, address in addresses.items():
                         rate = await tcp_gigabits(testbed.sandbox("c1"), address, SECONDS)
                         best[label] = max(best[label], rate)
     for label, gigabits in best.items():
         print_line(f"{label}: {gigabits:.2f} Gb/s (best of {ROUNDS} x {SECONDS} s)")
-    ratio("overlay", best["hivewire"], best["by hand"])
+    ratio("overlay", best["hivewire"], best["plain VXLAN"])
 
 
 @asynccontextmanager
 async def _manual_vxlan(testbed: Lab) -> AsyncGenerator[None]:
-    """Make the peer: on each node a namespace with bridge and VXLAN, with a port in the sandbox."""
+    """Create the baseline: on each node, a namespace that bridges a VXLAN device to the sandbox."""
     networks = [testbed.directory / f"handnet{i}" for i in (1, 2)]
     try:
         for index, network in enumerate(networks, start=1):

@@ -1,11 +1,8 @@
-"""The simulator's own speed: idle clusters of objects, and what building one takes.
+"""Speed, startup time and memory usage of the gossip simulator with idle clusters.
 
-Node-seconds of virtual time in a second of processor time, of one process; resident memory is all
-of it, after ten virtual seconds. The nodes are attached to nothing, as in the prototype behind the
-target (50,000 with 1,000 nodes).
-
-What the numbers are not: the speed of a cluster in which something happens. They depend on the
-machine and on what else runs on it: 1,000 nodes do not fit its caches.
+Speed is in node-seconds of virtual time per second of CPU time, in one process. Memory is the RSS
+of the whole process. The nodes are not attached to any network, so a busy cluster is slower. The
+results depend on the host and its load, because 1,000 nodes do not fit in the CPU caches.
 """
 
 from __future__ import annotations
@@ -21,7 +18,7 @@ _LASTS_S = 20.0
 
 
 def main() -> None:
-    """Measure and print; the values without a size are of the largest cluster."""
+    """Print the results for each cluster size. The final speed is that of the largest cluster."""
     value("simulator_node_seconds_per_s", [_measure(nodes) for nodes in _SIZES][-1])
 
 
@@ -36,8 +33,8 @@ def _measure(nodes: int) -> float:
     speed = node_seconds / (time.process_time() - began)
     packets, served = net.delivered - packets, net.served - served
     print_line(
-        f"N={nodes:<4} {speed:.0f} node-seconds/s, in each {packets / node_seconds:.2f} packets"
-        f" and {served / node_seconds:.2f} events"
+        f"N={nodes:<4} {speed:.0f} node-seconds/s, with {packets / node_seconds:.2f} packets"
+        f" and {served / node_seconds:.2f} events per node-second"
     )
     value(f"simulator_build_s_{nodes}", build_s)
     value(f"simulator_rss_mib_{nodes}", resident_mib())

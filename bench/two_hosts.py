@@ -1,11 +1,13 @@
-"""Throughput between two real hosts: bare link, overlay network, encrypted overlay network.
+"""Throughput of the bare link, an overlay network and an encrypted one between two real hosts.
 
-On one, `python -m bench.two_hosts serve`; on the other, `python -m bench.two_hosts ask ADDRESS`.
-Both as root, on machines that run no hivewire, which reach each other at 5200/tcp, 5201/tcp,
-4789/udp and 7947/udp. Each makes a node with one sandbox and removes it in the end. Rounds of one
-TCP stream (iperf3) are interleaved, best of each; the ratios are to the bare link.
+Run `python -m bench.two_hosts serve` on one host and `python -m bench.two_hosts ask ADDRESS` on the
+other, both as root. The hosts must not run hivewire, and must reach each other on 5200/tcp,
+5201/tcp, 4789/udp and 7947/udp. Each sets up a node with one sandbox and removes it afterwards.
+Rounds of one TCP stream (iperf3) are interleaved, and the best of each path is compared with the
+bare link.
 
-Anybody who reaches port 5200 meanwhile can start a measurement, and learns a public key.
+The server has no authentication: any client that reaches port 5200 can start a measurement and
+obtain a WireGuard public key.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ from dataplane.plan import (
 PORT, WIREGUARD_PORT = 5200, 7947
 ROUNDS, SECONDS = 4, 5
 SERVER, CLIENT = 1, 2
-"""The two nodes' indexes."""
+"""Node indexes of the two hosts."""
 _SANDBOX = "bench"
 _HOST = Path("/proc/self/ns/net")
 _SUBNETS = {
@@ -55,7 +57,14 @@ _START_S_MAX = 30.0
 
 
 def plan(index: int, own: IPv4Address, other: IPv4Address, key: bytes) -> NodePlan:
-    """Return what one of the two nodes forwards; key: of the other's tunnel, empty: not known."""
+    """Return the data-plane plan of one of the two nodes.
+
+    Args:
+        index: `SERVER` or `CLIENT`.
+        own: Address of this host.
+        other: Address of the other host.
+        key: WireGuard public key of the other host, or empty if it is not known yet.
+    """
     far = SERVER + CLIENT - index
     networks = tuple(
         Network(
@@ -100,7 +109,7 @@ def _address(network: str, index: int) -> IPv4Address:
 async def _node(
     index: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> AsyncGenerator[Path]:
-    """Make a node that knows the one at the other end; lend its sandbox."""
+    """Set up a node, exchange keys over the connection, and yield the sandbox's namespace path."""
     own, other = (IPv4Address(writer.get_extra_info(end)[0]) for end in ("sockname", "peername"))
     with tempfile.TemporaryDirectory(prefix="hivewire-bench-") as directory:
         driver = KernelDriver(Path(directory))
@@ -111,8 +120,8 @@ async def _node(
                 key = bytes.fromhex((await reader.readline()).decode())
             await driver.apply(plan(index, own, other, key))
             tunnels = await driver.tunnels(0.0)
-            implementation = "the kernel" if tunnels and tunnels.is_kernel else "the speaker"
-            print_line(f"{own}: {machine()}; {implementation} encrypts")
+            implementation = "kernel" if tunnels and tunnels.is_kernel else "userspace"
+            print_line(f"{own}: {machine()}; {implementation} WireGuard")
             yield driver.sandbox_path(_SANDBOX)
         finally:
             await driver.apply(NodePlan())
@@ -120,7 +129,7 @@ async def _node(
 
 
 async def _serve() -> None:
-    """Take part in one measurement after the other, until stopped."""
+    """Serve one measurement at a time until interrupted."""
     lock = asyncio.Lock()
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -131,26 +140,27 @@ async def _serve() -> None:
                 for namespace in (_HOST, sandbox):
                     server = running(*inside(namespace, "iperf3", "-s"), log=Path(log.name))
                     await stack.enter_async_context(server)
-                await asyncio.sleep(0.5)  # iperf3 has no way to say that it listens
+                await asyncio.sleep(0.5)  # iperf3 does not signal readiness
                 writer.write(b"ready\n")
-                await reader.read()  # until the other has all figures
+                await reader.read()  # wait until the client disconnects
 
     async with await asyncio.start_server(handle, "0.0.0.0", PORT) as server:  # noqa: S104
         print_line(
-            f"serves at port {PORT}; on the other host: python -m bench.two_hosts ask ADDRESS"
+            f"listening on port {PORT}; run `python -m bench.two_hosts ask ADDRESS` on the "
+            "other host"
         )
         await server.serve_forever()
 
 
 async def _measure(address: str, rounds: int, seconds: int) -> None:
-    """Measure and print."""
+    """Print the throughput of each path to the server at `address`."""
     reader, writer = await asyncio.open_connection(address, PORT, family=socket.AF_INET)
     bare = IPv4Address(writer.get_extra_info("peername")[0])
     best = dict.fromkeys(("bare link", *_SUBNETS), 0.0)
     async with _node(CLIENT, reader, writer) as sandbox:
         async with asyncio.timeout(_START_S_MAX):
             if await reader.readline() != b"ready\n":
-                raise ConnectionError("the other host cannot take part: see what it says")
+                raise ConnectionError("failed to set up the other host: check its output")
         for _ in range(rounds):
             for name in best:
                 namespace, target = (
@@ -165,7 +175,7 @@ async def _measure(address: str, rounds: int, seconds: int) -> None:
 
 
 def _is_node() -> bool:
-    """Return whether this machine has a node's devices, which the measurement would take over."""
+    """Return whether this host has a node's network devices, which the benchmark would replace."""
     try:
         socket.if_nametoindex(INGRESS_DEVICE)
     except OSError:
@@ -174,17 +184,20 @@ def _is_node() -> bool:
 
 
 def main() -> None:
-    """Serve or ask."""
+    """Run the server or the client, as selected on the command line."""
     parser = argparse.ArgumentParser(prog="bench.two_hosts")
     commands = parser.add_subparsers(dest="command", required=True)
-    commands.add_parser("serve")
-    client = commands.add_parser("ask")
-    client.add_argument("address")
-    client.add_argument("--rounds", type=int, default=ROUNDS)
-    client.add_argument("--seconds", type=int, default=SECONDS)
+    commands.add_parser("serve", help="wait for measurements from the other host")
+    client = commands.add_parser("ask", help="measure the throughput to a server")
+    client.add_argument("address", help="address of the host that runs `serve`")
+    client.add_argument("--rounds", type=int, default=ROUNDS, help="number of rounds per path")
+    client.add_argument("--seconds", type=int, default=SECONDS, help="duration of each round")
     arguments = parser.parse_args()
     if _is_node():
-        parser.error("hivewire runs on this machine, or ran: its networks would be lost")
+        parser.error(
+            "this host has hivewire network devices, which the benchmark would remove: "
+            "use a host that does not run hivewire"
+        )
     require_program("iperf3")
     if arguments.command == "serve":
         asyncio.run(_serve())

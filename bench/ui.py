@@ -1,11 +1,13 @@
-"""What the live page costs the node that serves it, and how soon Chromium shows a change.
+"""CPU usage of the dashboard on the serving node, and the delay until Chromium shows a change.
 
-1. 1,000 tasks on 50 nodes, two changes a second. The API, the read model, the TLS WebSockets to the
-   nodes, `hivewire ui` and the browser are real. Raft is in memory, and a thread, whose time is not
-   counted, makes up the nodes' reports: every rate differs in every report.
-2. One real daemon with 20 tasks, as each of those nodes would have: what reading the kernel costs.
+The first part has 1,000 tasks on 50 simulated nodes, with two changes per second. The API, the read
+model, the TLS WebSockets to the nodes, `hivewire ui` and the browser are real. Raft is in memory. A
+thread, whose CPU time is excluded, generates node reports in which every rate changes each time.
 
-A serving node that also runs tasks pays about the sum. Needs Chromium and Node.js, and `make ui`.
+The second part measures the cost of sampling kernel counters on one real daemon with 20 tasks. A
+serving node that also runs tasks has about the sum of both costs.
+
+Requires `make setup-browser ui`.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ PAGE = Path(sampling.__file__).with_name("page")
 
 
 def main() -> None:
-    """Measure and print."""
+    """Print the CPU usage and update delay of each dashboard view."""
     if not (shutil.which("chromium") and (PAGE / "node_modules").exists()):
         sys.exit(
             "Chromium or the dashboard's Node.js packages are missing: run `make setup-browser ui`"
@@ -80,7 +82,7 @@ def _now() -> float:
 
 
 class _Nodes:
-    """The far ends of the connections to all nodes, in a thread of their own."""
+    """A server, running in its own thread, that simulates the report streams of all nodes."""
 
     def __init__(self, snapshot: Snapshot, service: Service, tls: TlsContexts) -> None:
         self._snapshot, self._service, self.tls = snapshot, service, tls
@@ -178,7 +180,7 @@ async def _measure_large(directory: Path) -> None:
 
 
 async def _change(manager: _Manager, service: Service) -> float:
-    """Change a task again and again; return the percent of a core that this thread used."""
+    """Change a task repeatedly, and return this thread's CPU usage in percent of one core."""
     task = next(iter(manager.snapshot().tasks.by_service[service.id].values()))
     rng = Random(3)  # noqa: S311
     began, used = time.monotonic(), time.thread_time()
@@ -201,7 +203,7 @@ def _measure_real() -> None:
             if path:
                 streams.enter_context(client.stream(f"/hivewire/ui/{path}"))
             time.sleep(sampling.PERIOD_S_MAX)
-            # A whole minute, in which the driver compares itself with the kernel once.
+            # A full minute includes one of the driver's periodic comparisons with the kernel state.
             cpu_percent[view] = watch([pid], 60)[0][1]
     _report_cpu("ui_real", cpu_percent)
 

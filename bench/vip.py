@@ -1,8 +1,8 @@
-"""New connections per second to a virtual IP beside direct ones to a replica.
+"""Rate of new connections to a VIP, compared with direct connections to a replica.
 
-From a sandbox to nginx in three sandboxes of the other node, a connection per request. Client,
-servers and both nodes share this machine, so the ratio says what the translation costs a
-connection here; it is no capacity.
+A client in a sandbox opens one connection per request to nginx in three sandboxes on the other
+node. Everything shares one host, so the ratio shows the overhead of NAT and the rates are not
+capacities.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ CONNECTIONS = 16
 
 
 def main() -> None:
-    """Measure and print."""
+    """Print both connection rates and their ratio."""
     asyncio.run(_main())
 
 

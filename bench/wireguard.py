@@ -1,9 +1,9 @@
-"""Throughput of two speakers beside two processes of wireguard-go, whichever version is in PATH.
+"""Throughput of the userspace WireGuard sidecar, compared with the wireguard-go on PATH.
 
-The same two nodes for both (`tests/netns/encrypted.py`): a cable without segmentation offload, as a
-real one, a tunnel device on each, and a VXLAN through the tunnel, as encrypted networks have; one
-TCP stream (iperf3), rounds interleaved, best of each. All is on the same cores: the processes at
-both ends and iperf3. So this says what a packet costs, not what two machines reach.
+Both use the two nodes of `tests/netns/encrypted.py`, whose link has no segmentation offload. One
+TCP stream (iperf3) runs through VXLAN inside the tunnel, as on an encrypted network. Rounds are
+interleaved, and the best of each is reported. Both ends and iperf3 share the same cores, so the
+result shows the cost per packet, not the throughput between two hosts.
 """
 
 from __future__ import annotations
@@ -29,28 +29,28 @@ from tests.netns.lab import ping
 ROUNDS = 4
 SECONDS = 3
 _CONTROL = Path("/var/run/wireguard")
-"""Where wireguard-go has its sockets."""
+"""Directory of wireguard-go's control sockets."""
 _START_S_MAX = 10.0
 _OVERLAY = IPv4Address("10.254.0.0")
 
 Nodes = tuple[WireGuardNode, WireGuardNode]
 Namespaces = tuple[Path, ...]
-"""Of the nodes, their network namespaces."""
+"""Paths of the network namespaces that contain each node's tunnel device."""
 
 
 def main() -> None:
-    """Measure and print."""
+    """Print the throughput of both implementations and their ratio."""
     require_program("iperf3")
     require_program("wireguard-go")
     tunnels: dict[str, Callable[[Nodes], AbstractAsyncContextManager[Namespaces]]]
-    tunnels = {"speaker": _sidecars, "wireguard-go": _wireguard_go}
+    tunnels = {"hivewire": _sidecars, "wireguard-go": _wireguard_go}
     best = dict.fromkeys(tunnels, 0.0)
     for _ in range(ROUNDS):
         for label, join in tunnels.items():
             best[label] = max(best[label], asyncio.run(_measure(join)))
     for label, gigabits in best.items():
         print_line(f"{label}: {gigabits:.2f} Gb/s (best of {ROUNDS} x {SECONDS} s)")
-    ratio("wireguard", best["speaker"], best["wireguard-go"])
+    ratio("wireguard", best["hivewire"], best["wireguard-go"])
 
 
 async def _measure(join: Callable[[Nodes], AbstractAsyncContextManager[Namespaces]]) -> float:
@@ -62,12 +62,12 @@ async def _measure(join: Callable[[Nodes], AbstractAsyncContextManager[Namespace
                 await ping(client, _OVERLAY + 2)
                 command = inside(server, "iperf3", "-s")
                 async with running(*command, log=directory / "iperf3.log"):
-                    await asyncio.sleep(0.5)  # iperf3 has no way to say that it listens
+                    await asyncio.sleep(0.5)  # iperf3 does not signal readiness
                     return await tcp_gigabits(client, _OVERLAY + 2, SECONDS)
 
 
 def _make_overlay(namespaces: Namespaces, nodes: Nodes) -> None:
-    """Join the places by a VXLAN through their tunnels, as encrypted networks do."""
+    """Connect the namespaces with VXLAN inside their tunnels, as on an encrypted network."""
     mtu = TUNNEL_MTU - VXLAN_BYTES
     for namespace, node, other in zip(namespaces, nodes, nodes[::-1], strict=True):
         ends = f"local {node.inside} remote {other.inside}"
@@ -83,7 +83,7 @@ def _make_overlay(namespaces: Namespaces, nodes: Nodes) -> None:
 
 @asynccontextmanager
 async def _sidecars(nodes: Nodes) -> AsyncGenerator[Namespaces]:
-    """Join the nodes by speakers, which end with the nodes; yield where the tunnels are."""
+    """Connect the nodes with WireGuard sidecars, and yield the namespaces of the tunnel devices."""
     first, second = nodes
     sidecars = [node.start_sidecar() for node in nodes]
     keys = [sidecar.public_key() for sidecar in sidecars]
@@ -96,7 +96,7 @@ async def _sidecars(nodes: Nodes) -> AsyncGenerator[Namespaces]:
 
 @asynccontextmanager
 async def _wireguard_go(nodes: Nodes) -> AsyncGenerator[Namespaces]:
-    """Join the nodes by wireguard-go; yield where the tunnels are."""
+    """Connect the nodes with wireguard-go, and yield the namespaces of the tunnel devices."""
     keys = [X25519PrivateKey.generate() for _ in nodes]
     async with AsyncExitStack() as stack:
         for node, key, other, other_key in zip(nodes, keys, nodes[::-1], keys[::-1], strict=True):
@@ -112,7 +112,7 @@ async def _wireguard_go(nodes: Nodes) -> AsyncGenerator[Namespaces]:
                 endpoint=f"{other.address}:{PORT}",
                 allowed_ip=f"{other.inside}/32",
             )
-            # Not in the sealed namespace: newer versions lose sight of a device that moves.
+            # The device stays here, because newer versions lose track of it in another namespace.
             ip_batch(
                 node.outside,
                 [
@@ -125,7 +125,7 @@ async def _wireguard_go(nodes: Nodes) -> AsyncGenerator[Namespaces]:
 
 
 async def _configure(path: Path, **settings: object) -> None:
-    """Configure a wireguard-go once it listens (its cross-platform interface)."""
+    """Wait for wireguard-go's control socket, then apply settings with its UAPI protocol."""
     lines = "".join(f"{name}={value}\n" for name, value in settings.items())
     with socket.socket(socket.AF_UNIX) as control:
         async with asyncio.timeout(_START_S_MAX):
@@ -134,4 +134,4 @@ async def _configure(path: Path, **settings: object) -> None:
         control.sendall(f"set=1\n{lines}\n".encode())
         answer = control.recv(100)
     if answer != b"errno=0\n\n":
-        raise RuntimeError(f"wireguard-go refuses its settings: {answer!r}")
+        raise RuntimeError(f"failed to configure wireguard-go: {answer!r}")

@@ -96,10 +96,12 @@ def chart(results: Sequence[MetricResult]) -> str:
         share = (math.log2(speed) - low) / (high - low)
         return round(_PLOT_LEFT + share * (_PLOT_RIGHT - _PLOT_LEFT))
 
-    title, parity = "Speed of hivewire relative to a peer in the same run", x_of(1)
+    title, parity = "Speed of hivewire relative to a peer in the same run (log scale)", x_of(1)
     parts = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{_WIDTH}" height="{bottom + _BOTTOM}" '
-        f'viewBox="0 0 {_WIDTH} {bottom + _BOTTOM}" font-family="sans-serif" role="img">',
+        (
+            f'<svg xmlns="http://www.w3.org/2000/svg" width="{_WIDTH}" height="{bottom + _BOTTOM}" '
+            f'viewBox="0 0 {_WIDTH} {bottom + _BOTTOM}" font-family="sans-serif" role="img">'
+        ),
         f"<title>{title}</title>",
         '<rect width="100%" height="100%" fill="white"/>',
         _text(_WIDTH // 2, 30, title, "middle", size=17),
@@ -118,8 +120,10 @@ def chart(results: Sequence[MetricResult]) -> str:
         parts += [
             _text(_LABEL_RIGHT, y + 16, label, "end"),
             _text(_LABEL_RIGHT, y + 29, f"vs. {result.peer}{release}", "end", size=11, color=_GRAY),
-            f'<rect x="{min(x, parity)}" y="{y + 8}" width="{max(1, abs(x - parity))}" '
-            f'height="20" fill="{color}"/>',
+            (
+                f'<rect x="{min(x, parity)}" y="{y + 8}" width="{max(1, abs(x - parity))}" '
+                f'height="20" fill="{color}"/>'
+            ),
             _text(x + gap, y + 23, f"{speed:.2f}", anchor),
         ]
     return "\n".join([*parts, "</svg>", ""])

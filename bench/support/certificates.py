@@ -1,4 +1,4 @@
-"""Certificates of a made-up cluster, one directory for each node."""
+"""Creates the CA and the node certificates of a benchmark cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ NOW = datetime.now(tz=UTC).timestamp()
 
 
 def make_certificates(directory: Path, count: int) -> list[NodeId]:
-    """Make a root and `count` nodes, all managers, each below `directory` by its id."""
+    """Issue `count` manager certificates from a new CA, and return the node IDs.
+
+    Each node's credentials are saved in the subdirectory of `directory` that is named after its ID.
+    """
     root = new_root_ca(NOW)
     nodes: list[NodeId] = []
     for _ in range(count):

@@ -1,7 +1,8 @@
-"""One manager of the commits benchmark: real consensus, real state, a bare HTTP front.
+"""One manager of the `commits` benchmark: real Raft and state behind a minimal HTTP server.
 
-`python -m bench.support.commit_node DIRECTORY NUMBER`: reads its certificates and ports below DIRECTORY.
-`POST /put` proposes one transaction: the status of one of TASKS tasks, with the body as message.
+Run as `python -m bench.support.commit_node DIRECTORY NUMBER`. The directory contains the
+certificates and the port numbers. `POST /put` proposes one transaction, which sets the status
+message of one of the tasks to the request body.
 """
 
 from __future__ import annotations
@@ -34,12 +35,12 @@ NODE = NodeId("bench")
 
 
 def task_id(number: int) -> TaskId:
-    """Return the id of one of the tasks."""
+    """Return the ID of task `number`, wrapping around at `TASKS`."""
     return TaskId(f"task{number % TASKS:021d}")
 
 
 async def fill(proposer: Proposer) -> None:
-    """Create the tasks."""
+    """Create the `TASKS` tasks that the benchmark updates."""
     for start in range(0, TASKS, 100):
         await proposer.propose(
             [
@@ -50,9 +51,9 @@ async def fill(proposer: Proposer) -> None:
 
 
 class HttpFrontend(asyncio.Protocol):
-    """HTTP/1.1 on kept-alive connections, no more than the benchmark's client needs.
+    """A minimal HTTP/1.1 server connection with keep-alive, sufficient for the benchmark client.
 
-    A web framework costs more than the commit and would be what is measured.
+    A web framework would take longer than the commit and dominate the measurement.
     """
 
     def __init__(
@@ -65,17 +66,17 @@ class HttpFrontend(asyncio.Protocol):
         self._changed = asyncio.Event()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin to answer."""
+        """Start the task that serves this connection's requests."""
         self._transport = cast("asyncio.Transport", transport)
         self._group.create_task(self._serve_requests())
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
-        """Stop answering."""
+        """Make the serving task exit."""
         self._is_open = False
         self._changed.set()
 
     def data_received(self, data: bytes) -> None:
-        """Have it looked at."""
+        """Buffer the data and wake the serving task."""
         self._received += data
         self._changed.set()
 
@@ -94,7 +95,7 @@ class HttpFrontend(asyncio.Protocol):
 
 
 def request_handler(raft: RaftNode, proposer: Proposer) -> Callable[[str, bytes], Awaitable[str]]:
-    """Return what answers requests."""
+    """Return a handler that takes a request's path and body and returns the response body."""
     numbers = itertools.count()
 
     async def serve(path: str, body: bytes) -> str:
@@ -116,7 +117,7 @@ def request_handler(raft: RaftNode, proposer: Proposer) -> Callable[[str, bytes]
 
 
 async def run(directory: Path, number: int) -> None:
-    """Serve until the standard input closes."""
+    """Run manager `number` with the settings in `directory` until standard input is closed."""
     settings = json.loads((directory / "settings.json").read_text())
     nodes = settings["nodes"]
     certificates = CertificateDirectory(directory / nodes[number])

@@ -1,11 +1,12 @@
-"""Many gossip processes on loopback, each a real one with its own sockets, certificate and key.
+"""Runs many real gossip processes on loopback, each with its own sockets, certificate and key.
 
-They are forked from one parent that has imported everything, so that the start of Python is in no
-measurement; then they are told to act at one instant. Times come from the one monotonic clock that
-all processes of a machine share, read by whoever notices something. A process is a bare
-`gossip.peer.Peer` as a daemon has it: TLS 1.3 between certificates, AES-GCM, signed records. What
-it notices, it looks at every `_LOOK_S`: looking at 60 members after each of 60 changes would cost
-more than to gossip about them.
+The processes are forked from a parent that has imported all modules, so Python's startup time is
+never measured. Each runs a `gossip.peer.Peer` configured as in a daemon, with mutual TLS 1.3,
+AES-GCM and signed records. Events are timestamped by the observing process with the host-wide
+monotonic clock.
+
+A process inspects its member list at most every `_POLL_S`, because doing so after every change
+would cost more than the gossip itself.
 """
 
 from __future__ import annotations
@@ -45,15 +46,19 @@ class _Child:
 
 @dataclass(frozen=True, slots=True)
 class FleetEvent:
-    """What one process noticed."""
+    """An event that one gossip process reports to the parent."""
 
     number: int
-    """Of the process."""
+    """Index of the reporting process."""
     kind: str
-    """"ready" (value: its port), "full" (it takes as many members for up as are expected, suspects
-    included, as serf does) or "dead" (value: whom it declared dead)."""
+    """Type of the event.
+
+    - `ready`: The process is listening on port `value`.
+    - `full`: All expected members are up. Suspects count as up, as in Serf.
+    - `dead`: The process has declared process `value` dead.
+    """
     at: float
-    """Monotonic seconds."""
+    """Time of the event, in monotonic seconds."""
     value: int = 0
 
 
@@ -62,7 +67,7 @@ def _keys(number: int) -> SecretKeys:
 
 
 class Fleet:
-    """`size` processes."""
+    """A group of `size` gossip processes that the benchmark controls through pipes."""
 
     def __init__(self, size: int, config: GossipConfig, directory: Path) -> None:
         self.size = size
@@ -74,7 +79,11 @@ class Fleet:
         self._reports, self._reports_in = os.pipe()
 
     def start(self) -> None:
-        """Start all that do not run, and wait until their sockets are open."""
+        """Start every process that is not running, and wait until its sockets are open.
+
+        Raises:
+            RuntimeError: If a process is not ready within `_START_S`.
+        """
         started = [n for n in range(self.size) if n not in self._children]
         for number in started:
             self._fork(number)
@@ -89,13 +98,13 @@ class Fleet:
                 raise RuntimeError(f"processes {sorted(awaited)} did not start")
 
     def join(self, at: float) -> None:
-        """Give all the list of nodes at one instant; they report when they see everybody."""
+        """Make all processes apply the full member list at time `at`, in monotonic seconds."""
         ports = " ".join(str(self._children[number].port) for number in range(self.size))
         for child in self._children.values():
             os.write(child.commands, f"{at} {ports}\n".encode())
 
     def kill(self, number: int) -> float:
-        """Kill a process with SIGKILL; return when."""
+        """Kill a process with SIGKILL, and return the time of the kill in monotonic seconds."""
         child = self._children.pop(number)
         at = time.monotonic()
         os.kill(child.pid, signal.SIGKILL)
@@ -104,11 +113,11 @@ class Fleet:
         return at
 
     def pids(self) -> list[int]:
-        """Return the processes that run."""
+        """Return the PIDs of the running processes."""
         return [child.pid for child in self._children.values()]
 
     def reports(self, deadline: float) -> list[FleetEvent]:
-        """Wait for reports and return them; none when `deadline` has passed."""
+        """Wait for events and return them, or return an empty list at the monotonic `deadline`."""
         wait_s = max(0.0, deadline - time.monotonic())
         if not select.select([self._reports], [], [], wait_s)[0]:
             return []
@@ -117,7 +126,7 @@ class Fleet:
         return [FleetEvent(int(n), kind, float(at), int(value)) for n, kind, at, value in fields]
 
     def stop(self) -> None:
-        """End all."""
+        """Kill all processes and discard their pending events."""
         for number in list(self._children):
             self.kill(number)
         self._rest = b""
@@ -125,7 +134,7 @@ class Fleet:
             pass
 
     def close(self) -> None:
-        """End all, and let go of what connects them."""
+        """Kill all processes and close the event pipe."""
         self.stop()
         os.close(self._reports)
         os.close(self._reports_in)
@@ -158,7 +167,7 @@ class Fleet:
             data_address="127.0.0.1",
             config=self._config,
             keys=_keys(number),
-            rng=Random(os.urandom(16)),  # noqa: S311 - timing, not secrecy
+            rng=Random(os.urandom(16)),  # noqa: S311 - used only for timing
             server_ssl=lambda: contexts.gossip_server,
             client_ssl=lambda: contexts.gossip_client,
             node_of_untrusted=lambda der: node_of_untrusted(der, CLUSTER),
@@ -214,7 +223,7 @@ class Fleet:
 
 @contextmanager
 def fleet(size: int, config: GossipConfig) -> Generator[Fleet]:
-    """Lend a fleet that does not run yet."""
+    """Yield a fleet whose processes have not been started, and close it on exit."""
     with tempfile.TemporaryDirectory(prefix="hivewire-bench-") as directory:
         processes = Fleet(size, config, Path(directory))
         try:
@@ -225,7 +234,16 @@ def fleet(size: int, config: GossipConfig) -> Generator[Fleet]:
 
 
 def wait_until_joined(processes: Fleet, since: float, timeout_s: float) -> dict[int, float]:
-    """Return when each process saw everybody, in seconds after `since`; a late one is missing."""
+    """Wait until every process reports that all members are up.
+
+    Args:
+        processes: The running fleet.
+        since: Start of the measurement, in monotonic seconds.
+        timeout_s: Maximum time to wait, counted from `since`.
+
+    Returns:
+        Seconds after `since`, by process index. Processes that timed out are omitted.
+    """
     full: dict[int, float] = {}
     deadline = since + timeout_s
     while len(full) < processes.size and time.monotonic() < deadline:
@@ -236,22 +254,32 @@ def wait_until_joined(processes: Fleet, since: float, timeout_s: float) -> dict[
 
 
 def form_cluster(processes: Fleet, timeout_s: float) -> None:
-    """Start what does not run, and let all meet.
+    """Start any stopped processes, and wait until all of them have joined the cluster.
 
     Raises:
-        RuntimeError: not all see everybody in time.
+        RuntimeError: If a process does not see all members within `timeout_s`.
     """
     processes.start()
     at = time.monotonic()
     processes.join(at)
     if len(wait_until_joined(processes, at, timeout_s)) < processes.size:
-        raise RuntimeError(f"not all know all within {timeout_s} s")
+        raise RuntimeError(f"failed to form a gossip cluster within {timeout_s} s")
 
 
 def wait_until_dead(
     processes: Fleet, number: int, since: float, timeout_s: float
 ) -> dict[int, float]:
-    """Return when each other process declared one dead, in seconds after `since`."""
+    """Wait until all other processes have declared one process dead.
+
+    Args:
+        processes: The running fleet.
+        number: Index of the killed process.
+        since: Time of the kill, in monotonic seconds.
+        timeout_s: Maximum time to wait, counted from `since`.
+
+    Returns:
+        Seconds after `since`, by process index. Processes that timed out are omitted.
+    """
     dead: dict[int, float] = {}
     deadline = since + timeout_s
     while len(dead) < processes.size - 1 and time.monotonic() < deadline:

@@ -1,14 +1,15 @@
-"""What gossip among many simulated nodes is measured by, in virtual time.
+"""Scenarios that measure simulated gossip clusters in virtual time.
 
-Convergence is NetworkDB's (moby `networkdb/convergence_test.go`): a quiet cluster, one change, and
-the time until every node has it, in steps of a millisecond. Under churn, eight junk records are
-written every 20 ms by other nodes in turn, up to 2,000, and every 100 ms one node leaves or joins
-again; it is not waited for.
+The convergence scenarios follow NetworkDB's (moby `networkdb/convergence_test.go`). They make one
+change in an idle cluster and check every millisecond whether all nodes have it. With churn, other
+nodes take turns writing eight filler records every 20 ms, up to 2,000. In addition, one node leaves
+or rejoins the network every 100 ms; that node is excluded from the check.
 
-False alarms are the Lifeguard paper's interval experiment (Dadgar et al. 2017, section V-D): of 128
-members, C are blocked for D and run for I, in turn, for 120 s. What a blocked member sends and
-receives waits while its timers go on. Every time that any member takes a healthy one for dead is a
-false positive (FP); at a healthy member it counts as FP- as well.
+The false-positive scenario is the Lifeguard paper's interval experiment (Dadgar et al. 2017,
+section V-D). For 120 s, C of 128 members alternate between being blocked for D and running for I. A
+blocked member's packets are delayed in both directions while its timers keep running. Each time
+that any member declares a healthy member dead is a false positive (FP). If the declaring member is
+healthy, it also counts as FP-.
 """
 
 from __future__ import annotations
@@ -29,12 +30,12 @@ _TIMEOUT_S = 180.0
 _STEP_S = 0.001
 _SETTLE_S = 12.0
 _HEADERS_BYTES = 28
-"""IPv4 and UDP."""
+"""Combined size of the IPv4 and UDP headers."""
 
 
 @dataclass(frozen=True, slots=True)
 class Distribution:
-    """Some numbers, smallest first."""
+    """Measured samples in ascending order, with their percentiles."""
 
     samples: Sequence[float]
 
@@ -44,30 +45,32 @@ class Distribution:
 
     @property
     def p50(self) -> float:
-        """The median."""
+        """The median sample."""
         return self.at(0.5)
 
     @property
     def worst(self) -> float:
-        """The largest."""
+        """The largest sample."""
         return self.samples[-1]
 
     def text(self, scale: float = 1.0, digits: int = 0) -> str:
-        """Return "p50/p90/max"."""
+        """Format as `p50/p90/max`, each multiplied by `scale` and rounded to `digits` decimals."""
         parts = (self.at(0.5), self.at(0.9), self.worst)
         return "/".join(f"{scale * part:.{digits}f}" for part in parts)
 
 
 def distribution(samples: Iterable[float]) -> Distribution:
-    """Return figures of at least one sample."""
+    """Sort one or more samples into a `Distribution`."""
     return Distribution(tuple(sorted(samples)))
 
 
 def _wait_s(net: SimNetwork, holds: Callable[[], bool], description: str, every_s: float) -> float:
-    """Return how long it takes until something holds. Raises RuntimeError if it does not."""
+    """Return the virtual seconds until `holds` returns true, or raise RuntimeError on timeout."""
     started = net.now
     if not net.run(_TIMEOUT_S, holds, every_s=every_s):
-        raise RuntimeError(f"{description}: not within {_TIMEOUT_S:.0f} s, seed {net.seed}")
+        raise RuntimeError(
+            f"{description} did not converge within {_TIMEOUT_S:.0f} s (seed {net.seed})"
+        )
     return net.now - started
 
 
@@ -75,7 +78,7 @@ def _wait_s(net: SimNetwork, holds: Callable[[], bool], description: str, every_
 
 
 class Change(Enum):
-    """What happens once."""
+    """The kind of change whose propagation time is measured."""
 
     CREATE = "create"
     DELETE = "delete"
@@ -84,7 +87,14 @@ class Change(Enum):
 
 
 def converge_s(change: Change, nodes: int, *, seed: int, loss: float = 0.0) -> float:
-    """Return how long one change takes to reach all nodes of a quiet cluster."""
+    """Return the virtual seconds that one change takes to reach all nodes of an idle cluster.
+
+    Args:
+        change: Kind of change to make.
+        nodes: Cluster size.
+        seed: Seed of the simulation.
+        loss: Fraction of packets to drop, from 0 to 1.
+    """
     net = cluster(nodes, seed=seed)
     late = f"n{nodes - 1}" if change in {Change.JOIN_NETWORK, Change.WRITE_AFTER_JOIN} else ""
     for name in net.nodes:
@@ -99,7 +109,7 @@ def converge_s(change: Change, nodes: int, *, seed: int, loss: float = 0.0) -> f
 
 
 def converge_under_churn_s(nodes: int, *, seed: int) -> float:
-    """Return how long one write takes to reach all stable nodes of a busy cluster."""
+    """Return the virtual seconds that one write takes to reach all stable nodes during churn."""
     net = cluster(nodes, seed=seed, scope=NET, settle_s=_SETTLE_S)
     stable = list(net.nodes)[:-1]
     _Churn(net, stable[1:], f"n{nodes - 1}").start()
@@ -109,7 +119,7 @@ def converge_under_churn_s(nodes: int, *, seed: int) -> float:
 
 
 class _Churn:
-    """Junk records, and one node that comes and goes."""
+    """Background load of filler records and one node that repeatedly leaves and rejoins."""
 
     PAUSE_S = 0.02
     WRITES = 8
@@ -137,7 +147,7 @@ class _Churn:
 
 
 def _apply(net: SimNetwork, change: Change, late: str) -> Callable[[str], bool]:
-    """Make the change; return what tells whether a node has it."""
+    """Make the change, and return a function that checks whether the named node has received it."""
     match change:
         case Change.CREATE:
             net.publish("n0", NET, "key", b"v")
@@ -163,14 +173,26 @@ def _holder(net: SimNetwork, owner: str, key: str) -> Callable[[str], bool]:
 
 
 def detect(nodes: int, *, seed: int, config: GossipConfig | None = None) -> Detection:
-    """Stop one node of a quiet cluster, unannounced."""
+    """Stop a random node of an idle cluster without notice, and return the detection times.
+
+    Args:
+        nodes: Cluster size.
+        seed: Seed of the simulation.
+        config: Gossip settings, or None for the simulator's default.
+    """
     net = cluster(nodes, seed=seed, config=config)
     net.run(_SETTLE_S + net.rng.random())
     return kill(net, net.rng.choice(list(net.nodes)))
 
 
 def detect_in_turn(nodes: int, *, deaths: int, seed: int) -> list[Detection]:
-    """Stop one node after another, each when all know of the one before."""
+    """Stop several nodes in turn, and return the detection times of each failure.
+
+    Args:
+        nodes: Cluster size.
+        deaths: Number of nodes to stop. Each stops after all nodes have detected the previous one.
+        seed: Seed of the simulation.
+    """
     net = cluster(nodes, seed=seed)
     net.run(_SETTLE_S + net.rng.random())
     names = net.rng.sample(list(net.nodes), deaths)
@@ -182,15 +204,21 @@ def detect_in_turn(nodes: int, *, deaths: int, seed: int) -> list[Detection]:
 
 @dataclass(frozen=True, slots=True)
 class GossipLoad:
-    """Of one node, on average, each second."""
+    """Average traffic that one node sends per second."""
 
     packets: float
     bytes: float
-    """With IP and UDP headers."""
+    """Bytes per second, including the IP and UDP headers."""
 
 
 def idle(nodes: int, *, seed: int, lasts_s: float = 60.0) -> GossipLoad:
-    """Return what idle nodes send, all attached to one scope, anti-entropy included."""
+    """Return the traffic of idle nodes that share one scope, including anti-entropy.
+
+    Args:
+        nodes: Cluster size.
+        seed: Seed of the simulation.
+        lasts_s: Duration of the measurement in virtual time.
+    """
     net = cluster(nodes, seed=seed, scope=NET, settle_s=2 * _SETTLE_S)
     before = _sent(net)
     net.run(lasts_s)
@@ -200,7 +228,7 @@ def idle(nodes: int, *, seed: int, lasts_s: float = 60.0) -> GossipLoad:
 
 
 def hops(nodes: int, *, seed: int) -> int:
-    """Return over how many hops one update reaches the last of all nodes."""
+    """Return the largest number of hops that one update takes to reach any node."""
     net = cluster(nodes, seed=seed, scope=NET, settle_s=_SETTLE_S)
     found = {"n0": 0}
 
@@ -215,9 +243,14 @@ def hops(nodes: int, *, seed: int) -> int:
 
 
 def repair_s(nodes: int, *, seed: int, config: GossipConfig | None = None) -> float:
-    """Return how long a node that missed an update and an attachment goes without them.
+    """Return the virtual seconds that a node needs to recover a missed update and attachment.
 
-    It hears nothing for a second, in which both are disseminated.
+    The node is partitioned for one second, during which both are disseminated.
+
+    Args:
+        nodes: Cluster size.
+        seed: Seed of the simulation.
+        config: Gossip settings, or None for the simulator's default.
     """
     net = cluster(nodes, seed=seed, config=config, scope=NET)
     net.run(_SETTLE_S + net.rng.random())
@@ -241,19 +274,19 @@ def _sent(net: SimNetwork) -> tuple[int, int]:
     return sum(c.datagrams_out for c in counters), sum(c.bytes_out for c in counters)
 
 
-# False alarms.
+# False positives.
 
 
 @dataclass(frozen=True, slots=True)
 class BlockingPattern:
-    """One run of Lifeguard's experiment."""
+    """The parameters of one run of the Lifeguard paper's interval experiment."""
 
     blocked: int
-    """C: members that block."""
+    """Number of members that are periodically blocked (C in the paper)."""
     blocked_s: float
-    """D."""
+    """Duration of each blocked period (D in the paper)."""
     normal_s: float
-    """I."""
+    """Time between blocked periods (I in the paper)."""
 
 
 PATTERNS = tuple(
@@ -262,34 +295,41 @@ PATTERNS = tuple(
     for blocked_s in (8.192, 32.768)
     for normal_s in (0.004, 0.256)
 )
-"""The cells that the anchors were measured with."""
+"""The subset of the paper's parameter grid that the benchmark runs."""
 LIFEGUARD = replace(GossipConfig.lan(), suspicion_multiplier=5, suspicion_max_multiplier=6)
 """The configuration under test, with the paper's alpha and beta."""
 SWIM = replace(LIFEGUARD, health_max=0, suspicion_max_multiplier=1, isolated_after_s=math.inf)
-"""The same without what Lifeguard adds to SWIM, to compare with."""
+"""The baseline configuration: `LIFEGUARD` with the extensions to SWIM disabled."""
 
 
 @dataclass(frozen=True, slots=True)
 class FailureCounts:
-    """What one run counted."""
+    """The numbers of failure declarations and packets in one run of the interval experiment."""
 
     false: int
-    """FP."""
+    """Number of times that a healthy member was declared dead (FP in the paper)."""
     false_at_healthy: int
-    """FP-."""
+    """Number of false declarations made by healthy members (FP- in the paper)."""
     true: int
-    """Deaths of members that did block."""
+    """Number of times that a blocked member was declared dead."""
     packets: int
 
 
 def count_false_positives(
     case: BlockingPattern, config: GossipConfig, *, seed: int, nodes: int = 128
 ) -> FailureCounts:
-    """Run one cell."""
+    """Run the interval experiment for 120 virtual seconds and count the failure declarations.
+
+    Args:
+        case: Number of blocked members and their timing.
+        config: Gossip settings of all members.
+        seed: Seed of the simulation.
+        nodes: Cluster size.
+    """
     net = cluster(nodes, seed=seed, config=config, settle_s=_SETTLE_S)
     slow = set(net.rng.sample(list(net.nodes), case.blocked))
     deaths: list[tuple[str, str]] = []
-    """Who says it, and of whom."""
+    """Pairs of the declaring member and the member that it declared dead."""
 
     def record(node: Node, event: Event) -> None:
         if isinstance(event, MemberChanged) and event.state is MemberState.DEAD:

@@ -1,7 +1,7 @@
-"""A leader of many nodes in one process: its real loops and sessions, and agents that only obey.
+"""A large simulated cluster in one process: a real leader and sessions, with fake agents.
 
-Agents speak the sessions' protocol over queues in memory. They start and stop nothing: a task that
-a node is given is reported as preparing and then as running.
+The agents use the session protocol over in-memory queues. They run nothing, and report each
+assigned task as preparing and then as running.
 """
 
 from __future__ import annotations
@@ -69,13 +69,19 @@ TASKS_PER_NODE = 30
 REPLICAS = 10
 SERVICES_PER_NETWORK = 30
 SERVICES_PER_PORT = 10
-"""Every tenth publishes a port."""
+"""One service in this many publishes a port."""
 HEARTBEAT_PERIOD_S = 3600.0
-"""Heartbeats are not measured: they cost the same whether something changes or not."""
+"""Long enough to exclude heartbeats, whose cost does not depend on the measured changes."""
 
 
 def converged_snapshot(nodes: int, rng: Random, tasks_per_node: int = TASKS_PER_NODE) -> Snapshot:
-    """Return a cluster whose tasks all run."""
+    """Return the state of a cluster in which all tasks are running.
+
+    Args:
+        nodes: Number of worker nodes.
+        rng: Source of object IDs.
+        tasks_per_node: Average number of tasks on each node.
+    """
     cluster = Cluster(
         ClusterId(new_id(rng)),
         ClusterSpec(heartbeat_period_s=HEARTBEAT_PERIOD_S, replacement_delay_s=0.0),
@@ -125,7 +131,7 @@ def _service(number: int, network: NetworkId, rng: Random) -> Service:
 
 
 class SimulatedCluster:
-    """One manager, which leads, and the agents of all nodes."""
+    """A single manager, which is the leader, and a fake agent for each node."""
 
     def __init__(self, snapshot: Snapshot, rng: Random) -> None:
         self.replica = Replica()
@@ -137,7 +143,7 @@ class SimulatedCluster:
 
     @asynccontextmanager
     async def running(self) -> AsyncGenerator[None]:
-        """Lead, and hold all sessions."""
+        """Run the leader's control loops and all agent sessions for the duration of the block."""
         sessions = SessionServer(
             replica=self.replica,
             propose=self.proposer.propose,
@@ -169,14 +175,14 @@ class SimulatedCluster:
                 task.cancel()
 
     async def fail_nodes(self, nodes: Sequence[NodeId]) -> None:
-        """Let nodes vanish, as when a rack loses power, and skip the time to detect that."""
+        """Disconnect the nodes and mark them as down immediately, skipping failure detection."""
         for node in nodes:
             self._agents[node].disconnect()
         self._dead.update(nodes)
         await self.proposer.propose([SetNodeState(node, NodeState.DOWN, "") for node in nodes])
 
     async def wait_until_all_run(self) -> None:
-        """Return when every service has its replicas on nodes that live."""
+        """Wait until all replicas of every service are running on nodes that have not failed."""
         with self.replica.watch() as changed:
             while not all(map(self._runs, self.replica.snapshot().services.values())):
                 changed.clear()
@@ -198,7 +204,7 @@ async def _forward(_: LivenessReport) -> None:
 
 
 class _Agent:
-    """A node at its manager's end of the channel: answers what it is sent (see `Channel`)."""
+    """A fake agent, implemented as the manager's end of a session `Channel`."""
 
     def __init__(self, node: Node) -> None:
         registration = Registration(node.description, node.address, data_address=node.data_address)
@@ -208,11 +214,11 @@ class _Agent:
         self._enqueue(Hello(registration))
 
     def disconnect(self) -> None:
-        """End the stream."""
+        """Make `receive` fail as if the connection had been lost."""
         self._outgoing.put_nowait(None)
 
     async def send(self, data: bytes) -> None:
-        """Do what the manager says."""
+        """Handle a message from the manager."""
         kind = MANAGER_MESSAGES[data[1]]
         if kind is StatusAck:
             self._reports.popleft()
@@ -225,14 +231,14 @@ class _Agent:
                     pass
 
     async def receive(self) -> bytes:
-        """Return what the node says next."""
+        """Return the agent's next message to the manager."""
         data = await self._outgoing.get()
         if data is None:
-            raise ChannelClosedError(None, "the node is gone")
+            raise ChannelClosedError(None, "the node disconnected")
         return data
 
     async def close(self, code: CloseCode, reason: str) -> None:
-        """End the stream."""
+        """Do nothing, because the fake channel holds no resources."""
 
     def _run_tasks(self, tasks: Sequence[Task]) -> None:
         is_idle = not self._reports
@@ -264,11 +270,11 @@ class _Agent:
 
 
 def relabel(service: Service, label: str) -> PutService:
-    """Return the update of a service that replaces no task."""
+    """Return a change that sets a service label, which replaces no tasks."""
     return PutService(replace(service, spec=replace(service.spec, labels={"is": label})))
 
 
 def scale_up(service: Service) -> PutService:
-    """Return the change that asks for one replica more."""
+    """Return a change that adds one replica to the service."""
     spec = replace(service.spec, replicas=service.spec.replicas + 1)
     return PutService(replace(service, spec=spec))

@@ -1,10 +1,9 @@
-"""Two nodes and a client in namespaces of their own, their data planes driven by plans.
+"""A test network of two nodes and an external client, each in its own network namespace.
 
-The same topology as a cluster of two machines: a bridge as the switch, one namespace per node with
-one interface, sandboxes below. Each node's `KernelDriver` runs in a process of its own inside the
-node's namespace (`python -m bench.support.lab DIRECTORY INDEX`), applies the node's plan and waits.
-Everything is on this machine, so "the wire" is a veth pair: no number here says what a real network
-card does.
+A bridge acts as the switch. Each node has one interface and its own sandboxes. Its `KernelDriver`
+runs in a separate process inside the node's namespace (`python -m bench.support.lab DIRECTORY
+INDEX`), applies the node's plan and waits. All links are veth pairs, so the results do not reflect
+a physical network card.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ _SUBNET = IPv4Network("10.99.0.0/24")
 _NETWORK = "bench"
 _VNI = 4200
 _LAYOUT: dict[int, tuple[str, ...]] = {1: ("c1",), 2: ("s1", "s2", "s3")}
-"""Node -> its sandboxes: one client, three servers."""
+"""Sandbox names by node index: one client and three servers."""
 CLIENT_ADDRESS = IPv4Address("198.18.9.100")
 
 
@@ -125,29 +124,29 @@ def lab_plan(index: int) -> NodePlan:
 
 @dataclass(frozen=True, slots=True)
 class Lab:
-    """A running lab."""
+    """The namespaces of a running test network."""
 
     directory: Path
 
     def node(self, index: int) -> Path:
-        """Return the namespace of a node."""
+        """Return the path of a node's network namespace."""
         return self.directory / f"node{index}"
 
     @property
     def client(self) -> Path:
-        """Return the namespace of the client outside."""
+        """The path of the external client's network namespace."""
         return self.directory / "client"
 
     def sandbox(self, name: str) -> Path:
-        """Return the namespace of a sandbox."""
+        """Return the path of a sandbox's network namespace."""
         index = next(i for i, names in _LAYOUT.items() if name in names)
         return KernelDriver(self.directory / f"run{index}").sandbox_path(name)
 
     def disable_time_wait(self) -> None:
-        """Keep no TIME_WAIT anywhere.
+        """Disable TCP's TIME_WAIT state in the client, node and sandbox namespaces.
 
-        A client soon reuses its ports, and whoever has fewer addresses to go to would wait: direct
-        connections to one replica, and HAProxy's, were measured at a fraction of what they can do.
+        Otherwise, paths with few destination addresses run out of source ports first, which would
+        unfairly slow down direct connections and HAProxy.
         """
         namespaces = [self.client, *map(self.node, _LAYOUT)]
         namespaces += [self.sandbox(name) for names in _LAYOUT.values() for name in names]
@@ -156,12 +155,18 @@ class Lab:
 
 
 def inside(path: Path, *command: str) -> tuple[str, ...]:
-    """Return a command that runs in a namespace."""
+    """Return `command` wrapped in nsenter, so that it runs in the network namespace at `path`."""
     return ("nsenter", f"--net={path}", *command)
 
 
 async def tcp_gigabits(client: Path, address: IPv4Address, seconds: int) -> float:
-    """Return the rate of one TCP stream from a namespace to an iperf3 server, in Gb/s."""
+    """Return the throughput of one TCP stream in Gb/s.
+
+    Args:
+        client: Path of the network namespace in which the iperf3 client runs.
+        address: Address of the iperf3 server.
+        seconds: Duration of the measurement.
+    """
     command = inside(client, "iperf3", "-c", str(address), "-t", str(seconds), "-J")
     process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
     output, _ = await process.communicate()
@@ -169,7 +174,7 @@ async def tcp_gigabits(client: Path, address: IPv4Address, seconds: int) -> floa
 
 
 def ip_batch(path: Path | None, lines: Sequence[str]) -> None:
-    """Run `ip -batch` in a namespace (None: this one)."""
+    """Run `ip -batch` in the network namespace at `path`, or in the current one if it is None."""
     text = "\n".join(lines).encode()
     run = partial(subprocess.run, ["ip", "-force", "-batch", "-"], input=text, check=True)
     run_in_namespace(path, run)
@@ -177,7 +182,7 @@ def ip_batch(path: Path | None, lines: Sequence[str]) -> None:
 
 @asynccontextmanager
 async def lab(directory: Path) -> AsyncGenerator[Lab]:
-    """Make the lab while the block runs."""
+    """Create the test network in `directory`, and remove it on exit."""
     testbed = Lab(directory)
     switch = directory / "switch"
     namespaces = [switch, testbed.client, *(testbed.node(i) for i in _LAYOUT)]
@@ -230,7 +235,7 @@ async def _node(testbed: Lab, index: int) -> AsyncGenerator[None]:
         async with asyncio.timeout(30):
             line = await process.stdout.readline() if process.stdout else b""
         if line != b"ready\n":
-            raise RuntimeError(f"node {index} did not come up: {line!r}")
+            raise RuntimeError(f"failed to start node {index}: unexpected output {line!r}")
         yield
     finally:
         if process.stdin:

@@ -1,7 +1,7 @@
-"""Closed-loop HTTP/1.1 clients on kept-alive connections, lean enough not to be what is measured.
+"""A closed-loop HTTP/1.1 load generator with keep-alive and minimal overhead.
 
-The same clients are used for every peer. They share the machine with the servers: the rates are
-of the whole, good for ratios, not for what a server alone can do.
+hivewire and its peers get the same client. It shares the host with the servers, so the rates are
+suitable for ratios but do not show a server's capacity.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from typing import cast
 
 RequestBuilder = Callable[[int], bytes]
-"""Number of the request -> the whole HTTP request."""
+"""A function that returns the complete HTTP request for a sequence number."""
 
 
 @dataclass(frozen=True, slots=True)
 class LoadResult:
-    """What a run measured."""
+    """The request count, rate and latency percentiles of one run."""
 
     count: int
     per_second: float
@@ -30,7 +30,7 @@ class LoadResult:
 
 
 def post(path: str, body: bytes) -> bytes:
-    """Return a POST request."""
+    """Return the bytes of an HTTP/1.1 POST request."""
     head = f"POST {path} HTTP/1.1\r\nHost: bench\r\nContent-Length: {len(body)}\r\n\r\n"
     return head.encode() + body
 
@@ -38,10 +38,17 @@ def post(path: str, body: bytes) -> bytes:
 async def run(
     host: str, port: int, request: RequestBuilder, *, clients: int, seconds: float
 ) -> LoadResult:
-    """Return what `clients` in a closed loop got in `seconds`.
+    """Send requests in a closed loop, and return their rate and latencies.
+
+    Args:
+        host: Server address.
+        port: Server port.
+        request: Function that builds each request.
+        clients: Number of concurrent connections.
+        seconds: Duration of the run.
 
     Raises:
-        RuntimeError: an answer other than 200, or a connection that ended.
+        RuntimeError: If a response status is not 200, or the server closes a connection.
     """
     loop = asyncio.get_running_loop()
     latencies: list[float] = []
@@ -65,9 +72,9 @@ async def run(
 
 
 class _Client(asyncio.Protocol):
-    """One connection: asks, waits for the whole answer, asks again.
+    """One connection, which sends the next request after each complete response.
 
-    A protocol, because asyncio's streams and a task for each client cost as much again.
+    It is an `asyncio.Protocol` because streams and a task per client would double the overhead.
     """
 
     def __init__(self, request: Callable[[], bytes], latencies: list[float], *, end: float) -> None:
@@ -88,14 +95,14 @@ class _Client(asyncio.Protocol):
         if not found or len(body) < _content_length(head):
             return
         if b" 200 " not in head.partition(b"\r\n")[0] + b" ":
-            self._finish(RuntimeError(f"answer {self._received[:200]!r}"))
+            self._finish(RuntimeError(f"unexpected response: {self._received[:200]!r}"))
             return
         self._received = b""
         self._latencies.append(time.perf_counter() - self._sent_at)
         self._send()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._finish(exc or RuntimeError("the connection ended"))
+        self._finish(exc or RuntimeError("the server closed the connection"))
 
     def _send(self) -> None:
         self._sent_at = time.perf_counter()

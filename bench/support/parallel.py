@@ -1,4 +1,4 @@
-"""Simulations by the dozen, over all cores."""
+"""Runs independent simulations in parallel on all CPU cores."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ Result = TypeVar("Result")
 
 
 def simulate(run: Callable[[Job], Result], jobs: Iterable[Job]) -> Sequence[Result]:
-    """Return what `run`, a function of a module, makes of each job, in order.
+    """Call `run` for each job in a process pool, and return the results in order.
 
-    Virtual time does not depend on the machine: neither how many cores there are nor what else runs
-    changes a result.
+    `run` must be a module-level function. Simulations use virtual time, so neither the number of
+    cores nor other load on the host affects their results.
     """
     workers = len(os.sched_getaffinity(0))
     with ProcessPoolExecutor(workers, mp_context=get_context("forkserver")) as pool:

@@ -24,7 +24,7 @@ def require_program(command: str) -> None:
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports of loopback that nothing listens on now."""
+    """Return `count` loopback TCP ports that are currently unused."""
     with contextlib.ExitStack() as stack:
         sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
         for each in sockets:
@@ -33,7 +33,7 @@ def free_ports(count: int) -> list[int]:
 
 
 async def wait_for_port(port: int) -> None:
-    """Return when something accepts on the port of loopback."""
+    """Wait until a loopback TCP port accepts connections, for at most `START_TIMEOUT_S`."""
     async with asyncio.timeout(START_TIMEOUT_S):
         while True:
             try:
@@ -47,7 +47,7 @@ async def wait_for_port(port: int) -> None:
 
 @asynccontextmanager
 async def running(*arguments: str, log: Path) -> AsyncGenerator[asyncio.subprocess.Process]:
-    """Run a program while the block runs."""
+    """Run a program for the duration of the block, appending its output to `log`."""
     with log.open("ab") as output:
         process = await asyncio.create_subprocess_exec(
             *arguments, stdin=subprocess.DEVNULL, stdout=output, stderr=output
@@ -67,7 +67,7 @@ async def running(*arguments: str, log: Path) -> AsyncGenerator[asyncio.subproce
 
 @asynccontextmanager
 async def etcd(members: int = 3) -> AsyncGenerator[list[int]]:
-    """Run an etcd cluster on loopback, fsync on, TLS between its members; yield client ports."""
+    """Run an etcd cluster on loopback with fsync and peer TLS, and yield its client ports."""
     require_program("etcd")
     ports = free_ports(members * 2)
     clients, peers = ports[:members], ports[members:]

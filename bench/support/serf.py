@@ -1,4 +1,4 @@
-"""Agents of Debian's serf on loopback, asked over their own RPC protocol (msgpack over TCP)."""
+"""Runs Serf agents on loopback and controls them with Serf's RPC protocol (msgpack over TCP)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _KEY = base64.b64encode(bytes(range(16))).decode()
 
 
 class Agent:
-    """One serf agent: `-profile=lan`, encrypted."""
+    """A Serf agent process with the `lan` profile and encryption enabled."""
 
     def __init__(self, name: str, port: int, rpc_port: int, log: Path) -> None:
         self.name = name
@@ -42,7 +42,7 @@ class Agent:
         self._sequence = 0
 
     def connect(self) -> None:
-        """Wait until the agent takes requests."""
+        """Wait for the agent's RPC port to open, then perform the handshake."""
         deadline = time.monotonic() + _START_S
         while self._socket is None:
             try:
@@ -57,30 +57,30 @@ class Agent:
         self._receive()
 
     def send(self, command: str, body: dict[str, object] | None = None) -> None:
-        """Send a request and wait for nothing."""
+        """Send an RPC request without waiting for the response."""
         self._sequence += 1
         data = msgpack.packb({"Command": command, "Seq": self._sequence})
         self._connection().sendall(data + (b"" if body is None else msgpack.packb(body)))
 
     def join(self, port: int) -> None:
-        """Ask the agent to join another, and wait for nothing."""
+        """Request a join to the agent at loopback `port`, without waiting for the response."""
         self.send("join", {"Existing": [f"127.0.0.1:{port}"], "Replay": False})
 
     def finish_join(self) -> None:
-        """Take the answer to `join`."""
+        """Read the response to an earlier `join` request."""
         head = self._receive()
         if not head.get("Error"):
             self._receive()
 
     def members(self) -> dict[str, str]:
-        """Return the status of every member that the agent knows."""
+        """Return the status of each member in the agent's member list, keyed by name."""
         self.send("members")
         self._receive()
         members = cast("list[dict[str, object]]", self._receive()["Members"])
         return {str(member["Name"]): str(member["Status"]) for member in members}
 
     def kill(self) -> None:
-        """End the agent at once, if it runs."""
+        """Kill the agent with SIGKILL if it is still running."""
         if self._socket is not None:
             self._socket.close()
         self._process.kill()
@@ -97,13 +97,13 @@ class Agent:
                 return cast("dict[str, object]", self._unpacker.unpack())
             data = self._connection().recv(1 << 16)
             if not data:
-                raise ConnectionError(f"agent {self.name} hung up")
+                raise ConnectionError(f"agent {self.name} closed the connection")
             self._unpacker.feed(data)
 
 
 @contextmanager
 def agents(size: int, directory: Path) -> Generator[list[Agent]]:
-    """Run agents that know nobody yet."""
+    """Run `size` agents that have not joined each other, with their logs in `directory`."""
     require_program("serf")
     ports = free_ports(2 * size)
     members: list[Agent] = []
@@ -122,9 +122,16 @@ def agents(size: int, directory: Path) -> Generator[list[Agent]]:
 def wait_until_joined(
     members: list[Agent], since: float, timeout_s: float, every_s: float
 ) -> list[float]:
-    """Ask in turns until all agents see all alive; return after how long each was seen to.
+    """Poll the agents until each reports all members as alive.
 
-    Agents that do not within `patience_s` are missing.
+    Args:
+        members: Agents to poll.
+        since: Start of the measurement, in monotonic seconds.
+        timeout_s: Maximum time to wait, counted from `since`.
+        every_s: Polling interval.
+
+    Returns:
+        Seconds after `since` for each agent. Agents that timed out are omitted.
     """
     times: list[float] = []
     waiting = list(members)
@@ -141,7 +148,17 @@ def wait_until_joined(
 def wait_until_failed(
     members: list[Agent], name: str, since: float, timeout_s: float
 ) -> list[float]:
-    """Ask in turns until all agents say that one has failed; return after how long each did."""
+    """Poll the agents until each reports one member as failed.
+
+    Args:
+        members: Agents to poll.
+        name: Name of the killed agent.
+        since: Time of the kill, in monotonic seconds.
+        timeout_s: Maximum time to wait, counted from `since`.
+
+    Returns:
+        Seconds after `since` for each agent. Agents that timed out are omitted.
+    """
     times: list[float] = []
     waiting = list(members)
     while waiting and time.monotonic() < since + timeout_s:

@@ -1,4 +1,4 @@
-"""nginx as the server behind every path that is compared, and wrk as the client."""
+"""Runs nginx as the backend and wrk as the client of the HTTP benchmarks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _UNITS = {"KB": 1e3, "MB": 1e6, "GB": 1e9, "B": 1.0}
 
 @asynccontextmanager
 async def servers(testbed: Lab) -> AsyncGenerator[None]:
-    """Run nginx in every server sandbox while the block runs; `/` is short, `/big` is 1 MiB."""
+    """Run nginx in every server sandbox during the block. `/` returns 6 bytes and `/big` 1 MiB."""
     require_program("nginx")
     require_program("wrk")
     testbed.disable_time_wait()
@@ -32,7 +32,7 @@ async def servers(testbed: Lab) -> AsyncGenerator[None]:
             command = inside(testbed.sandbox(name), "nginx", "-c", str(config))
             log = testbed.directory / f"nginx-{name}.log"
             await stack.enter_async_context(running(*command, log=log))
-        await asyncio.sleep(0.5)  # nginx has no way to say that it listens
+        await asyncio.sleep(0.5)  # nginx does not signal readiness
         yield
 
 
@@ -54,12 +54,17 @@ http {{
 async def wrk(
     namespace: Path, url: str, *, connections: int, seconds: int, close: bool = False
 ) -> tuple[float, float]:
-    """Return (requests per second, bytes per second) of one run of wrk.
+    """Run wrk once, and return the requests per second and the bytes per second.
 
-    close: a new connection for every request.
+    Args:
+        namespace: Path of the network namespace in which wrk runs.
+        url: URL to request.
+        connections: Number of concurrent connections.
+        seconds: Duration of the run.
+        close: Open a new connection for every request.
 
     Raises:
-        RuntimeError: requests failed.
+        RuntimeError: If wrk fails or receives an error response.
     """
     headers = ("-H", "Connection: close") if close else ()
     command = inside(namespace, "wrk", "-t1", f"-c{connections}", f"-d{seconds}s", *headers, url)
@@ -73,9 +78,12 @@ async def wrk(
 
 
 def haproxy_config(mode: str, bind: str, *settings: str) -> str:
-    """Return a configuration of HAProxy that balances over the servers, on one core.
+    """Return a single-threaded HAProxy configuration that balances over the server sandboxes.
 
-    mode: `tcp` or `http`. bind: port, and how TLS is ended there.
+    Args:
+        mode: `tcp` or `http`.
+        bind: Port to listen on, optionally followed by TLS options.
+        *settings: Additional lines for the `listen` section.
     """
     base = gateway_subnet(2, GATEWAY_POOL).network_address
     lines = [f"  server {name} {base + 1 + int(name[1:])}:{SERVER_PORT}" for name in SERVERS]

@@ -25,7 +25,7 @@ def test_benchmark_reports_link_overlay_and_encrypted_rates(short_path: Path) ->
     ):
         try:
             assert serving.stdout is not None
-            assert serving.stdout.readline().startswith("serves at port")
+            assert serving.stdout.readline().startswith("listening on port")
             asking = (*COMMAND, "ask", str(one.address), "--rounds", "1", "--seconds", "1")
             for _ in range(2):  # the second run shows that the first one cleaned up
                 asked = subprocess.run(
