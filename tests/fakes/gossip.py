@@ -12,7 +12,8 @@ WRITTEN = CLOCK_TO_UNIX_S + 5
 
 MEMBERS = (
     MemberView("a", MemberState.ALIVE, "10.9.0.1", 7946, "10.9.0.1", 7, 100.0),
-    MemberView("b", MemberState.ALIVE, "10.9.0.2", 7946, "10.9.1.2", 8, 100.5, round_trip_s=0.00123),
+    MemberView("b", MemberState.ALIVE, "10.9.0.2", 7946, "10.9.1.2", 8, 100.5,
+               round_trip_s=0.00123),
     MemberView(
         "c", MemberState.SUSPECT, "10.9.0.3", 7946, "10.9.0.3", 9, 200.0,
         reporter="b", suspicion_ends_at=203.25,
