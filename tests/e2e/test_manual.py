@@ -1,0 +1,106 @@
+"""The commands of README.md and of the tutorial work as written.
+
+Both pages use the same cluster directory, so their tests must stay in one file, which runs
+sequentially.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+import urllib.request
+from collections.abc import Generator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from cluster.images.skopeo import REGISTRIES_CONF
+from cluster.local.layout import load
+from cluster.local.lifecycle import stop
+from deploy.demo.registry.server import Registry, write_registries_conf
+from tests.e2e.lab import api_of, wait_until
+from tests.prerequisites import CLUSTER_CONTAINERS, program, requires
+from tests.walkthrough import CHECKOUT, Walkthrough, walkthrough
+
+pytestmark = [requires(CLUSTER_CONTAINERS, program("curl")), pytest.mark.timeout(240)]
+CLUSTER = Path("/tmp/hive")  # noqa: S108
+
+
+@contextmanager
+def following(page: str, registry: Registry, directory: Path) -> Generator[Walkthrough]:
+    """Follow a page in an empty directory. The page must remove the cluster that it starts."""
+    assert not CLUSTER.exists(), f"{CLUSTER} is in use: run `hivewire local down --dir {CLUSTER}`"
+    (directory / ".venv").symlink_to(sys.prefix)
+    conf = directory / "registries.conf"
+    write_registries_conf(conf, registry.address)
+    env = {REGISTRIES_CONF: str(conf), "TMPDIR": str(directory)}
+    try:
+        with walkthrough(CHECKOUT / page, directory, env) as reader:
+            yield reader
+        assert not CLUSTER.exists()
+    finally:
+        if CLUSTER.exists():
+            stop(load(CLUSTER))
+
+
+def follow_readme(registry: Registry, directory: Path) -> None:
+    """Deploy the README's first stack, and check that one of its replicas responds."""
+    with following("README.md", registry, directory) as reader:
+        reader.run("local up")
+        reader.use_addresses_of(load(CLUSTER))
+        output = reader.run("stack deploy")
+        assert len(re.findall(r"shop_web\.\d +nginx:latest +\w+ +Running +Running", output)) == 3
+        # The test images respond with their hostname, which is the beginning of the task ID.
+        assert re.search(r"^[a-z0-9]{12}\s*Removed the local cluster", output, re.MULTILINE)
+
+
+def test_readme_deploys_first_stack(registry: Registry, tmp_path: Path) -> None:
+    """The registry's `nginx` is a busybox web server. tests/examples repeats this with nginx."""
+    follow_readme(registry, tmp_path)
+
+
+def test_tutorial_works_from_start_to_end(registry: Registry, tmp_path: Path) -> None:
+    with following("docs/tutorial.md", registry, tmp_path) as reader:
+        reader.run("activate")
+        reader.run("local up")
+        reader.use_addresses_of(load(CLUSTER))
+        api = api_of(load(CLUSTER), "m1")
+
+        assert reader.run("node ls").count("Ready") == 3
+        reader.run("cat > compose.yaml")
+        reader.run("stack deploy")
+        assert reader.run("service ps").count("hello_web.") == 3
+        assert len(set(reader.run("curl").splitlines())) == 3
+        assert reader.run("127.0.0.103").count("version 1") == 2
+
+        assert "6/6" in reader.run("service scale")
+
+        counts = re.findall(r"^ *\d+ (.*)$", reader.run("service update"), re.MULTILINE)
+        assert counts == ["version 1", "version 2"]
+        reader.run("rebalance")
+
+        assert reader.run("service ps").count("w1") == 2
+        reader.run("local kill")
+        wait_until("w1 is down", reader.poll("node ls"))
+        assert reader.run("curl").count("version 2") == 4
+        list_tasks = reader.poll("service ps")
+
+        def is_recovered() -> bool:
+            output = list_tasks()
+            return "w1" not in output and len(re.findall("Running +Running", output)) == 6
+
+        wait_until("the tasks of w1 are replaced", is_recovered)
+        reader.run("local start")
+
+        reader.run("service logs")
+        assert "version 2" in reader.run("hivewire exec")
+
+        with reader.running("hivewire ui") as output:
+            link = wait_until("the link is printed", lambda: re.search(r"http://\S+", output()))
+            with urllib.request.urlopen(link[0], timeout=10) as response:  # noqa: S310
+                assert b"<html" in response.read()
+
+        reader.run("stack rm")
+        assert api.call("GET", "/services").strip() == b"[]"
+        reader.run("local down")
