@@ -25,14 +25,14 @@ class Results:
     failures: list[str] = field(default_factory=list[str])
 
 
-def get(address: str, port: int) -> str:
-    """Return the body of `GET /`, over a new connection.
+def get(address: str, port: int, *, host: str = "") -> str:
+    """Return the body of `GET /`, over a new connection. `host` overrides the Host header.
 
     Raises:
         OSError: If the request fails or its status is not 200.
     """
     with closing(http.client.HTTPConnection(address, port, timeout=REQUEST_TIMEOUT_S)) as client:
-        client.request("GET", "/")
+        client.request("GET", "/", headers={"Host": host} if host else {})
         try:
             response = client.getresponse()
             body = response.read().decode()
@@ -44,15 +44,15 @@ def get(address: str, port: int) -> str:
 
 
 @contextmanager
-def http_load(address: str, port: int) -> Generator[Results]:
+def http_load(address: str, port: int, *, host: str = "") -> Generator[Results]:
     """Wait for a first successful response, then send requests until the block ends."""
-    wait_until(f"{address}:{port} answers", lambda: get(address, port))
+    wait_until(f"{address}:{port} answers", lambda: get(address, port, host=host))
     results, stop = Results(), threading.Event()
 
     def send_requests() -> None:
         while not stop.wait(REQUEST_INTERVAL_S):
             try:
-                results.bodies[get(address, port)] += 1
+                results.bodies[get(address, port, host=host)] += 1
             except OSError as error:
                 results.failures.append(f"{time.strftime('%T')} {error!r}")
 

@@ -1,0 +1,98 @@
+"""Replacements for the public images that the examples name, so that no registry is needed.
+
+Each contains the real program, from Debian or conda-forge, with the entry point, user and paths of
+the public image.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+
+import yaml
+
+from deploy.demo.registry.images import PATH, base
+from deploy.demo.registry.packing import Entry, PackedImage, layer, pack
+from deploy.demo.registry.server import Registry
+from tests.applications.images import NGINX, POSTGRES, Image
+from tests.images import libraries_of
+from tests.prerequisites import Prerequisite, program
+
+EXAMPLES = Path(__file__).parents[2] / "deploy/examples"
+MICROMAMBA = Prerequisite(
+    "micromamba", "install it from https://mamba.readthedocs.io", program("micromamba").probe
+)
+
+
+@dataclass(frozen=True)
+class CondaImage:
+    """The recipe of an image that contains busybox and one Go program from conda-forge.
+
+    Attributes:
+        name: Name of the package and of its program, which is the image's entry point.
+        version: Exact version of the package.
+    """
+
+    name: str
+    version: str
+
+    def build(self) -> PackedImage:
+        """Return the image. The first call on a host downloads the package."""
+        cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+        prefix = cache / "hivewire" / "conda" / f"{self.name}-{self.version}"
+        binary = prefix / "bin" / self.name
+        if not binary.exists():
+            command = [
+                "micromamba", "create", "--quiet", "--yes", "--no-deps", "--prefix", str(prefix),
+                "--override-channels", "--channel", "conda-forge", f"{self.name}=={self.version}",
+            ]  # fmt: skip
+            subprocess.run(command, check=True)
+        # A position-independent Go program needs the dynamic loader, although ldd lists nothing.
+        files = {it[1:]: Path(it) for it in libraries_of("/bin/sh")}
+        files[f"bin/{self.name}"] = binary
+        entries = [Entry(name, path.read_bytes(), mode=0o755) for name, path in files.items()]
+        config = {"Env": [PATH], "Entrypoint": [self.name]}
+        return pack([base(), layer(entries)], config, is_docker=False)
+
+
+ADMINER = Image(
+    "adminer",
+    ("adminer", "php-cli", "php-cgi", "php-pgsql"),
+    {"Cmd": ["php", "-S", "[::]:8080", "-t", "/var/www/html"], "User": "www-data"},
+    "mkdir -p /var/www/html; ln -s /usr/share/adminer/adminer.php /var/www/html/index.php",
+)
+TRAEFIK = CondaImage("traefik", "3.7.1")
+PROMETHEUS = Image(
+    "prometheus",
+    ("prometheus",),
+    {
+        "Entrypoint": ["prometheus"],
+        "Cmd": ["--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/prometheus"],
+        "User": "nobody",
+        "Volumes": {"/prometheus": {}},
+    },
+    "install -d -o nobody /prometheus",
+)
+RECIPES: dict[str, Image | CondaImage] = {
+    "adminer:4": ADMINER,
+    "nginx:stable": NGINX,
+    "postgres:15": POSTGRES,
+    "prom/prometheus:v2.53.5": PROMETHEUS,
+    "traefik:v3.7": TRAEFIK,
+}
+"""Recipes by image reference."""
+
+
+def serve_images(registry: Registry, example: str) -> None:
+    """Add the images of an example to the registry.
+
+    Raises:
+        KeyError: If an image has no recipe. The registry would serve a placeholder for it.
+    """
+    services = yaml.safe_load((EXAMPLES / example / "compose.yaml").read_text())["services"]
+    for reference in {service["image"] for service in services.values()}:
+        name = reference if "/" in reference else f"library/{reference}"
+        if name not in registry.images:
+            registry.images[name] = RECIPES[reference].build()
