@@ -97,7 +97,7 @@ def test_tutorial_works_from_start_to_end(registry: Registry, tmp_path: Path) ->
         assert "version 2" in reader.run("hivewire exec")
 
         with reader.running("hivewire ui") as output:
-            link = wait_until("the link is printed", lambda: re.search(r"http://\S+", output()))
+            link = wait_until("the link is printed", lambda: re.findall(r"http://\S+", output()))
             with urllib.request.urlopen(link[0], timeout=10) as response:  # noqa: S310
                 assert b"<html" in response.read()
 

@@ -7,11 +7,10 @@ the public image.
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
-
-import yaml
 
 from deploy.demo.registry.images import PATH, base
 from deploy.demo.registry.packing import Entry, PackedImage, layer, pack
@@ -91,8 +90,8 @@ def serve_images(registry: Registry, example: str) -> None:
     Raises:
         KeyError: If an image has no recipe. The registry would serve a placeholder for it.
     """
-    services = yaml.safe_load((EXAMPLES / example / "compose.yaml").read_text())["services"]
-    for reference in {service["image"] for service in services.values()}:
+    compose = (EXAMPLES / example / "compose.yaml").read_text()
+    for reference in re.findall(r"^ +image: (\S+)", compose, re.MULTILINE):
         name = reference if "/" in reference else f"library/{reference}"
         if name not in registry.images:
             registry.images[name] = RECIPES[reference].build()

@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 
 from tests.applications.lab import Lab, running_lab
 from tests.applications.load import get, http_load
@@ -172,6 +171,6 @@ def test_monitoring_scrapes_all_nodes_and_alerts_on_stopped_daemon(
             wait_until("the alert is pending", lambda: nodes_reported_down() == ["w1"], seconds=90)
             lab["w1"].start_daemon()
 
-            (expected,) = yaml.safe_load((tmp_path / "alerts.yml").read_text())["groups"]
+            rule_count = (tmp_path / "alerts.yml").read_text().count("- alert:")
             (loaded,) = prometheus("rules")["groups"]
-            assert [rule["health"] for rule in loaded["rules"]] == ["ok"] * len(expected["rules"])
+            assert [rule["health"] for rule in loaded["rules"]] == ["ok"] * rule_count
