@@ -30,7 +30,7 @@ help:
 	@echo "make postgres      Run the short PostgreSQL test (root; HIVEWIRE_MINUTES=30 adds faults)"
 	@echo "make machines      Test installation with SSH and Ansible, and an upgrade under load"
 	@echo "make vm            Test clusters of virtual machines with Debian's kernels (root)"
-	@echo "make bench         Run the benchmarks (one of them: NAME=commits|overlay|vip|ingress|...)"
+	@echo "make bench         Run the benchmarks (some of them: NAME='idle cli') and save the results"
 	@echo "make package       Build a deb and an rpm for each of PYTHONS (3.11 3.12 3.13) in dist/"
 	@echo "make ui            Build the dashboard; make browser tests it in Chromium"
 	@echo "make chaos         Run long simulations, and MINUTES (30) of random faults on real daemons"
