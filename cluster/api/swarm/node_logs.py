@@ -72,7 +72,7 @@ class LogReceiver(Protocol):
         ...
 
     async def receive(self, event: LogEvent) -> None:
-        """Process an event. Waiting here applies backpressure to the node."""
+        """Process an event. Calls never overlap, and waiting applies backpressure to the node."""
         ...
 
 
@@ -89,12 +89,11 @@ async def serve_node_logs(backend: StoreLocalAndRemote, request: web.Request) ->
         raise InvalidArgumentError(f"invalid log query: {error}") from error
     if any(not 0 <= (options.tail or 0) < 2**31 for options in query.tasks.values()):
         raise InvalidArgumentError("invalid log query: tail is out of range")
-    runtime, lock = _runtime(backend), asyncio.Lock()
+    runtime = _runtime(backend)
 
     async def run(write: Write) -> None:
         async def send(event: LogEvent) -> None:
-            async with lock:
-                await write(msgspec.json.encode(event) + b"\n")
+            await write(msgspec.json.encode(event) + b"\n")
 
         await _read_runtime(runtime, query, send)
 
@@ -198,12 +197,17 @@ async def read_container_log(
 async def _read_runtime(
     runtime: Runtime, query: NodeLogQuery, send: Callable[[LogEvent], Awaitable[None]]
 ) -> None:
-    """Send the local logs in `query`: followed logs concurrently, and the others one by one."""
+    """Send the local logs in `query`: followed logs concurrently, and the others one by one.
+
+    Calls to `send` never overlap.
+    """
+    lock = asyncio.Lock()
 
     async def read(task: TaskId, options: LogOptions) -> None:
         async with aclosing(_task_events(runtime, task, options)) as events:
             async for event in events:
-                await send(event)
+                async with lock:
+                    await send(event)
 
     async with TaskGroup() as group:
         for task, options in query.tasks.items():

@@ -255,6 +255,30 @@ async def test_new_task_shares_the_tunnel_to_its_node(cluster: Cluster) -> None:
     await wait_until(lambda: cluster.open_logs == 0)
 
 
+async def test_slow_client_loses_no_local_line_when_a_task_is_added(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    local = cluster.manager.local_tasks()
+    assert local is not None
+    monkeypatch.setattr(local.runtime, "logs", cluster.logs)
+    node = cluster.manager.membership().node
+    *tasks, added = [replace(task, node=node) for task in await cluster.deploy(2)]
+    numbers = range(2 * LINES_MAX)
+    for task in tasks:
+        cluster.write(task, *numbers)
+    cluster.write(added, 0)
+    async with cluster.collect(tasks, FOLLOW, reads=False) as client:
+        await wait_until(lambda: cluster.lines_read >= LINES_MAX + len(tasks))
+        client.collector.add([added], FOLLOW)
+        await wait_until(lambda: cluster.open_logs == 0)
+        last = numbered(numbers[-1])
+        async for line in client.collector.lines():
+            client.lines[line.task].append(line.line.data)
+            if client.lines[added.id] and all(client.lines[it.id][-1:] == last for it in tasks):
+                break
+    assert [client.lines[task.id] for task in tasks] == [numbered(*numbers)] * len(tasks)
+
+
 async def test_slow_client_pauses_the_node_and_releases_its_slot(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
