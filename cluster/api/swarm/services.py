@@ -51,7 +51,7 @@ from cluster.model.errors import (
     UnimplementedError,
 )
 from cluster.model.ids import ServiceId, is_same_name, new_id
-from cluster.model.labels import DURATION_LABELS
+from cluster.model.labels import DURATION_LABELS, HTTPS_LABEL
 from cluster.model.meta import Meta
 from cluster.model.service import Service, ServiceSpec, UpdateState, UpdateStatus
 from cluster.state.changes import ABSENT, DeleteService, PutService
@@ -283,7 +283,7 @@ def _check(
                 "rpc error: code = AlreadyExists desc = name conflicts with an existing object: "
                 f"service {other.spec.name} already exists"
             )
-    _check_duration_units(spec, snapshot)
+    _check_labels_during_upgrade(spec, snapshot)
     check_ingress(spec, snapshot)
     try:
         check_ports(spec, snapshot, service_id)
@@ -292,10 +292,19 @@ def _check(
     check_hostnames(spec, service_id, snapshot, now, is_dry_run=is_dry_run)
 
 
-def _check_duration_units(spec: ServiceSpec, snapshot: Snapshot) -> None:
-    """Reject the units `d` and `w` in labels while a 0.2 node, which cannot parse them, remains."""
+def _check_labels_during_upgrade(spec: ServiceSpec, snapshot: Snapshot) -> None:
+    """Reject labels that release 0.2 cannot parse, while any node runs that release.
+
+    Workers count too, because they can be promoted.
+    """
     if not any(it.description.engine_version.startswith("0.2.") for it in snapshot.nodes.values()):
         return
+    if f"{HTTPS_LABEL}.backend-protocol" in spec.labels:
+        raise FailedPreconditionError(
+            f"invalid label {HTTPS_LABEL}.backend-protocol: nodes that run release 0.2 do not "
+            f"support it; use {HTTPS_LABEL}.speaks (or `--publish speaks=`), or finish the "
+            "upgrade first"
+        )
     for label in DURATION_LABELS:
         if not {"d", "w"}.isdisjoint(text := spec.labels.get(label, "")):
             raise FailedPreconditionError(

@@ -18,10 +18,11 @@ _LABEL = "hivewire.https"
 _PORT = "443"
 _AUTOMATIC = "auto"
 """Value of `tls=` that selects an ACME certificate. It is the default, so no label is set."""
+_PROTOCOL_KEYS = ("backend-protocol", "speaks")
+"""A key and its deprecated alias. Each sets its own label, because 0.2.0 accepts only the alias."""
 _LABELS = {
     "target": "port",
-    "speaks": "backend-protocol",  # deprecated alias
-    **{key: key for key in ("tls", "client-ca", "backend-protocol", "proxy-protocol")},
+    **{key: key for key in ("tls", "client-ca", *_PROTOCOL_KEYS, "proxy-protocol")},
 }
 """Label suffix for each `--publish` key."""
 
@@ -61,10 +62,11 @@ def with_hostnames(labels: Mapping[str, str], texts: Sequence[str]) -> dict[str,
                 )
         known = filter(None, changed.get(_LABEL, "").split(","))
         changed[_LABEL] = ",".join(dict.fromkeys((*known, host)))
+    if not settings.keys().isdisjoint(_PROTOCOL_KEYS):
+        for key in _PROTOCOL_KEYS:
+            changed.pop(f"{_LABEL}.{key}", None)
     for key, value in settings.items():
         changed[f"{_LABEL}.{key}"] = value
-    if "backend-protocol" in settings:
-        changed.pop(f"{_LABEL}.speaks", None)
     if settings.get("tls") == _AUTOMATIC:
         del changed[f"{_LABEL}.tls"]
     return changed

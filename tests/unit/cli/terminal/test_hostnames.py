@@ -85,6 +85,7 @@ def _labels(shell: Shell) -> Mapping[str, str]:
 
 
 @pytest.mark.parametrize("key", ["backend-protocol", "speaks"])
-def test_backend_protocol_replaces_the_deprecated_label(key: str) -> None:
-    labels = with_hostnames({"hivewire.https.speaks": "bytes"}, [f"host=a.org,{key}=h2"])
-    assert labels == {"hivewire.https": "a.org", "hivewire.https.backend-protocol": "h2"}
+@pytest.mark.parametrize("before", ["backend-protocol", "speaks"])
+def test_backend_protocol_key_leaves_only_its_own_label(before: str, key: str) -> None:
+    labels = with_hostnames({f"hivewire.https.{before}": "bytes"}, [f"host=a.org,{key}=h2"])
+    assert labels == {"hivewire.https": "a.org", f"hivewire.https.{key}": "h2"}
