@@ -17,6 +17,11 @@ from cluster.model.errors import InvalidArgumentError
 
 PATTERNS_MAX = 128
 """The maximum number of regular expressions per filter key, which bounds a request's memory."""
+UNICODE_CLASSES_MAX = 32
+"""The maximum number of Unicode classes per filter key.
+
+RE2 expands each class while it parses the pattern, which is slow and blocks the event loop.
+"""
 
 
 class Filters:
@@ -50,15 +55,19 @@ class Filters:
         The patterns are unanchored regular expressions in RE2 syntax.
 
         Raises:
-            InvalidArgumentError: If a pattern is invalid, or there are more than `PATTERNS_MAX`.
+            InvalidArgumentError: If a pattern is invalid, or the key exceeds `PATTERNS_MAX` or
+                `UNICODE_CLASSES_MAX`.
         """
         if len(self.values(key)) > PATTERNS_MAX:
             raise InvalidArgumentError(
                 f"invalid filter '{key}': expected at most {PATTERNS_MAX} regular expressions"
             )
-        for value in self.values(key):
-            if value not in self._patterns:
-                self._patterns[value] = Pattern(value)
+        new = [value for value in self.values(key) if value not in self._patterns]
+        if sum(value.lower().count(r"\p") for value in new) > UNICODE_CLASSES_MAX:
+            raise InvalidArgumentError(
+                f"invalid filter '{key}': expected at most {UNICODE_CLASSES_MAX} Unicode classes"
+            )
+        self._patterns |= {value: Pattern(value) for value in new}
         found = (self._patterns[v].matches(c) for v in self.values(key) for c in candidates)
         return not self.values(key) or any(found)
 

@@ -109,3 +109,10 @@ def test_filter_rejects_too_many_patterns() -> None:
     assert Filters({"name": patterns[:-1]}).pattern("name", "7")
     with pytest.raises(InvalidArgumentError, match="at most 128 regular expressions"):
         Filters({"name": patterns}).pattern("name", "7")
+
+
+def test_filter_rejects_patterns_that_are_slow_to_compile() -> None:
+    assert Filters({"name": (r"^\pL+\PL$",)}).pattern("name", "web1")
+    patterns = tuple("(?i)" + r"\PL{0}" * 16 + str(number) for number in range(64))
+    with pytest.raises(InvalidArgumentError, match="at most 32 Unicode classes"):
+        Filters({"name": patterns}).pattern("name", "7")
