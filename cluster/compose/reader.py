@@ -15,7 +15,11 @@ from cluster.compose.tree import ComposeError, Location, Problem, Scalar, YamlNo
 
 NODES_MAX = 100_000
 """Maximum number of values per file. Aliases count at each use, which stops YAML bombs."""
+CHARACTERS_MAX = 16 * 2**20
+"""Maximum total length of a file's keys and values. Aliases count at each use."""
 DEPTH_MAX = 64
+_NUMBER_LENGTH_MAX = 1024
+"""Longer numerals are strings, because Python refuses to convert very long integers."""
 MERGE_TAGS = ("!reset", "!override")
 _INTEGER = re.compile(r"[-+]?(0[xX][0-9a-fA-F]+|0[oO]?[0-7]+|0[bB][01]+|[1-9][0-9]*|0)")
 _FLOAT = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?")
@@ -36,7 +40,7 @@ def read_yaml(text: str, file: str, directory: str) -> YamlNode:
 
     Raises:
         ComposeError: If the document is empty, is not valid YAML, has a duplicate key, or exceeds
-            `NODES_MAX` or `DEPTH_MAX`.
+            `NODES_MAX`, `CHARACTERS_MAX` or `DEPTH_MAX`.
     """
     start = Location(file, 0, directory)
     try:
@@ -79,6 +83,7 @@ class _Reader:
         self._file = file
         self._directory = directory
         self._count = 0
+        self._characters = 0
 
     def node(self, node: yaml.Node, path: str, depth: int) -> YamlNode:
         location = Location(self._file, node.start_mark.line + 1, self._directory)
@@ -89,11 +94,18 @@ class _Reader:
             )
         tag = node.tag if node.tag in MERGE_TAGS else ""
         if isinstance(node, yaml.ScalarNode):
+            self._count_characters(node.value, location, path)
             return YamlNode(_scalar(node), location, path, tag)
         if isinstance(node, yaml.SequenceNode):
             items = [self.node(n, f"{path}[{i}]", depth + 1) for i, n in enumerate(node.value)]
             return YamlNode(items, location, path, tag)
         return YamlNode(self._mapping(node, path, depth), location, path, tag)
+
+    def _count_characters(self, text: str, location: Location, path: str) -> None:
+        self._characters += len(text)
+        if self._characters > CHARACTERS_MAX:
+            message = f"the file is too large: expected at most {CHARACTERS_MAX} characters"
+            raise ComposeError([Problem(location, path, f"{message} after expanding aliases")])
 
     def _mapping(self, node: yaml.Node, path: str, depth: int) -> dict[str, YamlNode]:
         entries: dict[str, YamlNode] = {}
@@ -103,6 +115,7 @@ class _Reader:
             line = Location(self._file, key.start_mark.line + 1, self._directory)
             if not isinstance(key, yaml.ScalarNode):
                 raise ComposeError([Problem(line, path, "mapping keys must be strings")])
+            self._count_characters(name, line, path)
             where = f"{path}.{name}" if path else name
             if name == "<<" and key.style is None:
                 merged = {**self._merged(self.node(value, path, depth + 1)), **merged}
@@ -135,6 +148,8 @@ def _scalar(node: yaml.Node) -> Scalar:
         return text if node.tag not in MERGE_TAGS else None
     if text in _WORDS:
         return _WORDS[text]
+    if len(text) > _NUMBER_LENGTH_MAX:
+        return text
     number = text.replace("_", "")
     if _INTEGER.fullmatch(number):
         return _integer(number)

@@ -144,6 +144,9 @@ BILLION = "x: &a [1,1,1,1,1,1,1,1]\n" + "".join(
     ("services: {a: {extends: b}}", "a.yml:1: services.a.extends: a.yml has no service 'b'"),
     ("include: [b.yml]", "a.yml:1: failed to read b.yml: No such file or directory"),
     (BILLION, "too many values"),
+    pytest.param(f"x-a: &a {'a' * 2**15}\nx-b: [{'*a,' * 2**10}]", "too large", id="long aliases"),
+    pytest.param(f"services: {'1' * 5000}", "must be a mapping", id="long decimal"),
+    pytest.param(f"services: 0x{'f' * 5000}", "must be a mapping", id="long hexadecimal"),
 ])  # fmt: skip
 def test_invalid_file_is_rejected_with_location(text: str, why: str) -> None:
     with pytest.raises(ComposeError) as caught:
