@@ -16,7 +16,7 @@ from cluster.compose.tree import ComposeError, Location, Problem, Scalar, YamlNo
 NODES_MAX = 100_000
 """Maximum number of values per file. Aliases count at each use, which stops YAML bombs."""
 CHARACTERS_MAX = 16 * 2**20
-"""Maximum total length of a file's keys and values. Aliases count at each use."""
+"""Maximum total length of a file's values and their key paths. Aliases count at each use."""
 DEPTH_MAX = 64
 _NUMBER_LENGTH_MAX = 1024
 """Longer numerals are strings, because Python refuses to convert very long integers."""
@@ -92,6 +92,7 @@ class _Reader:
             raise ComposeError(
                 [Problem(location, path, "the file has too many values or is nested too deeply")]
             )
+        self._count_characters(path, location, path)
         tag = node.tag if node.tag in MERGE_TAGS else ""
         if isinstance(node, yaml.ScalarNode):
             self._count_characters(node.value, location, path)
@@ -115,7 +116,6 @@ class _Reader:
             line = Location(self._file, key.start_mark.line + 1, self._directory)
             if not isinstance(key, yaml.ScalarNode):
                 raise ComposeError([Problem(line, path, "mapping keys must be strings")])
-            self._count_characters(name, line, path)
             where = f"{path}.{name}" if path else name
             if name == "<<" and key.style is None:
                 merged = {**self._merged(self.node(value, path, depth + 1)), **merged}

@@ -145,6 +145,7 @@ BILLION = "x: &a [1,1,1,1,1,1,1,1]\n" + "".join(
     ("include: [b.yml]", "a.yml:1: failed to read b.yml: No such file or directory"),
     (BILLION, "too many values"),
     pytest.param(f"x-a: &a {'a' * 2**15}\nx-b: [{'*a,' * 2**10}]", "too large", id="long aliases"),
+    pytest.param(f"? x-{'a' * 2**15}\n: [{'1,' * 2**10}]", "too large", id="long key paths"),
     pytest.param(f"services: {'1' * 5000}", "must be a mapping", id="long decimal"),
     pytest.param(f"services: 0x{'f' * 5000}", "must be a mapping", id="long hexadecimal"),
 ])  # fmt: skip
