@@ -77,6 +77,7 @@ class Walkthrough:
         self._shell = shell
         self._scratch = scratch
         self._last = Block("")
+        self._send("set -o pipefail; trap 'failed=$?' ERR")
 
     def run(self, fragment: str) -> str:
         """Run the next block, which must contain `fragment`, and return its checked output."""
@@ -182,7 +183,6 @@ def walkthrough(page: Path, directory: Path, env: Mapping[str, str]) -> Generato
         with shell:
             try:
                 session = Walkthrough(blocks, shell, Path(scratch))
-                session._send("set -o pipefail; trap 'failed=$?' ERR")
                 session.configure_curl("silent", "show-error", "max-time = 10")
                 yield session
             finally:
