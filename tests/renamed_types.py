@@ -67,7 +67,7 @@ cluster.volumes.catalogue._File
     cluster.volumes.catalog._File
 """.split()  # noqa: SIM905 - a list would need two quoted names per line
 
-RENAMED = dict(zip(_TABLE[::2], _TABLE[1::2], strict=True))
+RENAMED: dict[str, str] = dict(zip(_TABLE[::2], _TABLE[1::2], strict=True))
 """Name in the previous release -> name now.
 
 Enums and members of message unions also need an entry without their module.
