@@ -236,7 +236,7 @@ def test_drain_needs_acknowledgment_from_all_attached_nodes() -> None:
     pending = {(NET, B)}  # B was suspected before it acknowledged
     assert unacknowledged(task, {NET}, reading(c=[task]), pending) == pending
     assert unacknowledged(task, {NET}, reading(b=[task], c=[task]), pending) == frozenset()
-    assert unacknowledged(task, {NET, "unheard"}, reading()) == frozenset()
+    assert unacknowledged(task, {NET, "unknown"}, reading()) == frozenset()
 
 
 def test_drain_acknowledgments_are_decoded() -> None:
