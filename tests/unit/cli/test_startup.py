@@ -57,3 +57,7 @@ def test_help_lists_exit_codes_and_usage_errors_exit_2() -> None:
 
 def test_version_option_needs_no_daemon() -> None:
     assert CliRunner().invoke(main, ["--version"]).output == f"hivewire version {VERSION}\n"
+
+
+def test_misspelled_command_gets_a_suggestion() -> None:
+    assert "Did you mean 'service'?" in CliRunner().invoke(main, ["servce"]).output
