@@ -69,6 +69,8 @@ def main() -> None:
     """Clean up after the daemon that uses the default configuration file."""
     config = configured_directories()
     if config.run_root.exists():
+        # The lock file needs the directory, which an operator may have deleted already.
+        config.data_root.mkdir(mode=0o700, parents=True, exist_ok=True)
         with hold_data_root(config.data_root):
             asyncio.run(clean(config))
 

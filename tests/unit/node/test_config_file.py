@@ -146,3 +146,18 @@ def test_package_removal_uses_the_configured_directories(command: Daemon) -> Non
     config = cleanup.configured_directories()
     assert (config.data_root, config.run_root) == (Path("/srv/data"), Path("/run/hivewire"))
     assert command.started[0].api_socket == Path("/run/api.sock")
+
+
+def test_package_removal_cleans_up_if_data_root_is_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = NodeConfig(data_root=tmp_path / "deleted", run_root=tmp_path)
+    cleaned: list[NodeConfig] = []
+
+    async def clean(config: NodeConfig) -> None:
+        cleaned.append(config)
+
+    monkeypatch.setattr(cleanup, "configured_directories", lambda: config)
+    monkeypatch.setattr(cleanup, "clean", clean)
+    cleanup.main()
+    assert cleaned == [config]
