@@ -48,6 +48,14 @@ def known_tests() -> set[str]:
     return names
 
 
+@cache
+def source_words() -> set[str]:
+    """Return all identifiers and other words in the Python sources of the product and the tests."""
+    packages = ("cluster", "gossip", "dataplane", "tests")
+    paths = (path for package in packages for path in (CHECKOUT / package).rglob("*.py"))
+    return {word for path in paths for word in re.findall(r"\w+", path.read_text())}
+
+
 def missing_tests(text: str) -> set[str]:
     return set(TEST_NAME.findall(text)) - known_tests() - BAD_NAME_EXAMPLES
 
@@ -114,6 +122,11 @@ def test_cited_paths_exist(page: Path) -> None:
 @each_page
 def test_cited_python_names_exist(page: Path) -> None:
     assert not missing_names(page.read_text())
+
+
+@each_page
+def test_cited_private_names_exist(page: Path) -> None:
+    assert set(re.findall(r"`(_[A-Za-z]\w+)`", page.read_text())) - source_words() == set()
 
 
 @each_page

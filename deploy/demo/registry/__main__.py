@@ -1,4 +1,7 @@
-"""Serves the test registry until the process is killed."""
+"""Serves the test registry until the process is killed.
+
+To pull from it, set CONTAINERS_REGISTRIES_CONF to the --conf file before you start the daemons.
+"""
 
 from __future__ import annotations
 

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from cluster.model.container import ContainerOptions
 from cluster.runtime.base import RunSpec, Runtime, ignore
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.fakes.runtime import MemoryRuntime
@@ -35,9 +34,8 @@ class _ContainerRuntime(SupervisedRuntime):
 
 def _contained(run_spec: RunSpec) -> RunSpec:
     image = "tools" if run_spec.image == "host" else run_spec.image
-    return replace(
-        run_spec, image=image, options=ContainerOptions(has_init=run_spec.command[:1] == ("sh",))
-    )
+    options = replace(run_spec.options, has_init=run_spec.command[:1] == ("sh",))
+    return replace(run_spec, image=image, options=options)
 
 
 @pytest.fixture(scope="session")
