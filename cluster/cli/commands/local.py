@@ -94,7 +94,10 @@ def up(
     echo(f"Published ports are reachable at {first.host_address} and the other nodes' addresses.")
     if not is_host_writable:
         user = "`nobody` (or the `--user` of their service)" if os.geteuid() == 0 else "you"
-        echo(f"Tasks run as {user} and cannot modify host files; see `--host-writable`.")
+        echo(
+            f"Tasks of the `host` image run as {user} and cannot modify host files; see "
+            "`--host-writable`."
+        )
 
 
 @local.command()
