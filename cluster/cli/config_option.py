@@ -24,7 +24,10 @@ class _ConfigError(click.ClickException):
 
 
 def options_by_key(command: click.Command) -> dict[str, click.Option]:
-    """Return the command's options that a configuration file may set, by key, including aliases."""
+    """Map each valid configuration file key to the command-line option that it sets.
+
+    A key is a long option name without `--`. An option with several names has one key for each.
+    """
     return {
         name.removeprefix("--"): option
         for option in command.params
@@ -61,7 +64,7 @@ def load_config(context: click.Context, _: click.Parameter, path: Path | None) -
 
 
 def overridden_keys(context: click.Context) -> list[str]:
-    """Return the file's keys that a flag or an environment variable overrides."""
+    """Return the configuration file's keys that a flag or an environment variable overrides."""
     return [
         option.opts[0].removeprefix("--")
         for option in context.command.params

@@ -8,7 +8,7 @@ Modules:
     execute: `hivewire exec`: runs a command in a task on any node.
     file_reference: Converts the `--secret` and `--config` options of services to Engine API
         references.
-    gossip: `hivewire gossip`: shows this node's gossip state, which is independent of the managers.
+    gossip: `hivewire gossip`: shows what this node has learned from the other nodes by gossip.
     image: `hivewire image`: manages this node's image store.
     import_swarm: `hivewire import`: reads a Docker Swarm and writes the files that re-create it on
         hivewire.
@@ -26,9 +26,9 @@ Modules:
     swarm: `hivewire swarm`: creates, joins, configures and leaves a swarm.
     system: `hivewire version`, `hivewire info` and `hivewire events`.
     task: `hivewire task`, and the task list that the `ps` commands share.
-    top: `hivewire top`: shows the dashboard's tables (`cluster.api.dashboard.rows`) in a terminal.
+    top: `hivewire top`: shows a live view of the cluster's nodes and services in a terminal.
     ui: `hivewire ui`: serves the daemon's dashboard on a loopback port, protected by a one-time
         link.
     user: `hivewire user`: manages the users who may access the API over TCP.
-    volume: `hivewire volume`: manages this node's volumes and the cluster's volume bindings.
+    volume: `hivewire volume`: manages volumes, and moves them between nodes.
 """

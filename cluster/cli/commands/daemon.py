@@ -109,10 +109,7 @@ def _interval_ns(text: str) -> int:
     type=int,
     default=1,
     show_default=True,
-    help=(
-        "Warn when a service publishes a port below this one, for hosts that cannot bind lower "
-        "ports."
-    ),
+    help=("Lowest port that this host can listen on. Publishing a lower port produces a warning."),
 )
 @click.option(
     "--share",
@@ -166,7 +163,8 @@ def _interval_ns(text: str) -> int:
     type=click.Path(path_type=Path),
     metavar="PATH",
     help=(
-        "Unix socket of a relay that contacts registries for this node. [default: connect directly]"
+        "Send image registry requests through the proxy on this Unix socket, as the nodes of "
+        "`hivewire local` do. [default: connect directly]"
     ),
 )
 @click.option(

@@ -1,4 +1,8 @@
-"""`hivewire gossip`: shows this node's gossip state, which is independent of the managers."""
+"""`hivewire gossip`: shows what this node has learned from the other nodes by gossip.
+
+Gossip is the peer-to-peer protocol by which nodes detect failures and share task addresses. It
+works without the managers.
+"""
 
 from __future__ import annotations
 
@@ -53,10 +57,11 @@ def members(style: str) -> None:
 @click.argument("table", default="", help="Name or ID of a network whose records to list.")
 @format_option
 def tables(table: str, style: str) -> None:
-    """List the gossip tables, or the records of one table.
+    """List the tables that nodes share by gossip, or the records of one table.
 
-    Without TABLE, prints one row for each node that publishes records in each table. The records of
-    an unreachable node are hidden, and become visible again when it returns.
+    Each network has a table, in which nodes publish the addresses of their tasks. Without TABLE,
+    prints one row for each table and each node that publishes records in it. The records of an
+    unreachable node are hidden until the node is reachable again.
     """
     daemon = client()
     if table:

@@ -87,10 +87,15 @@ def pull(*, name: str) -> None:
 
 
 def show_pull(messages: Iterable[JsonObject], draw: DrawBars | None) -> list[str]:
-    """Display the progress messages of a pull, as bars if `draw` is given or else as plain lines.
+    """Display the progress of an image pull.
+
+    Args:
+        messages: Progress messages from the daemon.
+        draw: Function that draws progress bars. If None, plain lines are printed instead.
 
     Returns:
-        The lines to print after the progress display has closed.
+        The summary lines, such as the image's digest. The caller prints them below the progress
+        bars.
 
     Raises:
         CliError: If a message reports an error.

@@ -25,7 +25,10 @@ from cluster.local.lifecycle import NOT_FORWARDED, is_forwarded, start, stop
 from cluster.model.errors import ClusterError
 
 RESPONSE_TIMEOUT_S = 2.0
-"""Timeout of a status request to a daemon. A daemon that exceeds it is reported as a warning."""
+"""Timeout of a status request to a node's daemon.
+
+`hivewire local status` prints a warning for each daemon that does not respond in time.
+"""
 START_S_MAX = 20.0
 """Time to wait for a restarted daemon to respond."""
 PAUSE_S = 0.05

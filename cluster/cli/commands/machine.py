@@ -1,14 +1,15 @@
 """`hivewire machine`: adds a host to the cluster over SSH, or removes it.
 
-Both commands check the state of the host and the cluster before each step, so they are safe to run
-again after a failure.
+`machine add` and `machine rm` check the state of the host and the cluster before each step, so they
+are safe to run again after a failure.
 
 Invariants:
 
-- A new node receives neither tasks nor a Raft vote before its connectivity is checked. Only a
-  member can run that check, so the node joins as a paused worker. The manager token is never sent.
-- A host is not trusted to report its own node ID. It must prove the ID before the node is promoted
-  or removed.
+- A new node receives neither tasks nor a Raft vote before its connectivity to the other nodes is
+  checked. Only a cluster member can run that check. The host therefore joins as a paused worker,
+  and is activated or promoted afterward. The manager join token is never sent to the host.
+- A host could claim another node's ID. Before a node is promoted or removed, a random value (nonce)
+  is therefore sent to that node through the cluster, and the host must repeat it over SSH.
 """
 
 from __future__ import annotations
@@ -38,11 +39,22 @@ from cluster.model.labels import UNCHECKED_LABEL, drain_timeout_s, stop_delay_s
 
 WAIT_S, POLL_S = 60.0, 0.2
 DRAIN_MARGIN_S = 300.0
-"""Time to replace the tasks that were stopped at their drain timeout."""
+"""Extra time that `machine rm` waits for a node to drain, beyond its services' drain timeout.
+
+Tasks that are still on the node when the drain timeout expires are stopped. This margin gives their
+replacements time to start on other nodes.
+"""
 LINK_CHECKS_MAX, LINK_PAUSE_S = 3, 1.0
-"""Attempts and pause for the connectivity check, which may fail just after a node has joined."""
+"""Number of attempts to check a new node's connectivity, and the seconds between attempts.
+
+The check is repeated because it may fail just after the node has joined.
+"""
 UPDATES_MAX = 5
-"""Limit on attempts to update a node, whose own status reports may change its version."""
+"""Maximum number of attempts to update a node's spec through the API.
+
+The API rejects an update if the node object has changed since it was read. That can happen whenever
+the node reports its status, so the update is retried.
+"""
 _NOT_REMOVED = "the host reports no membership, so no node was removed: check `hivewire node ls`"
 _TERMINAL_STATES = frozenset({"complete", "shutdown", "failed", "rejected", "remove", "orphaned"})
 
@@ -183,7 +195,10 @@ def add(
     "-f",
     "--force",
     is_flag=True,
-    help="Remove the node even if volumes are bound to it, and do not wait for it to drain.",
+    help=(
+        "Remove the node even if service replicas keep their volumes on it, and do not wait for "
+        "it to drain."
+    ),
 )
 @_ssh_options
 def remove(
@@ -232,7 +247,11 @@ def remove(
 
 @machine.command(hidden=True)
 def challenges() -> None:
-    """Print the nonces that this node has received. `add` and `rm` run this over SSH."""
+    """Print the random values (nonces) that were sent to this node to verify its identity.
+
+    `machine add` and `machine rm` send a nonce to a node ID through the cluster, and then run this
+    command over SSH. If the output contains the nonce, the SSH host is that node.
+    """
     for challenge in client().get("/hivewire/challenges").items():
         echo(challenge.text("Nonce"))
 

@@ -174,7 +174,9 @@ def remove(*, names: tuple[str, ...], force: bool) -> None:
 
 
 def remove_node(daemon: Client, name: str, *, force: bool) -> None:
-    """Remove a node, and print any warnings about its keys and volumes.
+    """Remove a node from the swarm, and print the warnings in the manager's response.
+
+    The warnings concern the keys and volumes that remain on the removed node.
 
     Args:
         daemon: Client for a manager.
@@ -195,7 +197,10 @@ def _print_warnings(result: JsonObject) -> None:
     default="30s",
     show_default=True,
     metavar="DURATION",
-    help="Time to wait for the last serving replica of a service to move to another node.",
+    help=(
+        "If this node runs the last available replica of a service, how long to wait for a "
+        "replacement on another node before stopping it."
+    ),
 )
 @click.option(
     "--cancel", is_flag=True, help="Cancel the shutdown, so that this node runs tasks again."
@@ -203,9 +208,9 @@ def _print_warnings(result: JsonObject) -> None:
 def shutdown(*, move_timeout: str, cancel: bool) -> None:
     """Stop this node's tasks gracefully before the host shuts down.
 
-    Withdraws the tasks' endpoints, stops each task with its stop signal and grace period, and
-    transfers Raft leadership. This command does not power off the host. The hivewire package runs
-    it at every system shutdown.
+    Removes the tasks from load balancing and DNS, and then stops each task with its stop signal and
+    grace period. If this node is the Raft leader, another manager takes over. This command does not
+    power off the host. The hivewire package runs it at every system shutdown.
     """
     if cancel:
         client().delete("/hivewire/shutdown")

@@ -18,9 +18,10 @@ from cluster.client.api import Client
 from cluster.client.errors import ApiError, CliError
 
 CONNECTIONS_MAX = 24
-"""Limit on concurrent connections; further ones wait.
+"""Maximum number of connections that `port-forward` forwards at once. Additional ones wait.
 
-It is below a manager's limit on tunnels to one node, which leaves capacity for `exec`.
+A manager relays only a limited number of connections to each node, and `hivewire exec` counts
+toward the same limit. This value is lower, so that `exec` still works while ports are forwarded.
 """
 _READ_BYTES_MAX = 64 * 1024
 _PORTS = re.compile(r"(?:([0-9]{0,5}):)?([0-9]{1,5})(?:/tcp)?")

@@ -23,7 +23,8 @@ from cluster.client.json_object import JsonObject
 def rebalance(*, names: tuple[str, ...], dry_run: bool, detach: bool, quiet: bool) -> None:
     """Spread the replicas of one or more services evenly across the eligible nodes.
 
-    Only surplus replicas are moved, using the service's update order and parallelism.
+    Replicas are moved only from nodes that run more than their share. The moves follow the
+    service's --update-order and --update-parallelism settings.
     """
     daemon = client()
 

@@ -181,7 +181,8 @@ def new_spec(image: str, command: Sequence[str], options: Options) -> dict[str, 
     Args:
         image: Image reference.
         command: Command and arguments.
-        options: Option values by click parameter name, after `with_references`.
+        options: Option values by click parameter name. Secret and config names must already have
+            been resolved to API references with `with_references`.
 
     Raises:
         click.UsageError: If an option is malformed or conflicts with the service mode.

@@ -123,7 +123,8 @@ def deploy(
         echo(f"note: {note}", err=True)
     if not desired.services and not prune:
         raise CliError(
-            "nothing to deploy: the file has no services, or only those of other profiles"
+            "nothing to deploy: the Compose file has no services, or all of them belong to "
+            "inactive profiles. To activate a profile, use --profile"
         )
     images = ImageResolver(client(), resolve_image, has_login=with_registry_auth)
     deployment = Deployment(client(), desired, images, is_pruned=prune)

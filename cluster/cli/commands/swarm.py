@@ -125,8 +125,11 @@ def swarm() -> None:
     "--gateway-addr-pool",
     default="",
     metavar="CIDR",
-    help="The /12 from which the nodes' gateway subnets are allocated. Defaults to "
-    "100.64.0.0/12, or another range if this host uses that one.",
+    help=(
+        "Address range (a /12) for the per-node subnets that connect tasks to external networks, "
+        "like Docker's docker_gwbridge. Defaults to 100.64.0.0/12, or to another range if this "
+        "host already uses that one."
+    ),
 )
 @click.option(
     "--availability",
@@ -140,7 +143,7 @@ def swarm() -> None:
     type=int,
     default=5,
     show_default=True,
-    help="Number of tasks to retain in the history of each slot.",
+    help="Number of tasks to keep in the history of each replica.",
 )
 @click.option(
     "--dispatcher-heartbeat",
@@ -327,7 +330,7 @@ def join_token(role: str, *, quiet: bool, rotate: bool) -> None:
 
 @swarm.command()
 @click.option(
-    "--task-history-limit", type=int, help="Number of tasks to retain in the history of each slot."
+    "--task-history-limit", type=int, help="Number of tasks to keep in the history of each replica."
 )
 @click.option(
     "--dispatcher-heartbeat",
@@ -486,9 +489,10 @@ def ca(*, rotate: bool, ca_cert: TextIO | None, ca_key: TextIO | None, detach: b
 
 @swarm.command("rotate-tls-keys")
 def rotate_tls_keys() -> None:
-    """Order new keys and certificates for all ACME hostnames.
+    """Replace the keys and certificates of all HTTPS hostnames that use ACME.
 
-    The old certificates are served until the new ones are issued. They are not revoked.
+    New certificates are ordered from the ACME server, such as Let's Encrypt. The old certificates
+    are served until the new ones are issued. They are not revoked.
     """
     result = client().post("/hivewire/tls-keys/rotate")
     names = ", ".join(result.texts("Names"))

@@ -1,4 +1,7 @@
-"""`hivewire top`: shows the dashboard's tables (`cluster.api.dashboard.rows`) in a terminal."""
+"""`hivewire top`: shows a live view of the cluster's nodes and services in a terminal.
+
+It displays the same tables as the web dashboard (see `cluster.api.dashboard.rows`).
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ REDRAW_S = 0.25
 RETRY_S = 1.0
 SILENCE_S_MAX = 10.0
 MEASURE_S_MAX = 4.0
-"""Time that `--once` waits for the nodes' first load reports."""
+"""Maximum time that `hivewire top --once` waits for the nodes to report their load."""
 NAME_LENGTH_MIN = 16
 _GAP = "  "
 _RANKS = {"critical": 0, "warning": 1}
@@ -176,7 +179,9 @@ def _follow(daemon: Client) -> Iterator[tuple[Tables, float]]:
                 for name, rows in event["changes"].items():
                     tables[name] = {k: row for k, row in (tables[name] | rows).items() if row}
                 yield tables.copy(), event["now"]
-    raise DaemonUnreachableError("the daemon has closed the connection")
+    raise DaemonUnreachableError(
+        "failed to receive live updates: the daemon closed the connection. Check that it is running"
+    )
 
 
 class _Feed:

@@ -1,10 +1,13 @@
 """`hivewire ui`: serves the daemon's dashboard on a loopback port, protected by a one-time link.
 
-Any local user, and any site open in the browser, can reach a loopback port. The proxy therefore
-forwards only the dashboard's routes, and requires a session for all but the static files. The page
-exchanges the token in the link's URL fragment for a session, which it sends in a header. Unlike a
-cookie, a header is not sent to other ports of the host or with forged cross-site requests. A site
-that uses DNS rebinding to reach this port has no session.
+Any local user, and any website open in the browser, can reach a loopback port. This module's HTTP
+proxy therefore forwards only the dashboard's routes to the daemon. All routes except the static
+files require a session token.
+
+The printed link has a one-time token in its URL fragment. The dashboard page exchanges it for a
+session token, and sends that in a request header. A cookie would be unsafe, because browsers also
+send cookies to other ports of the same host and with forged cross-site requests. A website that
+reaches this port by DNS rebinding has no session token, so it is rejected.
 """
 
 from __future__ import annotations
@@ -113,7 +116,7 @@ class DashboardProxy(ThreadingHTTPServer):
         return self._slots.acquire(blocking=False)
 
     def finish_request(self, request: _Request, client_address: object) -> None:
-        """Handle one connection, and then release its connection slot."""
+        """Handle one connection, and then stop counting it toward `CONNECTIONS_MAX`."""
         try:
             with contextlib.suppress(OSError):  # the browser disconnected
                 super().finish_request(request, client_address)
@@ -177,7 +180,10 @@ class _Handler(BaseHTTPRequestHandler):
             length = int(self.headers.get("Content-Length", ""))
             if 0 < length <= BODY_BYTES_MAX:
                 return json.loads(self.rfile.read(length))
-        raise ApiError(HTTPStatus.BAD_REQUEST, f"expected JSON of at most {BODY_BYTES_MAX} bytes")
+        raise ApiError(
+            HTTPStatus.BAD_REQUEST,
+            f"invalid request body: expected JSON of at most {BODY_BYTES_MAX} bytes",
+        )
 
     def _respond(self, status: int, **fields: str) -> None:
         body = json.dumps(fields).encode()

@@ -79,10 +79,14 @@ def add(*, name: str, role: str, expiry: int, output: Path | None) -> None:
     url = f"tcp://{f'[{host}]' if ':' in host else host}:{port or TLS_PORT}"
     files = f"ca={CA_FILE},cert={CERTIFICATE_FILE},key={KEY_FILE}"
     echo(
-        f"Added {name} ({role}) until {created.text('ExpiresAt')}. "
-        f"Give {shlex.quote(str(directory))} to the user. In that directory, run:\n\n"
+        f"Added user {name} with role {role}. The certificate expires at "
+        f"{created.text('ExpiresAt')}.\n"
+        f"The key and certificates are in {shlex.quote(str(directory))}.\n"
+        "Copy this directory to the user's computer. To connect, the user changes into it "
+        "and runs:\n\n"
         f'    export DOCKER_HOST={url} DOCKER_TLS_VERIFY=1 DOCKER_CERT_PATH="$PWD"\n\n'
-        "or, for `docker --context hive` and `hivewire --context hive`:\n\n"
+        "Alternatively, the user creates a Docker context there, and then passes `--context "
+        "hive` to docker or hivewire:\n\n"
         f"    docker context create hive --docker host={url},{files}\n"
     )
     if not port:

@@ -1,4 +1,8 @@
-"""`hivewire volume`: manages this node's volumes and the cluster's volume bindings."""
+"""`hivewire volume`: manages volumes, and moves them between nodes.
+
+A replica that uses a volume is bound to the node that stores the volume, and runs only there. The
+`ls`, `move` and `release` commands show and change these bindings.
+"""
 
 from __future__ import annotations
 
@@ -47,8 +51,8 @@ def list_volumes(
 ) -> None:
     """List volumes.
 
-    On a manager, lists the volumes of all nodes with their node and owner. On a worker, lists only
-    its own volumes.
+    On a manager, lists the volumes of all nodes, each with its node and the service or replica that
+    owns it. On a worker, lists only the worker's own volumes.
     """
     del no_trunc  # names are never truncated
     daemon = client()
@@ -120,8 +124,9 @@ def _remote_volumes(daemon: Client, node: JsonObject, filters: tuple[str, ...]) 
 def move(*, name: str, node: str, source: str) -> None:
     """Move a volume, and the tasks that use it, to another node.
 
-    The tasks are stopped during the copy, and their other volumes move too. The source is kept.
-    If the copy is interrupted, the tasks start again on the source.
+    The tasks are stopped while the data is copied. Any other volumes that they use move too. The
+    original data stays on the source node. If the copy is interrupted, the tasks start again on the
+    source node.
     """
     daemon = client()
     query = {"volume": name, "to": node, "from": source or _only_holder(daemon, name)}
@@ -174,7 +179,10 @@ def show_move(events: Iterable[JsonObject], draw: DrawBars | None) -> None:
         previous = (status, percent // 10)
         if event.flag("Done"):
             return
-    raise CliError("lost the connection to the manager: `hivewire volume ls` shows the result")
+    raise CliError(
+        "lost the connection to the manager during the volume move: run `hivewire volume ls` to "
+        "see which node has the volume"
+    )
 
 
 @volume.command()
@@ -186,10 +194,13 @@ def show_move(events: Iterable[JsonObject], draw: DrawBars | None) -> None:
 )
 @click.option("-f", "--force", is_flag=True, help="Do not prompt for confirmation.")
 def release(*, name: str, node: str, force: bool) -> None:
-    """Unbind a volume from its node, so that its tasks can start elsewhere without their data.
+    """Allow the tasks that use a volume to start on another node, without its data.
 
-    No files are deleted. If the node given with --node has a stale copy, tasks may use that copy
-    again.
+    Tasks normally run only on the node that stores their volume. This command removes that binding,
+    and deletes no files.
+
+    After `hivewire volume move`, the source node keeps an outdated copy that tasks may not use. To
+    allow them to use it again, specify that node with --node.
     """
     daemon = client()
     bindings = [it for it in daemon.get(BINDINGS_PATH).items() if it.text("Name") == name]
@@ -200,7 +211,8 @@ def release(*, name: str, node: str, force: bool) -> None:
     nodes = {it.text("NodeID"): it.text("Node") for it in bindings}
     if not nodes:
         raise CliError(
-            f"volume {name} is not bound to {node or 'a node'}: see `hivewire volume ls`"
+            f"nothing to release: volume {name} is not bound to {node or 'a node'}. See "
+            "`hivewire volume ls`"
         )
     if len(nodes) > 1:
         choices = ", ".join(f"{hostname} ({node_id})" for node_id, hostname in nodes.items())

@@ -68,9 +68,9 @@ def install(remote: RemoteShell, source: str) -> None:
 
 
 def uninstall(remote: RemoteShell, *, with_volumes: bool) -> None:
-    """Remove the package and purge the node's state.
+    """Uninstall the hivewire package from the remote host, and delete the node's data directory.
 
-    If the node has volumes and `with_volumes` is false, the state is kept.
+    If the node has volumes, the data directory is deleted only if `with_volumes` is true.
     """
     if not _installed_version(remote):
         print_step(remote, "hivewire was not installed from a deb package, and stays installed")

@@ -28,7 +28,10 @@ class _Step:
 
 
 class Deployment:
-    """The changes that bring the cluster in line with a stack. Call `plan`, then `perform`."""
+    """One run of `stack deploy`: the API requests that create or update a stack's objects.
+
+    Call `plan` to compute and validate the requests, and then `perform` to send them.
+    """
 
     def __init__(
         self, daemon: Client, stack: Stack, images: ImageResolver, *, is_pruned: bool

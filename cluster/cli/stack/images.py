@@ -32,9 +32,9 @@ class _Pinned:
 class ImageResolver:
     """Pins service images to digests, so that all nodes run the same content.
 
-    Each image is resolved at most once. The digest and platforms are written to the spec exactly as
-    the Docker CLI writes them, so that neither client sees a change in a service deployed by the
-    other.
+    The registry is queried at most once per image. The digest and the supported platforms are
+    written to the service spec in the same form as the Docker CLI writes them. Otherwise,
+    redeploying an unchanged stack with the other CLI would change the spec.
     """
 
     def __init__(self, daemon: Client, resolve: str, *, has_login: bool) -> None:
@@ -51,15 +51,15 @@ class ImageResolver:
         self._known: dict[str, _Pinned | None] = {}
 
     def pinned(self, spec: Json, stored: JsonObject | None = None) -> tuple[Json, dict[str, str]]:
-        """Pin the image of a service spec to a digest.
+        """Return a copy of a service spec whose image reference includes a digest.
 
         Args:
             spec: Desired service spec.
-            stored: The service's current spec. Its digest is kept if the tag is unchanged and is
-                not, or cannot be, resolved again.
+            stored: Spec of the service as currently deployed, if any. If it has the same image tag,
+                its digest is reused when the registry lookup is skipped or fails.
 
         Returns:
-            The pinned spec, and the authentication headers for the create or update request.
+            The new spec, and the registry authentication headers for the create or update request.
         """
         document = JsonObject(spec)
         image = document.text("TaskTemplate.ContainerSpec.Image")

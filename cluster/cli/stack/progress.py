@@ -22,7 +22,11 @@ from cluster.client.json_object import JsonObject
 from cluster.compose.fields import STACK_LABEL
 
 FAILURES_MAX = 3
-"""Number of failed tasks at which a service fails. Early tasks may start before a dependency."""
+"""Number of failed tasks after which `stack deploy` reports a service as failed.
+
+It is more than 1 because a first task may fail only because a service that it depends on, such as a
+database, is still starting.
+"""
 STUCK_S = 15.0
 """Time that a task may remain unschedulable before its service counts as failed."""
 _TERMINAL_STATES = (*FAILED, "complete")
@@ -67,9 +71,14 @@ class _Watch:
 
 
 def past_failures(daemon: Client, stack: str) -> frozenset[str]:
-    """Return identifiers of the stack's finished tasks and earlier updates.
+    """Record the task exits and service updates that happened before a stack deployment.
 
-    Call this before deploying, and pass the result to `wait_until_up` so that it ignores them.
+    Call this before deploying, and pass the result to `wait_until_up`. That function then does not
+    mistake an old failed task or an old rollback for a failure of the new deployment.
+
+    Returns:
+        The ID of each task of the stack that has already failed or completed. The set also has one
+        `SERVICE_ID START_TIME` string per service, which identifies the service's latest update.
     """
     query = {"filters": {"label": [f"{STACK_LABEL}={stack}"]}}
     tasks = daemon.get("/tasks", query).items()

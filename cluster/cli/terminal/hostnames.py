@@ -28,7 +28,10 @@ _LABELS = {
 
 
 def split_hostnames(texts: Iterable[str]) -> tuple[list[str], list[str]]:
-    """Split `--publish` values into (ports, HTTPS hostnames). The latter have a `host=` key."""
+    """Split `--publish` values into two lists: plain ports, and HTTPS hostnames.
+
+    A value is an HTTPS hostname if it has a `host=` key, as in `target=80,host=app.example.com`.
+    """
     ports: list[str] = []
     names: list[str] = []
     for text in texts:
@@ -37,9 +40,12 @@ def split_hostnames(texts: Iterable[str]) -> tuple[list[str], list[str]]:
 
 
 def with_hostnames(labels: Mapping[str, str], texts: Sequence[str]) -> dict[str, str]:
-    """Return a copy of a service's labels with the hostnames of `--publish` values added.
+    """Return a copy of a service's labels, with labels added that publish HTTPS hostnames.
 
-    Settings that the values do not mention are preserved.
+    Args:
+        labels: The service's current labels.
+        texts: `--publish` values such as `target=80,host=app.example.com`. An existing setting,
+            such as `tls`, is kept unless one of the values sets it.
 
     Raises:
         click.UsageError: If a value is malformed, or two values have conflicting settings.
@@ -58,7 +64,7 @@ def with_hostnames(labels: Mapping[str, str], texts: Sequence[str]) -> dict[str,
             if settings.setdefault(_LABELS[key], value) != value:
                 raise click.UsageError(
                     f"invalid hostname {text!r}: all hostnames of a service must have the "
-                    f"same {key}"
+                    f"same {key}= value"
                 )
         known = filter(None, changed.get(_LABEL, "").split(","))
         changed[_LABEL] = ",".join(dict.fromkeys((*known, host)))

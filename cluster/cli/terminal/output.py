@@ -23,7 +23,10 @@ from cluster.model.units import human_duration
 
 ID_LENGTH_SHORT = 12
 STYLED_ROWS_MAX = 60
-"""Longer tables are printed as plain text, because rich would delay them noticeably."""
+"""Maximum number of rows for which a table is printed with colors and styles.
+
+Longer tables are printed as plain text, because the `rich` library renders them slowly.
+"""
 _GAP = 3
 _LINE_CONTENT = re.compile(r"[^\n\t]+")
 
@@ -138,7 +141,10 @@ def short(identifier: str, *, full: bool = False) -> str:
 
 
 def image_name(image: str, *, full: bool = False) -> str:
-    """Return an image reference without its digest, unless it has no tag or `full` is true."""
+    """Shorten an image reference for display: `nginx:1@sha256:...` becomes `nginx:1`.
+
+    The reference is returned unchanged if it has no tag, or if `full` is true.
+    """
     name = image.partition("@")[0]
     has_tag = ":" in name.rpartition("/")[2]
     return name if has_tag and not full else image
@@ -159,5 +165,8 @@ def ago(timestamp: str, now: datetime | None = None) -> str:
 
 
 def time_fields(name: str, timestamp: str) -> dict[str, str]:
-    """Return two row fields for a timestamp: its age as `name`, and its raw value as `nameAt`."""
+    """Return two table fields for a timestamp: its age, and the timestamp itself.
+
+    For example, the name `Created` gives `{"Created": "3 hours ago", "CreatedAt": timestamp}`.
+    """
     return {name: ago(timestamp), f"{name}At": timestamp}

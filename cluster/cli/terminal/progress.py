@@ -15,12 +15,18 @@ from cluster.client.json_object import JsonObject
 POLL_PERIOD_S = 0.2
 """Interval between status requests, the same as in the Docker CLI."""
 MONITOR_S = 5.0
-"""Time for which all tasks must be stable, if the service sets no update monitor period."""
+"""Default time for which all tasks must keep running before a service is reported as converged.
+
+A service's `UpdateConfig.Monitor` setting overrides it.
+"""
 SLOTS_SHOWN_MAX = 20
 """Limit on individually displayed tasks. Larger services show only the overall progress."""
 
 PERIOD_S_MIN = 60.0
-"""Restart delay at or above which a service is treated as a periodic job."""
+"""Shortest restart delay at which a service is assumed to be a periodic, cron-like job.
+
+When the CLI waits for such a service, a task that exits with code 0 counts as a success.
+"""
 
 FAILED = ("failed", "rejected")
 _PAUSED = ("paused", "rollback_paused")
@@ -35,10 +41,17 @@ class ServiceProgress:
     """Snapshot of a service's progress toward its desired state."""
 
     running: int
-    """Number of tasks that are running, or that have completed if completion is expected."""
+    """Number of tasks that count toward the desired number.
+
+    Running tasks count, except in a job. Completed tasks count if the service is meant to exit (see
+    `is_completion_expected`).
+    """
     desired: int
     slots: Mapping[str, str]
-    """State or error of each slot's newest task, keyed by slot number (node ID if global)."""
+    """State or error message of the newest task of each replica.
+
+    The key is the replica number, or the node ID for a global service.
+    """
 
     is_job: bool = False
     """Whether the service is a job, for which `running` counts only completed tasks."""
@@ -101,10 +114,13 @@ def is_job(service: JsonObject) -> bool:
 
 
 def is_completion_expected(service: JsonObject) -> bool:
-    """Return whether a task that exits with code 0 counts as converged.
+    """Return whether a service's tasks are meant to exit, so that exit code 0 counts as a success.
 
-    This applies to jobs, to services that do not restart such a task, and to periodic services
-    whose restart delay is at least `PERIOD_S_MIN`.
+    That is true of:
+
+    - jobs;
+    - services whose restart condition is `none` or `on-failure`;
+    - cron-like services, whose restart delay is at least `PERIOD_S_MIN`.
     """
     policy = service.at("Spec.TaskTemplate.RestartPolicy")
     is_last = policy.text("Condition") in ("none", "on-failure")
@@ -137,7 +153,11 @@ def _slot(task: JsonObject) -> str:
 def outdated_tasks(
     daemon: Client, services: Iterable[JsonObject], filters: Mapping[str, list[str]]
 ) -> list[JsonObject]:
-    """Fetch the tasks that have an earlier spec, which only global services need.
+    """Fetch the tasks that were created from an earlier version of their service's spec.
+
+    A global service has no replica count. During an update, its old tasks show which nodes still
+    need a new task. Other services do not need this list, so the request is skipped if no service
+    is global.
 
     Args:
         daemon: Client for a manager.

@@ -37,9 +37,10 @@ def container_path(daemon: Client, name: str) -> str:
 
 
 def find_task(daemon: Client, name: str) -> JsonObject | None:
-    """Return the task for a service name, `service.slot` or task ID, or None if it is unknown.
+    """Return the task that a name refers to, or None if there is no such service or task.
 
-    Running tasks are preferred, then the lowest slot, then the newest task.
+    `name` is a service name, a replica such as `web.2`, or a task ID. If several tasks match,
+    running tasks are preferred, then the lowest replica number, then the newest task.
 
     Raises:
         CliError: If the service exists but has no matching task.
@@ -53,7 +54,7 @@ def find_task(daemon: Client, name: str) -> JsonObject | None:
     tasks = daemon.get("/tasks", {"filters": {"service": [found.text("ID")]}}).items()
     tasks = [it for it in tasks if slot in ("", str(it.number("Slot") or it.text("NodeID")))]
     if not tasks:
-        raise CliError(f"{name} has no task: see `hivewire service ps {service}`")
+        raise CliError(f"no task found for {name}: see `hivewire service ps {service}`")
     return max(tasks, key=_rank)
 
 

@@ -55,7 +55,11 @@ def check(template: str) -> None:
 
 
 def fields_of(template: str) -> list[str]:
-    """Return the first field path of each action outside `range` bodies, for column headers."""
+    """Return the fields that a `--format` template prints, for use as column headers.
+
+    For example, `{{.ID}} {{.Spec.Name}}` gives `["ID", "Spec.Name"]`. Only the first field of each
+    `{{...}}` counts, and fields inside a `range` loop are skipped.
+    """
     fields: list[str] = []
     depth = 0
     for action in map(str.strip, _ACTION.findall(template)):

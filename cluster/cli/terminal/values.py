@@ -97,7 +97,10 @@ def _ports(text: str) -> list[dict[str, object]]:
     targets = _range(target, text)
     publisheds = _range(published, text) if published else [0] * len(targets)
     if len(targets) != len(publisheds):
-        raise click.UsageError(f"invalid port {text!r}: the two ranges differ in length")
+        raise click.UsageError(
+            f"invalid port {text!r}: the published and target ranges must have the same number of "
+            "ports"
+        )
     return [_port(t, p, protocol or "tcp", "ingress") for t, p in zip(targets, publisheds,
                                                                      strict=True)]  # fmt: skip
 
