@@ -5,6 +5,5 @@ Modules:
     endpoint: Locates the daemon as Docker's clients do, and connects over a Unix socket or TLS.
     errors: Errors that end a command, and their exit codes.
     json_object: Lenient access to decoded JSON by dotted path (pure).
-    objects: Typed views of Engine API objects, limited to the fields that local clusters read
-        (pure).
+    objects: Typed Engine API objects, with only the fields that `hivewire local` reads (pure).
 """

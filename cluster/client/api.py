@@ -1,6 +1,7 @@
 """Blocking HTTP client for the Engine API.
 
-Uses `http.client`, because importing aiohttp takes longer than most commands do.
+It uses the standard library's `http.client`, because importing aiohttp would take longer than most
+CLI commands take to run.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Typed views of Engine API objects, limited to the fields that local clusters read (pure).
+"""Typed Engine API objects, with only the fields that `hivewire local` reads (pure).
 
-The CLI uses `JsonObject` instead, because it must send unknown fields back unchanged.
+Decoding into these types drops all other fields. The other CLI commands use `JsonObject` instead,
+because an update must send the whole spec back to the daemon, including unknown fields.
 """
 
 from __future__ import annotations
