@@ -25,7 +25,7 @@ _SERVICE_EVENTS = {"filters": {"type": ["service"]}}
 
 
 async def form_cluster(cluster: LocalCluster) -> None:
-    """Initialize a swarm on the first node, join the others, and run the smoke test.
+    """Initialize a swarm on the first node, join the others, and run a test service on it.
 
     Sets `cluster.ready` on success and `cluster.error` on failure.
     """
@@ -90,9 +90,10 @@ async def _wait_until_ready(cluster: LocalCluster, first: LocalNode) -> None:
 
 
 async def watch_ports(cluster: LocalCluster) -> None:
-    """Keep the cluster's lists of published ports current, using any running manager.
+    """Keep `cluster.ports` and `cluster.host_ports` in sync with the services' published ports.
 
-    The forwarder polls these lists. Runs until canceled.
+    The ports are read from any running manager. The process that forwards ports from the host polls
+    these lists to decide which ports to listen on. Runs until canceled.
     """
     while True:
         for node in cluster.layout.nodes:

@@ -1,7 +1,8 @@
-"""Protocol and client of the supervisor's control socket.
+"""Protocol and client for controlling a local cluster through a Unix socket.
 
-Each connection carries one JSON request and one JSON response, optionally with a file descriptor.
-Only the owner of the cluster's directory (mode 0700) can connect.
+The server is the supervisor, the process that starts and stops the cluster's daemons. Each
+connection carries one JSON request and one JSON response, optionally with a file descriptor. Only
+the owner of the cluster's directory (mode 0700) can connect.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from cluster.model.errors import ClusterError, UnavailableError
 ANSWER_BYTES_MAX = 1 << 20
 TIMEOUT_S = 120.0
 STOP_TIMEOUT_S = 5.0
-"""Timeout of a `stop` request, after which the supervisor is killed."""
+"""Time to wait for a local cluster's supervisor process to answer `stop`, before it is killed."""
 
 
 class ControlRequest(msgspec.Struct, omit_defaults=True):
@@ -28,13 +29,20 @@ class ControlRequest(msgspec.Struct, omit_defaults=True):
     """Command name: `status`, `stop`, `kill`, `start`, `connect` or `ports`."""
     node: str = ""
     tasks: bool = False
-    """For `kill`, whether to kill the node's tasks as well as its daemon."""
+    """Whether a `kill` request also kills the node's tasks, in addition to its daemon."""
     protocol: str = "tcp"
     port: int = 0
     listen_errors: list[str] = msgspec.field(name="unheard", default_factory=list[str])
-    """For `ports`, one error message for each port that the forwarder failed to bind."""
+    """One error message for each published port that could not be opened on the host.
+
+    The port forwarding process sends them with a `ports` request, for `hivewire local status` to
+    show.
+    """
     source: str = ""
-    """For `connect`, the source address on the bridge. Empty lets the kernel choose."""
+    """Source IP address of the connection that a `connect` request opens to a node.
+
+    It must be an address of the bridge that links the nodes. If empty, the kernel chooses one.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +58,7 @@ class NodeStatus:
 
 
 class ControlResponse(msgspec.Struct, omit_defaults=True):
-    """The supervisor's response to a `ControlRequest`."""
+    """The response to a `ControlRequest`, from the process that supervises a local cluster."""
 
     error: str = ""
     ready: bool = False
@@ -63,7 +71,7 @@ class ControlResponse(msgspec.Struct, omit_defaults=True):
     host_ports: list[tuple[str, str, int]] = []
     """Host-mode ports, as (node name, protocol, port)."""
     listen_errors: list[str] = msgspec.field(name="unheard", default_factory=list[str])
-    """The forwarder's most recently reported errors for ports that it failed to bind."""
+    """One error message for each published port that currently cannot be opened on the host."""
 
 
 def ports_at(response: ControlResponse, node: str) -> list[tuple[str, int]]:

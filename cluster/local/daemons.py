@@ -43,7 +43,7 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class LocalCluster:
-    """The supervisor's state of a running local cluster."""
+    """The in-memory state of a running local cluster, kept by the process that runs its daemons."""
 
     layout: Layout
     pids: dict[str, int] = field(default_factory=dict[str, int])
@@ -55,7 +55,7 @@ class LocalCluster:
     host_ports: list[tuple[str, str, int]] = field(default_factory=list[tuple[str, str, int]])
     """Host-mode ports, as (node name, protocol, port)."""
     listen_errors: list[str] = field(default_factory=list[str])
-    """Error messages for the ports that the forwarder failed to bind."""
+    """One error message for each published port that currently cannot be opened on the host."""
 
     def namespace(self, node: LocalNode) -> Path:
         """Return the path at which a node's network namespace is mounted."""
@@ -74,7 +74,8 @@ class LocalCluster:
         Args:
             node: Node whose daemon receives the request.
             request: Function that makes the request with the given client.
-            timeout_s: Socket timeout. It bounds how long the thread outlives a cancellation.
+            timeout_s: Socket timeout. Canceling this call does not stop the thread, so the timeout
+                also limits how long the thread keeps running afterward.
 
         Raises:
             ClusterError: If the daemon is unreachable, or its response is an error or malformed.
@@ -107,9 +108,9 @@ class LocalCluster:
 def create_underlay(cluster: LocalCluster) -> None:
     """Create the cluster's bridge, and a network namespace with one interface for each node.
 
-    All neighbor entries are static. The kernel limits dynamic entries to 1,024 across all
-    namespaces of a host (`gc_thresh3` in arp(7)), which is enough for a full mesh of only about 33
-    nodes.
+    The nodes get static ARP entries for each other. The kernel allows only 1,024 dynamic entries
+    across all namespaces of a host (`gc_thresh3` in arp(7)). Each node needs an entry for every
+    other node, so about 33 nodes would reach that limit.
     """
     lines = [
         "link set lo up",

@@ -1,11 +1,15 @@
 """Forwards a local cluster's published ports from one 127.0.x.y address per node.
 
-Runs in the host's network namespace as `python -m cluster.local.forward DIRECTORY`, and exits when
-the supervisor does. It polls the supervisor for the published ports, requests a socket connected
-inside the cluster for each client, and relays the data. Services therefore see the bridge's address
-as the client address. Host-mode ports are forwarded only for nodes that run a task.
+This process runs in the host's network namespace as `python -m cluster.local.forward DIRECTORY`. It
+depends on the supervisor, the process that runs the daemons inside the cluster's namespaces, and
+exits when the supervisor does.
 
-The process also relays the nodes' registry requests (see `cluster.images.relay`).
+It polls the supervisor for the published ports and listens on them. For each client, it requests a
+socket that the supervisor has connected to the node, and relays the data. The supervisor connects
+from the bridge that links the nodes, so services see the bridge's address as the client address.
+A host-mode port is forwarded only for nodes that run a task with that port.
+
+The process also relays the nodes' requests to image registries (see `cluster.images.relay`).
 """
 
 from __future__ import annotations
@@ -44,7 +48,7 @@ UDP_CLIENTS_MAX = 1024
 UDP_QUEUE_MAX = 256
 """Limit on queued datagrams per port."""
 LISTEN_ERRORS_MAX = 50
-"""Limit on the bind errors that are reported to the supervisor."""
+"""Maximum number of "failed to listen" errors that are kept for `hivewire local status`."""
 CHUNK_BYTES = 64 * 1024
 
 Listener = tuple[str, str, int]
@@ -121,7 +125,8 @@ class Forwarder:
         _, inside = await asyncio.to_thread(send_request_with_socket, self._control, request)
         if inside is None:
             raise UnavailableError(
-                "failed to connect to the published port: the supervisor returned no socket"
+                "failed to connect to the published port: the local cluster's supervisor "
+                "process returned no socket"
             )
         inside.setblocking(False)
         return inside

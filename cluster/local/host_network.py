@@ -15,7 +15,10 @@ from cluster.local.layout import HOST_NETWORKS_MAX
 from cluster.model.errors import UnavailableError
 
 RELEASE_TIMEOUT_S = 3.0
-"""Time allowed for the forwarder to detect that its cluster has stopped and to exit."""
+"""Time to wait for a stopped local cluster's 127.0.x.0/24 network to become free.
+
+The cluster's port forwarding process holds the network until it detects the stop and exits.
+"""
 
 
 def reserve_network() -> tuple[int, socket.socket]:
@@ -37,9 +40,9 @@ def reserve_network() -> tuple[int, socket.socket]:
 
 
 def wait_until_free(network: int) -> None:
-    """Wait up to `RELEASE_TIMEOUT_S` for a network's reservation to be released.
+    """Wait up to `RELEASE_TIMEOUT_S` until no local cluster has reserved `127.0.<network>.0/24`.
 
-    A timeout is not an error, because another cluster may have reserved the network meanwhile.
+    A timeout is not an error, because a new cluster may have reserved the network in the meantime.
     """
     deadline = time.monotonic() + RELEASE_TIMEOUT_S
     while time.monotonic() < deadline:

@@ -19,18 +19,30 @@ NODES_MAX = 50
 HOST_NETWORKS_MAX = 64
 """Limit on concurrent local clusters per host, across all users. Each uses one 127.0.x.0/24."""
 DIRECTORY_CHARS_MAX = 80
-"""Limit on the directory's path length, so that socket paths below it fit 108 bytes (unix(7))."""
+"""Maximum length of the path of a local cluster's directory.
+
+The directory contains Unix sockets, whose full paths are limited to 108 bytes (unix(7)).
+"""
 NODES_PER_CORE_MAX = 8
-"""Number of daemons per CPU core above which scheduling delays require longer gossip timeouts."""
+"""Maximum number of daemons per CPU core for which short failure detection timeouts are used.
+
+With more, a daemon may wait so long for a CPU that the other nodes would consider it failed.
+"""
 LOG_TAIL_BYTES_MAX = 16 * 1024
 """Number of bytes at the end of a node's log that are searched for a fatal error."""
 UNDERLAY_PREFIX = "198.18.0."
-"""Prefix of the bridge's addresses, from the unrouted benchmarking range of RFC 2544."""
+"""First three octets of the addresses on the bridge that links a local cluster's nodes.
+
+The range is reserved for benchmarks (RFC 2544), so it is not routed on the internet.
+"""
 UNDERLAY_GATEWAY = UNDERLAY_PREFIX + "254"
 UNDERLAY_CLIENTS = tuple(f"{UNDERLAY_PREFIX}{host}" for host in range(201, 210))
-"""Additional addresses of the bridge, which give test clients distinct source addresses."""
+"""Extra IP addresses of the bridge that links the nodes.
+
+Tests use them as source addresses, so that their connections appear to come from different clients.
+"""
 UNDERLAY_MAC = "02:42:c6:12:00:fe"
-"""MAC address of the bridge. The nodes' addresses differ from it only in the last byte."""
+"""MAC address of the bridge that links the nodes. Each node's MAC differs only in the last byte."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +55,10 @@ class LocalNode:
     """Position among all nodes, starting at 1. The node's addresses are derived from it."""
     is_manager: bool
     host_network: int = 0
-    """Third octet of `host_address`. See `Layout.host_network`."""
+    """The `x` in 127.0.x.y, the address at which the host reaches this node's published ports.
+
+    All nodes of a local cluster have the same value.
+    """
 
     @property
     def address(self) -> str:
@@ -121,22 +136,29 @@ class Layout:
 
     @property
     def registry_relay(self) -> Path:
-        """Unix socket on which the forwarder relays the nodes' registry requests."""
+        """Path of the Unix socket through which the nodes reach image registries.
+
+        The nodes have no external network access, so a process on the host relays their requests.
+        """
         return self.directory / "registries.sock"
 
     @property
     def control_socket(self) -> Path:
-        """Path of the supervisor's control socket."""
+        """Path of the Unix socket on which the cluster accepts commands such as `stop`."""
         return self.directory / "supervisor.sock"
 
     @property
     def supervisor_log(self) -> Path:
-        """Log file shared by the supervisor and the forwarder."""
+        """Log file of the helper processes that run the daemons and forward the host's ports."""
         return self.directory / "supervisor.log"
 
     @property
     def forwarder_lock(self) -> Path:
-        """Lock file held by `hivewire local up` during startup, and then by the forwarder."""
+        """Path of the lock file that shows whether the port forwarding process is running.
+
+        `hivewire local up` takes the lock during startup. The forwarding process inherits the lock
+        and holds it until it exits.
+        """
         return self.directory / "forwarder.lock"
 
     @property
@@ -146,7 +168,10 @@ class Layout:
 
 
 def fatal_error(layout: Layout, node: LocalNode) -> str:
-    """Return the message of a node's last log line if it is CRITICAL, else an empty string."""
+    """Return the error with which a node's daemon exited, or an empty string if it logged none.
+
+    The error is the message in the last line of the daemon's log, if that line has level CRITICAL.
+    """
     try:
         with layout.log(node).open("rb") as log:
             log.seek(max(0, log.seek(0, os.SEEK_END) - LOG_TAIL_BYTES_MAX))
@@ -195,7 +220,11 @@ def make_layout(directory: Path, managers: int, workers: int) -> Layout:
 
 
 def profile(nodes: int, cores: int) -> str:
-    """Return the gossip timing profile for `nodes` daemons that share `cores` CPU cores."""
+    """Return the `hivewire daemon --profile` value for `nodes` daemons on `cores` CPU cores.
+
+    The result is `local`, which detects node failures quickly, unless the host has too few cores
+    for that. It is then `lan`, which has longer timeouts.
+    """
     return "local" if nodes <= NODES_PER_CORE_MAX * cores else "lan"
 
 

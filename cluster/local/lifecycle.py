@@ -1,4 +1,7 @@
-"""Starts and stops a local cluster from outside its namespaces."""
+"""Starts and stops a local cluster, for `hivewire local up` and `hivewire local down`.
+
+This code runs in the CLI process, outside the Linux namespaces that contain the cluster.
+"""
 
 from __future__ import annotations
 
@@ -39,10 +42,13 @@ NOT_FORWARDED = (
 )
 START_TIMEOUT_S = 90.0
 FORWARDER_TIMEOUT_S = 10.0
-"""Time to wait for the forwarder. Startup then continues, and `local status` reports a failure."""
+"""Time that `hivewire local up` waits for the port forwarding process to start.
+
+After a timeout, startup continues. If the process has exited, `hivewire local status` reports it.
+"""
 STOP_TIMEOUT_S = 15.0
 LAST_LINES = 5
-"""Number of log lines that are shown when the supervisor exits unexpectedly."""
+"""Number of log lines that are shown when a local cluster's main process exits unexpectedly."""
 _REMEDY = "specify a new directory"
 
 
@@ -143,8 +149,9 @@ def is_forwarded(layout: Layout) -> bool:
 def stop(layout: Layout, *, keep_logs: bool = False) -> None:
     """Stop a local cluster, even a partially started one, and delete its files.
 
-    All of its processes die with PID 1 of its namespace. Only files and cgroups remain after that,
-    and are removed here. If `keep_logs` is true, the log files are preserved.
+    The cluster runs in its own PID namespace, so stopping that namespace's PID 1 kills all of its
+    processes. This function then removes the remaining files and cgroups. If `keep_logs` is true,
+    the log files are preserved.
     """
     with contextlib.suppress(ClusterError):
         send_request(layout.control_socket, ControlRequest(do="stop"))
@@ -237,14 +244,22 @@ def _is_running(layout: Layout) -> bool:
 
 
 def kill_supervisor(layout: Layout) -> None:
-    """Kill the supervisor, and with it the processes and namespaces of the cluster. Files stay."""
+    """Kill the supervisor, the process that is PID 1 of a local cluster's PID namespace.
+
+    The kernel then kills all other processes of the cluster and removes its namespaces. The
+    cluster's files are not deleted.
+    """
     holder = _holder(layout)
     if holder is not None:
         _kill_and_wait(holder)
 
 
 def spawn_supervisor(layout: Layout) -> int:
-    """Start the supervisor in new namespaces, and return the PID of its `unshare` parent."""
+    """Start the supervisor, the process that runs a local cluster's daemons, in new namespaces.
+
+    Returns:
+        The PID of the unshare(1) process that is the supervisor's parent.
+    """
     command = ["unshare", *NAMESPACE_OPTIONS, *user_namespace()]
     command += [sys.executable, "-P", "-m", "cluster.local.supervisor", str(layout.directory)]
     pid = _spawn(layout, command)

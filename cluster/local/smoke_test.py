@@ -1,7 +1,8 @@
 """Checks that a new local cluster can run a task and reach it through every node.
 
-The kernel or a security module may deny an operation that daemons first need when they start a
-task. After a successful test, the service and its task are removed.
+A daemon can start successfully and still be unable to run tasks, because the kernel or a security
+module such as AppArmor denies an operation that only tasks need. Running a test service reveals
+this at startup. If the test passes, the service and its task are removed.
 """
 
 from __future__ import annotations

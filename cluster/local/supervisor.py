@@ -2,8 +2,8 @@
 
 `cluster.local.lifecycle` runs it under `unshare` as `python -m cluster.local.supervisor DIRECTORY`.
 
-Invariant: its only resources outside its namespaces are files under DIRECTORY, so the cluster ends
-when this process exits.
+Invariant: everything that this process creates is inside its own namespaces, except for the files
+under DIRECTORY. When it exits, the kernel therefore removes the cluster's processes and networks.
 """
 
 from __future__ import annotations
@@ -89,7 +89,10 @@ async def handle_request(
             node = cluster.layout.node(request.node)
             return ControlResponse(), await asyncio.to_thread(connect_inside, node, request)
         case _:
-            raise InvalidArgumentError(f"unknown request {request.do!r}")
+            raise InvalidArgumentError(
+                f"invalid control request {request.do!r}: expected status, stop, kill, start, "
+                "connect or ports"
+            )
 
 
 def _status(cluster: LocalCluster) -> ControlResponse:
