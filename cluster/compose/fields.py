@@ -15,7 +15,7 @@ IMAGE_LABEL = "com.docker.stack.image"
 
 
 def scoped(stack: str, name: str) -> str:
-    """Return the cluster-wide name of an object in a stack: `STACK_NAME`."""
+    """Return an object's name prefixed with its stack's name: `web` in `shop` is `shop_web`."""
     return f"{stack}_{name}"
 
 

@@ -60,10 +60,11 @@ TRANSLATED: Mapping[str, str] = {
     "configs.*": "content environment external file labels name template_driver",
     "configs.*.external": "name",
 }
-"""The keys under each path that take effect or are rejected, separated by spaces.
+"""The Compose keys that hivewire handles, by either applying them or reporting an error.
 
-Every other key under these paths, except `x-` extensions, produces a note. Mappings at other paths,
-such as `labels`, have free-form keys.
+Maps the dotted path of a section, such as `services.*.deploy`, to its keys, separated by spaces.
+Any other key in such a section is reported to the user as ignored, except for `x-` extensions.
+Sections that are not listed, such as `labels`, may contain any key.
 """
 ADVICE: Mapping[str, str] = {
     "jobs": "use a service with `deploy.mode: replicated-job`",
@@ -90,7 +91,10 @@ ADVICE: Mapping[str, str] = {
     "services.*.volumes.consistency": "it applies only to Docker Desktop",
     "networks.*.enable_ipv4": "IPv4 is always enabled",
 }
-"""The reason why a key is ignored, or its replacement, by key path."""
+"""Hints that are shown when a Compose key is ignored, by the key's dotted path.
+
+Each hint explains why the key has no effect, or what to use instead.
+"""
 _UNSUPPORTED = "is not supported and is ignored"
 _NO_NEW_PRIVILEGES = ("no-new-privileges", "no-new-privileges:true", "no-new-privileges:false")
 
@@ -99,7 +103,10 @@ _Note = tuple[str, str]
 
 
 def ignored_key_notes(project: Project) -> list[str]:
-    """Return one note for each ignored key or value. Notes on service keys name the services."""
+    """Return one warning for each key or value in the Compose files that has no effect.
+
+    A warning about a service's key lists the services that set it.
+    """
     users: dict[_Note, list[str]] = {}
     for name, service in project.services.items():
         for note in dict.fromkeys([*_ignored_keys(service, "services.*"), *_values(service)]):

@@ -82,7 +82,7 @@ def _closing_brace(text: str, start: int) -> int:
         depth += -1 if mark[0] == "}" else 1
         if depth == 0:
             return mark.start()
-    raise ValueError(f"{text[start:][:12]!r} has no closing brace")
+    raise ValueError(f"invalid variable reference: {text[start:][:12]!r} has no closing brace")
 
 
 def _braced(text: str, variables: Mapping[str, str], depth: int) -> str:

@@ -1,7 +1,10 @@
 """Merges several Compose files into one project (pure).
 
-Source: the Compose specification, "Merge". Mappings are merged key by key and lists are appended.
-Some lists are deduplicated by a key of their items, and commands are replaced.
+Mappings are merged key by key, and lists are concatenated, with two exceptions. In lists such as
+`volumes`, a later item replaces an earlier one that has the same identity, such as the mount
+target. A later command, such as `command` or `entrypoint`, replaces the earlier one entirely.
+
+Source: the Compose specification, "Merge".
 """
 
 from __future__ import annotations
@@ -52,7 +55,11 @@ def merge(earlier: YamlNode, later: YamlNode, path: str = "") -> YamlNode:
 
 
 def as_mapping(node: YamlNode, separator: str) -> YamlNode:
-    """Convert a list of `KEY=VALUE` strings or of names to a mapping; other nodes are unchanged."""
+    """Convert a YAML list such as `["A=1", "B"]` to the mapping `{"A": "1", "B": null}`.
+
+    Each item is split at the first `separator`. If `separator` is empty, every value is null. A
+    node that is not a list is returned unchanged.
+    """
     if not isinstance(node.value, list):
         return node
     entries: dict[str, YamlNode] = {}

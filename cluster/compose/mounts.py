@@ -13,7 +13,10 @@ from cluster.model.units import parse_size_bytes
 _SHM = "/dev/shm"  # noqa: S108
 _PROPAGATIONS = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
 IGNORED_OPTIONS = ("z", "Z", "cached", "delegated", "consistent")
-"""Options of the short syntax that have no effect: they apply to SELinux or macOS."""
+"""Options in `SOURCE:TARGET:OPTIONS` volume entries that are accepted but have no effect.
+
+They control SELinux relabeling, or file caching in Docker Desktop for macOS.
+"""
 
 
 def read_mounts(
@@ -149,7 +152,11 @@ def is_external(node: YamlNode) -> bool:
 
 
 def external_name(node: YamlNode, key: str) -> str:
-    """Return the name of an external object: the legacy `external.name`, `name`, or else `key`."""
+    """Return the name in the cluster of a volume, network, secret or config declared `external`.
+
+    The name is the definition's `external.name` (legacy syntax) if set, or else its `name`. If
+    neither is set, it is `key`, the object's key in the Compose file.
+    """
     return node.at("external").at("name").text() or node.at("name").text() or key
 
 

@@ -49,7 +49,16 @@ def differences(old: object, new: object) -> tuple[str, ...]:
 
 
 def without_empty_values(value: object, key: str = "") -> object:
-    """Remove insignificant empty values from JSON, so that specs of different clients match."""
+    """Return a copy of a JSON spec without the fields that are null, false, 0 or empty.
+
+    Clients differ in whether they send or omit such fields, which would make equal specs compare as
+    different. Fields whose empty value has a meaning are kept, and so are user-defined mappings
+    such as labels.
+
+    Args:
+        value: The spec, or a part of it.
+        key: Name of the field that holds `value`, used for recursion.
+    """
     if isinstance(value, dict):
         fields = cast("Json", value)
         if key in _USER_KEYS:

@@ -14,9 +14,16 @@ import yaml
 from cluster.compose.tree import ComposeError, Location, Problem, Scalar, YamlNode
 
 NODES_MAX = 100_000
-"""Maximum number of values per file. Aliases count at each use, which stops YAML bombs."""
+"""Maximum number of values in one YAML file.
+
+The values behind a YAML alias (`*name`) are counted each time that it is used. This rejects small
+files that expand to a huge size (the "billion laughs" attack).
+"""
 CHARACTERS_MAX = 16 * 2**20
-"""Maximum total length of a file's values and their key paths. Aliases count at each use."""
+"""Maximum number of characters in one YAML file after its aliases (`*name`) are expanded.
+
+Each value counts with its own length plus the length of its path, such as `services.web.image`.
+"""
 DEPTH_MAX = 64
 _NUMBER_LENGTH_MAX = 1024
 """Longer numerals are strings, because Python refuses to convert very long integers."""

@@ -41,7 +41,10 @@ class Stack:
     notes: list[str] = field(default_factory=list[str])
     """Messages for the user about keys that are ignored."""
     definitions: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
-    """The definition of each object in the Compose file, by its cluster-wide name."""
+    """The YAML definition of each service, network, secret and config of the stack.
+
+    The key is the object's name in the cluster, such as `shop_web`.
+    """
 
 
 def translate(project: Project, name: str, read: ReadFile) -> Stack:

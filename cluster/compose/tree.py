@@ -19,7 +19,8 @@ class Location:
     file: str
     line: int
     directory: str = ""
-    """Base directory for relative paths at this position."""
+    """Directory against which a relative path written at this place in a Compose file is resolved.
+    """
 
     def __str__(self) -> str:
         return f"{self.file}:{self.line}" if self.line else self.file
@@ -83,7 +84,10 @@ class YamlNode:
     location: Location
     path: str = ""
     tag: str = ""
-    """The merge tag, `!reset` or `!override`, or an empty string."""
+    """The value's Compose tag, `!reset` or `!override`, or an empty string if it has none.
+
+    When files are merged, `!reset` removes the earlier file's value and `!override` replaces it.
+    """
 
     def problem(self, message: str) -> Problem:
         """Return a `Problem` with the given message, located at this node."""
