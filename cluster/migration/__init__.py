@@ -1,14 +1,16 @@
 """Converts a Docker Swarm's objects into files that recreate them, for `hivewire import`.
 
-The package is pure: it takes the Swarm's API responses as JSON and returns file contents. There is
-no hand-written list of differences. Instead, each generated stack file is read back with
-`cluster.compose`, compared with the Swarm's specs, and validated by the API's own readers. Fields
-added by future Docker releases are therefore reported too.
+The package is pure: it takes the Swarm's API responses as JSON and returns file contents.
+
+It also reports the settings that will behave differently in hivewire. To find them, it parses each
+generated Compose file as `stack deploy` would, and compares the result with the original service
+specs. It also checks the result with the validation code of hivewire's API. No list of known
+differences is involved, so fields that future Docker releases add are reported too.
 
     source -> stack_file (service) -> review -> bundle (script, guide)
 
 Modules:
-    bundle: Assembles all output files of an import (pure).
+    bundle: Assembles all the files that `hivewire import` generates from a Docker Swarm (pure).
     guide: Generates an import's README, with the differences and the migration steps (pure).
     review: Finds the settings that an import changes and the settings that hivewire rejects (pure).
     script: Generates the shell script that creates a Swarm's objects in a hivewire cluster (pure).

@@ -1,4 +1,4 @@
-"""Assembles all output files of an import (pure)."""
+"""Assembles all the files that `hivewire import` generates from a Docker Swarm (pure)."""
 
 from __future__ import annotations
 
@@ -23,10 +23,14 @@ _FILE_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.@-]*")
 
 @dataclass(frozen=True, slots=True)
 class ImportBundle:
-    """The files that an import generates, and the differences from the Swarm that it found."""
+    """The output of `hivewire import`: generated files, and notes on settings that will change."""
 
     files: Mapping[str, bytes] = field(repr=False)
-    """File contents by relative path: `STACK.yml`, `configs/NAME`, the script and the guide."""
+    """Content of each generated file, by relative path.
+
+    The files are `STACK.yml` for each stack, `configs/NAME` for each config, the `apply.sh` script
+    that creates everything, and a README with the migration steps.
+    """
     notes: list[ImportNote]
 
 

@@ -1,8 +1,9 @@
 """Generates an import's README, with the differences and the migration steps (pure).
 
-If both clusters share hosts, the new cluster only needs different ports. The kernel identifies a
-VXLAN device by UDP port and VNI together, and overlay subnets exist only in the tasks' namespaces,
-so the two clusters may use the same VNIs and subnets.
+The Docker Swarm and the new hivewire cluster can run on the same hosts if they use different ports.
+They may use the same VXLAN network IDs (VNIs), because the kernel identifies a VXLAN device by its
+UDP port and VNI together. They may also use the same overlay subnets, because those exist only
+inside the tasks' network namespaces.
 """
 
 from __future__ import annotations

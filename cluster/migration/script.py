@@ -1,7 +1,11 @@
 """Generates the shell script that creates a Swarm's objects in a hivewire cluster (pure).
 
-Invariants: every value from the Swarm is shell-quoted. The script is idempotent. It changes nothing
-if it is connected to Docker, or if the data of a secret is missing.
+Invariants:
+
+- Every value that comes from the Swarm is shell-quoted.
+- The script is safe to run more than once.
+- The script exits before changing anything if it is connected to a Docker Engine instead of
+  hivewire, or if the user has not supplied the data of a secret.
 """
 
 from __future__ import annotations
@@ -74,7 +78,11 @@ def write_script(source: SourceSwarm) -> str:
 
 
 def used_secrets(source: SourceSwarm) -> dict[str, tuple[str, str]]:
-    """Map the name of each secret in use to one service that mounts it and the target file name."""
+    """Return the secrets that the Swarm's services use, and one place where each is mounted.
+
+    Returns:
+        A mapping from secret name to (service name, file name in that service's containers).
+    """
     specs = [service.fields("Spec") for services in source.stacks.values() for service in services]
     return {
         reference.text("SecretName"): (spec.text("Name"), reference.fields("File").text("Name"))

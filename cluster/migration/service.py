@@ -48,7 +48,11 @@ def write_service(spec: Fields) -> Json:
 
 
 def renamed(fields: Fields, **keys: str) -> Json:
-    """Copy non-empty values under new keys. Each keyword maps a Compose key to a Docker key."""
+    """Copy fields of a Docker API object to a new dict under their Compose names.
+
+    For example, `renamed(fields, working_dir="Dir")` returns `{"working_dir": <value of Dir>}`.
+    Empty values are omitted.
+    """
     return non_empty(**{name: fields.raw().get(key) for name, key in keys.items()})
 
 

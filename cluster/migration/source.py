@@ -80,7 +80,11 @@ def stack_label(item: Fields) -> str:
 
 
 def attachments(spec: Fields) -> list[Fields]:
-    """Return a service's network attachments, including the top-level ones from before API 1.25."""
+    """Return the networks that a service spec attaches to.
+
+    They are read from `TaskTemplate.Networks`. If that is empty, they are read from the top-level
+    `Networks` field, which clients used before API version 1.25.
+    """
     return spec.fields("TaskTemplate").items("Networks") or spec.items("Networks")
 
 

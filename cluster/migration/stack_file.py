@@ -1,7 +1,8 @@
 """Generates a stack's Compose file, for both the Docker CLI and hivewire (pure).
 
-The file defines the networks, volumes and configs that carry the stack's label. All others are
-external. Secrets are always external, so that their data does not have to stay on disk.
+The file defines the networks, volumes and configs whose `com.docker.stack.namespace` label names
+this stack. It declares all others as `external`. Secrets are always `external`, because defining
+one in a Compose file would require keeping its data in a file on disk.
 """
 
 from __future__ import annotations
@@ -15,7 +16,10 @@ from cluster.migration.service import renamed, user_labels, write_service
 from cluster.migration.source import SourceSwarm, attachments, is_overlay, stack_label, supported
 
 NO_NETWORK = "bridge"
-"""Network for services that have none; Compose would otherwise attach them to `default`."""
+"""Network to list in the Compose file for a service that has no networks in the Swarm.
+
+If the file listed none, `stack deploy` would attach the service to the stack's `default` network.
+"""
 _NEWER_KEYS = re.compile(r"^ +(start_interval|oom_score_adj):", re.MULTILINE)
 """Keys that are not in Compose format 3.9, the latest that Debian 12's Docker CLI supports."""
 
