@@ -18,17 +18,18 @@ Modules:
     config: Raft settings and the reasons for their defaults (pure).
     core: The Raft core of one manager, which combines the PySyncObj engine with the parts it lacks.
     deadlines: Timeouts that share one event loop timer.
-    driver: Runs the Raft core on the event loop, ticking on input and at deadlines.
+    driver: Runs the Raft state machine (`RaftCore`) on the asyncio event loop.
     election: Leader election: PreVote, voting and leadership transfer.
     errors: Consensus errors that are not caused by a request (pure).
-    follower: The follower side of log replication and snapshot installation.
+    follower: The follower side of Raft log replication and snapshot installation.
     interfaces: Interfaces that the Raft core depends on, and the results it reports to callers.
     members: Log entry encodings, and the Raft membership derived from them (pure).
     membership: The leader's handling of membership changes and leadership transfer requests.
     messages: Raft protocol messages and their wire format (pure).
     network: TLS connections between managers.
     node: `RaftNode`, the public interface to consensus on one manager.
-    proposals: Proposes commands in a client session, so that retries never apply a command twice.
+    proposals: Submits commands to the Raft leader in such a way that a retry never applies one
+        twice.
     raft: The PySyncObj wrapper, which overrides the library's unsafe behavior.
     reads: Linearizable reads with the ReadIndex protocol (pure).
     recovery: Recovers from a loss of quorum by creating a single-manager cluster from one manager's
@@ -36,5 +37,5 @@ Modules:
     requests: Forwards requests to the leader, and serves requests forwarded by other managers.
     sessions: Client sessions, which deduplicate retried commands in the replicated state machine.
     storage: Raft storage: the write-ahead log, snapshots and encryption at rest.
-    voters: Tracks the Raft configuration and the peers that a manager connects to (pure).
+    voters: Tracks which managers vote in Raft, and which ones this manager connects to (pure).
 """

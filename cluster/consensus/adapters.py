@@ -117,8 +117,9 @@ class SnapshotAdapter:
     def cancelTransmisstion(self, node: HasId) -> None:
         """Ignore PySyncObj's request to cancel a snapshot transfer.
 
-        PySyncObj also calls this for a follower that is only congested. The core restarts the
-        transfer when the connection is really lost.
+        PySyncObj also calls this when a follower's send queue is merely full, and the transfer
+        should then continue later. If the connection is really lost, `RaftCore` restarts the
+        transfer itself.
         """
 
 
@@ -139,10 +140,10 @@ class TransportAdapter:
         return True
 
     def addNode(self, node: HasId) -> None:
-        """Ignore a new node, because the core updates the transport's peer list itself."""
+        """Do nothing when PySyncObj adds a manager, because `RaftCore` manages the connections."""
 
     def dropNode(self, node: HasId) -> None:
-        """Ignore a removed node, because the core updates the transport's peer list itself."""
+        """Do nothing when PySyncObj removes a manager, because `RaftCore` manages connections."""
 
     def destroy(self) -> None:
         """Ignore the shutdown request, because `RaftNode` owns the connections."""

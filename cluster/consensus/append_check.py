@@ -1,10 +1,12 @@
 """The AppendEntries consistency check against a follower's log (pure).
 
-PySyncObj truncates everything after `prevLogIdx` before it appends, including matching entries, and
-acknowledges and commits up to the end of its own log. A delayed message could therefore remove
-acknowledged entries. To prevent this, each message is first trimmed to the entries that the
-follower lacks, and the acknowledgment and commit index are capped at the last index that the
-message verifies.
+The PySyncObj Raft library handles AppendEntries unsafely in two ways. First, it deletes all entries
+after `prevLogIdx` before it appends, even those that match the leader's. A delayed message could
+therefore delete entries that the follower has acknowledged. Second, it acknowledges and commits up
+to the end of its own log, although the message may confirm only a part of that log.
+
+This module removes from each message the entries that the follower already has. It also computes
+the last index that the message confirms, which limits the acknowledgment and the commit index.
 
 Source: Ongaro's dissertation, figure 3.1, AppendEntries receiver, steps 2 to 5.
 """

@@ -1,9 +1,9 @@
 """Creates and loads a manager's Raft storage.
 
 The first manager of a cluster starts with a snapshot of the empty state, in which it is the only
-member. A joining manager starts with a log that no leader can append to, so it always receives a
-snapshot first. Every configuration is therefore that of a snapshot plus the later changes in the
-log.
+member. A joining manager starts with a placeholder log that matches no leader's log, which forces
+the leader to send it a snapshot first. Every manager thus has a snapshot, and computes the list of
+members from that snapshot and the membership changes logged after it.
 """
 
 from __future__ import annotations

@@ -7,9 +7,11 @@ from dataclasses import dataclass
 MEBIBYTE = 1024 * 1024
 
 COMMAND_BYTES_MAX = 1280 * 1024
-"""Maximum size of a command, enough for the largest config and the services updated with it.
+"""Maximum size of one change to the cluster state, as stored in a Raft log entry.
 
-This is half of a batch, so PySyncObj never splits an entry, which would use pickle.
+It fits the largest Docker config together with the services that are updated to use it. It is half
+of `RaftConfig.batch_bytes`, so an entry always fits in one message. The PySyncObj library would
+split a larger entry and encode it with pickle, which is disabled for security.
 """
 
 PROPOSALS_MAX = 1024
@@ -56,12 +58,16 @@ class RaftConfig:
     snapshot_window_bytes: int = MEBIBYTE
     """Send queue size above which no more snapshot chunks are queued for a follower.
 
-    It is below `congested_bytes`, so that log entries can still be sent.
+    It is below `congested_bytes`, the size at which all replication pauses, so that a snapshot
+    transfer alone never blocks log entries.
     """
     congested_bytes: int = 4 * MEBIBYTE
     """Send queue size above which replication to a follower pauses until the queue drains."""
     sessions_max: int = 1024
-    """Maximum number of client sessions kept for deduplication. Each manager run opens one."""
+    """Maximum number of Raft client sessions, which detect duplicates of retried commands.
+
+    A manager opens a new session after each start.
+    """
 
     def __post_init__(self) -> None:
         if self.election_timeout_s_min <= 3 * self.heartbeat_s:

@@ -197,9 +197,10 @@ class RaftCore:
         )
 
     def submit(self, content: bytes, done: SubmitDone) -> None:
-        """Queue an entry for appending, and report its result to `done`.
+        """Queue an entry for the Raft log, and call `done` with the result.
 
-        The result is `LOST` if this manager is not the leader when the queue is processed.
+        The queue is processed in a later `tick`. If this manager is not the leader then, the entry
+        is dropped and the result is `SubmitResult.LOST`.
         """
         self._engine.submit(content, done)
 
@@ -224,10 +225,10 @@ class RaftCore:
         self._election.transfer_leadership(target)
 
     def record_address(self, member: Member) -> None:
-        """Record a member's current address and, on the leader, replicate it if it has changed.
+        """Record a manager's current address. If it has changed, the leader writes it to the log.
 
-        If the leader fails before the change is committed, the next leader proposes it again in
-        `won_election`.
+        Followers remember the address too. If the leader fails before the change is committed, the
+        next leader can therefore propose it again (see `won_election`).
         """
         if self.voters.record_address(member) and self.is_leader:
             self.change_members(MemberChange("move", member), _ignore)
@@ -241,13 +242,13 @@ class RaftCore:
         self._snapshots.restart_sending(node_id)
 
     def next_deadline(self) -> float:
-        """Return the time, in monotonic seconds, at which `tick` is due even without input."""
+        """Return the monotonic time in seconds at which a timer expires and `tick` must run."""
         if not self.is_leader:
             return self._election.next_deadline()
         return min(self._engine.next_deadline(), self._commit_notice_at)
 
     def expedite_commit_notice(self) -> None:
-        """Send the new commit index in the next tick, because a follower is waiting for it."""
+        """Send the new commit index without the usual delay, because a follower is waiting."""
         self._is_notice_urgent = True
 
     def tick(self) -> bool:
@@ -264,16 +265,16 @@ class RaftCore:
                 return bool(end.value)
 
     def begin_tick(self) -> Generator[Callable[[], None], None, bool]:
-        """Run one tick as a generator, so that the caller can perform the disk writes.
+        """Run all pending Raft work, like `tick`, but yield the disk writes to the caller.
 
-        No message may be delivered until the generator has finished.
+        Do not call `deliver` until the generator has finished.
 
         Yields:
-            Blocking writes, which can run in any thread. Resume the generator after each write
-            returns. If a write raises, abandon the tick.
+            Functions that each perform a blocking write and can run in any thread. Call each one,
+            and then resume the generator. If one raises, do not resume the generator.
 
         Returns:
-            Whether another tick should run immediately.
+            Whether more work is pending, so that this method should be called again immediately.
         """
         self._ticks += 1
         yield from self._flush()
@@ -295,10 +296,10 @@ class RaftCore:
         return self.is_leader and has_appended and not self._nodes
 
     def deliver(self, node_id: str, message: EngineMessage) -> bool:
-        """Handle a Raft message from a peer. Replies are sent in the next tick.
+        """Handle a Raft message from another manager. Replies are sent by the next `tick` call.
 
         Returns:
-            Whether a tick is needed.
+            Whether the message left work to do, so that the caller must call `tick`.
         """
         node = self._peers.get(node_id)
         if node is None:
@@ -428,7 +429,10 @@ class RaftCore:
             self._post(node.id, ReadProbeReply(self.term, message.round))
 
     def may_campaign(self) -> bool:
-        """Return whether to start an election now, and start a PreVote round otherwise."""
+        """Return whether this manager may start a Raft election now.
+
+        If not, a voter first polls the other managers to find out whether it could win (PreVote).
+        """
         return self._election.may_campaign()
 
     def won_election(self) -> None:
@@ -443,7 +447,11 @@ class RaftCore:
         return self._rng.uniform(config.election_timeout_s_min, config.election_timeout_s_max)
 
     def may_change_members(self, change: MemberChange) -> bool:
-        """Return whether no other change is pending and this one is not about the leader."""
+        """Return whether the leader may append this membership change to the Raft log.
+
+        It may if all earlier membership changes are committed and the change concerns another
+        manager.
+        """
         return not self.is_changing_members and change.member.node_id != self._me
 
     def member_changed(self, change: MemberChange, *, is_undone: bool) -> None:
@@ -479,7 +487,11 @@ class RaftCore:
         return self._snapshots.next_chunk(node_id, term=self.term)
 
     def send_engine_message(self, node_id: str, message: dict[str, Any]) -> None:
-        """Send a PySyncObj message. All except AppendEntries wait for the next log sync."""
+        """Send a message from the PySyncObj Raft library to another manager.
+
+        AppendEntries is sent without waiting for the disk. Other messages report this manager's
+        state, so they are held until the log has been synced.
+        """
         ours = to_message(message, term=self.term, is_transfer=self._election.is_transfer_election)
         if message["type"] != "append_entries":
             self._post(node_id, ours)

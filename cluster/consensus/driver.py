@@ -1,10 +1,11 @@
-"""Runs the Raft core on the event loop, ticking on input and at deadlines.
+"""Runs the Raft state machine (`RaftCore`) on the asyncio event loop.
 
-There is no polling: an idle follower ticks once per heartbeat. Any exception from the core stops
-the driver, because the core's state is then undefined. The exception is reported through `failure`.
+A tick is one call that performs all pending Raft work. It runs when input arrives or a Raft timer
+expires. There is no polling, so an idle follower ticks once per heartbeat. An exception leaves
+`RaftCore` in an undefined state, so it stops the driver and is reported through `Driver.failure`.
 
-Log writes run in a thread, so a slow disk does not block DNS, gossip or the API. Input for the core
-is queued until the tick has finished.
+Log writes run in a thread, so a slow disk does not block DNS, gossip or the API. Input that arrives
+during a write is queued until the tick has finished.
 """
 
 from __future__ import annotations
@@ -16,9 +17,10 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from cluster.consensus.core import RaftCore
 
 WAITING_MAX = 64
-"""Number of inputs queued during a tick at which reading from peers is paused.
+"""Maximum number of inputs, such as Raft messages, that are queued during a log write.
 
-The queue can exceed this by at most one socket read per connection.
+At this limit, the manager stops reading from other managers. Data that was already read is still
+queued, so the queue can exceed the limit by one socket read per connection.
 """
 _BLOCKING_WAIT_S = 0.002
 """Time for which the event loop blocks on a log write before it continues asynchronously.
@@ -30,11 +32,14 @@ _DEADLINE_MARGIN_S = 0.0005
 _SLEEP_S_MAX = 3600.0
 
 Tick = Generator[Callable[[], None], None, bool]
-"""A tick in progress, as returned by `RaftCore.begin_tick`."""
+"""One round of Raft processing, as a generator that yields the disk writes to perform.
+
+See `RaftCore.begin_tick`.
+"""
 
 
 class Driver:
-    """Schedules the ticks of a `RaftCore` and performs its log writes in a thread."""
+    """Calls `RaftCore.begin_tick` whenever Raft has work, and runs its log writes in a thread."""
 
     def __init__(
         self,
@@ -73,12 +78,12 @@ class Driver:
         return 0.0 if self._write is None else self._loop.time() - self._writes_since
 
     def start(self, core: RaftCore) -> None:
-        """Start driving `core` and schedule its first tick."""
+        """Start running `core` on the event loop, and schedule its first round of processing."""
         self._core = core
         self.kick()
 
     def stop(self) -> None:
-        """Stop ticking, and block until any log write in progress has finished."""
+        """Stop Raft processing, and block until any log write in progress has finished."""
         self._core = self._tick = self._write = None
         self._waiting = []
         if self._timer is not None:
@@ -87,14 +92,21 @@ class Driver:
         self._disk.shutdown()
 
     def kick(self) -> None:
-        """Schedule a tick. Inputs that arrive before it runs share one log sync."""
+        """Schedule a round of Raft processing on the event loop.
+
+        All inputs that arrive before it runs are handled together, with a single sync of the log.
+        """
         if not self._is_kicked and self._core is not None:
             self._is_kicked = True
             if self._tick is None:
                 self._loop.call_soon(self._begin_tick)
 
     def guard(self, call: Callable[[], None]) -> None:
-        """Run a function that modifies the core, as `enter` does, and always schedule a tick."""
+        """Run a function that changes the Raft state, and then schedule Raft processing.
+
+        If a log write is in progress, the call is delayed until it has finished. An exception from
+        the function stops Raft on this manager.
+        """
 
         def whole() -> bool:
             call()
@@ -103,10 +115,10 @@ class Driver:
         self.enter(whole)
 
     def enter(self, call: Callable[[], bool]) -> None:
-        """Run a function that modifies the core, and schedule a tick if it returns True.
+        """Run a function that changes the Raft state; if it returns True, schedule Raft processing.
 
-        While a tick is waiting for the disk, calls are queued and run afterward in order. An
-        exception from the function stops the driver.
+        If a log write is in progress, calls are queued and run afterward in order. An exception
+        from the function stops Raft on this manager.
         """
         if self._core is None:
             return

@@ -154,7 +154,7 @@ class Election:
         return False
 
     def win(self) -> None:
-        """Count an election win and clear any earlier leadership transfer."""
+        """Increment the count of elections won, and reset the leadership transfer state."""
         self.elections_won += 1
         self._transfer = None
 
@@ -222,7 +222,7 @@ class Election:
                 self._engine.send_timeout_now(node)
 
     def step_follower(self) -> None:
-        """Cancel any leadership transfer, because this manager is not the leader."""
+        """Cancel any leadership transfer that this manager began before it became a follower."""
         self._transfer = None
 
     def _is_up_to_date(self, last_term: int, last_index: int) -> bool:

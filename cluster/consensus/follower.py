@@ -1,6 +1,7 @@
-"""The follower side of log replication and snapshot installation.
+"""The follower side of Raft log replication and snapshot installation.
 
-Invariant: a reply acknowledges only the entries that the leader's message has verified.
+Invariant: a follower acknowledges only entries that the leader's message shows to match the
+leader's log. Any later entries in its own log may be left over from an earlier leader.
 """
 
 from __future__ import annotations

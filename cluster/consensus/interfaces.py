@@ -59,8 +59,10 @@ class SubmitResult(Enum):
 
 
 SubmitDone = Callable[[SubmitResult, int, ApplyResult], None]
-"""Callback that receives a submitted entry's result and, if applied, its index and response.
+"""Callback that receives the outcome of submitting an entry to the Raft log.
 
-It is called at most once. It is never called if this manager loses leadership and then installs a
-snapshot that covers the entry's index.
+The arguments are the outcome and, if the entry was applied, its log index and the state machine's
+response. It is called at most once. In one case it is never called: this manager loses leadership
+and then catches up from a snapshot that reaches past the entry. A snapshot does not contain the
+outcomes of individual entries.
 """

@@ -47,10 +47,11 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     host: str
     port: int
     disk_id: str = ""
-    """Random ID generated with the manager's log, or "" if unknown (a joining manager's contacts).
+    """Random ID that was generated when the manager's Raft log was created.
 
-    A wiped manager gets a new ID. It has lost its votes and acknowledged entries, so it must not
-    act as the same member.
+    A manager whose data is wiped gets a new ID. It has lost its votes and acknowledged entries, so
+    Raft must treat it as a different member. The value is "" if it is unknown: a joining manager at
+    first knows only the node IDs and addresses of the others.
     """
 
     @property
@@ -80,7 +81,10 @@ class CommandEntry(NamedTuple):
     session: int
     sequence: int
     lowest: int
-    """Lowest sequence number for which the proposer is still waiting for a response."""
+    """Lowest sequence number among the commands for which the sender still awaits a response.
+
+    The stored responses to the sender's earlier commands can be discarded.
+    """
     command: bytes
 
 
@@ -128,7 +132,12 @@ def is_forwardable(entry: bytes) -> bool:
 
 
 def effective_members(applied: Mapping[str, Member], later: Iterable[Entry]) -> dict[str, Member]:
-    """Return the voters in `applied`, updated by the membership entries in `later`."""
+    """Return the Raft voters that result from applying pending membership changes, by node ID.
+
+    Args:
+        applied: The voters as of the last applied log entry.
+        later: The log entries after that one. Only those that add or remove a voter count.
+    """
     members = dict(applied)
     for content, _, _ in later:
         if is_membership(content):

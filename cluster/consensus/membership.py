@@ -50,7 +50,7 @@ class Membership:
         self._group = group
 
     def session_changed(self) -> None:
-        """Wake the requests that are waiting for a joining manager to connect."""
+        """Handle a change of a Raft connection: recheck whether joining managers are connected."""
         for event in self._session_waiters:
             event.set()
 

@@ -38,13 +38,19 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
     host: str
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
     epoch: tuple[_Natural, _Natural]
-    """The sender's `(start count, dial count)`. A connection with a higher epoch replaces an older
-    one.
+    """Identifies the newer of two connections from the same manager, which replaces the older.
+
+    The value is (number of times the sender has started, number of its connection attempts). A
+    higher value is newer.
     """
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Handshake reply that accepts the connection and gives the accepting manager's disk ID."""
+    """Handshake reply that accepts a Raft connection.
+
+    It carries the random ID of the accepting manager's Raft log, which reveals whether that
+    manager's data was wiped.
+    """
 
     disk_id: str
 
@@ -92,7 +98,7 @@ class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=11):
 
 
 class SnapshotPending(msgspec.Struct, frozen=True, array_like=True, tag=12):
-    """Heartbeat for a follower that needs a snapshot, sent while no chunk can be queued."""
+    """Heartbeat for a follower that needs a snapshot, used until snapshot data can be sent."""
 
     term: _Natural
 
@@ -117,7 +123,9 @@ class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=20):
     last_index: _Natural
     last_term: _Natural
     is_transfer: bool
-    """Whether this is a leadership transfer, in which case voters respond despite an active leader.
+    """Whether the leader told the sender to start this election, in order to hand over leadership.
+
+    Voters normally ignore vote requests while a leader is active, but they respond to this one.
     """
 
 
@@ -163,14 +171,17 @@ class LeaderHint(msgspec.Struct, frozen=True, array_like=True, tag=26):
 
 
 class ReadProbe(msgspec.Struct, frozen=True, array_like=True, tag=30):
-    """The leader's request that a follower confirm its leadership for a ReadIndex round."""
+    """The leader's request that a follower confirm that it is still the leader.
+
+    The leader needs confirmations from a majority before it serves a linearizable read (ReadIndex).
+    """
 
     term: _Natural
     round: _Natural
 
 
 class ReadProbeReply(msgspec.Struct, frozen=True, array_like=True, tag=31):
-    """A follower's confirmation of the leader for a ReadIndex round."""
+    """A follower's reply to `ReadProbe`, confirming that the probe's sender is still the leader."""
 
     term: _Natural
     round: _Natural

@@ -196,7 +196,7 @@ class RaftNode:
         raise self._driver.failure.result()
 
     def protocol_factory(self) -> asyncio.Protocol:
-        """Return a protocol for an incoming connection that negotiated `transport.ALPN`."""
+        """Return an asyncio protocol for an incoming TLS connection that chose Raft by ALPN."""
         return self._mesh.accept()
 
     @property
@@ -313,11 +313,11 @@ class RaftNode:
         await self._with_timeout(self._change(RequestKind.ADD_MEMBER, payload), timeout_s)
 
     async def remove_member(self, node_id: str, *, timeout_s: float = CHANGE_S) -> None:
-        """Remove a voter. Does nothing if the node is not a member.
+        """Remove a manager from the Raft voters. Does nothing if the node is not a member.
 
-        A leader transfers leadership before it is removed. A removed manager receives no more
-        entries, so a manager that removes itself detects success from the leader's response or from
-        a rejected connection.
+        If the node is the leader, it first transfers leadership. A manager can also remove itself.
+        It then receives no more log entries, so it cannot see its removal in the log. Instead, the
+        call returns when the leader confirms the removal or another manager rejects its connection.
 
         Raises:
             FailedPreconditionError: If quorum would be lost, or another change is in progress.
@@ -389,7 +389,10 @@ class RaftNode:
         self._driver.guard(lambda: self._core.record_address(member))
 
     def was_refused(self, node_id: str, reason: RefusalReason) -> None:
-        """Stop this node if a peer rejected its connection because it was removed."""
+        """Handle another manager's rejection of this manager's connection.
+
+        If the reason is that this manager was removed from the cluster, Raft stops.
+        """
         if reason is RefusalReason.REMOVED and not self._was_removed:
             self._was_removed = True
             self._driver.fail(
@@ -399,7 +402,10 @@ class RaftNode:
             )
 
     def is_removed(self, disk_id: str) -> bool:
-        """Return whether a disk ID belongs to a member whose removal is committed."""
+        """Return whether the manager whose Raft log has the ID `disk_id` was removed from Raft.
+
+        Only committed removals count.
+        """
         return self._core.voters.was_removed(disk_id)
 
     # Internal helpers.

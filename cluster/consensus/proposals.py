@@ -1,4 +1,7 @@
-"""Proposes commands in a client session, so that retries never apply a command twice.
+"""Submits commands to the Raft leader in such a way that a retry never applies one twice.
+
+Each command carries this manager's session ID and a sequence number, by which all managers
+recognize duplicates (see `sessions`).
 
 Invariant: a sequence number identifies one command, and stays pending until the caller has received
 the response or has given up.
@@ -93,8 +96,9 @@ class Proposer:
                         self._session = 0
                     if result.attempts > 1:  # an earlier copy may have been applied
                         raise UnavailableError(
-                            "the Raft client session expired during a retry; the change may or "
-                            "may not have been applied"
+                            "the change may or may not have been applied: its Raft client "
+                            "session expired during a retry; check the current state before "
+                            "repeating it"
                         )
 
     async def _open_session(self) -> int:

@@ -133,7 +133,8 @@ class MemberNode(Node):
 class Engine(SyncObj):
     """PySyncObj's Raft state machine, with its unsafe methods overridden.
 
-    Accessors are methods, because PySyncObj's constructor evaluates all properties.
+    State is exposed through methods instead of properties. PySyncObj's constructor reads every
+    property of the object, and would do so before the state is initialized.
     """
 
     def __init__(self, *, config: RaftConfig, wal: Wal, hooks: EngineHooks) -> None:
@@ -221,13 +222,18 @@ class Engine(SyncObj):
         self._onTick(0.0)
 
     def receive(self, node: MemberNode, message: dict[str, Any]) -> None:
-        """Pass a message to PySyncObj. The caller must already have validated and trimmed it."""
+        """Pass a Raft message from another manager to PySyncObj.
+
+        The caller must have validated it and, for AppendEntries, removed the entries that this
+        manager already has (see `append_check.trim`).
+        """
         super()._SyncObj__onMessageReceived(node, message)
 
     def submit(self, content: bytes, done: SubmitDone) -> None:
-        """Queue an entry for appending, and report its result to `done`.
+        """Queue an entry for the Raft log, and call `done` with the result.
 
-        The result is `LOST` if this manager is not the leader when the queue is processed.
+        The queue is processed in a later `tick`. If this manager is not the leader then, the entry
+        is dropped and the result is `SubmitResult.LOST`.
         """
         self._submitted.append((content, done))
 
@@ -380,7 +386,9 @@ class Engine(SyncObj):
             self._wal.set_commit_index(index)
 
     def setCodeVersion(self, newVersion: int, callback: Any = None) -> None:  # noqa: ANN401, ARG002
-        """Reject PySyncObj's code versioning, because commands carry their own version.
+        """Reject PySyncObj's feature for switching between versions of replicated code.
+
+        It is not needed, because each command in the Raft log carries its own version.
 
         Raises:
             SafetyViolationError: Always.

@@ -22,7 +22,7 @@ ReadDone = Callable[[int | None], None]
 
 @dataclass(frozen=True, slots=True)
 class LeaderView:
-    """The leader state that a ReadIndex round depends on."""
+    """The leader's Raft state, as needed to confirm its leadership before a linearizable read."""
 
     term: int
     commit_index: int
@@ -53,7 +53,10 @@ class ReadRounds:
         self._number = 0
 
     def enqueue(self, done: ReadDone) -> None:
-        """Queue a read for the next round, which passes the read index to `done`."""
+        """Queue a linearizable read until a majority has confirmed this manager's leadership.
+
+        `done` then receives the log index that must be applied before reading.
+        """
         self._waiting.append(done)
 
     def fail(self) -> None:
@@ -77,7 +80,10 @@ class ReadRounds:
             self._round.confirmed.add(node_id)
 
     def step(self, view: LeaderView, *, now: float) -> tuple[int, frozenset[str]]:
-        """Complete the current round if it has a quorum, and start another if reads are waiting.
+        """Advance the leadership confirmation that linearizable reads wait for.
+
+        If a majority has replied in the current round of probes, its reads are completed. If more
+        reads are waiting, a new round starts.
 
         Args:
             view: Current state of the leader.

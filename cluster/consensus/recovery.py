@@ -5,10 +5,11 @@ that this manager acknowledged. `write_recovery_snapshot` then makes this manage
 writing one snapshot with an index far past the end of the log. The change is atomic: once the
 snapshot exists, the old log is discarded on startup.
 
-Invariant: the disk IDs of all other managers are recorded as removed. If those managers return,
-even as a majority of the old cluster, they stop as soon as they connect to this one.
+Invariant: all other managers are recorded as removed, by the IDs of their Raft logs. If they
+return, they stop as soon as they connect to this manager, even if they form a majority of the old
+cluster.
 
-No `RaftNode` may be running on the directory during recovery.
+No `RaftNode` may be running on the Raft directory during recovery.
 """
 
 from __future__ import annotations
@@ -26,9 +27,11 @@ from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore
 from cluster.consensus.voters import REMOVED_MAX, Voters
 
 RECOVERY_INDEX_GAP = 1_000_000_000
-"""Minimum increase of the log index during recovery.
+"""Minimum amount by which the Raft log index jumps ahead when recovering from a loss of quorum.
 
-The new index must exceed any index that the lost managers committed and published to nodes.
+The lost managers may have committed entries that the surviving manager never received, and sent
+their indexes to nodes. The jump ensures that the recovered state has a higher index than those, so
+that it counts as newer.
 """
 
 
@@ -40,7 +43,7 @@ class RecoveredState:
     """Index of the last entry included in the state."""
     term: int
     disks: tuple[str, ...]
-    """Disk IDs of all current and previously removed managers."""
+    """The random IDs that identify the Raft logs of all current and previously removed managers."""
 
 
 def replay_log(

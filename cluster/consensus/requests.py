@@ -42,7 +42,10 @@ _SERVED_MAX = 8192
 
 Reply = Callable[[ResponseStatus, int, bytes], None]
 ServeOther = Callable[[RequestKind, bytes, Reply], None]
-"""Handler for membership changes and leadership transfers, which the core does not serve alone."""
+"""Callback that handles a request to add or remove a manager, or to transfer leadership.
+
+The arguments are the request type, its payload and a function that sends the response.
+"""
 
 
 class LeaderResponse(NamedTuple):
@@ -114,9 +117,10 @@ class RequestForwarder:
             fail(changed, reason)
 
     def raise_if_stopped(self) -> None:
-        """Check that Raft is still running. Call this before each wait.
+        """Raise an error if Raft has stopped on this manager. Call this before each wait.
 
-        `fail_all` cannot reach a task that has already been woken and is about to wait again.
+        When Raft stops, `fail_all` fails only the requests that are waiting at that moment. Without
+        this check, a request that is between two waits would be missed and would wait forever.
 
         Raises:
             UnavailableError: If `fail_all` has been called.

@@ -53,9 +53,12 @@ class ApplyStatus(IntEnum):
 
     APPLIED = 0
     EXPIRED = 1
-    """The session is unknown or was evicted, so this copy of the command was not applied."""
+    """The command was skipped, because its sender's session is unknown or was evicted.
+
+    Without the session, it is impossible to tell whether the command is a duplicate.
+    """
     STALE = 2
-    """The proposer was no longer waiting for the command, so this copy was not applied."""
+    """The command was skipped, because its sender had already received a response or given up."""
     FAILED = 3
     """The state machine raised an exception, which is a bug. The response describes it."""
 
@@ -98,7 +101,11 @@ class Sessions:
         self._sessions: dict[int, _Session] = {}
 
     def open(self, index: int) -> ApplyResult:
-        """Open a session with ID `index`, evicting the least recently used one if necessary."""
+        """Start tracking a new client's commands in order to detect duplicates.
+
+        The session's ID is `index`, the index of the log entry that opens it. If there are too many
+        sessions, the least recently used one is evicted.
+        """
         if len(self._sessions) >= self._max:
             del self._sessions[next(iter(self._sessions))]
         self._sessions[index] = _Session(1, {}, _PRUNE_AT)

@@ -1,9 +1,10 @@
-"""Tracks the Raft configuration and the peers that a manager connects to (pure).
+"""Tracks which managers vote in Raft, and which ones this manager connects to (pure).
 
 Invariants:
 
-- `members` equals `applied` plus the membership entries that are appended but not yet applied.
-- Every other voter is a peer, but a peer is not necessarily a voter.
+- `Voters.members` lists the voters according to the whole log. It equals `Voters.applied` plus the
+  membership changes that are in the log but not yet applied.
+- This manager connects to every other voter, and sometimes also to managers that are not voters.
 """
 
 from __future__ import annotations
@@ -13,9 +14,10 @@ from collections.abc import Iterable
 from cluster.consensus.members import Entry, Member, MemberChange, effective_members
 
 REMOVED_MAX = 256
-"""Maximum number of removed managers' disk IDs that are kept to notify them of their removal.
+"""Maximum number of removed managers that are remembered, by the IDs of their Raft logs.
 
-The oldest ID is dropped first. That manager is then rejected as an unknown peer.
+If a remembered manager connects, the reply reports its removal. The oldest one is forgotten first,
+and is then rejected as an unknown peer.
 """
 
 
@@ -39,10 +41,11 @@ class Voters:
 
     @property
     def is_voter(self) -> bool:
-        """Whether this manager is a voter in the latest configuration.
+        """Whether this manager is a Raft voter according to its own log.
 
-        The disk ID must match too. A partly replicated log can still list an earlier, removed
-        member with the same node ID.
+        Both its node ID and the random ID of its log (`disk_id`) must be listed. A manager that was
+        removed and has rejoined keeps its node ID, and its log can list its old membership until it
+        has caught up.
         """
         member = self.members.get(self.me.node_id)
         return member is not None and member.disk_id == self.me.disk_id
@@ -56,8 +59,12 @@ class Voters:
     def peers(self) -> dict[str, Member]:
         """The managers to stay connected to, by node ID. Any of them may be the leader.
 
-        They are the voters, the members whose removal is uncommitted and could be rolled back, the
-        leader from a leader hint and, until this manager is a voter, its initial contacts.
+        They are:
+
+        - The other voters.
+        - Managers whose removal is not committed yet, because it could be rolled back.
+        - The manager that another manager has reported as the current leader.
+        - Until this manager is a voter, the managers that it was given when it joined.
         """
         known = ({} if self.is_voter else self._contacts) | self.applied | self.members
         if self._hinted_leader is not None:
@@ -65,7 +72,11 @@ class Voters:
         return {i: m for i, m in known.items() if i != self.me.node_id}
 
     def is_voting_peer(self, node_id: str) -> bool:
-        """Return whether the peer with this node ID is a voter and has that voter's disk ID."""
+        """Return whether the other manager with this node ID is a voter, so that its vote counts.
+
+        A manager that was wiped and has rejoined keeps its node ID but has a new log ID
+        (`disk_id`). It does not count while this manager's log still lists the old one.
+        """
         voter, hinted = self.others.get(node_id), self._hinted_leader
         if hinted is None or voter is None or hinted.node_id != node_id:
             return voter is not None
@@ -77,7 +88,10 @@ class Voters:
         return tuple(self._moved.values())
 
     def record_address(self, member: Member) -> bool:
-        """Record a voter's advertised address, and return whether it differs from the log's."""
+        """Record the address that a voter advertises, and return whether it has moved.
+
+        A voter has moved if the Raft log lists a different address for it.
+        """
         known = self.members.get(member.node_id)
         has_moved = (
             known is not None
@@ -92,7 +106,10 @@ class Voters:
 
     @property
     def removed(self) -> tuple[str, ...]:
-        """Disk IDs of the removed members, oldest first. They can never vote again."""
+        """The random IDs of removed managers' Raft logs, oldest first.
+
+        A manager with one of these logs can never vote again.
+        """
         return tuple(self._removed)
 
     def restore(
@@ -135,11 +152,17 @@ class Voters:
         self.version += 1
 
     def accept_leader_hint(self, leader: Member) -> bool:
-        """Add the leader that a peer reported to `peers`, and return whether anything changed.
+        """Allow connections with a leader that another manager has reported.
 
-        A manager that was offline may not know the leader, or may know it by an older disk ID. The
-        hinted leader can connect, but its vote does not count until it appears in the log. A hint
-        without a disk ID, which comes from a peer's initial contacts, never replaces a known peer.
+        After being offline, this manager may have a log that omits the leader or lists it with an
+        outdated log ID (`disk_id`). It must still connect to the leader to catch up. The leader's
+        vote counts only once the log lists it.
+
+        A report has no log ID if its sender is still joining. Such a report is ignored if the
+        leader is already known.
+
+        Returns:
+            Whether `peers` has changed.
         """
         known = self.peers.get(leader.node_id)
         if leader in {self._hinted_leader, known} or (known is not None and not leader.disk_id):
@@ -149,7 +172,10 @@ class Voters:
         return True
 
     def was_removed(self, disk_id: str) -> bool:
-        """Return whether a disk ID belongs to a member whose removal is committed."""
+        """Return whether the manager whose Raft log has the ID `disk_id` was removed from Raft.
+
+        Only committed removals count.
+        """
         return disk_id in self._removed
 
     def _clear_leader_hint(self, change: MemberChange) -> None:

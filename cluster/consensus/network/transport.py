@@ -71,7 +71,7 @@ class MeshEvents(Protocol):
         ...
 
     def is_removed(self, disk_id: str) -> bool:
-        """Return whether a disk ID belongs to a member that was removed."""
+        """Return whether the manager whose Raft log has the ID `disk_id` was removed from Raft."""
         ...
 
 
@@ -150,7 +150,7 @@ class Mesh:
                 incoming.abort()
 
     def accept(self) -> IncomingConnection:
-        """Return the protocol for a connection that negotiated `ALPN`."""
+        """Return an asyncio protocol for an incoming TLS connection that chose Raft by ALPN."""
         return IncomingConnection(self)
 
     def stats(self) -> MeshStats:
@@ -222,7 +222,10 @@ class Mesh:
         self._reconcile()
 
     def disk_of(self, node_id: str) -> str | None:
-        """Return the disk ID from a peer's handshake reply, or None if it is not connected."""
+        """Return the random ID of another manager's Raft log, or None if it is not connected.
+
+        The manager sent this ID in its handshake reply.
+        """
         return self._disks.get(node_id) if self.is_connected(node_id) else None
 
     # IncomingHandler implementation.
@@ -230,7 +233,11 @@ class Mesh:
     def may_connect(
         self, connection: IncomingConnection, identity: CertificateIdentity | None
     ) -> bool:
-        """Return whether the peer is a manager of this cluster and a handshake slot is free."""
+        """Return whether an incoming connection may start the Raft handshake.
+
+        It may if its certificate belongs to a manager of this cluster and the number of handshakes
+        in progress is below the limit.
+        """
         if len(self._handshaking) >= _HANDSHAKES_MAX or not is_manager_of(
             identity, self._identity.cluster_id
         ):

@@ -5,7 +5,8 @@ Modules:
     encrypted_files: Files that consist of a header and a single encrypted block.
     encryption: Encryption at rest with AES-256-GCM and a separate key for each file.
     files: The file system operations that Raft storage uses.
-    frames: The log's frame format, and the detection of torn writes and corruption (pure).
+    frames: The format of the Raft log file, and the detection of incomplete writes and corruption
+        (pure).
     headers: The file header, which holds the file type, format version and encryption salt (pure).
     reserve: Reserves disk space so that Raft can keep writing when the disk is full.
     snapshots: Stores Raft snapshots and transfers them to followers in chunks.

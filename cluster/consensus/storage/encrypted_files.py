@@ -40,7 +40,9 @@ def decrypt_file(kind: FileKind, key: bytes, name: str, data: bytes) -> bytes:
 
 
 def decrypt_padded_file(kind: FileKind, key: bytes, name: str, data: bytes) -> bytes:
-    """Decrypt a recycled file that may have trailing zeros, and return the plaintext.
+    """Decrypt a file that may have zeros after its encrypted content, and return the plaintext.
+
+    The zeros remain when a larger existing file was reused to store the content.
 
     Args:
         kind: Expected file type.

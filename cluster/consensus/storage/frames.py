@@ -1,16 +1,21 @@
-"""The log's frame format, and the detection of torn writes and corruption (pure).
+"""The format of the Raft log file, and the detection of incomplete writes and corruption (pure).
 
-A file consists of a header (see `headers`), frames, and zeros that later frames overwrite. A frame
-holds four little-endian 32-bit fields (payload length, payload CRC-32, frame number, and the CRC-32
-of those three), the payload, and padding to a multiple of 8 bytes.
+The file starts with a header (see `headers`). Checksummed blocks, called frames, follow. The rest
+of the file is zeros, which later frames overwrite. A frame consists of:
 
-One frame is written per sync, so only the last frame can be partially written. Such a torn frame
-was never acknowledged and is discarded. Any other invalid frame is corruption. It may have been
-acknowledged, so reading fails.
+- Four little-endian 32-bit fields: the payload length, the payload's CRC-32, the frame number, and
+  the CRC-32 of those three fields.
+- The payload.
+- 0xFF bytes that pad the frame to a multiple of 8 bytes.
 
-Disks write whole sectors, so the unwritten sectors of a torn frame are missing or zero. etcd uses
-the same test (`isTornEntry` in `server/storage/wal/decoder.go`). The padding makes each sector's
-part of a frame long enough that it is unlikely to be all zeros by chance.
+Each frame is synced to disk before the next is written, so a crash can leave only the last frame
+incomplete ("torn"). That write was never acknowledged, so it is safe to discard. Any other invalid
+frame is corruption. Its data may have been acknowledged, so reading fails with an error.
+
+Disks write whole sectors. An invalid last frame therefore counts as torn if the file ends inside
+it, or if all of its bytes in some sector are still zero. etcd uses the same test (`isTornEntry` in
+`server/storage/wal/decoder.go`). Because of the padding, a frame has at least 8 bytes in each
+sector that it touches, and that many bytes of real data are rarely all zero.
 """
 
 from __future__ import annotations
@@ -39,7 +44,9 @@ def encode_frame(number: int, payload: bytes) -> bytes:
 
 
 def read_frames(data: bytes, start: int) -> Iterator[tuple[int, bytes]]:
-    """Yield `(number, payload)` for each frame from byte offset `start`, ignoring a torn last one.
+    """Yield `(number, payload)` for each checksummed block (frame) of a Raft log file.
+
+    Reading begins at byte offset `start`. A last frame that a crash left incomplete is ignored.
 
     Raises:
         StorageError: If a frame is corrupt. All earlier frames have been yielded by then.

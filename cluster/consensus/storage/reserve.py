@@ -1,8 +1,9 @@
 """Reserves disk space so that Raft can keep writing when the disk is full.
 
-Deleting a ballast file on demand would not work: the task that fills the disk would take the freed
-blocks first. Instead, the log and the snapshot each alternate between two preallocated files. The
-one not in use is the spare. While the disk is nearly full, no block or inode is ever released.
+The Raft log and the Raft snapshot each have two preallocated files: one in use and one spare. A new
+version is written into the spare, and the two swap roles. While the disk is nearly full, no block
+or inode is ever released. Keeping a large dummy file to delete in an emergency would not work,
+because the process that is filling the disk would take the freed space first.
 
 Invariants: a file becomes a spare only after its replacement is durable; a file never has two
 names; a reused file contains only zeros after the new data.
@@ -30,9 +31,16 @@ logger = logging.getLogger(__name__)
 
 LOG_RESERVE_BYTES_MAX = 32 * MEBIBYTE
 LOG_RESERVE_SHARE_MAX = 1 / 16
-"""Share of the file system that each of the two log files may reserve."""
+"""Maximum fraction of the file system's size that is preallocated for the Raft log file.
+
+The same amount is preallocated for the spare file into which the log is rewritten.
+"""
 AMPLE_FREE_BYTES = 1024 * MEBIBYTE
-"""With this much free space, it is safe to release blocks and allocate them again."""
+"""Free disk space above which a spare Raft file is emptied by truncating and reallocating it.
+
+With less free space, the file keeps its blocks, because another process could take them before they
+are allocated again.
+"""
 _LOG, _SNAPSHOT = "log", "snapshot"
 _SPARE_PREFIX = "spare-"
 
@@ -56,7 +64,7 @@ class ReservedDirectory(DiskDirectory):
                 self._reserve(path / name)
 
     def fit(self, config: RaftConfig) -> RaftConfig:
-        """Return `config` with limits that compact the log before it outgrows its reserve."""
+        """Return `config` with size limits that keep the Raft log within its preallocated space."""
         return replace(
             config,
             snapshot_log_bytes=min(config.snapshot_log_bytes, self._log_bytes // 2),

@@ -49,7 +49,8 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True):
     """The voters as of entry `last`, excluding any later changes."""
     state: bytes
     removed: tuple[str, ...] = ()
-    """Disk IDs of removed managers (see `Voters.removed`)."""
+    """The random IDs that identify the Raft logs of removed managers, which may never vote again.
+    """
 
     @property
     def index(self) -> int:
@@ -124,10 +125,11 @@ class SnapshotStore:
         return self._write_image(snapshot, encode_image(snapshot))
 
     def publish(self, stored: StoredSnapshot) -> bool:
-        """Make a snapshot from `write` the current one, and delete older snapshots.
+        """Make a snapshot that `write` has stored the current one, and delete older snapshots.
 
         Returns:
-            False if it was discarded because the current snapshot is at least as new.
+            True on success. False if the current snapshot is at least as new, in which case
+            `stored` is discarded.
         """
         name = _name(stored.index)
         if self.current is not None and self.current.index >= stored.index:

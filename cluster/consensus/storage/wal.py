@@ -43,7 +43,10 @@ class Identity(msgspec.Struct, frozen=True, array_like=True, tag=0):
     cluster_id: str
     disk_id: str
     boots: int
-    """Number of times the log has been opened, used to order connections across restarts."""
+    """Number of times that the Raft log has been opened, which happens whenever the manager starts.
+
+    Other managers use it to tell a connection made after a restart from one made before.
+    """
     contacts: tuple[Member, ...]
     """The managers that a joining manager connects to before it is a voter."""
 
@@ -73,7 +76,11 @@ _encode = msgspec.msgpack.Encoder().encode
 _decoder: msgspec.msgpack.Decoder[list[_Record]] = msgspec.msgpack.Decoder(list[_Record])
 
 JOINER_LOG: tuple[Entry, ...] = ((NO_OP, 0, 0),)
-"""Initial log of a joining manager. No leader has index 0, so it must send a snapshot first."""
+"""Initial Raft log of a joining manager: a single placeholder entry at index 0.
+
+A leader's log never contains index 0. The leader thus finds no common entry to continue from, and
+sends a full snapshot first.
+"""
 BOOTSTRAP_LOG: tuple[Entry, ...] = ((NO_OP, 1, 0), (NO_OP, 2, 0))
 """Initial log of a new cluster, which matches its first snapshot at index 2."""
 
@@ -218,7 +225,10 @@ class Wal:
         self._records.append(_Truncate(index))
 
     def drop_before(self, index: int) -> None:
-        """Delete the entries before `index`, which a snapshot must cover, and rewrite the file."""
+        """Delete the entries before `index` and rewrite the log file.
+
+        The deleted entries must already be included in a snapshot.
+        """
         if index > self.first_index:
             self.reset(self.entries[index - self.first_index :])
 
@@ -238,7 +248,11 @@ class Wal:
         self.sync()
 
     def set_commit_index(self, index: int) -> None:
-        """Set the commit index. It is safe to lose, so it is written only with the next frame."""
+        """Set the index of the last committed entry, without causing a disk write.
+
+        The value is saved with the next write to the log. Losing it in a crash is safe, because
+        Raft determines it again after a restart.
+        """
         if index != self.commit_index:
             self.commit_index = index
             self._is_commit_recorded = False
