@@ -1,4 +1,4 @@
-"""The daemon's composition root, which wires together all components of a node.
+"""The daemon's top-level package, which creates and connects all components of a node.
 
 Modules:
     cleanup: Stops the tasks and removes the networks that a stopped daemon has left behind.

@@ -26,7 +26,10 @@ GRACE_S = 10.0
 
 
 async def clean(config: NodeConfig) -> None:
-    """Stop all tasks of a node, remove its networks, and delete the run root if it is the default.
+    """Stop all tasks of a node and remove its networks.
+
+    The directory for runtime files (`config.run_root`) is also deleted if it is at the default
+    path.
 
     Raises:
         DriverError: If some networks could not be removed.
@@ -54,7 +57,9 @@ async def _stop_tasks(directory: Path) -> None:
 
 
 def configured_directories() -> NodeConfig:
-    """Return a configuration with the data root and run root of the default configuration file.
+    """Return settings that contain only the daemon's state and runtime directories.
+
+    The two paths, `data_root` and `run_root`, are read from the default configuration file.
 
     Raises:
         ConfigFileError: If the file is unreadable or not valid TOML.

@@ -1,7 +1,8 @@
 """Implements the API's `Backend` by delegating to the components that are currently running.
 
-The member, its agent and its manager can be absent or replaced at any `await`; `lifecycle` starts
-and stops them. The protocols in `cluster.api.backend` define the full contracts.
+`member.lifecycle` starts and stops the agent and the manager as the node joins, leaves or changes
+its role. Code here must therefore expect either one to be missing, or to be replaced during any
+`await`. The protocols in `cluster.api.backend` document each method in full.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ class Node:
         )
 
     async def run(self) -> None:
-        """Run the cluster membership, whenever there is one, until canceled.
+        """Run the node's cluster components whenever it is in a cluster, until canceled.
 
         Raises:
             CorruptMembershipError: If the membership file is unreadable.
@@ -97,7 +98,7 @@ class Node:
         return self._lifecycle.membership()
 
     async def wait_until_ready(self) -> None:
-        """Wait a few seconds at most for a starting or restarting member to become ready."""
+        """If the node's cluster components are starting, wait a few seconds at most for them."""
         await self._lifecycle.wait_for_restart()
 
     def engine_info(self) -> EngineInfo:
@@ -133,7 +134,10 @@ class Node:
 
     @contextmanager
     def watch(self) -> Generator[asyncio.Event]:
-        """Yield an event that is set when the cluster state changes or a member starts."""
+        """Yield an event that is set when the cluster state changes.
+
+        It is also set when this node starts its cluster components, for example after joining.
+        """
         member = self._member
         if member is None:
             yield self._lifecycle.present
@@ -181,7 +185,10 @@ class Node:
         return await member.manager.nodes.connect(node)
 
     def local_tasks(self) -> LocalTasks | None:
-        """Return access to the tasks on this node, or None if the agent is not running."""
+        """Return an object for inspecting and running commands in this node's tasks.
+
+        Returns None if the agent is not running.
+        """
         member = self._member
         return None if member is None or member.agent is None else member.agent.local_tasks()
 
@@ -225,7 +232,10 @@ class Node:
         return member.manager.raft_view() if member and member.manager else RaftView()
 
     def gossip(self) -> LocalGossip | None:
-        """Return the gossip peer with display names for IDs, or None if gossip is not running."""
+        """Return this node's gossip instance and a map from node and network IDs to their names.
+
+        Returns None if gossip is not running.
+        """
         member = self._member
         return None if member is None or member.agent is None else member.agent.gossip()
 
@@ -291,7 +301,11 @@ class Node:
         await self._lifecycle.join(request)
 
     async def swarm_leave(self, *, force: bool) -> None:
-        """Stop all tasks and leave the cluster. The API has already checked `force`."""
+        """Stop all tasks and leave the cluster.
+
+        `force` is ignored here, because the API handler has already rejected requests that need it
+        and lack it.
+        """
         del force
         await self._lifecycle.leave()
 
@@ -326,7 +340,10 @@ class Node:
         return await self._lifecycle.restore(request)
 
     def new_join_token(self, cluster: Cluster) -> str:
-        """Return a random join token that pins the cluster's current signing CA."""
+        """Return a random join token that includes a hash of the cluster's current CA certificate.
+
+        A joining node uses the hash to verify the manager.
+        """
         return new_token(cluster.signer.certificate)
 
     def now(self) -> float:

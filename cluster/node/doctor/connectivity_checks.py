@@ -30,10 +30,13 @@ from dataplane.kernel.netns import run_in_namespace
 from gossip.peer import MemberState, MemberView
 
 CheckResult = tuple[str, Severity, str]
-"""The check name, severity and text of a `Finding`."""
+"""The result of one `hivewire doctor` check, as (check name, severity, message)."""
 
 CLOCK_SKEW_WARNING_S, CLOCK_SKEW_S_MAX = 2.0, 10.0
-"""Clock skew that causes a warning, and that fails the check. Gossip also reports the latter."""
+"""Clock differences from a manager at which `hivewire doctor` warns and fails, respectively.
+
+The gossip protocol uses the second value too, to count timestamps that are in the future.
+"""
 CONNECT_S = 2.0
 CONNECTIONS_MAX = 50
 """Maximum number of concurrent connection attempts."""
@@ -102,7 +105,10 @@ async def check_cluster(
 
 
 def summarize(hostname: str, results: Iterable[CheckResult]) -> list[Finding]:
-    """Return one finding that combines a node's passed checks, and one for each other check."""
+    """Convert a node's check results into lines (findings) of the `hivewire doctor` report.
+
+    All passed checks are combined into one finding. Each warning or failure gets its own.
+    """
     results = list(results)
     found = [Finding(hostname, *each) for each in results if each[1] is not Severity.OK]
     passed = "; ".join(text for _, verdict, text in results if verdict is Severity.OK)

@@ -5,7 +5,8 @@ Modules:
         hostnames.
     backup_schedule: Writes scheduled backups on a manager and deletes the oldest ones.
     leader: Runs the control loops of `cluster.control` while this manager is the Raft leader.
-    leader_health: Transfers leadership when no majority of managers reports to this leader.
+    leader_health: Transfers Raft leadership away from a leader that receives no reports on node
+        heartbeats.
     runner: Runs a manager: Raft, the control port (2377), node sessions and the leader's loops.
     supervisor: Restarts the manager after a failure, while the agent, DNS and data plane keep
         running.

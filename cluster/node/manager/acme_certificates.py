@@ -40,12 +40,14 @@ from cluster.store.replica import Replica
 logger = logging.getLogger(__name__)
 
 PROPAGATION_S_MAX = 60.0
-"""Maximum wait for all nodes to serve a challenge. Validation then proceeds anyway: the probe may
-be blocked by a firewall or another program on port 443, and the CA contacts only the nodes that
-the hostname resolves to.
+"""Maximum wait for all nodes to serve an ACME challenge before the CA is asked to validate it.
+
+The leader checks each node by connecting to it. After this time it requests validation anyway,
+because validation can succeed even if the check fails. A firewall or another program on port 443
+may block the check on some nodes, and the CA contacts only the nodes that the hostname resolves to.
 """
 ORDER_S_MAX = 3600.0
-"""An order that is still incomplete after this time is abandoned."""
+"""Time after which an ACME certificate order that is still incomplete is abandoned."""
 _REQUEST_ERRORS = (aiohttp.ClientError, OSError, TimeoutError, ValueError, LookupError)
 """Errors raised when the ACME server is unreachable or its response violates RFC 8555."""
 Probe = Callable[[str, Challenge], Awaitable[bool]]
@@ -162,7 +164,10 @@ class AcmeCertificates:
             types = usable_challenges(self._replica.snapshot())
             return await place_order(account, certificate, now, types)
         if now > order.begun_at + ORDER_S_MAX:
-            raise AcmeError("timeout", f"the order did not complete in {ORDER_S_MAX:.0f} seconds")
+            raise AcmeError(
+                "timeout",
+                f"the ACME certificate order did not complete in {ORDER_S_MAX:.0f} seconds",
+            )
         if order.is_answered:
             return await poll_order(account, certificate, order, now)
         missing = await self._missing(order.challenges)

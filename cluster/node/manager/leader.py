@@ -28,11 +28,18 @@ logger = logging.getLogger(__name__)
 LIVENESS_PERIOD_S = 0.5
 """Interval between checks of node heartbeats."""
 LIVENESS_REST_S = 0.1
-"""Minimum interval between writes of node states, because workers can trigger them."""
+"""Minimum interval between the leader's Raft writes that mark nodes as ready or down.
+
+Workers can trigger these writes, so the limit keeps a worker from flooding the Raft log.
+"""
 
 
 class Leader:
-    """The task, liveness, key and volume-move loops. Canceled when leadership is lost."""
+    """The control loops that run only while this manager is the Raft leader.
+
+    They create and schedule tasks, mark nodes as ready or down, maintain the cluster's CA and
+    signing keys, and expire abandoned moves of volumes between nodes.
+    """
 
     def __init__(
         self,
@@ -62,7 +69,11 @@ class Leader:
         """The node table at the last liveness check, and the Unix time of that check."""
 
     async def run(self) -> None:
-        """Run the loops until canceled. The replica must have applied all earlier commits."""
+        """Run the leader's control loops until canceled.
+
+        Call this only after this manager's copy of the cluster state includes all changes that
+        earlier leaders committed.
+        """
         monotonic = asyncio.get_running_loop().time
         begun = monotonic()
         logger.info("became leader: index=%d", self._replica.snapshot().index)
@@ -137,7 +148,13 @@ class Leader:
         try:
             await self._proposer.propose(changes)
         except UnavailableError as error:
-            logger.warning("task changes not confirmed, waiting for consensus: error=%s", error)
+            logger.warning(
+                (
+                    "failed to confirm that task changes were committed, pausing scheduling until "
+                    "Raft responds: error=%s"
+                ),
+                error,
+            )
             while True:
                 with suppress(UnavailableError):
                     await self._proposer.propose([])
@@ -150,5 +167,5 @@ class Leader:
             return rotation
         missing = allocation_key.decide(snapshot, self._rng.randbytes(SECRET_BYTES))
         if missing:
-            logger.info("allocation signing key created")
+            logger.info("created the cluster's key for signing network address allocations")
         return missing

@@ -1,8 +1,9 @@
-"""Transfers leadership when no majority of managers reports to this leader.
+"""Transfers Raft leadership away from a leader that receives no reports on node heartbeats.
 
-Raft connections are long-lived. A leader whose clock has jumped, or whose firewall blocks new
-connections, keeps them but receives nothing else. Without liveness reports from the other managers
-it would mark healthy nodes DOWN.
+Each manager regularly reports to the leader which nodes are sending it heartbeats. A leader can be
+unable to accept new connections, for example because of a firewall rule or because its clock has
+jumped. It remains the leader, because its existing Raft connections keep working. But the reports
+no longer arrive, so it would mark healthy nodes DOWN.
 """
 
 from __future__ import annotations
@@ -17,21 +18,27 @@ from cluster.model.errors import ClusterError
 logger = logging.getLogger(__name__)
 
 REPORT_TIMEOUT_S = 5.0
-"""Maximum age of a liveness report. Reports are sent every second; a lost one takes 3 s to fail."""
+"""Time without a report on node heartbeats after which the leader counts a manager as silent.
+
+Managers send a report every second, and a failed attempt takes 3 seconds to time out.
+"""
 REPORT_TIMEOUT_S_MAX = 320.0
 CHECK_S = 1.0
 MISSES_MAX = 2
-"""Consecutive failed checks before a transfer. More than one, because reports may still be unread
-just after this process was paused.
+"""Number of consecutive failed health checks after which the leader transfers leadership.
+
+A check fails if too few managers have recently reported to the leader. One failure is not enough:
+if this process was just paused, their reports may have arrived but still be unread.
 """
 
 
 class LeaderHealthCheck:
-    """Transfers leadership when no majority of managers sends liveness reports to this leader.
+    """Transfers leadership if this leader stops receiving reports from a majority of managers.
 
-    The timeout doubles with each transfer until a majority reports again. If two managers cannot
-    reach each other, neither can determine which is at fault, and constant leader changes would
-    prevent failed nodes from ever being detected.
+    The reports list the nodes that are sending heartbeats. The time allowed for them doubles with
+    each transfer, until a majority reports again. Otherwise, two managers that cannot reach each
+    other would pass leadership back and forth, because neither can tell which one is at fault. No
+    leader would then last long enough to detect failed nodes.
     """
 
     def __init__(
@@ -68,7 +75,10 @@ class LeaderHealthCheck:
                 misses = 0
                 self._timeout_s = min(2.0 * self._timeout_s, REPORT_TIMEOUT_S_MAX)
                 logger.warning(
-                    "no liveness reports from a majority, transferring leadership: silent=%s",
+                    (
+                        "too few managers are reporting node heartbeats to this leader, "
+                        "transferring leadership: silent=%s"
+                    ),
                     ",".join(sorted(silent)),
                 )
                 try:

@@ -54,13 +54,24 @@ logger = logging.getLogger(__name__)
 
 RAFT_JOIN_RETRY_S = 0.5
 LOCK_CHECK_S = 1.0
-"""Minimum interval between checks of the cluster's unlock key."""
+"""Minimum interval between checks for a change of the cluster's autolock setting or unlock key."""
 QUORUM_LOSS_S = 10.0
-"""Time without a leader that is too long for an ordinary election."""
+"""Time without a Raft leader after which a manager assumes that the cluster has lost quorum.
+
+An ordinary election takes much less time.
+"""
 QUORUM_RECOVERY_S = 20.0
-"""Time after a loss of quorum in which a new leader marks the missing nodes DOWN."""
+"""Time after quorum returns during which the leader treats the cluster as freshly started.
+
+No leader was watching the nodes during the outage. As after a restart of the whole cluster, the
+tasks of nodes that are found missing in this period are therefore not replaced right away.
+"""
 DISK_WAIT_S_MAX = 1.0
-"""Disk latency above which this manager's state is stale, so it stops sending liveness reports."""
+"""Duration of a Raft log write after which this manager considers its disk stalled.
+
+A stalled manager cannot update its copy of the cluster state, so it stops reporting node heartbeats
+to the leader.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +151,10 @@ class Manager:
         self.proposer = Proposer(self.raft)
         if fd_budget.sessions < INDEX_MAX:
             logger.warning(
-                "the open file limit restricts node sessions: sessions_max=%d remedy=%r",
+                (
+                    "the open file limit reduces the number of nodes that can connect to this "
+                    "manager: sessions_max=%d remedy=%r"
+                ),
                 fd_budget.sessions,
                 open_files.REMEDY,
             )
@@ -239,9 +253,10 @@ class Manager:
         )
 
     async def has_quorum_with_peers(self) -> bool:
-        """Return whether there are several managers and a majority is reachable.
+        """Return whether the cluster has more than one manager and a majority of them is reachable.
 
-        Without a majority, this waits until a Raft read times out.
+        The check is a Raft read. If no majority is reachable, it returns only after that read times
+        out.
         """
         if len(self.raft.members()) <= 1:
             return False
@@ -337,7 +352,9 @@ class Manager:
         if now - self._had_leader_at >= QUORUM_LOSS_S:
             self._recovering_until = now + QUORUM_RECOVERY_S
         if leader is None:
-            raise UnavailableError("failed to send the liveness report: there is no leader")
+            raise UnavailableError(
+                "failed to report node heartbeats to the Raft leader: there is no leader"
+            )
         self._had_leader_at = now
         if self.raft.disk_wait_s > DISK_WAIT_S_MAX:
             raise UnavailableError(

@@ -24,7 +24,8 @@ from cluster.node.storage.bootstrap import delete_manager_state
 logger = logging.getLogger(__name__)
 
 RETRY_S = 5.0
-"""Interval between write tests after a disk failure."""
+"""Interval at which a manager that stopped after a disk failure tests whether it can write again.
+"""
 FREE_BYTES_MIN = 1024 * 1024
 """Free space required for a restart. With less, the manager would soon fail again and cause
 disruptive elections.

@@ -21,7 +21,10 @@ from cluster.store.replica import Replica
 logger = logging.getLogger(__name__)
 
 RETRY_S = 1.0
-"""Delay before a failed removal is retried. The remaining voters may lack a majority."""
+"""Delay before retrying to remove a former manager from Raft.
+
+A removal fails, for example, while a majority of the remaining managers is unreachable.
+"""
 
 
 def stale_voters(snapshot: Snapshot, members: AbstractSet[str]) -> list[NodeId]:

@@ -5,14 +5,15 @@ Modules:
     agent: The agent that runs on every member: manager session, gossip, tasks and data plane.
     cluster_member: Runs a cluster member: the agent, certificate renewal and, on a manager, the
         manager.
-    conditions: Measures this node's disk and kernel tables, and explains its conditions.
+    conditions: Detects when this node runs low on disk space, conntrack entries or neighbor (ARP)
+        entries.
     description: Collects the host information that a node reports to the API and the managers.
-    enrollment: Creates, joins or restores a cluster membership on disk, and deletes it.
+    enrollment: Writes and deletes the files that make this node a cluster member.
     gossip_peer: Configures this node's gossip peer, and probes the hosts of members that gossip
         declares dead.
     https_proxy: Configures this node's HTTPS proxy and polls its statistics.
     lifecycle: Starts, restarts and stops the `ClusterMember` to match the membership on disk.
-    manager_connections: Finds the managers, and opens the agent's sessions and requests to them.
+    manager_connections: Finds the managers, and opens this node's connections to them.
     shutdown: Prepares a node for a host shutdown, and reports a recent reboot to the managers.
     trust: Keeps this node's certificate, role and trusted root CAs in sync with the cluster state.
 """

@@ -127,16 +127,16 @@ def choose_data_path(requested: str, advertised: str, interfaces: Interfaces) ->
 def choose_gateway_pool(
     requested: str, address_pools: Sequence[str], in_use: Sequence[ipaddress.IPv4Network]
 ) -> str:
-    """Return the gateway address pool of a new cluster, in CIDR notation.
+    """Return a new cluster's CIDR range for gateway subnets, which carry outbound traffic.
 
     Args:
-        requested: Value of `--gateway-addr-pool`, or "" for the first free default pool.
-        address_pools: Pools for overlay subnets. Those no larger than a gateway pool must not
-            overlap it.
-        in_use: Networks that this host already uses.
+        requested: Value of `--gateway-addr-pool`, or "" for the first free default range.
+        address_pools: The ranges from which overlay subnets are allocated. The result must avoid
+            any of them that is the same size as the result or smaller.
+        in_use: Networks that this host already uses, which the result must also avoid.
 
     Raises:
-        InvalidArgumentError: If the requested pool, or every default pool, overlaps a used network.
+        InvalidArgumentError: If the requested range, or every default one, overlaps a used network.
     """
     small = [ipaddress.IPv4Network(text) for text in address_pools]
     taken = [*in_use, *(p for p in small if p.prefixlen >= GATEWAY_POOL_PREFIX_LENGTH)]
@@ -177,7 +177,10 @@ def is_behind_nat(address: str, interfaces: Interfaces) -> bool:
 
 
 def follow(record: MembershipRecord, interfaces: Interfaces) -> MembershipRecord:
-    """Return the membership record updated to the current addresses of its interfaces.
+    """Return the node's stored cluster settings, updated after a change of the host's IP addresses.
+
+    If an address in `record` is no longer on this host, it is replaced by the first address of the
+    interface that used to have it.
 
     Raises:
         InvalidArgumentError: If an address is gone and its interface has no other.
@@ -212,11 +215,14 @@ def _follow(address: str, device: str, interfaces: Interfaces) -> tuple[str, str
 def move(
     record: MembershipRecord, request: InitRequest, interfaces: Interfaces
 ) -> MembershipRecord:
-    """Return the membership record of a manager that becomes the only manager of its cluster.
+    """Return a manager's stored cluster settings with the addresses from `request` applied.
+
+    This is used when a manager is recovered as the only manager of its cluster, possibly on another
+    host.
 
     Args:
-        record: The manager's previous membership.
-        request: Addresses that it specifies replace those in `record`.
+        record: The manager's previous settings.
+        request: The new listen, advertise and data path addresses, each of which is optional.
         interfaces: This host's addresses.
 
     Raises:

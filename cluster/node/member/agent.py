@@ -61,13 +61,23 @@ logger = logging.getLogger(__name__)
 WORKER_DIRECTORY = "worker"
 TASKS_DIRECTORY = "tasks"
 REGISTER_AGAIN_S = 10.0
-"""Minimum interval between re-registrations, because each one is a Raft write."""
+"""Minimum interval at which a node reconnects to a manager to send its changed description.
+
+The rate is limited because each such registration causes a Raft write.
+"""
 KEEPALIVE_S = 25
 """WireGuard's recommended keepalive interval behind NAT, where mappings last at least 30 s."""
 INVALIDATE_S = 60.0
-"""Interval at which the driver discards its cached kernel state (see `Driver.invalidate`)."""
+"""Interval at which the network driver discards its cached view of the kernel's network state.
+
+It then reads the state again, which detects changes made by other programs.
+"""
 FIRST_RECORDS_S = 2.0
-"""Maximum time that a restarted daemon waits for its tasks' records before it starts gossip."""
+"""Maximum time that a restarted daemon delays gossip until it can advertise its running tasks.
+
+Once gossip starts, other nodes drop everything that this node advertised before the restart.
+Starting too early would briefly remove its tasks from DNS and load balancing.
+"""
 FIRST_RECORDS_POLL_S = 0.01
 
 
@@ -81,7 +91,11 @@ class AgentStats:
     proxy: ProxyStats
     conditions: ConditionStats
     gossip: PeerStats | None
-    """None until the first cluster information arrives from a manager, as is `worker`."""
+    """Statistics of the gossip protocol, or None if it has not started yet.
+
+    Gossip starts once the node has the cluster information from a manager. Until then, `worker` is
+    None too.
+    """
     worker: WorkerStats | None
 
 
@@ -226,7 +240,7 @@ class Agent:
             await self.client.disconnect()
 
     def announce(self) -> None:
-        """Schedule a re-registration to send the node's description to the managers."""
+        """Schedule a reconnection to a manager, which sends it this node's current description."""
         self._needs_registration.set()
 
     async def close(self) -> None:
@@ -235,10 +249,10 @@ class Agent:
         await self.runtime.close()
 
     async def leave(self) -> None:
-        """Stop all tasks, remove the data plane and leave gossip.
+        """Stop all tasks, remove this node's networks and leave the gossip group.
 
-        The session is closed first, because the managers would otherwise replace the stopped tasks
-        on this node.
+        The connection to the manager is closed first. Otherwise, the managers would see the tasks
+        stop and would start replacements on this same node.
         """
         if self._session is not None:
             self._session.cancel()
@@ -265,7 +279,7 @@ class Agent:
 
     @property
     def gateway_pool(self) -> str:
-        """The cluster's gateway address pool in CIDR notation, or "" if it is not known yet."""
+        """The CIDR range of the subnets for tasks' outbound traffic, or "" if not known yet."""
         return self._info.result().gateway_pool if self._info.done() else ""
 
     def stats(self) -> AgentStats:
@@ -301,7 +315,10 @@ class Agent:
         )
 
     def gossip(self) -> LocalGossip | None:
-        """Return the gossip peer with node and network names, or None during startup."""
+        """Return this node's gossip instance and a map from node and network IDs to their names.
+
+        Returns None while the agent is starting.
+        """
         if self.peer is None:
             return None
         names = self._network_names | {node.id: node.hostname for node in self.info.nodes}
@@ -322,7 +339,10 @@ class Agent:
         )
 
     def local_tasks(self) -> LocalTasks | None:
-        """Return access to the tasks on this node, or None during startup."""
+        """Return an object for inspecting and running commands in this node's tasks.
+
+        Returns None while the agent is starting.
+        """
         if self.worker is None:
             return None
         worker = self.worker
@@ -342,7 +362,7 @@ class Agent:
         self._apply_cluster_info(info)
 
     async def assigned(self, assignment: Assignment) -> None:
-        """Apply a complete assignment: this node's tasks and their dependencies."""
+        """Apply the manager's full list of tasks for this node, with the objects that they use."""
         await self._running.wait()
         if self.worker is not None:
             self.worker.set_assignment(assignment)
@@ -351,7 +371,10 @@ class Agent:
         self.has_session.set()
 
     async def dial_back(self, ticket: str) -> None:
-        """Open a reverse tunnel from the session's manager to this node's API."""
+        """Open a connection to the current manager, over which it can call this node's API.
+
+        `ticket` identifies the manager's request for the connection.
+        """
         await self.managers.dial_back(ticket, self._config.api_socket)
 
     @property

@@ -43,9 +43,12 @@ logger = logging.getLogger(__name__)
 LEAVE_RAFT_S = 5.0
 """Timeout for a leaving manager to remove itself from Raft."""
 ANNOUNCE_RESTART_S = 5.0
-"""How long a stopping daemon waits for the managers to record its restart; covers an election."""
+"""How long a stopping daemon waits for the managers to record that it is only restarting.
+
+It is long enough for the managers to elect a new leader first.
+"""
 RELAY_RESTART_S = 0.3
-"""Time for a stopping manager to send its new state to the nodes that are connected to it."""
+"""Time that a stopping manager waits so that its connected nodes learn that it is restarting."""
 SAVE_RETRY_S = 5.0
 """Delay before a failed write of the membership file is retried."""
 
@@ -199,7 +202,10 @@ class ClusterMember:
         return self.manager is not None and self.manager.ready.is_set()
 
     async def wait_until_ready(self) -> None:
-        """Wait for the first assignment and, on a manager, until it is a Raft voter."""
+        """Wait until this node has received its first task list from a manager.
+
+        On a manager, also wait until it has become a Raft voter.
+        """
         await self.started.wait()
         if self._supervisor is not None:
             await self._supervisor.ready.wait()
@@ -207,7 +213,10 @@ class ClusterMember:
             await self.agent.has_session.wait()
 
     def update_record(self, record: MembershipRecord) -> None:
-        """Use `record` immediately, and save it in the background, retrying on errors."""
+        """Replace this node's membership settings, such as its addresses and known managers.
+
+        The change takes effect immediately. It is saved to disk in the background, with retries.
+        """
         if record != self.record:
             self.record = record
             self._unsaved.set()

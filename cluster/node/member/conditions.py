@@ -1,7 +1,8 @@
-"""Measures this node's disk and kernel tables, and explains its conditions.
+"""Detects when this node runs low on disk space, conntrack entries or neighbor (ARP) entries.
 
-The thresholds are in `cluster.model.conditions`. The session carries the conditions to the managers
-in each heartbeat. The measurements stay on the node, for `doctor` and the metrics.
+Each shortage is a "condition", such as `DiskPressure`, as in Kubernetes. The thresholds are in
+`cluster.model.conditions`. The node sends its conditions to the managers in each heartbeat. The
+measurements stay on the node, for `hivewire doctor` and the metrics.
 """
 
 from __future__ import annotations
@@ -40,17 +41,20 @@ _CHECKS: Mapping[Condition, str] = {
 
 @dataclass(frozen=True, slots=True)
 class ConditionStats:
-    """A node's latest samples, and the conditions that it reports."""
+    """A node's latest resource measurements, and the shortages that it reports (`DiskPressure`)."""
 
     samples: tuple[ResourceSample, ...] = ()
     conditions: frozenset[Condition] = frozenset()
 
 
 def measure(data_root: Path, namespace: Path | None) -> tuple[ResourceSample, ...]:
-    """Return a sample of each resource that can be read. Blocks.
+    """Return the usage of the disk, the conntrack table and the neighbor (ARP) table.
+
+    Resources that cannot be read are omitted. This function does blocking I/O.
 
     Args:
-        data_root: If it does not exist yet, the file system that will hold it is measured.
+        data_root: Directory whose file system is measured. If it does not exist yet, its nearest
+            existing parent is used.
         namespace: The node's network namespace, or None for that of this process.
     """
     samples: list[ResourceSample] = []
@@ -66,10 +70,11 @@ def measure(data_root: Path, namespace: Path | None) -> tuple[ResourceSample, ..
 
 
 class ConditionMonitor:
-    """Keeps a node's conditions up to date.
+    """Monitors a node for shortages of disk space, conntrack entries and neighbor entries.
 
     Attributes:
-        stats: Valid from the start, so that a node never registers as healthy while it is not.
+        stats: The latest measurements and shortages. The constructor takes the first measurement,
+            so even the node's first registration with a manager reports any shortage.
     """
 
     def __init__(self, data_root: Path, namespace: Path | None) -> None:
@@ -81,7 +86,10 @@ class ConditionMonitor:
         self._observe(measure(data_root, namespace))
 
     async def run(self, report: Callable[[frozenset[Condition]], None]) -> None:
-        """Measure periodically and pass the current conditions to `report`, until canceled."""
+        """Measure resource usage periodically, until canceled.
+
+        `report` receives the current shortages, such as `DiskPressure`, after each measurement.
+        """
         while True:
             report(self.stats.conditions)
             await asyncio.sleep(SAMPLE_INTERVAL_S)
@@ -91,21 +99,24 @@ class ConditionMonitor:
         conditions = self._tracker.observe(samples, asyncio.get_running_loop().time())
         for began in sorted(conditions - self.stats.conditions):
             usage = _usage(samples, began)
-            logger.warning("node condition began: condition=%s usage=%r", began, usage)
+            logger.warning(
+                "this node is running low on a resource: condition=%s usage=%r", began, usage
+            )
         for ended in sorted(self.stats.conditions - conditions):
-            logger.info("node condition ended: condition=%s", ended)
+            logger.info("this node is no longer low on a resource: condition=%s", ended)
         self.stats = ConditionStats(samples, conditions)
 
 
 def diagnose_samples(
     hostname: str, samples: Collection[ResourceSample], reported: Collection[Condition] = ()
 ) -> Iterator[Finding]:
-    """Yield a finding for the disk and each table that was measured (pure).
+    """Yield `hivewire doctor` results for the disk, conntrack table and neighbor table (pure).
 
     Args:
         hostname: This node's name.
-        samples: Current measurements.
-        reported: The conditions that the node reports, which persist briefly after recovery.
+        samples: Current usage. Resources without a measurement are skipped.
+        reported: The shortages, such as `DiskPressure`, that the node reports to the managers. A
+            shortage is still reported briefly after usage drops, and then yields a warning.
     """
     for condition, check in _CHECKS.items():
         own = [it for it in samples if CONDITION_OF[it.resource] is condition]
@@ -125,7 +136,7 @@ def diagnose_samples(
 
 
 def diagnose_nodes(nodes: Iterable[Node]) -> Iterator[Finding]:
-    """Yield a warning for each of the other nodes that reports a condition (pure)."""
+    """Yield a `hivewire doctor` warning for each node that reports a resource shortage (pure)."""
     for node in nodes:
         if conditions := current_conditions(node):
             text = f"{describe_conditions(conditions)}. Run `hivewire doctor` on that node"

@@ -47,13 +47,14 @@ def describe(config: NodeConfig, *, features: frozenset[Feature]) -> EngineInfo:
 
 
 def describe_node(engine: EngineInfo, run_root: Path, address: str = "") -> NodeDescription:
-    """Return the description that this node registers, with its current networks and used ports.
+    """Return the description of this node for the managers, with its current networks and ports.
 
     Args:
         engine: The constant host information from `describe`.
-        run_root: This node's run root, used to exclude the HTTPS proxy's ports.
-        address: The advertised address, or "" if the manager determines it. A node behind NAT does
-            not support unencrypted networks.
+        run_root: The daemon's runtime directory. It is used to find the ports of the node's own
+            HTTPS proxy, which are left out of the ports reported as in use.
+        address: The advertised address, or "" if the manager determines it. If it is a NAT
+            address, the description states that the node supports only encrypted networks.
     """
     interfaces = own_addresses()
     features = engine.features

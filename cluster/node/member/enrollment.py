@@ -1,7 +1,8 @@
-"""Creates, joins or restores a cluster membership on disk, and deletes it.
+"""Writes and deletes the files that make this node a cluster member.
 
-`lifecycle` serializes the calls. Each call either stores a complete membership, with the node's key
-and certificates, or leaves the node outside any cluster.
+Creating, joining or restoring a cluster either stores the membership file together with the node's
+key and certificates, or leaves the node outside any cluster. The `lifecycle` module ensures that
+only one of these operations runs at a time.
 """
 
 from __future__ import annotations
@@ -219,9 +220,10 @@ class Enrollment:
         return record.node
 
     def discard_identity(self, record: MembershipRecord) -> None:
-        """Replace a locked manager's secrets with a throwaway worker certificate.
+        """Replace a locked manager's encrypted keys with a throwaway worker key and certificate.
 
-        The member can then start without the unlock key, stop its tasks and leave the cluster.
+        This lets a manager leave the cluster without the unlock key. To stop its tasks, the node
+        must start its components, and they need a readable certificate and key.
         """
         throwaway_ca, request, now = new_root_ca(self._clock()), new_request(), self._clock()
         certificate = issue(

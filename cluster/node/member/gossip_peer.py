@@ -14,10 +14,16 @@ from gossip.keys import SecretKeys
 from gossip.peer import Peer
 
 LOCAL_PROBE_S = 0.4
-"""Probe interval of the `local` profile, longer than gossip's preset because daemons share CPUs."""
+"""Interval between gossip failure probes when several daemons run on one host (profile `local`).
+
+It is longer than in `GossipConfig.local`, because the daemons compete for CPU time.
+"""
 RESTART_S = 2.5
-"""Minimum suspicion timeout of the `local` profile. A daemon that restarts within it stays READY;
-on a host with many daemons, a restart takes longer than a probe."""
+"""Minimum time that gossip waits before it declares an unresponsive node dead (profile `local`).
+
+A daemon that restarts within this time stays READY. The `local` profile is for many daemons on one
+host, where a restart takes longer than a probe interval.
+"""
 LOCAL_SUSPICION_MULTIPLIER_MAX = 3
 HOST_PROBE_TIMEOUT_S = 1.0
 

@@ -1,6 +1,7 @@
 """Configures this node's HTTPS proxy and polls its statistics.
 
-Requests that reach no replica are logged by hostname, because only the client sees the 503.
+If the proxy cannot pass a request to any task of the service, it responds with 503. Only the client
+sees that response, so this module also logs a warning with the hostname for the operator.
 """
 
 from __future__ import annotations
@@ -26,11 +27,15 @@ from dataplane.kernel.node import prepare_for_proxy
 logger = logging.getLogger(__name__)
 
 POLL_S = 10.0
-"""Interval between polls of the proxy's statistics. They are cached so that scrapes never wait."""
+"""Interval at which the daemon fetches the HTTPS proxy's statistics.
+
+Prometheus scrapes use the last result, so they never wait for the proxy.
+"""
 WARNING_INTERVAL_S = 600.0
-"""Minimum interval between warnings for the same hostname and reason."""
+"""Minimum interval between warnings about failed HTTPS requests with the same hostname and cause.
+"""
 WARNINGS_MAX = 20
-"""Maximum number of warnings per poll."""
+"""Maximum number of warnings about failed HTTPS requests logged after each poll of the proxy."""
 _NO_TLS_NODE = "failed to forward to a node that terminates TLS"
 _WARNINGS = {
     Failure.CREDENTIAL: "failed to load the certificate, its key or the client CA",
@@ -50,7 +55,7 @@ class ProxyStats:
 
 
 class HttpsProxy:
-    """The daemon's handle on the HTTPS proxy sidecar."""
+    """Starts, configures and monitors the separate process that runs this node's HTTPS proxy."""
 
     def __init__(self, run_root: Path, node_namespace: Path | None = None) -> None:
         """Initialize the handle. The proxy is not started before `apply`.

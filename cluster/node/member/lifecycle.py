@@ -42,9 +42,15 @@ JOIN_TIMEOUT_S = 20.0
 """Time after which a join continues in the background, as in moby daemon/cluster/swarm.go."""
 INIT_TIMEOUT_S = 20.0
 RESTART_WAIT_S = 3.0
-"""Maximum time that an API request waits for a restarting member."""
+"""Maximum time that an API request waits while the daemon restarts its cluster components.
+
+They restart, for example, when the node's role or address changes.
+"""
 ADDRESSES_SETTLE_S = 0.5
-"""Delay after an address change, because an interface briefly has no address during a replacement.
+"""Delay before the daemon reacts to a change of the host's IP addresses.
+
+While an address is being replaced, the interface briefly has none, which must not count as an
+error.
 """
 ALREADY_IN_SWARM = (
     'This node is already part of a swarm. Use "docker swarm leave" to leave this swarm '
@@ -52,7 +58,10 @@ ALREADY_IN_SWARM = (
 )
 
 NewMember = Callable[[MembershipRecord, KeyStore, Callable[[], None]], ClusterMember]
-"""Creates a member from its record, the key store and a callback that requests a restart."""
+"""Factory for a `ClusterMember`, the components that run while this node is in a cluster.
+
+The arguments are the stored membership, the key store and a callback that requests a restart.
+"""
 
 
 class MembershipLifecycle:
@@ -97,7 +106,9 @@ class MembershipLifecycle:
         """Work to run before the next member starts, and the future that receives its result."""
 
     async def run(self) -> None:
-        """Run a member whenever there is an unlocked membership on disk, until canceled.
+        """Run the node's cluster components whenever it is in a cluster, until canceled.
+
+        On a manager that is locked (autolock), they start only after `swarm unlock`.
 
         Raises:
             CorruptMembershipError: If the membership file is unreadable.
@@ -139,7 +150,7 @@ class MembershipLifecycle:
         )
 
     async def wait_for_restart(self) -> None:
-        """Wait up to `RESTART_WAIT_S` seconds for the member to become ready."""
+        """Wait up to `RESTART_WAIT_S` seconds for the node's cluster components to become ready."""
         with contextlib.suppress(UnavailableError):
             await self._wait_until_ready(RESTART_WAIT_S)
 

@@ -1,8 +1,9 @@
-"""Finds the managers, and opens the agent's sessions and requests to them.
+"""Finds the managers, and opens this node's connections to them.
 
-A manager whose address has changed cannot report that in a session, but it still gossips. Its
-gossip address is therefore tried first. If all managers have moved, the DNS names that were given
-to `swarm join` are the fallback.
+The stored address of a manager can be outdated, and a node needs a working connection to receive
+the new one. A manager that has moved still takes part in gossip, however, so the address that it
+gossips from is tried first. If all managers have moved, the DNS names that were given to `swarm
+join` are the fallback.
 """
 
 from __future__ import annotations
@@ -59,7 +60,11 @@ class ManagerConnections:
         self._managers = list(managers_in(info)) or self._managers
 
     def locate(self, manager: str) -> str:
-        """Return another host to try for the manager with this node ID, or "" if there is none."""
+        """Return an alternative host for the manager with this node ID, in case it has moved.
+
+        This is the address that the manager gossips from, or else one of the DNS names that were
+        given to `swarm join`, or else "".
+        """
         return self._gossip_address(manager) or (
             self._rng.choice(self._join_names).rpartition(":")[0] if self._join_names else ""
         )
@@ -81,7 +86,11 @@ class ManagerConnections:
         return await self._open_session_at(manager.node, second, port)
 
     async def dial_back(self, ticket: str, api_socket: Path) -> None:
-        """Open a reverse tunnel from the session's manager to this node's API; log any failure."""
+        """Open a connection to the current manager, over which it can call this node's API.
+
+        `ticket` identifies the manager's request for the connection. Failures are logged, not
+        raised.
+        """
         try:
             if self._session_manager is not None:
                 await self._client.dial_back(self._session_manager, ticket, api_socket)
@@ -97,7 +106,7 @@ class ManagerConnections:
         return await self._client.ask_time(manager)
 
     async def change_container(self, request: ContainerRequest) -> None:
-        """Send a change of a standalone container on this node to a manager, which commits it."""
+        """Have a manager record a change to a standalone (non-service) container on this node."""
         await self._client.change_container(self._managers, request)
 
     async def request_removal(self, removal: VolumeRemoval) -> RemovalPermit:

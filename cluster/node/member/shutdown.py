@@ -1,7 +1,11 @@
 """Prepares a node for a host shutdown, and reports a recent reboot to the managers.
 
-Invariants: tasks are stopped with or without managers, because every wait for other nodes is
-bounded. The announcement is not saved, so the next daemon withdraws it.
+The node announces the shutdown to the managers and then stops its tasks. Invariants:
+
+- Tasks are stopped even if no manager is reachable, because every wait for other nodes has a
+  timeout.
+- The shutdown state is kept only in memory, so a restarted daemon registers as a normal node again.
+
 Source: `docs/decisions/0031-shutdown-is-announced.md`.
 """
 
@@ -24,15 +28,20 @@ from cluster.node.member.agent import Agent
 logger = logging.getLogger(__name__)
 
 MANAGER_TIMEOUT_S = 5.0
-"""Longest wait for the managers to commit a report; covers an election."""
+"""Maximum wait for the managers to record that this node is shutting down or has stopped tasks.
+
+It is long enough for the managers to elect a new leader first.
+"""
 JUST_REBOOTED_S = 180.0
-"""Time for which a node reports a recent reboot, which limits the replicas scheduled on it. Equal
-to the scheduler's delay after a cold start.
+"""How long a node tells the managers that its host has just rebooted.
+
+During this time, the scheduler limits the number of replicas that it places on the node. The value
+equals the time that the scheduler waits for missing nodes after a restart of the whole cluster.
 """
 SUCCESSORS_MAX = 2
 """Maximum number of managers to which a leader tries to transfer leadership."""
 RELAY_S = 0.3
-"""Time for the announcement to reach the other nodes after it has reached this one."""
+"""Final delay before a host shuts down, so that the other nodes learn of the shutdown too."""
 POLL_S = 0.05
 
 
@@ -53,7 +62,10 @@ class ShutdownCoordinator:
         )
 
     async def run(self) -> None:
-        """Clear the reboot flag after `JUST_REBOOTED_S`, then wait until canceled."""
+        """Report a recent host reboot to the managers for `JUST_REBOOTED_S` seconds, then stop.
+
+        The method itself keeps running until it is canceled.
+        """
         try:
             if self._has_just_rebooted:
                 await self._agent.has_session.wait()
@@ -65,10 +77,13 @@ class ShutdownCoordinator:
             self.has_begun = False  # `prepare` must not wait for an agent that has stopped
 
     async def prepare(self, move_timeout_s: float) -> None:
-        """Announce the shutdown, stop all tasks, and hand over leadership. Idempotent.
+        """Tell the managers about the host shutdown, stop all tasks, and transfer Raft leadership.
+
+        It is safe to call this more than once.
 
         Args:
-            move_timeout_s: How long the last serving replica of a service may take to move.
+            move_timeout_s: If this node runs the last serving replica of a service, the maximum
+                wait for a replacement on another node before that replica is stopped.
 
         Raises:
             UnavailableError: If the shutdown was canceled meanwhile.
@@ -81,7 +96,13 @@ class ShutdownCoordinator:
         if not await self._wait(self._is_announced, MANAGER_TIMEOUT_S):
             logger.warning("failed to announce the shutdown: no manager confirmed it")
         if not await self._wait(lambda: not self._awaits_move(), move_timeout_s):
-            logger.warning("stopping replicas that did not move: timeout_s=%g", move_timeout_s)
+            logger.warning(
+                (
+                    "timed out waiting for replacements on other nodes, stopping this node's "
+                    "replicas for shutdown: timeout_s=%g"
+                ),
+                move_timeout_s,
+            )
         if worker := agent.worker:
             await self._stop_tasks(worker)
         await self._hand_over()
@@ -89,7 +110,10 @@ class ShutdownCoordinator:
         logger.info("ready for shutdown")
 
     async def cancel(self) -> None:
-        """Cancel the shutdown and accept tasks again. Stopping tasks are replaced."""
+        """Cancel the preparation for a host shutdown, so that this node accepts tasks again.
+
+        Tasks that are already stopping still stop, and the managers replace them.
+        """
         if not self.has_begun:
             return
         logger.info("shutdown canceled")

@@ -92,12 +92,20 @@ class TrustManager:
             )
 
     def annotate(self, node: NodeDescription) -> NodeDescription:
-        """Return the node description with digests of the trusted roots and the issuer."""
+        """Return the node description with hashes of the root CA certificates that this node uses.
+
+        One hash covers all trusted root CAs, and the other identifies the CA that signed the node's
+        certificate. The managers use them to track the progress of a CA rotation.
+        """
         trusted = sha256(self._credentials.ca).digest()
         return replace(node, trusted=trusted, issuer=self._own_issuer())
 
     def update(self, info: ClusterInfo) -> None:
-        """Apply the desired role, issuer and root CAs from the cluster information."""
+        """Update the trusted root CAs from the managers' cluster information.
+
+        This also triggers a certificate renewal if the node's role or the cluster's signing CA has
+        changed.
+        """
         role = next((node.role for node in info.nodes if node.id == self._identity.node), None)
         desired = (role or self._role, info.issuer)
         if desired != (self._role, self._issuer):

@@ -3,7 +3,8 @@
 Modules:
     agent: Metrics of the session, tasks, network driver and DNS on every node (pure).
     catalog: Lists all metrics of the daemon and collects their current values.
-    conditions: Metrics of node conditions and of the resource usage that triggers them (pure).
+    conditions: Metrics of disk, conntrack and neighbor table usage, and of shortages of these
+        (pure).
     gossip: Metrics of the gossip layer (pure).
     https_proxy: Metrics of this node's HTTPS proxy (pure).
     manager: Metrics of Raft, the control port, node sessions and the cluster state (pure).

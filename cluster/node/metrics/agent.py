@@ -84,13 +84,16 @@ WORKER: tuple[Metric[WorkerStats], ...] = (
     Metric(
         MetricKind.GAUGE,
         "hivewire_worker_records_published",
-        "Records that this node publishes through gossip.",
+        "Gossip records, such as task addresses, that this node publishes to other nodes.",
         lambda s: s.plan.records,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_worker_records_refused_total",
-        "Records of this node that the local gossip layer refused to publish.",
+        (
+            "Gossip records, such as task addresses, that this node failed to publish because "
+            "its own gossip component rejected them."
+        ),
         lambda s: s.plan.refused,
     ),
     Metric(
@@ -102,7 +105,10 @@ WORKER: tuple[Metric[WorkerStats], ...] = (
     Metric(
         MetricKind.GAUGE,
         "hivewire_worker_records_unsigned",
-        "Gossip records from other nodes that lack a valid allocation signature from the managers.",
+        (
+            "Gossip records from other nodes that claim an address or name without a valid "
+            "signature from the managers."
+        ),
         lambda s: s.plan.unsigned,
     ),
     Metric(

@@ -1,4 +1,4 @@
-"""Metrics of node conditions and of the resource usage that triggers them (pure)."""
+"""Metrics of disk, conntrack and neighbor table usage, and of shortages of these (pure)."""
 
 from __future__ import annotations
 
@@ -17,8 +17,11 @@ CONDITIONS: tuple[Metric[ConditionStats], ...] = (
     Metric(
         MetricKind.GAUGE,
         "hivewire_node_resource_used",
-        "Usage of `disk_bytes` and `disk_inodes` on the data root's file system, including "
-        "reserved blocks, and of `conntrack_entries` and `neighbor_entries`.",
+        (
+            "Amount in use, by resource: `disk_bytes` (including reserved blocks) and "
+            "`disk_inodes` on the data root's file system, and `conntrack_entries` and "
+            "`neighbor_entries` in the kernel's tables."
+        ),
         lambda s: {it.resource.value: it.used for it in s.samples if it.limit},
         ("resource",),
     ),

@@ -76,8 +76,11 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_identity_conflicts_total",
-        "Times that a member reappeared with an outdated incarnation, which indicates two hosts "
-        "with copies of one data root.",
+        (
+            "Times that a node's previous daemon process responded after a newer one had "
+            "replaced it. This indicates that two hosts run with copies of the same data "
+            "root."
+        ),
         lambda s: _counters(s).identity_conflicts,
     ),
     Metric(
@@ -141,8 +144,10 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_signatures_total",
-        "Signature operations: `made`, `checked`, and `put_off` (verification deferred to "
-        "anti-entropy by the rate limit).",
+        (
+            "Signature operations on gossip messages: `made`, `checked`, and `put_off` (not "
+            "checked because of a rate limit; the next periodic sync fetches the data again)."
+        ),
         lambda s: {
             "made": _counters(s).signed,
             "checked": _counters(s).checked,
@@ -200,7 +205,7 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
     Metric(
         MetricKind.GAUGE,
         "hivewire_gossip_scopes",
-        "Gossip scopes (one per network) that this node has joined.",
+        "Networks for which this node exchanges gossip records with other nodes.",
         lambda s: s.protocol.scopes,
     ),
     Metric(
@@ -212,8 +217,11 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_updates_total",
-        "Records received by broadcast: `new`, `known` (duplicate), or `refused` (unknown owner, "
-        "scope not joined, or log full).",
+        (
+            "Gossip records received by broadcast: `new`, `known` (duplicate), or `refused` "
+            "(from an unknown node, for a network that this node has not joined, or over the "
+            "storage limit)."
+        ),
         lambda s: {
             "new": _counters(s).updates_new,
             "known": _counters(s).updates_known,
@@ -224,9 +232,11 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
     Metric(
         MetricKind.HISTOGRAM,
         "hivewire_gossip_convergence_lag_seconds",
-        "Time from a record's creation to its arrival on this node, including clock skew. Path "
-        "`eager` is broadcast; `repair` is an anti-entropy delta. Full transfers to a joining "
-        "node are not counted.",
+        (
+            "Time from a gossip record's creation to its arrival on this node, including clock "
+            "skew. The path is `eager` for a broadcast and `repair` for a periodic sync "
+            "(anti-entropy). Full transfers to a joining node are not counted."
+        ),
         lambda s: {
             "eager": _histogram(_counters(s).lag_eager),
             "repair": _histogram(_counters(s).lag_repaired),
@@ -236,43 +246,61 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_digest_rounds_total",
-        "Anti-entropy exchanges started by this node.",
+        (
+            "Periodic syncs of gossip records with another node (anti-entropy) that this node "
+            "started."
+        ),
         lambda s: _counters(s).syncs,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_digest_rounds_repeated_total",
-        "Anti-entropy exchanges started because the previous one received no response.",
+        (
+            "Syncs of gossip records (anti-entropy) started because the previous one received no "
+            "response."
+        ),
         lambda s: _counters(s).syncs_repeated,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_digest_rounds_equal_total",
-        "Anti-entropy exchanges that found no difference.",
+        (
+            "Periodic syncs of gossip records (anti-entropy) in which both nodes already had the "
+            "same data."
+        ),
         lambda s: _counters(s).syncs_equal,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_digest_repairs_total",
-        "Anti-entropy deltas that contained records missing on this node.",
+        (
+            "Batches of gossip records from periodic syncs (anti-entropy) that contained records "
+            "missing on this node."
+        ),
         lambda s: _counters(s).repairs,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_deltas_received_total",
-        "Deltas (parts of record logs) received through anti-entropy.",
+        (
+            "Batches of gossip records (deltas) received in periodic syncs with other nodes "
+            "(anti-entropy)."
+        ),
         lambda s: _counters(s).deltas_in,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_deltas_refused_total",
-        "Anti-entropy deltas rejected: unknown owner, scope not joined, or outdated log.",
+        (
+            "Batches of gossip records from periodic syncs (anti-entropy) that were rejected as "
+            "outdated, from an unknown node, or for a network that this node has not joined."
+        ),
         lambda s: _counters(s).deltas_refused,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_snapshots_received_total",
-        "Complete record logs received through anti-entropy.",
+        "Full copies of a node's gossip records received in periodic syncs (anti-entropy).",
         lambda s: _counters(s).snapshots_in,
     ),
     Metric(

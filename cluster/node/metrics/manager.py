@@ -278,7 +278,10 @@ CLUSTER: tuple[Metric[Snapshot], ...] = (
     Metric(
         MetricKind.GAUGE,
         "hivewire_cluster_node_conditions",
-        "Nodes that report each condition and are not down.",
+        (
+            "Nodes that report a resource shortage, by type (such as `DiskPressure`). Nodes that "
+            "are down are excluded."
+        ),
         _conditions,
         ("condition",),
     ),

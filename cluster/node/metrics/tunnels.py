@@ -14,7 +14,7 @@ from cluster.api.backend.local_node import LocalTunnels
 from dataplane.driver import Tunnel
 
 NODES_MAX = 200
-"""Maximum number of peers with their own series, chosen in order of node ID."""
+"""Maximum number of WireGuard peers that get their own Prometheus series, in order of node ID."""
 _LABELS = ("node", "hostname")
 
 

@@ -12,12 +12,15 @@ _MARKER = "boot-id"
 
 
 def boot_id(run_root: Path) -> str:
-    """Return an ID that changes when the kernel restarts or `run_root` is cleared.
+    """Return an ID that stays the same across daemon restarts but changes when the host reboots.
 
-    Both are needed: a system container reboots without its kernel, and a run root may be on a disk.
+    It combines the kernel's boot ID with a random value stored in `run_root`, which is normally
+    cleared at boot. The kernel's ID alone would miss the reboot of a system container such as LXC,
+    whose kernel keeps running. The stored value alone would miss a reboot if `run_root` is on a
+    persistent disk.
 
     Raises:
-        OSError: If the marker file cannot be created.
+        OSError: If the file with the random value cannot be created.
     """
     marker = run_root / _MARKER
     if not marker.exists():

@@ -1,7 +1,7 @@
 """Gives the tasks of a rootless node outbound network access through pasta(1).
 
-pasta outlives the daemon. `keep` is level-triggered: it starts a new pasta whenever the interface
-that pasta creates is missing.
+pasta keeps running when the daemon exits. `keep` polls for the network interface that pasta
+creates, and starts a new pasta whenever that interface is missing.
 """
 
 from __future__ import annotations
@@ -19,9 +19,12 @@ logger = logging.getLogger(__name__)
 UPLINK = "uplink"
 """Name of pasta's interface in the node's network namespace."""
 POLL_S = 1.0
-"""Interval between checks that the interface exists."""
+"""Interval between checks that pasta is still running, by looking for its network interface."""
 RETRY_S = 30.0
-"""Delay after a failed start. It is long because the host may be offline for a long time."""
+"""Delay before retrying after pasta failed to start.
+
+It is long because pasta cannot start while the host is offline, which may last a long time.
+"""
 _DEFAULT_ROUTE = "00000000"
 _MTU_MAX = 65520
 """The largest MTU that pasta supports."""

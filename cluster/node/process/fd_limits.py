@@ -22,13 +22,18 @@ from gossip.transport import HANDSHAKES_MAX, STREAMS_MAX
 
 @dataclass(frozen=True, slots=True)
 class FdBudget:
-    """The shares of the file descriptor limit that depend on the host's RLIMIT_NOFILE."""
+    """The number of file descriptors allowed for the daemon's own use and for the control port.
+
+    Both are derived from the open file limit (RLIMIT_NOFILE).
+    """
 
     own: int
     port: PortLimits
     sessions: int
-    """Maximum number of node sessions on this manager. It is below `port.workers`, so that an
-    additional node can still connect and be redirected to another manager.
+    """Maximum number of nodes that this manager serves at the same time.
+
+    It is lower than the limit on worker connections (`port.workers`), so that an additional node
+    can still connect and be redirected to another manager.
     """
 
     @property

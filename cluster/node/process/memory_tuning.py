@@ -62,9 +62,10 @@ def without_system_ca_bundle() -> Generator[None]:
 
 
 def after_start() -> None:
-    """Free startup garbage, freeze the surviving objects and resume garbage collection.
+    """Collect the garbage from startup, and turn automatic garbage collection back on.
 
-    The thresholds are higher than CPython's, whose frequent collections slow down a busy manager.
+    The surviving objects are excluded from future collections (`gc.freeze`). Collections are set to
+    run less often than CPython's default, which would slow down a busy manager.
     """
     gc.collect()
     gc.freeze()

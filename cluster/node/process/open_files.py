@@ -10,7 +10,7 @@ import resource
 from cluster.model.errors import FailedPreconditionError
 
 LIMIT_MIN = 1024
-"""The lowest default limit of any Linux distribution."""
+"""Minimum open file limit that the daemon needs. No Linux distribution has a lower default."""
 LIMIT_MAX = 65_536
 REMEDY = "raise LimitNOFILE in the systemd unit, or the hard limit (`ulimit -Hn`)"
 

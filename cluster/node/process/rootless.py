@@ -35,11 +35,17 @@ from dataplane.kernel.preflight import user_namespace_error
 logger = logging.getLogger(__name__)
 
 HOLDER_FILE = "namespaces.pid"
-"""File in the run root that contains the holder's PID and is locked by the holder."""
+"""Name of the PID file of the idle process that keeps a rootless node's namespaces alive.
+
+The file is in the daemon's runtime directory, and is locked for as long as that process runs.
+"""
 NODE_FILE = "node"
-"""Bind mount of the node's network namespace in the run root, visible in the mount namespace."""
+"""Name of the file onto which a rootless node's network namespace is bind-mounted.
+
+It is in the daemon's runtime directory. The mount is visible only in the daemon's mount namespace.
+"""
 CHECK_S = 1.0
-"""Interval between checks that the holder process is running."""
+"""Interval between checks of the idle process that keeps a rootless node's namespaces alive."""
 _START_S_MAX = 10.0
 _POLL_S = 0.01
 _NEEDED = 1 << 12 | 1 << 21
@@ -78,10 +84,10 @@ def enter(run_root: Path, command: Sequence[str]) -> NoReturn:
 
 
 async def keep(run_root: Path) -> None:
-    """Restart the holder process whenever it exits, until canceled. Must run inside the namespaces.
+    """Restart the idle process that keeps the rootless namespaces alive whenever it exits.
 
-    Without a holder, the next daemon would create new namespaces and lose access to the running
-    tasks.
+    Runs until canceled, and must be called inside those namespaces. Without that process, a
+    restarted daemon would create new namespaces and lose access to the running tasks.
     """
     while True:
         await asyncio.sleep(CHECK_S)
@@ -89,19 +95,28 @@ async def keep(run_root: Path) -> None:
             await asyncio.to_thread(_hold_again, run_root)
         except (OSError, FailedPreconditionError) as error:
             logger.warning(
-                "failed to restart the namespace holder process, retrying: error=%s", error
+                (
+                    "failed to restart the process that keeps the rootless namespaces alive, "
+                    "retrying: error=%s"
+                ),
+                error,
             )
 
 
 def _hold_again(run_root: Path) -> None:
     with (run_root / HOLDER_FILE).open("a+") as file:
         if not _find_holder(file):
-            logger.warning("namespace holder process exited, restarting it")
+            logger.warning(
+                "the process that keeps the rootless namespaces alive exited, restarting it"
+            )
             _hold(file, ["nsenter", f"--net={run_root.resolve() / NODE_FILE}", "sleep", "infinity"])
 
 
 def release(run_root: Path) -> None:
-    """Delete the network namespace and stop the holder process. Must run inside the namespaces."""
+    """Delete a rootless node's network namespace, and let its other namespaces end.
+
+    This stops the idle process that keeps them alive. It must be called inside those namespaces.
+    """
     delete_namespace(run_root / NODE_FILE)  # this also stops pasta
     with (run_root / HOLDER_FILE).open("a+") as file:
         if holder := _find_holder(file):
@@ -138,10 +153,11 @@ def _start_holder(file: TextIO, node: Path) -> int:
 
 
 def remove_stale_files(run_root: Path) -> None:
-    """Remove the sockets and namespace mounts left in the run root by earlier namespaces.
+    """Remove the sockets and namespace mounts that an earlier rootless daemon left in `run_root`.
 
-    A new daemon cannot enter those namespaces. Removing the files also stops pasta and any
-    surviving sidecars, which run under other user IDs.
+    They belong to namespaces that a new daemon cannot enter. pasta and the daemon's helper
+    processes, such as the DNS server, may have survived there under other user IDs. They exit when
+    their files are removed.
     """
     for path in (run_root / NODE_FILE, *run_root.glob("*.sock")):
         path.unlink(missing_ok=True)

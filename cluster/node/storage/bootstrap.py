@@ -25,8 +25,9 @@ from cluster.state.changes import ABSENT, Change, PutCluster, PutNetwork, PutNod
 from cluster.state.codec import decode_changes, encode_changes
 
 BOOTSTRAP_FILE = "bootstrap"
-"""File that holds a new cluster's first transaction, and the only copy of the CA key, until the
-transaction is committed.
+"""Name of the file that holds a new cluster's initial objects until they are committed to Raft.
+
+Until then, it contains the only copy of the CA's private key.
 """
 RAFT_DIRECTORY = "raft"
 DATA_KEY_BYTES = 32
@@ -114,12 +115,12 @@ def new_cluster(
 
 
 def save_bootstrap(data_root: Path, changes: tuple[Change, ...]) -> None:
-    """Write a new cluster's first transaction to disk, where it stays until it is committed."""
+    """Save a new cluster's initial objects to disk, to keep until they are committed to Raft."""
     write_private(data_root / BOOTSTRAP_FILE, encode_changes(changes))
 
 
 def load_bootstrap(data_root: Path) -> tuple[Change, ...]:
-    """Return the saved first transaction, or an empty tuple if there is none."""
+    """Return a new cluster's initial objects from `save_bootstrap`, or () if none are saved."""
     try:
         return decode_changes((data_root / BOOTSTRAP_FILE).read_bytes())
     except FileNotFoundError:
@@ -127,7 +128,7 @@ def load_bootstrap(data_root: Path) -> tuple[Change, ...]:
 
 
 def delete_bootstrap(data_root: Path) -> None:
-    """Delete the saved first transaction. Call this only after it has been committed to Raft."""
+    """Delete the file with a new cluster's initial objects, once they are committed to Raft."""
     (data_root / BOOTSTRAP_FILE).unlink(missing_ok=True)
     sync_directory(data_root)
 

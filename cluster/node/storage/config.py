@@ -50,16 +50,22 @@ class NodeConfig:
     api_names: tuple[str, ...] = ()
     """Additional DNS names and IP addresses for the API's server certificate."""
     published_port_min: int = 1
-    """Lowest published port that is reachable on the host. Publishing a lower one causes a warning.
+    """Lowest port number that services can publish on this host.
+
+    A lower published port is unreachable here and causes a warning.
     """
     shared: tuple[Path, ...] = ()
-    """Directories that tasks of image `host` may read, although they are in a private location such
-    as /home.
+    """Host directories to expose read-only to tasks that use the special image `host`.
+
+    Such tasks run programs from the host's file system, but normally cannot see private locations
+    such as /home.
     """
     hidden: tuple[Path, ...] = ()
     """Paths hidden from all tasks, in addition to the node's own files."""
     is_host_writable: bool = False
-    """Whether tasks of image `host` may read and write every host file that their user can access.
+    """Whether tasks that run directly from the host's file system (image `host`) may modify it.
+
+    If set, they can read and write every file that their user can access.
     """
     allows_ui_actions: bool = False
     """Whether the dashboard may scale, restart and roll back services and drain nodes."""

@@ -1,8 +1,9 @@
 """Loads this node's gossip keys, and lists the public keys of the other members.
 
-The secret is created once and is independent of the node's certificate, so a renewal does not
-require signing all records again. If the secret is lost, the node creates a new one and sends the
-new public keys when its next session starts.
+The keys are derived from a secret that the node generates once. They sign the data that the node
+gossips. They are independent of its TLS certificate, so that data does not have to be signed again
+when the certificate is renewed. If the secret is lost, the node generates a new one and sends the
+new public keys when it next connects to a manager.
 """
 
 from __future__ import annotations

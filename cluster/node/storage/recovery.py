@@ -101,10 +101,12 @@ def restore(keystore: KeyStore, record: MembershipRecord, backup: Backup, now: f
 def pause_if_volumes_are_missing(
     snapshot: Snapshot, node_id: NodeId, data_root: Path
 ) -> list[Change]:
-    """Return the changes that pause a restored manager whose host lacks its bound volumes.
+    """Return the changes that pause a restored manager if its volumes are not on this host.
 
-    A backup has the node's identity but not its volumes, so its tasks would start with empty ones.
-    Tasks that were already starting are shut down, because a pause affects only new ones.
+    A backup contains the node's identity but not the data in its volumes. Tasks that are tied to
+    volumes on this node would therefore start with empty ones. Setting the node's availability to
+    `pause` keeps new tasks away. It does not affect tasks that are already starting, so those that
+    use a missing volume are shut down.
 
     Args:
         snapshot: The restored cluster state.
@@ -128,7 +130,13 @@ def pause_if_volumes_are_missing(
     if spec.availability is Availability.ACTIVE:
         spec = replace(spec, availability=Availability.PAUSE)
     changes.append(PutNode(replace(node, spec=spec)))
-    logger.error("node paused, restore its volumes and activate it: volumes=%s", ",".join(missing))
+    logger.error(
+        (
+            "node paused because volumes are missing after the restore; restore their data, "
+            "then run `docker node update --availability active NODE`: volumes=%s"
+        ),
+        ",".join(missing),
+    )
     return changes
 
 

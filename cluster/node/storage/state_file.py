@@ -30,7 +30,10 @@ class MembershipRecord:
     control_port: int
     data_address: str
     device: str
-    """Interface that had `address`. If its address changes, the node adopts the new one."""
+    """Name of the network interface that has the node's advertised IP address.
+
+    If the interface's address changes, the node advertises the new one.
+    """
     data_device: str
     managers: tuple[tuple[NodeId, str], ...]
     """The last known managers, as (node ID, `host:port`) pairs."""
