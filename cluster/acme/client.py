@@ -1,9 +1,10 @@
 """Sends signed requests to an ACME server (RFC 8555, sections 6 and 7.3).
 
-The account is looked up by its key, so the key is the only state to store.
+The server identifies an account by its key, so the account key is the only state to store.
 
-Invariant: requests go only to the origin of the configured directory, and follow no redirects. A
-server can direct them neither into the manager's network nor to another CA that knows the same key.
+Invariant: every request goes to the scheme, host and port of the configured ACME directory URL, and
+redirects are never followed. A malicious server therefore cannot make the manager send requests to
+hosts on its internal network, or to another CA at which the same account key is registered.
 """
 
 from __future__ import annotations
@@ -24,7 +25,11 @@ from cluster.aio.http_body import read_limited
 from cluster.model.cluster import Acme
 
 NONCES_MAX = 10
-"""Maximum attempts per request, because a server may reject any nonce (RFC 8555, section 6.5)."""
+"""Maximum number of times that one ACME request is sent.
+
+Each request carries an anti-replay nonce. If the server rejects the nonce, the request is sent
+again with a new one (RFC 8555, section 6.5).
+"""
 REQUEST_S_MAX = 30.0
 RESPONSE_BYTES_MAX = 128 * 1024
 _TRANSIENT = frozenset({"serverInternal", "badNonce"})
@@ -114,7 +119,10 @@ class AcmeClient:
         self, method: str, url: str, jws: str | None = None
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         if _origin(url) != _origin(self.settings.directory):
-            raise ValueError(f"invalid ACME URL {url!r}: expected the origin of the directory")
+            raise ValueError(
+                f"invalid ACME URL {url!r}: expected the same scheme, host and port as the "
+                "configured ACME directory URL"
+            )
         headers = {"Accept-Encoding": "identity"}
         if jws is not None:
             headers["Content-Type"] = "application/jose+json"
@@ -137,7 +145,10 @@ def _origin(url: str) -> tuple[str, str]:
 async def _read(response: aiohttp.ClientResponse) -> bytes:
     if HTTPStatus.MULTIPLE_CHOICES <= response.status < HTTPStatus.BAD_REQUEST:
         target = response.headers.get("Location", "")
-        raise ValueError(f"invalid ACME response: the redirect to {target!r} is not followed")
+        raise ValueError(
+            f"invalid ACME response: the server redirected to {target!r}, but redirects are not "
+            "allowed"
+        )
     data = await read_limited(response, RESPONSE_BYTES_MAX)
     if data is None:
         raise ValueError(f"invalid ACME response: more than {RESPONSE_BYTES_MAX} bytes")

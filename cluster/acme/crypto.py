@@ -153,9 +153,14 @@ def check_chain_untrusted(chain: bytes, key: bytes, names: tuple[str, ...], now:
     ) as error:
         raise ValueError(str(error)) from error
     if public_key != _load(key).public_key():
-        raise ValueError("the certificate does not match the order's private key")
+        raise ValueError(
+            "the certificate from the ACME server does not match the private key for which it "
+            "was requested"
+        )
     if missing := {*names} - {name.lower() for name in covered.get_values_for_type(x509.DNSName)}:
-        raise ValueError(f"the certificate does not cover {min(missing)}")
+        raise ValueError(
+            f"the certificate from the ACME server does not cover hostname {min(missing)}"
+        )
     begins_at, expires_at = validity(chain)
     if not begins_at - _CLOCK_SKEW.total_seconds() <= now < expires_at:
         raise ValueError("the certificate has expired or is not yet valid: check the clock")

@@ -18,7 +18,7 @@ _T = TypeVar("_T")
 
 
 class Directory(msgspec.Struct, frozen=True, rename="camel"):
-    """The endpoint URLs in an ACME server's directory."""
+    """An ACME server's directory: the URLs for getting a nonce, an account and a new order."""
 
     new_nonce: _Url
     new_account: _Url
@@ -32,7 +32,10 @@ class Problem(msgspec.Struct, frozen=True):
 
 
 class NewOrder(msgspec.Struct, frozen=True):
-    """An order that was just created, with the URL from its `Location` header."""
+    """The ACME server's response to a new certificate order.
+
+    `location` is the order's own URL, taken from the response's `Location` header.
+    """
 
     location: _Url
     finalize: _Url
@@ -40,7 +43,11 @@ class NewOrder(msgspec.Struct, frozen=True):
 
 
 class OrderStatus(msgspec.Struct, frozen=True):
-    """An order that is being polled."""
+    """The ACME server's response when the progress of a certificate order is checked.
+
+    It contains the order's status, such as `pending` or `valid`, and the certificate's download URL
+    once the certificate is issued.
+    """
 
     status: str
     authorizations: tuple[_Url, ...] = ()
@@ -49,13 +56,16 @@ class OrderStatus(msgspec.Struct, frozen=True):
 
 
 class Identifier(msgspec.Struct, frozen=True):
-    """The hostname that an authorization applies to."""
+    """The `identifier` field of an ACME authorization: the hostname that is being validated."""
 
     value: str
 
 
 class Challenge(msgspec.Struct, frozen=True):
-    """A validation method that the server offers. Unsupported types may have no token."""
+    """One method that the ACME server offers for proving control of a hostname, such as HTTP-01.
+
+    `token` may be empty for challenge types that this client does not support.
+    """
 
     type: str
     url: _Url
@@ -64,7 +74,10 @@ class Challenge(msgspec.Struct, frozen=True):
 
 
 class Authorization(msgspec.Struct, frozen=True):
-    """The validation state of one hostname."""
+    """The ACME server's record of whether control of one hostname has been proven.
+
+    It lists the challenges that can be used as proof.
+    """
 
     status: str
     identifier: Identifier

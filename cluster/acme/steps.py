@@ -28,11 +28,15 @@ from cluster.model.acme_certificate import AcmeCertificate, Challenge, Challenge
 from cluster.model.ids import FileId
 
 INVALID = "invalid"
-"""The `AcmeError.kind` of a failed hostname validation."""
+"""The value of `AcmeError.kind` when the ACME server could not verify control of a hostname."""
 _TOKEN = re.compile(r"[A-Za-z0-9_-]{1,256}")
 """base64url (RFC 8555, 8.3). Tokens become part of HTTP requests and responses."""
 RENEWAL_INTERVAL_S_MIN = 60.0
-"""Keeps a backdated or very short-lived certificate from being reordered continuously."""
+"""Minimum time between receiving a certificate and renewing it, in seconds.
+
+A backdated or very short-lived certificate can be due for renewal as soon as it is issued. Without
+this minimum, new certificates would be ordered in a tight loop.
+"""
 _DIGEST_BYTES = 16
 
 
@@ -164,7 +168,10 @@ async def poll_order(
 
 
 def credential_id(credential: bytes) -> FileId:
-    """Return the content-derived ID under which a credential is sent to nodes."""
+    """Return an ID for a TLS key and certificate, or for a challenge response, by hashing it.
+
+    Managers distribute the data to the nodes under this ID.
+    """
     return FileId(f"acme-{blake2b(credential, digest_size=_DIGEST_BYTES).hexdigest()}")
 
 
@@ -212,12 +219,18 @@ async def _authorizations(
 ) -> list[Authorization]:
     """Fetch an order's authorizations, which must be for the names that were ordered."""
     if len(urls) > len(names):
-        raise ValueError("invalid ACME order: more authorizations than names")
+        raise ValueError(
+            f"invalid ACME order: the server returned {len(urls)} authorizations, but only "
+            f"{len(names)} hostnames were requested"
+        )
     found: list[Authorization] = []
     for url in urls:
         authorization = parse_untrusted((await account.post(url, None)).document, Authorization)
         if (name := authorization.identifier.value) not in names:
-            raise ValueError(f"invalid ACME authorization: {name!r} was not ordered")
+            raise ValueError(
+                f"invalid ACME authorization: the server asks to validate hostname {name!r}, "
+                "which was not ordered"
+            )
         found.append(authorization)
     return found
 
