@@ -30,13 +30,15 @@ class CertificateAuthority:
     """Validity period of the node certificates that this CA issues."""
 
     def role_of_token_untrusted(self, token: str) -> Role:
-        """Return the role that a join token grants.
+        """Return the role, worker or manager, that a join token grants.
 
-        The token is always compared with both valid tokens, in constant time.
+        The token is always compared with both the worker token and the manager token, in constant
+        time, so the response time reveals nothing about either.
 
         Raises:
-            InvalidArgumentError: If the token is malformed or matches neither. A mismatch has
-                Docker's message, which does not reveal the difference.
+            InvalidArgumentError: If the token is malformed or is not one of the cluster's two
+                tokens. A wrong token gets Docker's generic message, which does not say which part
+                is wrong.
         """
         parse_token_untrusted(token)
         is_manager = is_same_token(token.strip(), self.tokens.manager)
@@ -74,7 +76,7 @@ class CertificateAuthority:
 
 
 def authority_of(cluster: Cluster) -> CertificateAuthority:
-    """Return the CA defined by the signing root, tokens and settings of a cluster object."""
+    """Build a `CertificateAuthority` from the cluster's stored root CA, tokens and settings."""
     return CertificateAuthority(
         cluster=cluster.id,
         root=cluster.signer,
@@ -84,15 +86,19 @@ def authority_of(cluster: Cluster) -> CertificateAuthority:
 
 
 def new_join_tokens(ca_certificate: bytes) -> JoinTokens:
-    """Generate a worker token and a manager token that pin the given PEM root certificate."""
+    """Generate new join tokens for workers and for managers.
+
+    Each token contains a hash of `ca_certificate`, the PEM root certificate, which a joining node
+    uses to verify the cluster.
+    """
     return JoinTokens(worker=new_token(ca_certificate), manager=new_token(ca_certificate))
 
 
 def node_id_of_request_untrusted(csr: bytes) -> NodeId:
-    """Derive a joining node's ID from a hash of the public key in its CSR.
+    """Derive a joining node's ID from a hash of the public key in its certificate request (CSR).
 
-    A node that retries after a lost response therefore gets the same ID, and the ID cannot be
-    claimed without the private key.
+    A node that repeats its request after a lost response sends the same key, and so gets the same
+    ID. Another node cannot obtain that ID, because a CSR must be signed with the private key.
 
     Raises:
         InvalidArgumentError: If the CSR is invalid.

@@ -320,7 +320,9 @@ def verify_untrusted(certificate: bytes, ca_certificates: bytes, now: float) -> 
 
 def _issuer_untrusted(parsed: x509.Certificate, ca_certificates: bytes) -> x509.Certificate:
     if len(ca_certificates) > PEM_BYTES_MAX:
-        raise CertificateError(f"the CA bundle is too large: {len(ca_certificates)} bytes")
+        raise CertificateError(
+            f"the CA bundle is too large: {len(ca_certificates)} bytes, limit {PEM_BYTES_MAX}"
+        )
     try:
         roots = x509.load_pem_x509_certificates(ca_certificates)
     except _PARSE_ERRORS as error:
@@ -384,7 +386,9 @@ def decrypt_key(key: bytes, passphrase: bytes) -> bytes:
 
 def _load_untrusted(data: bytes) -> x509.Certificate:
     if len(data) > PEM_BYTES_MAX:
-        raise CertificateError(f"the certificate is too large: {len(data)} bytes")
+        raise CertificateError(
+            f"the certificate is too large: {len(data)} bytes, limit {PEM_BYTES_MAX}"
+        )
     try:
         # The library only warns about RFC 5280 violations such as a negative serial number.
         with warnings.catch_warnings(action="error", category=CryptographyDeprecationWarning):
@@ -397,7 +401,9 @@ def _load_untrusted(data: bytes) -> x509.Certificate:
 
 def _request_key_untrusted(csr: bytes) -> ec.EllipticCurvePublicKey:
     if len(csr) > PEM_BYTES_MAX:
-        raise CertificateError(f"the certificate request is too large: {len(csr)} bytes")
+        raise CertificateError(
+            f"the certificate request is too large: {len(csr)} bytes, limit {PEM_BYTES_MAX}"
+        )
     try:
         request = x509.load_pem_x509_csr(csr)
         key = request.public_key()
@@ -434,7 +440,10 @@ def _ec_public_key(certificate: x509.Certificate) -> ec.EllipticCurvePublicKey:
 def _only_value(name: x509.Name, oid: x509.ObjectIdentifier) -> str:
     values = name.get_attributes_for_oid(oid)
     if len(values) != 1 or not isinstance(values[0].value, str):
-        raise ValueError(f"expected exactly one subject attribute {oid.dotted_string}")
+        raise ValueError(
+            "invalid certificate subject: expected exactly one attribute with OID "
+            f"{oid.dotted_string}"
+        )
     return values[0].value
 
 

@@ -59,7 +59,10 @@ class CertificateDirectory:
             CertificateError: If the key does not match the certificate. Nothing is written.
         """
         if not is_key_of(credentials.key, credentials.certificate):
-            raise CertificateError("the certificate was issued for another key")
+            raise CertificateError(
+                f"failed to save the node certificate in {self.path}: it was issued for another "
+                "key than the private key being saved"
+            )
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.path.chmod(0o700)
         write_private(self.ca_path, credentials.ca)

@@ -27,7 +27,11 @@ LIFETIME_FRACTION_MAX = 0.8
 RETRY_S_MIN = 1.0
 RETRY_S_MAX = 300.0
 RENEWALS_APART_S = 1.0
-"""Minimum interval between renewals, in case the manager keeps issuing the wrong role."""
+"""Minimum time between two renewals of the node's certificate, in seconds.
+
+A certificate with the wrong role (worker or manager) is renewed immediately. This delay prevents a
+tight loop if the manager keeps issuing such certificates.
+"""
 _SLEEP_S_MAX = 5.0
 """Maximum sleep between checks, because the wall clock may jump."""
 

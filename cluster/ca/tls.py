@@ -1,14 +1,16 @@
 """Creates TLS 1.3 contexts, and reads a peer's identity from its certificate.
 
-One server context serves port 2377, where ALPN selects the protocol. It accepts peers without a
-certificate, which have yet to join, and rejects certificates from other CAs. A client passes the
-node ID as `server_hostname`, and completes the handshake only with a manager of its own cluster.
+One server context serves port 2377, where ALPN selects the protocol. It accepts clients without a
+certificate, because a joining node has none yet. It rejects certificates from other CAs. A client
+passes the server's node ID as `server_hostname`, and completes the handshake only with a manager of
+its own cluster.
 
-`identity_of`, rather than OpenSSL, checks the validity period of client certificates. A node whose
-certificate expired while it was offline can therefore still renew it (`max_expired_s`).
+OpenSSL does not check whether a client certificate has expired; `identity_of` does, and can allow a
+grace period (`max_expired_s`). This lets a node whose certificate expired while it was offline
+connect in order to renew it.
 
 Invariants: every context requires TLS 1.3. Only `pinning_context` accepts a certificate that the
-cluster CA has not signed, and it must never carry secrets.
+cluster CA has not signed, so secrets must never be sent over its connections.
 """
 
 from __future__ import annotations
@@ -47,7 +49,10 @@ class TlsContexts:
     gossip_server: ssl.SSLContext
     """Server context for gossip streams. Requires a certificate of any node in the cluster."""
     gossip_client: ssl.SSLContext
-    """Client context for gossip streams. Accepts any node; the encrypted frames identify the peer.
+    """TLS client context for TCP connections of the node-to-node gossip protocol.
+
+    It accepts the certificate of any node in the cluster. The peer's identity is taken from the
+    encrypted gossip messages instead.
     """
 
     @property
@@ -55,7 +60,10 @@ class TlsContexts:
         return self.server, self.http, self.raft, self.gossip_server, self.gossip_client
 
     def trust(self, directory: CertificateDirectory) -> None:
-        """Add the roots in `directory` to all contexts. Removing a root requires new contexts."""
+        """Make all TLS contexts also trust the root CA certificates stored in `directory`.
+
+        Roots can only be added. To stop trusting one, create new contexts.
+        """
         for context in self._all:
             context.load_verify_locations(directory.ca_path)
 

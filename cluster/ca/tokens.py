@@ -21,9 +21,9 @@ _PREFIX = "SWMTKN"
 _VERSION = "1"
 _FIPS_VERSION = "2"
 DIGEST_LENGTH = 50
-"""Number of base-36 digits that encode 256 bits."""
+"""Length of the CA digest in a join token: 256 bits, written as base-36 digits."""
 SECRET_LENGTH = 25
-"""Number of base-36 digits that encode 128 bits."""
+"""Length of the secret in a join token: 128 bits, written as base-36 digits."""
 SECRET_BYTES = 16
 TOKEN_LENGTH = len(f"{_PREFIX}-{_VERSION}-") + DIGEST_LENGTH + 1 + SECRET_LENGTH
 _PARTS = 4
@@ -41,7 +41,7 @@ class JoinToken:
 
 
 def new_token(ca_certificate: bytes) -> str:
-    """Generate a join token with a random secret that pins the given PEM root certificate."""
+    """Generate a join token from a random secret and a hash of the PEM root CA certificate."""
     return format_token(
         JoinToken(
             certificate_digest_untrusted(ca_certificate),

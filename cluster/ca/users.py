@@ -1,8 +1,8 @@
-"""Creates the TLS server context of the API's TCP port.
+"""Creates the TLS server context for the TCP port on which users reach the API.
 
-API users and servers have a root CA separate from the nodes'. A user certificate therefore cannot
-identify a node, a worker cannot impersonate the API, and rotating the node CA does not lock out
-users.
+The certificates of API users and of the API server are signed by their own root CA, not by the CA
+that signs node certificates. As a result, a user cannot pose as a node, a worker cannot pose as the
+API server, and rotating the node CA does not invalidate user certificates.
 """
 
 from __future__ import annotations
