@@ -31,10 +31,15 @@ from dataplane.dns.upstreams import Upstream, UpstreamOrder, Upstreams
 TIMEOUT_S = 2.0
 """Total time until a query fails with SERVFAIL. It is below the C library's 5 s retry timeout."""
 STAGGER_S = 0.5
-"""Delay before the next upstream is queried too. It is well above the latency of a slow resolver.
+"""Time to wait for one upstream DNS resolver before also sending the query to the next one.
+
+It is well above the normal response time of even a slow resolver.
 """
 DOWN_TIMEOUT_S = 0.3
-"""Replaces `TIMEOUT_S` while all upstreams are marked down (see `upstreams`)."""
+"""Shorter timeout for a forwarded DNS query, used while every upstream resolver is marked down.
+
+It applies instead of `TIMEOUT_S`, so that clients get an error quickly.
+"""
 EXCHANGES_MAX = 256
 """Maximum number of in-flight queries, each with up to three sockets. Swarm's limit is 1024."""
 _RESPONSE_BYTES_MAX = 65_535

@@ -1,4 +1,4 @@
-"""Builds the DNS records and each sandbox's view of them from a plan (pure)."""
+"""Builds the DNS records of a node's networks, and lists each task's networks (pure)."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ _PORT = 53
 
 
 def names_of(plan: NodePlan, previous: Mapping[str, NetworkNames]) -> Names:
-    """Return the DNS records of all networks in a plan, and the view of each sandbox.
+    """Return the DNS records of a node's networks, and the networks that each task may look up.
 
     Args:
-        plan: The node's plan.
-        previous: Records by network ID from the previous call. Unchanged ones are returned as the
-            same objects, so that they need not be sent to the sidecar again.
+        plan: The node's desired network configuration.
+        previous: Records by network ID from the previous call. If a network's records are
+            unchanged, the same object is returned, so the caller can skip sending it to the DNS
+            process again.
     """
     names = {network.id: names_in(network) for network in plan.networks}
     for id_, old in previous.items():

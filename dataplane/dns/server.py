@@ -62,7 +62,7 @@ class DnsServer:
         """The records being served; see `set_names`."""
 
     def set_names(self, names: Names) -> None:
-        """Replace all DNS records, and stop serving the sandboxes that have no view in them."""
+        """Replace all DNS records, and stop answering tasks that `names.views` omits."""
         self.names = names
         for sandbox_id in self._listeners.keys() - names.views.keys():
             self._listeners.pop(sandbox_id).close()

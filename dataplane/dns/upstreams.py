@@ -1,8 +1,8 @@
-"""Tracks which upstream resolvers are down, and orders them for each query (pure).
+"""Tracks which upstream DNS resolvers are down, and orders them for each query (pure).
 
-An upstream that is unreachable or does not respond in time is marked down for `DOWN_S`. Such
-upstreams are still queried, last and in parallel, but with a short timeout. The next query
-therefore detects a recovery, and no query is slow in the meantime.
+A resolver that is unreachable or does not respond in time is marked down for `DOWN_S`. Resolvers
+that are marked down are still queried, after the healthy ones and all at once, so a recovery is
+noticed on the next such query. They get only a short timeout, so they do not make queries slow.
 """
 
 from __future__ import annotations

@@ -68,17 +68,22 @@ class NetworkNames:
     pointers: Mapping[Address, str]
     vips: frozenset[Address]
     standalone: frozenset[str] = frozenset()
-    """The keys of `addresses` that name standalone containers."""
+    """The DNS names in this network that belong to standalone containers rather than to services.
+    """
     starting: Mapping[str, tuple[Address, ...]] = field(
         default_factory=dict[str, tuple[Address, ...]]
     )
-    """Addresses that are added to an answer if the client has one of them."""
+    """Addresses of the tasks that are still starting, by DNS name.
+
+    They are included in an answer only if the querying task is itself one of them. Starting
+    replicas can thus find each other before other clients are sent to them.
+    """
     subnet: IPv4Network | IPv6Network | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """The networks and upstream resolvers that are visible to one sandbox, like a view in BIND."""
+    """The DNS settings of one task: the networks whose names it can resolve, and its resolvers."""
 
     networks: tuple[str, ...]
     """Network IDs, in the order of the sandbox's interfaces."""
@@ -92,12 +97,12 @@ class View:
 
 @dataclass(frozen=True, slots=True)
 class Names:
-    """The DNS records of all networks on a node, and each sandbox's view of them."""
+    """The DNS records of all networks on a node, and the networks that each task may look up."""
 
     networks: Mapping[str, NetworkNames]
     """Records by network ID."""
     views: Mapping[str, View]
-    """Views by sandbox ID."""
+    """The DNS settings of each task (its networks and upstream resolvers), by sandbox ID."""
 
     def zone(self, sandbox_id: str) -> Zone:
         """Return the zone that a sandbox resolves names in. It is empty for an unknown sandbox."""

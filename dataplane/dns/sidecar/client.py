@@ -43,11 +43,14 @@ class DnsClient(SidecarClient[DnsStatus]):
         return self._request(Command.STATUS)[0]
 
     def set_names(self, names: Names, known: Mapping[str, NetworkNames]) -> DnsStatus:
-        """Replace the sidecar's DNS records. Sandboxes without a view are no longer served.
+        """Send new DNS records to the DNS sidecar, replacing all that it has.
+
+        The sidecar stops answering tasks that are not listed in `names.views`.
 
         Args:
-            names: Records of all networks, and the view of each sandbox.
-            known: The networks that were last sent to this process. Unchanged ones are omitted.
+            names: The records of all networks, and the networks that each task may look up.
+            known: The records that were last sent to this sidecar, by network ID. Networks whose
+                records have not changed are not sent again.
         """
         return self._request(Command.NAMES, names=encode_names(names, known))[0]
 

@@ -1,8 +1,9 @@
-"""Keeps the node's DNS sidecar running, on the current code and with the current records.
+"""Keeps the node's DNS sidecar process running, with the installed code and up-to-date records.
 
-Invariants: a sidecar of another version is stopped only after the current one serves its sockets. A
-sandbox that cannot be served (it was removed, or does not exist yet) does not block the others. No
-sidecar runs while the plan has no sandboxes.
+Invariants: during an upgrade, the old sidecar is stopped only after the new one has taken over its
+sockets. If DNS cannot be set up for one task, because its network namespace was removed or does not
+exist yet, the other tasks are still served. No sidecar runs while the node has no tasks with a
+network namespace.
 """
 
 from __future__ import annotations
@@ -56,15 +57,15 @@ class DnsController(SidecarController):
         self._unserved: frozenset[str] = frozenset()
 
     async def apply(self, plan: NodePlan, *, is_early: bool = False) -> None:
-        """Serve DNS in every sandbox of the plan.
+        """Make the DNS sidecar answer queries for every task in `plan`, with the plan's records.
 
         Returns after one attempt. Failures are logged, and `run` retries them.
 
         Args:
-            plan: Desired state of the node's data plane.
-            is_early: Whether the plan is the one that a restarted daemon restored from disk. A
-                sidecar that already serves all of its sandboxes has records that are at least as
-                recent, and is left unchanged.
+            plan: The node's desired network configuration.
+            is_early: True if the daemon has just restarted and loaded `plan` from disk. A running
+                sidecar then has records that are at least as recent. It is left unchanged if it
+                already serves every task in the plan.
         """
         previous, _ = self._desired
         self._desired = names_of(plan, {} if previous is None else previous.networks), is_early
@@ -161,5 +162,5 @@ def _take_over(new: DnsClient, old: DnsClient, sandboxes: AbstractSet[str]) -> A
         with ExitStack() as stack:
             new.serve(sandbox_id, [stack.enter_context(sock) for sock in old.sockets(sandbox_id)])
     old.stop()
-    logger.info("replaced the DNS sidecar of another version: sandboxes=%d", len(moved))
+    logger.info("replaced the DNS sidecar process after a version change: sandboxes=%d", len(moved))
     return moved

@@ -24,13 +24,16 @@ class Command(StrEnum):
 
     STATUS = "status"
     SOCKETS = "sockets"
-    """Attach copies of a sandbox's UDP and TCP socket to the reply, if the sandbox is served."""
+    """Request copies of the UDP and TCP sockets on which the sidecar answers one task's queries.
+
+    They are attached to the reply. If the sidecar does not serve that task, nothing is attached.
+    """
     STOP = "stop"
     """Stop accepting queries, finish those in flight, and exit."""
     NAMES = "names"
-    """Replace the DNS records, and stop serving the sandboxes that have no view in them."""
+    """Replace all DNS records, and stop answering the tasks that the request no longer lists."""
     SERVE = "serve"
-    """Serve a sandbox on the attached UDP and TCP socket."""
+    """Start answering one task's DNS queries on the UDP and TCP sockets attached to the request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +78,7 @@ def decode_request(packet: bytes) -> DnsRequest:
         upstreams = tuple((host, port) for host, port in read.get("upstreams", ()))
         return DnsRequest(Command(read["do"]), read["sandbox"], upstreams, names)
     except replies.DECODE_ERRORS as error:
-        raise ValueError(f"invalid request: {error!r}") from error
+        raise ValueError(f"invalid request to the DNS sidecar: {error!r}") from error
 
 
 def encode_status(status: DnsStatus) -> bytes:
@@ -95,7 +98,7 @@ def decode_status(packet: bytes) -> DnsStatus:
             frozenset(map(replies.text, read["sandboxes"])), replies.counters(read["dns"])
         )
     except replies.DECODE_ERRORS as error:
-        raise ValueError(f"invalid status: {error!r:.200}") from error
+        raise ValueError(f"invalid status reply from the DNS sidecar: {error!r:.200}") from error
 
 
 def encode_names(names: Names, known: Mapping[str, NetworkNames]) -> bytes:

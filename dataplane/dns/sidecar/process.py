@@ -53,7 +53,10 @@ class DnsSidecar:
         self._is_stopping = False
 
     async def run(self) -> None:
-        """Serve until stopped or orphaned, then finish the queries that are in flight."""
+        """Answer DNS queries until the daemon requests a stop or the control socket is deleted.
+
+        Queries that are in flight at that point are finished before this returns.
+        """
         while not self._is_stopping and not self._control.is_orphaned():
             await self._wait_for_request()
             self._control.handle_events()
