@@ -19,7 +19,7 @@ Modules:
         timeouts.
     connector: Connects clients to replicas in round-robin order, and fails over to the next on
         errors.
-    controller: Keeps the node's HTTPS proxy running, on the current code and with the current
+    controller: Keeps the node's HTTPS proxy process running, with the installed code and up-to-date
         routes.
     datagrams: Relays UDP datagrams between clients and replicas on a rootless node.
     deadlines: Inactivity deadlines of established connections, as listed in `docs/guides/https.md`.
@@ -34,7 +34,8 @@ Modules:
         (pure).
     routes: The proxy's configuration: ports, routes, backends and credentials (pure).
     scheduler: Shares the proxy's only thread equally among client addresses.
-    shares: Tracks which client holds how much of a limited resource (pure).
+    shares: Tracks how much of a limited resource, such as connections, each client IP address uses
+        (pure).
     table: Looks up routes by hostname and selects replicas in round-robin order (pure).
     tls: Server-side TLS on a non-blocking socket, with a bound on the work of each call.
     tls_contexts: Creates and caches the `SSLContext` of each credential on first use.

@@ -1,8 +1,9 @@
 """Accepts client connections, selects their route by SNI, and performs the TLS handshake.
 
-The ClientHello is read with MSG_PEEK and left in the socket. The route's `SSLContext`, with its
-certificate, client CA and ALPN protocols, is therefore selected before OpenSSL starts. A context
-that is switched later with `sni_callback` would not enforce its client CA.
+The ClientHello is read with MSG_PEEK, which leaves it in the socket for OpenSSL. This allows the
+hostname's `SSLContext` (certificate, client CA and ALPN protocols) to be chosen before the
+handshake starts. The usual alternative, switching contexts in `sni_callback`, is unsafe: OpenSSL
+would not enforce the new context's client certificate requirement.
 """
 
 from __future__ import annotations
@@ -41,11 +42,17 @@ from dataplane.ingress.tls_contexts import TlsContexts
 ACCEPTS_MAX = 256
 """Maximum number of connections accepted per listener and event loop iteration."""
 HANDSHAKES_MAX = 4096
-"""Maximum number of incomplete handshakes. Beyond it, the address with the most loses one."""
+"""Maximum number of TLS handshakes in progress at once.
+
+When it is exceeded, the proxy closes one connection of the client IP address that has the most
+handshakes in progress.
+"""
 ADDRESS_HANDSHAKES_MAX = HANDSHAKES_MAX // 2
-"""Maximum number of incomplete handshakes per client address, so that one address cannot lock out
-the others. It is ample for a large NAT: at 0.1 s per handshake it allows 20,000 connections per
-second, and a CPU core completes about 1,000.
+"""Maximum number of TLS handshakes in progress from one client IP address.
+
+It keeps a single address from locking out all others. It is still enough for many users behind one
+NAT address: at 0.1 s per handshake it allows 20,000 new connections per second, while a CPU core
+can complete only about 1,000.
 """
 HELLO_S_MAX = HANDSHAKE_S_MAX = 5.0
 _ALERT = b"\x15\x03\x01\x00\x02\x02"
@@ -80,13 +87,13 @@ class Acceptor:
         self._buffer = bytearray(HEAD_BYTES_MAX)
 
     def accept(self, listener: socket.socket, table: RouteTable, clients_max: int) -> None:
-        """Accept pending connections and queue them for reading.
+        """Accept the pending connections on a listening socket and queue them for reading.
 
         Args:
             listener: The listening socket.
-            table: The routes of its port.
-            clients_max: Connection limit. Beyond it, the address with the most connections loses
-                one.
+            table: The routes of the socket's port.
+            clients_max: Maximum number of client connections. When it is exceeded, the proxy closes
+                one connection of the client IP address that has the most.
         """
         connections = self._connections
         for _ in range(ACCEPTS_MAX):
@@ -176,9 +183,11 @@ class Acceptor:
         self._admit(client)
 
     def close_unverified(self) -> None:
-        """Close the connections that were not verified against their hostname's current client CA.
+        """Close client connections that predate a change of their hostname's mutual TLS settings.
 
-        Connections stay open if the CA bundle was only extended.
+        If a hostname requires client certificates, a connection stays open only if it was verified
+        against the current client CA bundle, or against an earlier bundle that the current one
+        fully contains.
         """
         for client in list(self._connections.clients):
             target = client.table.find(client.server_name)

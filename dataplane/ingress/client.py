@@ -24,9 +24,10 @@ SOCKET, LOG = "edge.sock", "edge.log"
 
 
 def proxy_ports(directory: Path) -> frozenset[tuple[str, int]]:
-    """Return the (protocol, port) pairs that the proxy of a run directory listens on.
+    """Return the (protocol, port) pairs that a node's HTTPS proxy listens on.
 
-    The result is empty if no proxy is running.
+    `directory` is the node's run directory, which contains the proxy's control socket. The result
+    is empty if no proxy is running.
 
     Raises:
         OSError: If the proxy does not reply.
@@ -51,7 +52,9 @@ class ProxyClient(SidecarClient[ProxyStatus]):
 
     @classmethod
     def start(cls, directory: Path) -> ProxyClient:
-        """Start the proxy of a run directory, which must have none, and return a connection to it.
+        """Start the HTTPS proxy process and return a connection to it.
+
+        Its control socket and log are created in `directory`. No other proxy may be running there.
 
         Raises:
             OSError: If the process fails to start.
@@ -85,7 +88,7 @@ class ProxyClient(SidecarClient[ProxyStatus]):
             self._request(request, [listener.fileno() for _, listener in part])
 
     def is_current(self) -> bool:
-        """Return whether the proxy runs the same code as a newly started one would."""
+        """Return whether the running proxy has the installed code, and so needs no upgrade."""
         return self.status().version == code_version(self.package)
 
     def retire(self) -> dict[int, socket.socket]:
@@ -105,7 +108,10 @@ class ProxyClient(SidecarClient[ProxyStatus]):
         return self._request(ProxyRequest(Command.STATUS))
 
     def ports(self) -> frozenset[int]:
-        """Return the ports that the proxy listens on. UDP ports include the `UDP` flag."""
+        """Return the port numbers that the proxy listens on.
+
+        A UDP port is returned as its number plus the constant `UDP` (65536).
+        """
         return self.status().ports
 
     def stats(self) -> tuple[RouteStats, ...]:

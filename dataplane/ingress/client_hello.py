@@ -43,7 +43,10 @@ class ClientHello:
 
     @property
     def route(self) -> str:
-        """The route name to look up for this client (see `ProxyRoute.name`)."""
+        """The key under which the proxy looks up this client's route.
+
+        It is the server name (SNI), prefixed with `acme-tls/1 ` for an ACME TLS-ALPN-01 challenge.
+        """
         return f"acme-tls/1 {self.name}" if self.protocols == (b"acme-tls/1",) else self.name
 
 

@@ -1,7 +1,8 @@
 """The proxy's table of client and replica connections, with their epoll set and timeouts.
 
-Invariants: a socket is closed only after all events from the same poll are queued, because its
-descriptor number may be reused immediately. Closing a connection also closes its peer.
+Invariants: a socket is closed only after all events from the current epoll call are queued.
+Otherwise a new socket could reuse its descriptor number and receive the old socket's events.
+Closing a client's connection also closes its replica connection, and vice versa.
 """
 
 from __future__ import annotations
@@ -46,8 +47,9 @@ class State(Enum):
     UNAVAILABLE = auto()
     """No replica is available. The client gets a 503 response when it sends its request."""
     LINGERING = auto()
-    """The final response was sent. Closing now could reset the connection before the client reads
-    it.
+    """The proxy has sent its last response and is waiting for the client to close the connection.
+
+    If the proxy closed first, a TCP reset could discard the response before the client reads it.
     """
     CLOSED = auto()
 
@@ -164,7 +166,11 @@ class Connections:
         self._by_fd[connection.fd] = connection
 
     def charge(self, client: Connection, holder: str) -> None:
-        """Count a new client toward the connection and handshake shares of the address `holder`."""
+        """Record a new client connection as belonging to the client IP address `holder`.
+
+        It then counts toward that address's open connections and handshakes in progress. These
+        counts decide which connection is closed when the proxy reaches a limit.
+        """
         client.holder = holder
         self.clients.add(client, holder)
         self.handshaking.add(client, holder)
@@ -175,7 +181,10 @@ class Connections:
         self.close(connection)
 
     def shed_buffers(self, target_bytes: int) -> None:
-        """Evict connections of the addresses that buffer most, until `target_bytes` remain."""
+        """Close connections until the proxy's buffered data is at most `target_bytes` in total.
+
+        Connections of the client IP addresses with the most buffered data are closed first.
+        """
         sizes = Counter[str]()
         buffering: defaultdict[str, list[tuple[Connection, int]]] = defaultdict(list)
         for connection in reversed(self._by_fd.values()):
@@ -246,7 +255,10 @@ class Connections:
         client.state, client.due = State.WAITING, 0
 
     def close(self, connection: Connection) -> None:
-        """Close a connection and its peer. The sockets stay open until `release`."""
+        """Mark a connection as closed, along with the client or replica connection paired with it.
+
+        The sockets themselves are closed by the next call to `release`.
+        """
         for one in (connection, connection.peer):
             if one is None or one.state is State.CLOSED:
                 continue
@@ -270,7 +282,11 @@ class Connections:
             self.close(replica)
 
     def release(self) -> None:
-        """Close the sockets of closed connections. Call this once all polled events are queued."""
+        """Close the sockets of all connections that `close` has marked as closed.
+
+        Call this only after all events from the current epoll call are queued, because the
+        descriptor numbers can be reused immediately.
+        """
         for sock in self._closed:
             with contextlib.suppress(OSError):
                 sock.close()

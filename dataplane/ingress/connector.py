@@ -19,7 +19,10 @@ from dataplane.sidecar.privileges import reset_connection
 CONNECT_S_MAX = 1.0
 """Timeout for connecting to one replica."""
 REQUEST_S_MAX = 15.0
-"""Time to wait for the request of a client that will get a 503 response."""
+"""Time to wait for a client's HTTP request when no replica is available, in seconds.
+
+The proxy answers the request with status 503 once it arrives.
+"""
 _ERRORS = {
     Failure.NO_REPLICA: "destination_unavailable",
     Failure.CONNECTION_REFUSED: "connection_refused",

@@ -1,7 +1,8 @@
-"""Keeps the node's HTTPS proxy running, on the current code and with the current routes.
+"""Keeps the node's HTTPS proxy process running, with the installed code and up-to-date routes.
 
-No proxy runs while there are no ports to serve. A proxy of another version hands its listening
-sockets to the new one and exits after its last connection, so an upgrade drops no connection.
+No proxy runs while there are no ports to serve. During an upgrade, the old proxy hands its
+listening sockets to the new one and exits after its last connection closes, so no connection is
+dropped.
 """
 
 from __future__ import annotations
@@ -147,7 +148,13 @@ class ProxyController(SidecarController):
             if found.is_current():
                 return {}
             listeners = found.retire()
-        logger.info("retired the HTTPS proxy of another version: ports=%s", sorted(listeners))
+        logger.info(
+            (
+                "replacing the HTTPS proxy after a version change, the old process exits when its "
+                "connections close: ports=%s"
+            ),
+            sorted(listeners),
+        )
         self._socket_path.unlink(missing_ok=True)
         return {port: opened.enter_context(it) for port, it in listeners.items()}
 

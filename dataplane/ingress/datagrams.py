@@ -1,10 +1,11 @@
 """Relays UDP datagrams between clients and replicas on a rootless node.
 
-The kernel cannot load-balance published ports there. As with conntrack, a client keeps its replica
-for as long as datagrams flow in either direction.
+On a rootless node the kernel cannot load-balance published ports, so the proxy does it. As with
+conntrack, a client keeps the same replica for as long as datagrams flow in either direction. Each
+such client-to-replica association is a flow.
 
-Invariant: there are at most `flows_max` flows. A new flow beyond that evicts the least recently
-used flow of the address that has the most.
+Invariant: there are at most `flows_max` flows. At the limit, the relay finds the client IP address
+with the most flows and closes its least recently used one.
 """
 
 from __future__ import annotations

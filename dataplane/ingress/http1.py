@@ -2,15 +2,16 @@
 
 The proxy sets `X-Forwarded-For`, `-Proto`, `-Host`, `-Port` and `Forwarded`, and removes any that
 the client sent, including in trailers. Bodies and all other fields pass through unchanged. A
-request for a host that the connection's service does not own is rejected (RFC 9110, 7.4).
+request is rejected if its host belongs to a different service than the connection (RFC 9110, 7.4).
 
-Invariants: no request reaches the replica without being rewritten. The output does not depend on
+Invariants: every request is rewritten before it reaches the replica. The output does not depend on
 how the input is fragmented. Requests with ambiguous framing are rejected, to prevent request
 smuggling.
 
 After a protocol upgrade such as WebSocket, data passes through unchanged. That is safe only if the
-replica has agreed, so its response decides. Responses are not parsed, so only the first one on a
-connection can be identified. A later upgrade request therefore gets a new replica connection.
+replica has accepted the upgrade, so the proxy checks for status 101. It does not otherwise parse
+responses, and can locate only the first one on a connection. An upgrade request that follows other
+requests is therefore sent on a new replica connection.
 
 Source: RFC 9112 (2.2, 3, 5, 6, 7.1), RFC 9110 (7.8), RFC 7239.
 """
@@ -58,7 +59,7 @@ class MalformedRequestError(Exception):
 
 
 class MisdirectedRequestError(Exception):
-    """A request names a host that the connection's service does not own."""
+    """An HTTP request's host belongs to a different service than the one that TLS SNI selected."""
 
 
 class _Stage(Enum):
@@ -134,7 +135,10 @@ class RequestRewriter:
 
     @property
     def awaits_response(self) -> bool:
-        """Whether the replica's output must be passed to `read_response` to decide an upgrade."""
+        """Whether a protocol upgrade request, such as WebSocket, is waiting for its response.
+
+        While this is true, the caller must pass the data from the replica to `read_response`.
+        """
         return self._status is not None
 
     def feed_untrusted(self, data: bytes) -> bytes:
@@ -164,7 +168,11 @@ class RequestRewriter:
         return passed[0] if len(passed) == 1 else b"".join(passed)
 
     def reconnected(self) -> None:
-        """Record that a new replica connection is open for the buffered request."""
+        """Record that the caller has opened a new connection to the replica.
+
+        A protocol upgrade request must be the first request on its replica connection, so it is
+        held back until this is called.
+        """
         self.needs_connection, self._is_first = False, True
 
     def read_response(self, data: bytes) -> None:
@@ -299,7 +307,9 @@ def _read_fields(head: bytes) -> dict[bytes, bytes]:
             )
     # A proxy behind this one would remove the headers that Connection lists.
     if b"forwarded" in fields.get(b"connection", b"").lower():
-        raise MalformedRequestError("Connection header must not list forwarding headers")
+        raise MalformedRequestError(
+            "invalid HTTP request: the Connection header must not list Forwarded or X-Forwarded-*"
+        )
     if b"transfer-encoding" in fields and b" HTTP/1.0\r" in head[: head.index(b"\n")]:
         raise MalformedRequestError("Transfer-Encoding is not allowed in HTTP/1.0")
     return fields

@@ -39,7 +39,10 @@ class Failure(StrEnum):
     HANDSHAKE = "handshake"
     TOO_SLOW = "too_slow"
     TOO_MANY = "too_many"
-    """Evicted at the limit of connections, handshakes, UDP flows or buffered bytes."""
+    """The proxy closed the connection because it reached one of its resource limits.
+
+    The limits cover connections, TLS handshakes in progress, UDP flows and buffered bytes.
+    """
     TOO_MANY_OF_ADDRESS = "too_many_of_address"
     """One client address had too many concurrent handshakes."""
     MALFORMED_REQUEST = "malformed_request"
@@ -63,8 +66,10 @@ class RouteStats:
 
     port: int
     name: str
-    """The route's name (see `ProxyRoute.name`). The empty name also counts the failures of clients
-    that matched no route.
+    """The hostname or other key of the route that the counters belong to (see `ProxyRoute.name`).
+
+    The empty name is the default route. It also counts the failures of clients that matched no
+    route.
     """
     connections: int = 0
     requests: int = 0
@@ -91,10 +96,16 @@ class ProxyRequest:
 
     command: Command
     ports: tuple[ProxyPort, ...] = ()
-    """For APPLY, the complete list of ports. `credentials` is complete as well."""
+    """In an APPLY request, all ports that the proxy must serve. They replace its current ports.
+
+    Likewise, the request's `credentials` replace all of the proxy's certificates and keys.
+    """
     credentials: tuple[Credential, ...] = ()
     listeners: tuple[int, ...] = ()
-    """For APPLY, the port of each attached socket, in the same order."""
+    """In an APPLY request, the port number of each listening socket that is sent with the request.
+
+    The numbers are in the same order as the sockets.
+    """
     transparency: TproxyConfig | None = None
     """For APPLY, the transparent proxying settings. If None, replicas see the proxy's address."""
 
@@ -148,7 +159,7 @@ def decode_request(document: bytes) -> ProxyRequest:
         )
     except (ValueError, LookupError, TypeError, AttributeError) as error:
         # The original error may quote the input, which contains private keys.
-        raise ValueError(f"invalid request: {type(error).__name__}") from None
+        raise ValueError(f"invalid request to the HTTPS proxy: {type(error).__name__}") from None
 
 
 def encode_status(status: ProxyStatus) -> bytes:
@@ -183,7 +194,7 @@ def decode_status(document: bytes) -> ProxyStatus:
         ports = frozenset(map(replies.integer, read["ports"]))
         return ProxyStatus(ports, routes, replies.text(read.get("version", "")))
     except replies.DECODE_ERRORS as error:
-        raise ValueError(f"invalid status: {error!r:.200}") from error
+        raise ValueError(f"invalid status reply from the HTTPS proxy: {error!r:.200}") from error
 
 
 def _plain_port(port: ProxyPort) -> dict[str, object]:

@@ -23,7 +23,7 @@ GARBAGE_MAX = 50_000
 FILE_BYTES_MAX = 64 * 1024 * 1024
 """Size limit for the log file and for each in-memory file."""
 RETIRED_S_MAX = 3600.0
-"""Time for which a retired proxy keeps serving its remaining connections."""
+"""Maximum time that an old proxy keeps serving open connections after an upgrade replaces it."""
 
 
 def run(listening: socket.socket, arguments: Sequence[str]) -> None:
@@ -61,7 +61,10 @@ class ProxyProcess:
         self._is_stopping = False
 
     def run(self) -> None:
-        """Serve until the proxy is stopped, or is retired and has no connections left."""
+        """Serve clients until the proxy is stopped.
+
+        A proxy that an upgrade has replaced also returns once its last connection closes.
+        """
         control, proxy = self._control, self._proxy
         with select.epoll() as epoll:
             epoll.register(proxy.fileno(), select.EPOLLIN)

@@ -71,7 +71,10 @@ class Proxy:
 
     @property
     def ports(self) -> frozenset[int]:
-        """The ports that the proxy listens on. UDP ports include the `UDP` flag."""
+        """The port numbers that the proxy listens on.
+
+        A UDP port appears as its number plus the constant `UDP` (65536).
+        """
         return frozenset(self._listeners) | self._datagrams.listeners.keys()
 
     @property
@@ -104,17 +107,18 @@ class Proxy:
         listeners: Mapping[int, socket.socket],
         transparency: TproxyConfig | None = None,
     ) -> None:
-        """Replace the proxy's ports, routes and credentials.
+        """Replace the proxy's ports, routes and TLS certificates.
 
-        Established connections are kept, except those that a new client CA has not verified.
+        Established connections are kept, with one exception. If a hostname's client CA has changed,
+        the connections that were not verified against it are closed.
 
         Args:
             ports: All ports to serve. A port without a listening socket is skipped.
-            credentials: All credentials that the routes refer to.
+            credentials: All certificates and keys that the routes refer to.
             listeners: Sockets for new ports, by port. The proxy takes ownership and closes those
                 that it does not need.
-            transparency: Selects the clients whose source address is preserved, or None for no
-                clients.
+            transparency: Selects the clients whose source IP address the replicas see. If None,
+                replicas always see the proxy's address.
         """
         self._contexts.set_credentials(credentials)
         self._connector.transparency = self._datagrams.transparency = transparency

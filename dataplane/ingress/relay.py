@@ -30,8 +30,10 @@ from dataplane.ingress.tls import TlsStream
 
 BUFFER_BYTES = 256 * 1024
 HELD_BYTES_MAX = 256 * 1024 * 1024
-"""Maximum data buffered across all connections. Beyond it, the addresses with the most buffered
-data lose connections.
+"""Maximum number of bytes that the proxy buffers across all connections.
+
+When it is exceeded, the proxy closes connections of the client IP addresses with the most buffered
+data.
 """
 _HELD_RATIO_AFTER_EVICTION = 0.9
 """Eviction scans all connections, so it frees more than is needed at once."""
@@ -212,7 +214,9 @@ class Relay:
         if self._connections.held_bytes > HELD_BYTES_MAX:
             self._connections.shed_buffers(int(HELD_BYTES_MAX * _HELD_RATIO_AFTER_EVICTION))
             if connection.state is State.CLOSED:
-                raise ConnectionAbortedError("connection evicted to free buffer memory")
+                raise ConnectionAbortedError(
+                    "connection closed because the proxy reached its memory limit for buffered data"
+                )
         self._watch(connection, peer)
         self._watch(peer, connection)
 

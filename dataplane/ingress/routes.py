@@ -30,16 +30,24 @@ class ProtocolMode(StrEnum):
     """HTTP/2 or gRPC, relayed unchanged after TLS termination."""
     BYTES = "bytes"
     FORWARD = "forward"
-    """TLS for which this node has no key. The backends are the nodes that terminate it."""
+    """Pass the TLS connection, still encrypted, to another node.
+
+    This is used when this node lacks the hostname's private key. The route's backends are the nodes
+    that have the key.
+    """
     PLAIN = "plain"
-    """Any protocol, without TLS. The client is connected to a replica before it sends data, so this
-    must be the port's only route.
+    """Relay any protocol unchanged, without TLS termination.
+
+    The proxy connects to a replica without reading from the client first. It therefore sees no
+    hostname to route by, and the port can have only this one route.
     """
     REDIRECT = "redirect"
     """Plain HTTP. Every request is redirected to HTTPS, and there are no backends."""
     ACME = "acme-tls/1"
-    """An ACME TLS-ALPN-01 challenge (RFC 8737). The certificate is the response, and there are no
-    backends.
+    """Answer an ACME TLS-ALPN-01 challenge (RFC 8737).
+
+    The proxy only completes a TLS handshake with a special certificate, which proves control of the
+    hostname. The route has no backends.
     """
 
 
@@ -48,7 +56,10 @@ class ProxyBackend:
     """The address and port of one replica that the proxy can connect to."""
 
     address: IPv4Address
-    """The replica's gateway address, which is reachable from the node's own network namespace."""
+    """The IP address of the replica's interface to its host, rather than an overlay address.
+
+    The proxy can reach it from the node's own network namespace.
+    """
     port: int
 
 
@@ -80,7 +91,9 @@ class ProxyPort:
     """A port that the proxy listens on, with its routes."""
 
     port: int
-    """The port number, plus `UDP` for a UDP port. A UDP port has exactly one route, of mode PLAIN.
+    """The port number. For a UDP port, the constant `UDP` (65536) is added to it.
+
+    A UDP port has exactly one route, whose mode is `ProtocolMode.PLAIN`.
     """
     routes: tuple[ProxyRoute, ...]
     """Routes with unique names, sorted by name."""
@@ -104,7 +117,10 @@ class TproxyConfig:
     nodes: frozenset[IPv4Address]
     """Every address of every node in the cluster."""
     pool: IPv4Network
-    """The cluster's gateway pool."""
+    """The cluster-wide address range of the interfaces that connect tasks to their hosts.
+
+    A client with an address in this range is inside the cluster, so its address is not preserved.
+    """
 
     def preserves_source(self, client: str) -> bool:
         """Return whether the proxy should connect to replicas from this client's IP address."""
@@ -114,10 +130,12 @@ class TproxyConfig:
         return not address.is_loopback and address not in self.pool and address not in self.nodes
 
     def may_forward(self, source: IPv4Address, local: IPv4Address, backend: IPv4Address) -> bool:
-        """Return whether a client connection may be forwarded to another node.
+        """Return whether this proxy may pass a client's TLS connection on to another node's proxy.
 
-        Nodes can disagree on which of them terminate TLS. To prevent loops, a connection takes at
-        most one hop to an advertised address, followed by at most one through the ingress tunnel.
+        A node without a hostname's private key forwards the connection to a node that should have
+        it. Nodes with outdated information could forward it in a loop, so the hops are limited. A
+        connection may be forwarded once to a node's advertised address, and after that once over
+        the internal ingress network.
 
         Args:
             source: The connection's source address.

@@ -20,7 +20,10 @@ from dataplane.ingress.routes import ProtocolMode
 from dataplane.sidecar.privileges import reset_connection
 
 ROUND_S = 0.02
-"""Duration of a round, divided among the waiting addresses. Each handles at least one event."""
+"""Time for one pass over all client IP addresses that have pending socket events, in seconds.
+
+It is divided equally among them. At least one event is handled for each address.
+"""
 
 
 class Scheduler:
@@ -32,7 +35,7 @@ class Scheduler:
 
     @property
     def has_work(self) -> bool:
-        """Whether another round is needed even without new events."""
+        """Whether `run_round` must be called again even if epoll reports no new events."""
         return bool(self._queues)
 
     def add(self, connection: Connection, events: int) -> None:

@@ -1,8 +1,9 @@
-"""Tracks which client holds how much of a limited resource (pure).
+"""Tracks how much of a limited resource, such as connections, each client IP address uses (pure).
 
-When the resource is exhausted, the largest holder loses its oldest item, so a flood displaces
-itself. `gossip.connections` applies the same policy to far fewer connections; here every operation
-takes constant time.
+When the resource runs out, the oldest item of the address with the most items is evicted. A client
+that floods the proxy therefore loses its own connections, and other clients keep theirs.
+`gossip.connections` applies the same policy to far fewer connections; here every operation takes
+constant time.
 """
 
 from __future__ import annotations
@@ -40,11 +41,14 @@ class Shares(Generic[_Item]):
         return iter(self._holders)
 
     def count(self, holder: str) -> int:
-        """Return the number of items that belong to a holder."""
+        """Return the number of items, such as connections, that the client address `holder` has."""
         return len(self._items.get(holder, ()))
 
     def add(self, item: _Item, holder: str) -> None:
-        """Add an item, or transfer it to another holder."""
+        """Record that an item, such as a connection, belongs to the client address `holder`.
+
+        If the item belonged to another address, it is moved.
+        """
         self.discard(item)
         self._holders[item] = holder
         items = self._items[holder]
@@ -63,16 +67,16 @@ class Shares(Generic[_Item]):
         self._recount(holder, len(items) + 1, len(items))
 
     def touch(self, item: _Item) -> None:
-        """Mark an item as recently used, so that it is its holder's last to be evicted."""
+        """Mark an item as recently used, so that its client's other items are evicted before it."""
         holder = self._holders[item]
         items = self._items[holder]
         items.move_to_end(item)
         self._by_count[len(items)].move_to_end(holder)
 
     def victim(self) -> _Item:
-        """Return the item to evict: the oldest of the holder with the most items.
+        """Return the item to evict: the oldest item of the client address that has the most items.
 
-        The set must not be empty.
+        There must be at least one item.
         """
         holder = next(iter(self._by_count[self._largest_count]))
         return next(iter(self._items[holder]))

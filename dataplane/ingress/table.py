@@ -36,10 +36,12 @@ class Target:
         self.failures: Counter[Failure] = Counter()
 
     def updated(self, route: ProxyRoute) -> Target:
-        """Return the target for a new version of the route, with the same counters.
+        """Apply a changed route, and return the `Target` that new connections must use.
 
-        If the protocol or TLS termination changes, open connections keep the previous route.
-        Otherwise their decrypted requests would be sent to a backend that expects TLS.
+        Counters are kept. Normally this object is updated in place and returned. If the route's
+        protocol mode changes, or TLS termination is turned on or off, a copy is updated instead,
+        and open connections keep the old route. This prevents requests that the proxy has decrypted
+        from being sent to a backend that expects TLS.
         """
         old = self.route
         is_compatible = old.mode is route.mode and bool(old.credential) == bool(route.credential)
@@ -120,7 +122,11 @@ class RouteTable:
         return targets.get(name) or targets.get("*." + name.partition(".")[2]) or targets.get("")
 
     def is_same_service(self, server_name: str, host: str) -> bool:
-        """Return whether an HTTP host has the backends and credential of the TLS server name."""
+        """Return whether a request's HTTP `host` leads to the same service as the TLS server name.
+
+        That is the case if both names match the same route, or routes with the same backends and
+        certificate.
+        """
         if host == server_name:
             return True
         one, other = self.find(server_name), self.find(host)

@@ -44,7 +44,10 @@ class TlsStream:
 
     @property
     def has_input(self) -> bool:
-        """Whether data arrived together with the end of the handshake. epoll will not report it."""
+        """Whether application data was already read from the socket during the TLS handshake.
+
+        epoll does not report that data, so the caller must call `recv_into` without waiting.
+        """
         return bool(self._incoming.pending)
 
     def do_handshake(self) -> None:
@@ -138,7 +141,10 @@ class TlsStream:
     def _send_control_records(self) -> None:
         self._unsent += self._outgoing.read()
         if len(self._unsent) > _UNSENT_BYTES_MAX:
-            raise ConnectionAbortedError("client does not read TLS alerts")
+            raise ConnectionAbortedError(
+                "closing the TLS connection: the client is not reading, and too many TLS control "
+                "messages are waiting to be sent"
+            )
         if self._unsent:
             with contextlib.suppress(BlockingIOError):
                 self._unsent = self._unsent[self._sock.send(self._unsent) :]
