@@ -13,9 +13,10 @@ socket in the run directory.
 
 Modules:
     client: Base class of the daemon's connections to its sidecars.
-    controller: Base class of the controllers that keep a sidecar running and in its desired state.
+    controller: Base class of the controllers that keep a sidecar (a helper process) running and
+        configured.
     ipc: Transfers messages and file descriptors over a Unix socket of type SOCK_SEQPACKET.
-    privileges: Drops the privileges of the sidecars, because they parse untrusted input.
+    privileges: Confines the sidecars: the helper processes for DNS, the HTTPS proxy and WireGuard.
     replies: Validates the values in a sidecar's JSON reply (pure).
     server: The part that all sidecar processes share: process limits, the control server and the
         log.

@@ -1,11 +1,11 @@
-"""Base class of the controllers that keep a sidecar running and in its desired state.
+"""Base class of the controllers that keep a sidecar (a helper process) running and configured.
 
-A subclass stores the desired state and implements `_reconcile`, which is level-triggered: it looks
-at the sidecars that are running and does whatever is missing. This class runs it in a worker
-thread, one call at a time, and restarts a sidecar as soon as it exits.
+A subclass stores the desired state and implements `_reconcile`, which compares the running sidecars
+with that state and corrects any difference. This class calls it in a worker thread, one call at a
+time, and restarts a sidecar as soon as it exits.
 
-The WireGuard sidecar has no controller. It lives as long as its TUN device, which the kernel driver
-manages.
+The WireGuard sidecar has no controller. It runs for as long as its TUN device exists, and
+`dataplane.kernel` manages that device.
 """
 
 from __future__ import annotations
@@ -24,9 +24,12 @@ from dataplane.sidecar.spawn import connect
 logger = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S = 2.0
-"""Interval between checks of a sidecar that is in its desired state."""
+"""Seconds between routine checks that a sidecar process is running and correctly configured."""
 RETRY_S = 0.5
-"""Delay after a failed attempt, and the minimum interval between two checks."""
+"""Seconds to wait before retrying after a sidecar process could not be started or configured.
+
+It is also the minimum interval between two checks of the sidecar.
+"""
 
 
 class SidecarController(ABC):

@@ -1,14 +1,16 @@
 """Transfers messages and file descriptors over a Unix socket of type SOCK_SEQPACKET.
 
-A message is sent as an in-memory file, because a packet is too small for thousands of peers or
-routes. The packet then holds one NUL byte, and the file is its first descriptor. A small message
-can instead be sent *inline*, as the packet's data. `receive` accepts both forms.
+A message can list thousands of peers or routes, which is too much for one packet. It is therefore
+written to an in-memory file, and the packet carries one NUL byte and that file as its first
+descriptor. A small message can instead be sent *inline*, as the packet's data. `receive` accepts
+both forms.
 
-The form is part of a sidecar's protocol, because it is used across releases: in 0.2.0 the DNS
-sidecar accepts only inline messages, and the other two accept only files.
+After an upgrade, the daemon still talks to sidecar processes of the previous release, so it must
+keep sending the form that they accept. In 0.2.0, the DNS sidecar accepts only inline messages, and
+the HTTPS proxy and the WireGuard sidecar accept only files.
 
-Invariant: the caller owns every descriptor that is returned to it, and must close it.
-Source: unix(7), SCM_RIGHTS.
+Invariant: the caller owns every descriptor that is returned to it, and must close it. Source:
+unix(7), SCM_RIGHTS.
 """
 
 from __future__ import annotations
@@ -113,5 +115,8 @@ def close_all(descriptors: Sequence[int]) -> None:
 def _read(file: int, bytes_max: int) -> bytes:
     status = os.fstat(file)
     if not stat.S_ISREG(status.st_mode) or status.st_size > bytes_max:
-        raise ConnectionError(f"invalid message: expected a file of at most {bytes_max} bytes")
+        raise ConnectionError(
+            "invalid message on a sidecar's control socket: expected an attached file of at most "
+            f"{bytes_max} bytes"
+        )
     return os.pread(file, status.st_size, 0)

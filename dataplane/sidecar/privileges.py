@@ -1,8 +1,13 @@
-"""Drops the privileges of the sidecars, because they parse untrusted input.
+"""Confines the sidecars: the helper processes for DNS, the HTTPS proxy and WireGuard.
 
-A rootless node may have a single user ID, so the confinement does not rely on file permissions: a
-sidecar sees no file system, creates no Unix socket, and cannot signal or trace another process. It
-must therefore import every module that it needs before it calls `drop_privileges`.
+These processes parse untrusted network input, so they give up their privileges at startup.
+
+Switching to another user is not enough, because a rootless node may have only one user ID
+available. Each process is therefore also restricted with chroot and seccomp. It cannot access the
+host's files, create Unix sockets, or signal or trace other processes.
+
+Without file access, Python cannot load modules. A sidecar must import everything that it needs
+before it calls `drop_privileges`.
 
 Source: capabilities(7), user_namespaces(7), prctl(2), seccomp(2).
 """
@@ -55,8 +60,10 @@ class Profile:
     """The privileges that one sidecar keeps."""
 
     user_id: int
-    """User and group ID to run as. Debian and systemd assign none of 65520-65533, and a default
-    /etc/subuid range covers them.
+    """The numeric user and group ID that the sidecar process runs as.
+
+    The IDs are chosen from 65520-65533. Debian and systemd do not assign these to any account, and
+    a rootless node can use them with a default /etc/subuid range.
     """
     capabilities: int = 0
     """Bit mask of the Linux capabilities to keep."""
@@ -68,8 +75,11 @@ class Profile:
 DNS = Profile(65521, can_connect=True, extra_calls=("listen",))
 WIREGUARD = Profile(65522)
 TLS_PROXY = Profile(65523, _CAP_NET_RAW, can_connect=True, extra_calls=("bind", "open", "openat"))
-"""Profile of the HTTPS proxy. IP_TRANSPARENT requires CAP_NET_RAW, but the filter denies raw
-sockets. OpenSSL opens certificates by path (see `descriptor_path`).
+"""The privileges that the HTTPS proxy process keeps.
+
+It keeps CAP_NET_RAW in order to connect from a client's IP address (IP_TRANSPARENT). The seccomp
+filter still blocks raw sockets. It may call open(2), because OpenSSL loads certificates only by
+path (see `descriptor_path`).
 """
 
 
@@ -96,14 +106,19 @@ def drop_privileges(profile: Profile) -> None:
 
 
 def descriptor_path(descriptor: int) -> str:
-    """Return a path that reopens a descriptor of this process, whether it is confined or not."""
+    """Return a file path through which this process can reopen one of its file descriptors.
+
+    The path is /proc/self/fd/N normally, and /N after `drop_privileges` has changed the root
+    directory.
+    """
     return f"{_PROC}/fd/{descriptor}" if _PROC.exists() else f"/{descriptor}"
 
 
 def reset_connection(sock: socket.socket) -> None:
-    """Abort a TCP connection with a reset, without SO_LINGER, which a sidecar may not set.
+    """Abort a TCP connection by sending a reset (RST).
 
-    See AF_UNSPEC in connect(2). Errors are ignored; the caller still closes the socket.
+    The usual method, SO_LINGER, is blocked by the sidecars' seccomp filter, so this calls
+    connect(2) with AF_UNSPEC instead. Errors are ignored. The caller must still close the socket.
     """
     address = struct.pack("H14x", socket.AF_UNSPEC)
     _libc.connect(sock.fileno(), address, len(address))

@@ -25,7 +25,7 @@ def integer(value: object) -> int:
         ValueError: If it is not.
     """
     if not isinstance(value, int) or not 0 <= value < NUMBER_MAX:
-        raise ValueError("expected an unsigned 64-bit integer")
+        raise ValueError("invalid value in a sidecar's reply: expected an unsigned 64-bit integer")
     return value
 
 
@@ -36,7 +36,7 @@ def seconds(value: object) -> float:
         ValueError: If it is not.
     """
     if not isinstance(value, int | float) or not abs(value) <= 2**32:
-        raise ValueError("expected a number of seconds")
+        raise ValueError("invalid duration in a sidecar's reply: expected a number of seconds")
     return value
 
 
@@ -47,7 +47,10 @@ def text(value: object) -> str:
         ValueError: If it is not.
     """
     if not isinstance(value, str) or len(value) > TEXT_LENGTH_MAX or not value.isprintable():
-        raise ValueError(f"expected at most {TEXT_LENGTH_MAX} printable characters")
+        raise ValueError(
+            f"invalid string in a sidecar's reply: expected at most {TEXT_LENGTH_MAX} printable "
+            "characters"
+        )
     return value
 
 
@@ -58,5 +61,5 @@ def counters(value: Mapping[object, object]) -> dict[str, int]:
         ValueError: If a name or value is invalid, or there are more than `COUNTERS_MAX` entries.
     """
     if len(value) > COUNTERS_MAX:
-        raise ValueError(f"expected at most {COUNTERS_MAX} counters")
+        raise ValueError(f"too many counters in a sidecar's reply: expected at most {COUNTERS_MAX}")
     return {text(name): integer(count) for name, count in value.items()}

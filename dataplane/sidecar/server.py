@@ -19,13 +19,18 @@ from dataplane.sidecar.ipc import DESCRIPTORS_MAX, as_sockets, receive, send
 CONNECTIONS_MAX = 8
 """Maximum number of control connections. A new connection beyond that closes the oldest one."""
 ORPHAN_CHECK_S = 5.0
-"""Interval at which a sidecar checks `ControlServer.is_orphaned`."""
+"""Seconds between a sidecar's checks of whether its control socket file has been deleted.
+
+Without that file the daemon cannot reach the sidecar, so the sidecar exits.
+"""
 _BACKLOG = 16
 
 RequestHandler = Callable[[bytes, list[socket.socket]], tuple[bytes, Sequence[int]]]
-"""Function from a request and its attached sockets to a reply and the descriptors to attach.
+"""The type of the function that handles one request from the daemon to a sidecar.
 
-The handler owns the sockets and the descriptors. It raises OSError or ValueError on failure.
+It receives the request and the sockets sent with it. It returns the reply and the file descriptors
+to send with the reply. The handler owns both the sockets and the descriptors. It raises OSError or
+ValueError on failure.
 """
 
 

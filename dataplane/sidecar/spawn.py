@@ -27,9 +27,11 @@ _SHARED_SOURCES = ("__init__.py", "addressing.py", "libseccomp.py", "memfd.py", 
 
 
 def source_files(package: str) -> list[Path]:
-    """Return the source files that the sidecar in `package` (a dotted name) may import.
+    """Return the Python source files that a sidecar process may import.
 
-    These are the files of its subpackage of `dataplane`, and those that all sidecars share.
+    `package` is the sidecar's dotted package name, such as `dataplane.dns.sidecar`. The result
+    contains the files of the enclosing subpackage (here `dataplane.dns`), and the files that all
+    sidecars share.
     """
     top, subpackage, *_ = package.split(".")
     patterns = (*_SHARED_SOURCES, f"{subpackage}/**/*.py")
