@@ -221,7 +221,10 @@ class Device:
         """Return the peer of the pending handshake whose index is at `offset` in the message."""
         peer = self._shared.handshakes.get(int.from_bytes(message[offset : offset + 4], "little"))
         if peer is None:
-            raise MalformedMessageError("receiver index matches no pending handshake")
+            raise MalformedMessageError(
+                "WireGuard reply does not belong to any handshake in progress: unknown receiver "
+                "index"
+            )
         return peer
 
     def _receive_initiation(self, message: bytes, source: Address, now: float) -> None:

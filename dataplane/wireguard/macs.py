@@ -29,8 +29,10 @@ MACS_BYTES = 2 * MAC_BYTES
 COOKIE_S = 120.0
 """Lifetime of a cookie."""
 HANDSHAKES_PER_S = 200
-"""Initiations per second that are processed without a cookie. A starting node receives one from
-every other node at once.
+"""Number of WireGuard handshake requests per second that are accepted without a cookie.
+
+Above this rate, senders must first prove their source address with a cookie. The limit is high
+because a node that starts receives a handshake from every other node at once.
 """
 HANDSHAKES_PER_S_MAX = 500
 """Total number of initiations per second that are processed, with or without a cookie."""
@@ -74,7 +76,9 @@ class CookieGenerator:
             MalformedMessageError: If no reply is expected or it fails authentication.
         """
         if not self._sent_mac:
-            raise MalformedMessageError("unexpected cookie reply")
+            raise MalformedMessageError(
+                "unexpected WireGuard cookie reply: no handshake message is waiting for one"
+            )
         _, _, nonce, ciphertext = _REPLY.unpack(reply)
         try:
             cookie = _cipher(self._cookie_key, nonce).decrypt(
@@ -168,10 +172,10 @@ class HandshakeLimiter:
 
 
 def hchacha20(key: bytes, nonce: bytes) -> bytes:
-    """Return the XChaCha20 subkey for a key and the first 16 bytes of a nonce (HChaCha20).
+    """Compute HChaCha20, which derives the XChaCha20 subkey from a key and a 16-byte nonce.
 
-    A ChaCha20 block is the permuted state plus the initial state. HChaCha20 omits that addition, so
-    the initial state is subtracted again here.
+    It is computed with ordinary ChaCha20. The two differ only in that ChaCha20 adds its initial
+    state to the output, so this function generates one block and subtracts that state.
     """
     block = Cipher(ChaCha20(key, nonce), None).encryptor().update(bytes(64))
     words = _WORDS.unpack(block[:16] + block[48:])

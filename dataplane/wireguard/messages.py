@@ -97,7 +97,7 @@ def decode_request(document: bytes) -> WireGuardRequest:
         )
         return WireGuardRequest(Command(read["do"]), peers)
     except replies.DECODE_ERRORS as error:
-        raise ValueError(f"invalid request: {error!r}") from error
+        raise ValueError(f"invalid request to the WireGuard sidecar: {error!r}") from error
 
 
 def encode_status(status: WireGuardStatus) -> bytes:
@@ -142,13 +142,15 @@ def decode_status(document: bytes) -> WireGuardStatus:
         )
         return WireGuardStatus(_key(read["key"]), peers, replies.counters(read["dropped"]))
     except replies.DECODE_ERRORS as error:
-        raise ValueError(f"invalid status: {error!r:.200}") from error
+        raise ValueError(
+            f"invalid status reply from the WireGuard sidecar: {error!r:.200}"
+        ) from error
 
 
 def _key(digits: str) -> bytes:
     key = bytes.fromhex(digits)
     if len(key) != _KEY_BYTES:
-        raise ValueError(f"expected a key of {_KEY_BYTES} bytes")
+        raise ValueError(f"invalid WireGuard public key: expected {_KEY_BYTES} bytes")
     return key
 
 

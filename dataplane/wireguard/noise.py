@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 INITIATION, RESPONSE = 1, 2
-"""Message type numbers. `macs` and `session` define the other two."""
+"""WireGuard's message type numbers for a handshake initiation and a handshake response."""
 KEY_BYTES = 32
 INITIATION_BYTES, RESPONSE_BYTES = 116, 60
 """Sizes of the handshake messages, excluding their MACs."""
@@ -80,7 +80,10 @@ class ReceivedInitiation:
 
     key: bytes
     stamp: bytes
-    """The sender's TAI64N timestamp. Unless it exceeds the previous one, the message is a replay.
+    """The sender's timestamp, in TAI64N format.
+
+    It must be later than the timestamp in the same sender's previous handshake. Otherwise the
+    message is rejected as a replay.
     """
     index: int
     ephemeral: bytes

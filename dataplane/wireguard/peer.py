@@ -41,8 +41,10 @@ from dataplane.wireguard.timers import (
 QUEUED_MAX = 128
 """Maximum number of packets queued during a handshake. New packets displace the oldest."""
 REKEY_DELAY_S = 1.0
-"""Extra delay before the node with the smaller public key rekeys. Without it, two nodes that once
-initiated simultaneously would keep doing so.
+"""Extra seconds that one of two WireGuard peers waits before it renews their session keys.
+
+The peer with the smaller public key waits. Without the delay, two peers that once started a
+handshake at the same moment would have identical timers, and collide at every renewal.
 """
 INITIATION_S_MIN = 0.02
 """Minimum interval between two accepted initiations from one peer."""
@@ -89,11 +91,17 @@ class DeviceState:
         default_factory=dict[int, "tuple[Peer, Session]"]
     )
     handshakes: dict[int, Peer] = field(default_factory=dict[int, "Peer"])
-    """Pending handshakes that this node initiated, by index. No index is also in `sessions`."""
+    """The peers with which this node has started a handshake, by the handshake's random 32-bit ID.
+
+    An ID is never in use for both a handshake and an entry of `sessions`.
+    """
     outgoing: list[Burst] = field(default_factory=list[Burst])
     dropped: Counter[DropReason] = field(default_factory=Counter[DropReason])
     longest: int = 0
-    """Size of the largest packet read from the TUN device so far, which limits padding."""
+    """Size in bytes of the largest packet read from the TUN device so far.
+
+    Packets are padded before encryption, but never beyond this size, so they still fit the MTU.
+    """
 
     def new_index(self) -> int:
         """Return a random 32-bit index that no session or handshake is using."""

@@ -28,7 +28,10 @@ REKEY_AFTER_MESSAGES = 1 << 60
 REJECT_AFTER_S = 180.0
 REJECT_AFTER_MESSAGES = (1 << 64) - (1 << 13) - 1
 REPLAY_WINDOW = 2048
-"""Maximum distance by which an accepted counter may lag behind the highest one seen."""
+"""Size of the anti-replay window, in messages.
+
+A message is dropped if its sequence counter is at least this far behind the highest one received.
+"""
 _PADDED_TO = 16
 
 EncryptedPacket = tuple[bytes, memoryview]

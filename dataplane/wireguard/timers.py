@@ -27,11 +27,14 @@ class Timer(IntEnum):
     """The kinds of timer that a WireGuard peer has."""
 
     RETRY = auto()
-    """A handshake initiation got no response."""
+    """The timer that repeats a handshake initiation when the peer has not responded."""
     NEW_HANDSHAKE = auto()
-    """Data was sent and nothing was received since, so the peer may have lost the session."""
+    """The timer that starts a new handshake when data was sent but nothing has come back.
+
+    The silence may mean that the peer has lost the session.
+    """
     KEEPALIVE = auto()
-    """Data was received and nothing was sent since."""
+    """The timer that sends a keepalive when data was received but nothing has been sent back."""
     PERSISTENT_KEEPALIVE = auto()
     ERASE_KEYS = auto()
 
