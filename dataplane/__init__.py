@@ -1,10 +1,11 @@
-"""The data plane of one node: configures the kernel and the sidecars to match a `NodePlan`.
+"""Configures one node's container networking: overlay networks, load balancing, DNS and HTTPS.
 
-This package treats networks, endpoints, peers and services as plain addresses. It does not depend
-on Raft, tasks, gossip or the planner.
+The input is a `NodePlan`, which describes the node's desired network configuration. This package
+sets up the kernel and the helper processes (sidecars) to match it. It works only with addresses,
+and does not depend on Raft, tasks, gossip or the code that computes the plan.
 
 Modules:
-    addressing: Derives a node's addresses from its index, identically on every node (pure).
+    addressing: Computes a node's internal IP and MAC addresses from its node number (pure).
     balance: Round-robin backend selection, equivalent to the kernel's load-balancing rules (pure).
     diff: Computes the ordered operations that take a node from one state to another (pure).
     dns: The embedded DNS server: resolves service and task names, and forwards all other queries.

@@ -1,7 +1,10 @@
-"""Derives a node's addresses from its index, identically on every node (pure).
+"""Computes a node's internal IP and MAC addresses from its node number (pure).
 
-Most addresses come from the cluster's gateway pool, a /12 that no overlay subnet may overlap. Node
-N owns the Nth /24 of the pool, its gateway subnet, which includes its address on the ingress VXLAN.
+Every node has a unique number, its index, so any node can compute another node's addresses. Most
+come from the *gateway pool*, a cluster-wide /12 that no overlay subnet may overlap. Node N owns the
+Nth /24 of the pool, its *gateway subnet*. That subnet contains the addresses through which the
+node's tasks reach the outside, and the node's own address on the ingress VXLAN, which carries
+published-port traffic between nodes.
 """
 
 from __future__ import annotations
@@ -10,15 +13,22 @@ from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv4Network, IPv6Address
 
 Address = IPv4Address | IPv6Address
-"""IP address of an endpoint, a node or a VIP. The kernel data plane forwards only IPv4, so planners
-omit addresses that are in none of its subnets.
+"""An IPv4 or IPv6 address of a task's interface, a node or a service (VIP).
+
+Only IPv4 is forwarded. The code that builds a node's network configuration therefore leaves out any
+address that is outside the configured subnets.
 """
 NODE_INDEX_MAX = 4094
-"""Highest node index. It must fit the 12 bits of the firewall mark that records a connection's
-entry node.
+"""Highest number that can be assigned to a node.
+
+Connections to published ports get a firewall mark with the number of the node that received them.
+The mark has 12 bits for that number.
 """
 GATEWAY_POOL = IPv4Network("100.64.0.0/12")
-"""Default gateway pool, in the shared address space of RFC 6598."""
+"""Default address range for the interfaces that connect tasks to their host.
+
+Each node gets one /24 of it. The range is part of the carrier-grade NAT space (RFC 6598).
+"""
 GATEWAY_POOL_PREFIX_LENGTH = 12
 GATEWAY_POOLS = (
     GATEWAY_POOL,
@@ -27,15 +37,20 @@ GATEWAY_POOLS = (
     IPv4Network("172.16.0.0/12"),
     IPv4Network("240.0.0.0/12"),
 )
-"""Gateway pools that a new cluster tries, in order. The last is reserved space that no host should
-use.
+"""Candidate address ranges for the interfaces that connect tasks to their host.
+
+A new cluster tries them in order, to find one that its host does not already use. The last is
+reserved address space, which no host should use.
 """
 SHARED_SPACE = IPv4Network("100.64.0.0/10")
 """The shared address space for carrier-grade NAT (RFC 6598)."""
 INGRESS_VNI = 4096
-"""VXLAN network identifier of the routed ingress network; overlay networks start above it."""
+"""VXLAN ID (VNI) of the ingress network, which carries published-port traffic between nodes.
+
+Overlay networks get higher IDs.
+"""
 GATEWAY_HOSTS = range(2, 254)
-"""Host numbers in a gateway subnet that can be assigned to tasks."""
+"""Values of the last address byte that a node may assign to tasks from its own /24 subnet."""
 _INGRESS_HOST = 254
 _WIREGUARD_POOL = IPv4Network("240.16.0.0/16")
 """Addresses inside the WireGuard tunnels. The range is reserved (RFC 1112), so it cannot contain a
@@ -44,10 +59,11 @@ node's data-path address.
 
 
 def conflicting_network(pool: IPv4Network, in_use: Iterable[IPv4Network]) -> IPv4Network | None:
-    """Return a network of `in_use` that conflicts with the gateway pool, or None if there is none.
+    """Return a network in `in_use` that overlaps the address range `pool`, or None if none does.
 
-    A network in the shared address space counts as all of 100.64.0.0/10. Its users (Tailscale,
-    carrier-grade NAT) drop packets from that whole range when they arrive on another interface.
+    Any network inside 100.64.0.0/10 is treated as occupying that entire range. Software that uses
+    the range, such as Tailscale or carrier-grade NAT, drops all packets from it that arrive on
+    other interfaces.
     """
     for network in in_use:
         whole = SHARED_SPACE if network.overlaps(SHARED_SPACE) else network
@@ -57,12 +73,15 @@ def conflicting_network(pool: IPv4Network, in_use: Iterable[IPv4Network]) -> IPv
 
 
 def gateway_subnet(index: int, pool: IPv4Network) -> IPv4Network:
-    """Return the /24 from which node `index` assigns its sandboxes' gateway addresses."""
+    """Return the /24 of `pool` that belongs to node number `index`.
+
+    Each task on that node gets an address from it for the interface that leads to the host.
+    """
     return IPv4Network((int(pool.network_address) + (_checked(index) << 8), 24))
 
 
 def gateway_address(index: int, pool: IPv4Network) -> IPv4Address:
-    """Return the node's own address in its gateway subnet: the default gateway of its sandboxes."""
+    """Return the address that the tasks on node number `index` use as their default gateway."""
     return gateway_subnet(index, pool).network_address + 1
 
 
@@ -72,9 +91,10 @@ def ingress_address(index: int, pool: IPv4Network) -> IPv4Address:
 
 
 def return_address(pool: IPv4Network) -> IPv4Address:
-    """Return the placeholder next hop for replies over the ingress VXLAN.
+    """Return the dummy next-hop address for routing replies to published-port connections.
 
-    No node has this address. It stands for the node at which the connection entered the cluster.
+    A reply must travel back over the ingress VXLAN to the node that the client connected to. Routes
+    use this one address to stand for that node, whichever it is. No node actually has the address.
     """
     return pool.network_address + _INGRESS_HOST
 

@@ -37,14 +37,21 @@ from dataplane.state import (
 
 @dataclass(frozen=True, slots=True)
 class CreateBase:
-    """Create the node's gateway device, its ingress VXLAN device and their routes."""
+    """Create the network devices and routes that a node needs once, regardless of its tasks.
+
+    These are the device that holds the tasks' default gateway address, and the VXLAN device that
+    carries published-port traffic between nodes.
+    """
 
     base: Base
 
 
 @dataclass(frozen=True, slots=True)
 class RemoveBase:
-    """Remove the devices, routes and rules that `CreateBase` and `SetRules` created."""
+    """Remove the node-wide gateway device, ingress VXLAN device, routes and firewall rules.
+
+    This undoes `CreateBase` and `SetRules`.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,9 +64,9 @@ class AddPeers:
 
 @dataclass(frozen=True, slots=True)
 class DropPeers:
-    """Remove nodes from the ingress VXLAN and reset the connections to them.
+    """Remove other nodes from this node's ingress VXLAN device, and reset connections to them.
 
-    A node whose address merely changed is not dropped.
+    If a node has only changed its IP address, `AddPeers` updates it instead.
     """
 
     base: Base
@@ -145,7 +152,10 @@ class Detach:
 
 @dataclass(frozen=True, slots=True)
 class RemoveSandboxes:
-    """Detach sandboxes and unpin their namespaces, which last until their processes exit."""
+    """Disconnect tasks' network namespaces from all networks, and release the namespaces.
+
+    The kernel destroys each namespace once the last process in it has exited.
+    """
 
     sandboxes: tuple[str, ...]
 
@@ -156,10 +166,16 @@ class SetServices:
 
     sandbox: str
     before: tuple[VirtualService, ...] | None
-    """The current services, or None if they are unknown and all rules must be replaced."""
+    """The services that the task's load-balancing rules cover before this update.
+
+    None means that the installed rules are unknown, so all of them must be replaced.
+    """
     after: tuple[VirtualService, ...]
     is_new: bool
-    """Whether the sandbox has had no load-balancing rules until now."""
+    """True if this update installs the first load-balancing rules in the task's network namespace.
+
+    In that case there are no earlier load-balanced UDP flows to remove from conntrack.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +186,10 @@ class SetRules:
     """The current rules, or None if they are unknown and must all be replaced."""
     after: IngressRules
     is_new: bool
-    """Whether the node has had no load-balancing rules until now."""
+    """True if this update installs the node's first load-balancing rules for published ports.
+
+    In that case there are no earlier load-balanced UDP flows to remove from conntrack.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,10 +216,10 @@ class FlushFlows:
 
 @dataclass(frozen=True, slots=True)
 class FlushRemovedBackends:
-    """Reset a sandbox's connections to endpoints that no longer exist.
+    """Reset one task's open connections to other tasks that no longer exist.
 
-    This operation may be deferred: if only the task exited and its node is still up, that node's
-    kernel has already closed the connections.
+    This is not urgent, so it may run later in the background. When a task exits and its node stays
+    up, that node's kernel closes the task's connections anyway.
     """
 
     sandbox: str
@@ -209,10 +228,12 @@ class FlushRemovedBackends:
 
 @dataclass(frozen=True, slots=True)
 class FlushUnbalanced:
-    """Delete UDP conntrack entries that were created while there was no backend or no rule.
+    """Delete the conntrack entries of UDP flows that were never assigned to a backend.
 
-    A client that keeps sending would otherwise keep such an entry alive forever and never reach a
-    backend. This operation may be deferred.
+    Such an entry is created when a client sends to a service before the service has a backend or a
+    load-balancing rule. Later packets match the entry and bypass load balancing. They also keep the
+    entry from expiring, so the client would never reach a backend. This operation may run later in
+    the background.
     """
 
     sandbox: str | None

@@ -19,10 +19,13 @@ class DriverError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class ApplyResult:
-    """The parts of a plan that could not be applied. Everything else is in effect."""
+    """The errors from applying a network configuration to a node.
+
+    Every part of the configuration that is not listed here was applied successfully.
+    """
 
     broken: Mapping[str, str] = field(default_factory=dict[str, str])
-    """Error message for each sandbox that does not match the plan, by sandbox ID."""
+    """Error message for each task network namespace that could not be set up, by sandbox ID."""
     leftovers: tuple[str, ...] = ()
     """One error message for each obsolete object that could not be removed."""
 
@@ -46,8 +49,9 @@ class DriverStats:
     flushed_flows: int = 0
     """Number of conntrack flush requests sent to the kernel. Each one scans the whole table."""
     dropped: int = 0
-    """Number of conntrack flushes for removed endpoints that were skipped because too many were
-    pending.
+    """Number of conntrack cleanups that were discarded because the queue of pending ones was full.
+
+    Each would have reset connections to tasks that no longer exist.
     """
 
 
@@ -104,17 +108,25 @@ class Transfer:
 
 @dataclass(frozen=True, slots=True)
 class NamespaceCounters:
-    """Traffic counters of the node's or a sandbox's network namespace. A repair may reset them."""
+    """Traffic counters of one network namespace: the node's own or a task's.
+
+    They may restart from zero when the driver re-creates a device or rule to repair it.
+    """
 
     transfers: Mapping[str, Transfer] = field(default_factory=dict[str, Transfer])
-    """Byte counters by network ID; the empty ID covers ingress and egress traffic. For a node,
-    these are the counters of its VXLAN devices.
+    """Bytes sent and received, by overlay network ID.
+
+    The empty ID stands for published-port traffic and traffic that leaves the cluster. In the
+    node's own counters, the values come from its VXLAN devices.
     """
     balanced: Mapping[str, int] = field(default_factory=dict[str, int])
     """Number of load-balanced connections, by published port for a node and by VIP for a sandbox.
     """
     refused: Mapping[str, int] = field(default_factory=dict[str, int])
-    """Number of connections that were refused for lack of a backend, keyed like `balanced`."""
+    """Number of connections that were refused because the service had no backend.
+
+    The key is the published port in a node's counters, and the service's VIP in a task's.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,17 +138,21 @@ class Counters:
 
 
 class Meter(Protocol):
-    """Reads a node's traffic counters and backends for monitoring. Both methods raise OSError."""
+    """Reads a node's traffic counters and load-balancer backends, for monitoring.
+
+    Its methods raise OSError if the data cannot be read.
+    """
 
     async def counters(self) -> Counters:
         """Return the current traffic counters."""
         ...
 
     async def backends(self, targets: Collection[str]) -> Mapping[str, set[frozenset[str]]]:
-        """Return the backend addresses that are actually installed for each VIP or published port.
+        """Return the backend addresses in the installed rules for each VIP or published port.
 
-        Each sandbox load-balances VIPs itself, so a VIP maps to several sets if the sandboxes
-        disagree. It is omitted if no local sandbox is attached to its network.
+        Every task has its own copy of the load-balancing rules for VIPs. The result holds one set
+        of addresses per distinct copy, so more than one set means that the tasks' rules differ. A
+        VIP is omitted if no task on this node is attached to its network.
         """
         ...
 
@@ -181,12 +197,14 @@ class Driver(Protocol):
         ...
 
     async def apply(self, plan: NodePlan) -> ApplyResult:
-        """Configure the node to match `plan`, starting from any state.
+        """Configure the node's networking to match `plan`, starting from any state.
 
-        This is idempotent. The first call after a restart adopts the previous daemon's
-        configuration without interrupting traffic. On return, every sandbox of the plan exists and
-        traffic flows as planned, except as listed in the result. A failure in one sandbox or
-        network affects only the sandboxes concerned, and the next call retries it.
+        This is idempotent. After a daemon restart, the first call takes over the existing
+        configuration without interrupting traffic.
+
+        On return, every task in the plan has its network namespace and traffic flows as planned,
+        except for the errors in the result. If one namespace or network cannot be set up, only the
+        tasks that use it are affected, and the next call tries again.
 
         Raises:
             DriverError: If the node-wide configuration failed. It may be partially applied.

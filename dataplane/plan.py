@@ -34,15 +34,19 @@ class Underlay:
     """This node's identity and addressing on the network that connects the cluster's nodes."""
 
     index: int
-    """The node's number in the cluster, from 1 to 4094. The managers allocate it and do not reuse
-    it while the node exists. It determines the node's gateway subnet and MAC address (see
-    `dataplane.addressing`).
+    """The node's unique number in the cluster, from 1 to 4094.
+
+    The managers assign it, and do not reuse it while the node exists. The node's internal subnet
+    and MAC address are computed from it (see `dataplane.addressing`).
     """
     address: Address
     """The data-path address, which is the source of all packets that this node encapsulates."""
     vxlan_port: int = VXLAN_PORT
     pool: IPv4Network = GATEWAY_POOL
-    """The cluster's gateway pool, the same on every node."""
+    """The cluster-wide address range for the interfaces that connect tasks to their hosts.
+
+    It is the same on every node, and each node uses one /24 of it.
+    """
     is_ingress_encrypted: bool = False
     """Whether ingress traffic between nodes uses the WireGuard tunnels. Requires
     `NodePlan.encryption`.
@@ -55,7 +59,7 @@ class Peer:
 
     index: int
     address: Address
-    """The peer's data-path address."""
+    """The IP address at which the other node receives VXLAN traffic (its data-path address)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +68,7 @@ class EncryptedPeer:
 
     index: int
     address: Address
-    """The peer's data-path address."""
+    """The IP address at which the other node receives WireGuard traffic (its data-path address)."""
     key: bytes
     """The peer's 32-byte WireGuard public key."""
 
@@ -85,8 +89,10 @@ class RemoteEndpoint:
     address: Address
     mac: str
     tunnel: Address
-    """VXLAN destination: the node's data-path address, or its `wireguard_address` if the network is
-    encrypted.
+    """The IP address to which VXLAN packets for this task are sent.
+
+    It is the data-path address of the task's node. On an encrypted network, it is that node's
+    address inside the WireGuard tunnel.
     """
 
 
@@ -99,10 +105,14 @@ class Name:
     """
     addresses: tuple[Address, ...]
     is_standalone: bool = False
-    """Whether it names standalone containers; any matching name of a service takes precedence."""
+    """Whether this DNS name belongs to standalone containers rather than to a service.
+
+    If a service has the same name, queries return the service instead.
+    """
     starting: tuple[Address, ...] = ()
-    """Addresses of tasks with this name that are not serving yet. They are returned only to those
-    tasks.
+    """Addresses of the tasks with this DNS name that are still starting.
+
+    They appear in DNS answers only when the querying task is itself one of them.
     """
 
 
@@ -133,19 +143,24 @@ class Network:
     vni: int
     subnet: IPv4Network
     gateway: Address
-    """The subnet's reserved gateway address. No task gets it, and the bridge has no address."""
+    """The address that is reserved as the gateway of the network's subnet.
+
+    It is never assigned, either to a task or to the network's bridge.
+    """
     remotes: tuple[RemoteEndpoint, ...] = ()
     services: tuple[VirtualService, ...] = ()
     names: tuple[Name, ...] = ()
     pointers: tuple[Pointer, ...] = ()
     mtu: int = OVERLAY_MTU
     internal: bool = False
-    """Whether the network is internal. A sandbox with only internal networks has no gateway
-    interface.
+    """Whether the network has no external access, as with `docker network create --internal`.
+
+    A task that is attached only to internal networks gets no interface for its default route.
     """
     is_encrypted: bool = False
-    """Whether traffic to other nodes can use only the WireGuard tunnels. Requires
-    `NodePlan.encryption`.
+    """Whether this network's traffic between nodes must go through the WireGuard tunnels.
+
+    If true, `NodePlan.encryption` must be set.
     """
 
 
@@ -168,14 +183,19 @@ class Sandbox:
     interfaces: tuple[Interface, ...] = ()
     """The overlay interfaces, in the order eth0, eth1 and so on."""
     gateway_address: Address | None = None
-    """The sandbox's address in this node's gateway subnet, used for the default route and for
-    ingress. None if the sandbox has no gateway interface.
+    """The task's own IP address on the interface that connects it to the host.
+
+    That interface carries the default route and traffic from published ports. None if the task has
+    no such interface.
     """
     resolvers: tuple[Address, ...] = ()
     """Upstream DNS servers for names outside the cluster. If empty, the host's resolvers are used.
     """
     ingress_ports: frozenset[tuple[Protocol, int]] = frozenset()
-    """The only ports of `gateway_address` that other nodes may connect to."""
+    """The task's ports that other nodes may connect to in order to deliver published-port traffic.
+
+    All other ports on the task's host-facing address (`gateway_address`) are blocked for them.
+    """
     allows_link_local: bool = False
     """Whether the task may connect to 169.254.0.0/16, where clouds serve instance metadata."""
 
@@ -186,7 +206,7 @@ class IngressBackend:
 
     node_index: int
     address: Address
-    """The replica's gateway address on the node that runs it."""
+    """The IP address of the replica's interface to its host, rather than an overlay address."""
     port: int
     """Target port in the sandbox."""
 
@@ -214,7 +234,14 @@ class NodePlan:
     encryption: WireGuardConfig | None = None
     """The WireGuard configuration, or None if the cluster has no encrypted network."""
     proxy_ports: frozenset[tuple[Protocol, int]] = frozenset()
-    """The only ports of this node's own ingress address that other nodes may connect to."""
+    """The ports on which other nodes may connect to this node's HTTPS proxy.
+
+    They connect to this node's address on the ingress network, where all other ports are blocked.
+    """
     avoided: frozenset[Address] = frozenset()
-    """Overlay and gateway addresses of the replicas that are not backends only because their node
-    is suspected. Unlike draining replicas, they keep their UDP flows."""
+    """IP addresses of replicas that get no new connections because their node may be down.
+
+    It includes their overlay and their host-facing addresses. Their existing UDP flows are kept,
+    because the node may turn out to be healthy. In contrast, the UDP flows of a replica that is
+    shutting down are moved to other replicas.
+    """

@@ -45,8 +45,10 @@ class Segment:
     vni: int
     mtu: int
     tunnel: Address
-    """VXLAN source: this node's data-path address, or its WireGuard address on an encrypted
-    network.
+    """The source IP address of the VXLAN packets that this device sends.
+
+    It is this node's data-path address. On an encrypted network, it is this node's address inside
+    the WireGuard tunnels.
     """
     port: int
     """The VXLAN UDP port, which is the same on every node."""
@@ -57,7 +59,10 @@ class NetworkState:
     """The VXLAN device and the remote endpoints of one overlay network on this node."""
 
     segment: Segment | None
-    """None if the namespace and the bridge exist but the VXLAN device does not."""
+    """The settings of the overlay network's VXLAN device on this node.
+
+    None if the network's namespace and bridge exist but the VXLAN device is missing.
+    """
     remotes: frozenset[RemoteEndpoint] = frozenset()
 
 
@@ -78,7 +83,7 @@ class Uplink:
 
     address: Address
     gateway: Address
-    """The node's own address in its gateway subnet."""
+    """The task's default gateway: the IP address of the host on this interface."""
     mtu: int
 
 
@@ -89,8 +94,9 @@ class SandboxState:
     interfaces: Mapping[int, Port | Uplink] = field(default_factory=dict[int, Port | Uplink])
     """Interfaces by number, where 0 is eth0. The uplink, if there is one, comes last."""
     services: tuple[VirtualService, ...] | None = None
-    """The installed VIP rules, or None if they are missing or differ from the plan in an unknown
-    way.
+    """The services whose VIPs are load-balanced by the rules in this task's network namespace.
+
+    None if the rules are missing, or if the rules found in the kernel are not the expected ones.
     """
 
 
@@ -105,7 +111,7 @@ class Base:
     mtu: int
     """MTU of an unencrypted VXLAN device, in bytes."""
     pool: IPv4Network
-    """The cluster's gateway pool."""
+    """The cluster-wide address range for the interfaces that connect tasks to their hosts."""
     is_encrypted: bool = False
     """Whether the ingress network is encrypted."""
 
@@ -122,7 +128,11 @@ class Base:
 
 @dataclass(frozen=True, slots=True)
 class EncryptionState:
-    """This node's WireGuard device, which is the only link of an otherwise isolated namespace."""
+    """The configuration of this node's WireGuard device, which encrypts overlay traffic.
+
+    The device is in a network namespace of its own that has no other link to the outside, so
+    traffic can leave that namespace only encrypted.
+    """
 
     address: Address
     """This node's address inside the tunnels (see `wireguard_address`)."""
@@ -132,16 +142,24 @@ class EncryptionState:
     vxlan_port: int
     peers: frozenset[EncryptedPeer]
     members: frozenset[tuple[Address, int]]
-    """Pairs of a node's WireGuard address and the VNI of a network on which it may send."""
+    """The allowlist for VXLAN traffic that arrives through WireGuard.
+
+    Each entry is the tunnel address of another node, and the VXLAN ID (VNI) of a network on which
+    that node may send.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class HostForwarding:
-    """The interfaces from which the host forwards packets for its own purposes."""
+    """The IP forwarding settings that the host would have without hivewire.
+
+    hivewire turns on forwarding for all interfaces. Its firewall rules then enforce these original
+    settings for all traffic that is not its own.
+    """
 
     is_enabled: bool = False
     exceptions: frozenset[str] = frozenset()
-    """Names of the interfaces that have the opposite setting."""
+    """Names of the interfaces whose IP forwarding setting is the opposite of `is_enabled`."""
 
 
 _NO_FORWARDING = HostForwarding()
@@ -155,11 +173,14 @@ class IngressRules:
     peers: frozenset[Peer]
     ports: tuple[PublishedPort, ...]
     vnis: frozenset[int] = frozenset()
-    """VNIs of the unencrypted networks on this node. Only other nodes may send to them."""
+    """VXLAN IDs (VNIs) of the unencrypted overlay networks on this node.
+
+    The firewall drops VXLAN packets with these IDs unless they come from a node of the cluster.
+    """
     ingress_targets: frozenset[tuple[Address, Protocol, int]] = frozenset()
     """Addresses and ports of local tasks and the HTTPS proxy that other nodes may connect to."""
     link_local_clients: frozenset[Address] = frozenset()
-    """Gateway addresses of the local tasks that may connect to link-local addresses."""
+    """Source addresses of this node's tasks that may connect to 169.254.0.0/16 (cloud metadata)."""
     host_forwarding: HostForwarding = _NO_FORWARDING
 
 
@@ -169,17 +190,28 @@ class NodeState:
 
     base: Base | None = None
     peers: frozenset[Peer] = frozenset()
-    """The other nodes, each with the address to which the ingress VXLAN device sends."""
+    """The other nodes of the cluster, each with the IP address to send ingress VXLAN packets to."""
     networks: Mapping[str, NetworkState] = field(default_factory=dict[str, NetworkState])
     sandboxes: Mapping[str, SandboxState] = field(default_factory=dict[str, SandboxState])
     rules: IngressRules | None = None
-    """The node's rules. In an observed state, None if they are missing or differ from the plan."""
+    """The inputs to the node's firewall and published-port load-balancing rules.
+
+    In a state that was read from the kernel, None means that the installed rules are missing or are
+    not the expected ones.
+    """
     encryption: EncryptionState | None = None
     """The WireGuard configuration, or None if there is none."""
     is_observed: bool = False
-    """Whether the state was read from the kernel, so that its history is unknown."""
+    """True if this state was read from the kernel instead of computed from the desired
+    configuration.
+
+    In that case it is unknown which rules were installed earlier.
+    """
     avoided: frozenset[Address] = frozenset()
-    """See `NodePlan.avoided`. The kernel does not store it."""
+    """IP addresses of replicas that get no new connections because their node may be down.
+
+    This is copied from `NodePlan.avoided`. It cannot be read back from the kernel.
+    """
 
 
 def desired_state(
