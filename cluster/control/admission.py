@@ -149,7 +149,9 @@ def _check_range(config: SubnetSpec, subnet: IPv4Network) -> None:
     hosts = [a for a in (within[0], within[-1]) if _is_host(a, subnet)]
     gateway = config.gateway or str(first_host(subnet))
     if not [a for a in hosts if str(a) != gateway]:
-        raise InvalidArgumentError(f"IP range {config.ip_range} leaves no address for tasks")
+        raise InvalidArgumentError(
+            f"IP range {config.ip_range} leaves no address for tasks: choose a larger range"
+        )
 
 
 def _check_gateway(config: SubnetSpec, subnet: IPv4Network) -> None:

@@ -25,7 +25,11 @@ from cluster.state.snapshot import Snapshot
 BATCH_BYTES_MAX = 384 * 1024
 """Size limit of the combined transaction, well below `store.proposer.COMMAND_BYTES_MAX`."""
 LOOP_BYTES_MAX = BATCH_BYTES_MAX // 2
-"""Size limit of one loop's changes, so that new tasks leave space for their own assignment."""
+"""Maximum size of the changes that one control loop may add to a combined transaction.
+
+It is half of the transaction's limit. The changes that create tasks therefore leave space for the
+changes that assign those tasks to nodes.
+"""
 
 
 def decide_all(
@@ -37,9 +41,11 @@ def decide_all(
     *,
     barrier: Barrier = no_barrier,
 ) -> list[Change]:
-    """Return the changes of the orchestrator, allocator, scheduler and reaper, in that order.
+    """Run the four task control loops in order, and return their changes as one transaction.
 
-    Tasks of lost nodes are orphaned first, because the other loops reuse their slots and addresses.
+    The loops create tasks (orchestrator), give them IP addresses (allocator), choose their nodes
+    (scheduler) and delete old tasks (reaper). Before that, the tasks of removed or long-dead nodes
+    are marked ORPHANED, so that the loops can reuse their slots and addresses.
 
     Args:
         snapshot: The cluster state.
@@ -47,7 +53,8 @@ def decide_all(
         rng: The source of new task IDs.
         services: The services to reconcile, or None for all (see `incremental`).
         index: The address usage cache from earlier calls, if any.
-        barrier: Isolates exceptions for unscheduled tasks, which are processed for all services.
+        barrier: Keeps an exception for one unscheduled task from affecting the others. Such tasks
+            are processed even if their service is not in `services`.
     """
     loops: tuple[Callable[[Snapshot], list[Change]], ...] = (
         lambda view: reaper.orphan_tasks(view, now),

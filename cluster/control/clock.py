@@ -28,7 +28,11 @@ class DeadlineClock:
         """The earliest future deadline passed to `is_past`, or None if there was none."""
 
     def is_past(self, moment: float) -> bool:
-        """Return whether the Unix time `moment` has passed. If not, record it in `next_at`."""
+        """Return whether a deadline, given in Unix seconds, has passed.
+
+        The earliest deadline that is still in the future is kept in `next_at`, so that the control
+        loop can run again at that time.
+        """
         if moment <= self.now:
             return True
         self.next_at = moment if self.next_at is None else min(self.next_at, moment)

@@ -33,7 +33,7 @@ from cluster.state.snapshot import Snapshot, differing
 from cluster.state.tasks import NO_TASKS
 
 TASKS_MAX = 1000
-"""Approximate limit on the tasks processed per pass, to avoid blocking the event loop."""
+"""Approximate limit on the tasks in one run of the control loops, which blocks the event loop."""
 SOON_S = 0.001
 
 
@@ -87,7 +87,8 @@ class IncrementalBatch:
     def next_wakeup(self, snapshot: Snapshot, now: float) -> float | None:
         """Return the seconds (> 0) from Unix time `now` until `decide` must run again.
 
-        The result is None if only a change of the state can create new work.
+        The result is None if no timer is pending. `decide` then needs to run only when the cluster
+        state changes.
         """
         if self._changed:
             return SOON_S

@@ -33,7 +33,10 @@ from cluster.state.tasks import NO_TASKS, Group
 GRACE_PERIODS = 3
 """Number of missed heartbeats after which a node is DOWN."""
 REPORTS_AFTER_S = 1.0
-"""Time that a new leader allows for the other managers to report their node sessions."""
+"""Seconds that a new leader waits for the other managers to report their connected nodes.
+
+Until then, the leader does not mark a node DOWN just because gossip has declared it dead.
+"""
 HEARTBEAT_FAILURE = "heartbeat failure"
 """Docker Swarm's status message for a DOWN node."""
 NEVER_CONNECTED = "never connected to a manager since it joined"
@@ -41,15 +44,22 @@ NEVER_CONNECTED = "never connected to a manager since it joined"
 UNCONNECTED_S = 300.0
 """Time after joining at which a worker that has never connected is deleted."""
 HOLD_S = 180.0
-"""How long task replacement is on hold after a cold start or the loss of most nodes."""
+"""Seconds to postpone replacing the tasks of DOWN nodes after a cluster-wide outage.
+
+An outage is a restart of the whole cluster, or the loss of most nodes at once. The delay gives the
+nodes time to return.
+"""
 HELD = f"{HEARTBEAT_FAILURE}; task replacement is on hold after a cluster-wide outage"
 RESTARTING = "the daemon is restarting"
 OUTAGE_WINDOW_S = 20.0
-"""Nodes that stop responding within this time plus one heartbeat period count as one outage."""
+"""Time window, in seconds, in which several node failures are treated as a single outage.
+
+One heartbeat period is added to this value.
+"""
 OVERDUE_PERIODS = 1.5
 """Heartbeat periods after which a node counts as unresponsive, allowing for jitter and delays."""
 PERIOD_DELIVERY_S = 2.0
-"""Time for a new heartbeat period to reach the nodes."""
+"""Seconds that are allowed for a changed heartbeat interval setting to reach all nodes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +70,7 @@ class LivenessSample:
     last_heartbeat_at: float
     """Time of the node's latest heartbeat, in Unix seconds by the leader's clock."""
     has_session: bool
-    """Whether the node currently has a session with any manager."""
+    """Whether the node currently has an open connection (session) to any manager."""
     is_restarting: bool = False
     """Whether the node announced a daemon restart in its latest session."""
 
@@ -75,7 +85,10 @@ class LivenessInputs:
     dead: Collection[NodeId]
     """Nodes that gossip has declared dead."""
     unseen: Collection[NodeId] = ()
-    """Nodes that gossip has not seen since this daemon started; all nodes after a quorum loss."""
+    """Nodes that this manager has not seen through gossip since its daemon started.
+
+    After the cluster has lost its Raft quorum, all nodes count as unseen.
+    """
 
 
 @dataclass(slots=True)
@@ -106,7 +119,9 @@ class LivenessMonitor:
 
         Args:
             snapshot: The replicated state.
-            inputs: The latest observations. Their times must shift with `now` if the clock is set.
+            inputs: The latest heartbeats and gossip results. If the system clock jumps, the caller
+                must shift their timestamps by the same amount, so that the intervals to `now` stay
+                correct.
             now: Unix time in seconds.
         """
         term_s = now - inputs.started_at

@@ -1,12 +1,14 @@
 """Decides which tasks must move off a working node, and when (pure).
 
-A task is *displaced* when its node is drained or no longer meets its constraints. Unlike a lost
-task, it keeps serving until the service's update settings allow it to move, or until the drain
-timeout. A rebalance moves tasks in the same way, but is abandoned at its deadline. A host shutdown
-*evacuates* tasks in the same way, and the node itself stops any that have not moved.
+A task moves for one of three reasons:
 
-Invariants: a replica that is bound to its node is never moved. A move does not change the service's
-update status. See `docs/decisions/0027-planned-replacements-prepare-first.md`.
+- Its node is drained or no longer meets its placement constraints. Such a *displaced* task keeps
+  serving until the service's update settings allow it to move, or until the drain timeout.
+- The user requested a rebalance. Moves that have not happened by its deadline are abandoned.
+- Its host is shutting down. The node itself stops the tasks that have not moved in time.
+
+Invariants: a replica that stores data in a local volume is never moved. A move does not change the
+service's update status. See `docs/decisions/0027-planned-replacements-prepare-first.md`.
 """
 
 from __future__ import annotations
@@ -29,9 +31,10 @@ from cluster.state.volumes import may_be_running, service_labels
 
 
 def is_displaced(snapshot: Snapshot, task: Task) -> bool:
-    """Return whether a task must leave its node because of a drain or an unmet constraint.
+    """Return whether a task's node is drained or no longer meets its placement constraints.
 
-    A replica that is bound to the node by a volume is never displaced.
+    Such a task must move to another node. The result is always False for a replica that writes to a
+    local volume, because it must stay with its data.
     """
     node = snapshot.nodes.get(task.node) if task.node else None
     return node is not None and _is_displaced_from(snapshot, task, node)
@@ -55,9 +58,10 @@ def _is_evacuated(snapshot: Snapshot, task: Task, node: Node) -> bool:
 
 
 def must_leave(snapshot: Snapshot, task: Task) -> bool:
-    """Return whether a task must move because of a drain, an unmet constraint or a host shutdown.
+    """Return whether a task must move to another node.
 
-    This runs for every slot in every pass, so the cheap checks come first.
+    This is the case if its node is drained, is shutting down, or no longer meets the task's
+    placement constraints. The function is called very often, so the cheap checks come first.
     """
     node = snapshot.nodes.get(task.node) if task.node else None
     if node is None:
@@ -66,9 +70,10 @@ def must_leave(snapshot: Snapshot, task: Task) -> bool:
 
 
 def rebalance_target(snapshot: Snapshot, task: Task) -> NodeId | None:
-    """Return the node that a rebalance chose for a pending replacement task, if any.
+    """Return the node on which `hivewire service rebalance` planned to run a new task.
 
-    The choice applies only while the old task can keep running. Otherwise, the result is None.
+    Returns None if `task` was not created by a rebalance. It also returns None if the old task that
+    it replaces has to stop anyway, because the new task should then take any available node.
     """
     old = snapshot.tasks.get(task.moved_from) if task.moved_from else None
     service = snapshot.services.get(task.service)
@@ -94,14 +99,22 @@ class Moves:
         return bool(task.slot) and must_leave(self._snapshot, task)
 
     def is_overdue(self, task: Task) -> bool:
-        """Return whether a replica that must leave its node has exceeded the drain timeout."""
+        """Return whether the time allowed for moving a replica off its node has run out.
+
+        The service's drain timeout sets that time. It applies when the node is drained or no longer
+        meets the placement constraints.
+        """
         return bool(task.slot) and is_displaced(self._snapshot, task) and self._has_timed_out(task)
 
     def keeps_global_task(self, task: Task) -> bool:
-        """Return whether a global task may remain for now on a node that is no longer eligible.
+        """Return whether a global service's task may keep running on a node that it must leave.
 
-        Until the drain timeout, a job may finish, and other global tasks, such as log shippers and
-        proxies, keep running until the replicas have left the drained node.
+        A task must leave when its node is drained or no longer meets its placement constraints. It
+        may stay until the drain timeout in two cases:
+
+        - It is a job, which gets time to finish.
+        - Replicas of other services have yet to leave the drained node. They may depend on global
+          tasks such as log shippers and proxies.
         """
         node = self._snapshot.nodes.get(task.node) if task.node else None
         if node is None or node.state is NodeState.DOWN or not is_displaced(self._snapshot, task):
@@ -116,12 +129,14 @@ class Moves:
     def next_slots(
         self, waiting: Sequence[Slot], others: Sequence[Slot], taken: int
     ) -> Sequence[Slot]:
-        """Return the slots whose move can begin now, within the service's update parallelism.
+        """Return the replicas (slots) that may start moving to another node now.
+
+        Moves and rolling updates together must stay within the service's `--update-parallelism`.
 
         Args:
             waiting: Slots whose task should move.
             others: The remaining slots that have a task or will get one.
-            taken: Number of slots that began a rolling update in this pass.
+            taken: Number of slots that the caller has just selected for a rolling update.
         """
         spec = self._service.spec
         if not waiting or spec.mode.is_job:

@@ -1,11 +1,13 @@
 """Deletes old tasks, and orphans the tasks of nodes that stay down (pure).
 
-The reaper keeps all unfinished tasks and the newest task of every slot, which determines whether to
-restart. It also keeps as many recently ended tasks as the cluster's history limit or the restart
-policy's attempt count requires. As in Docker Swarm, a negative limit keeps all tasks.
+All unfinished tasks are kept. So is the newest task of each replica, because its state determines
+whether the replica is restarted. Older tasks are kept up to the cluster's task history limit, or
+longer if they are needed to count restart attempts. As in Docker Swarm, a negative limit keeps all
+tasks.
 
-A task whose node has been down for a day is marked ORPHANED, which frees its addresses. At-most-one
-tasks are exempt: only their node, or its removal, can end them.
+A task whose node has been down for a day is marked ORPHANED, which frees its addresses. The
+exception is a task that must never run twice at once, such as a database with a local volume. It
+ends only when its node reports that it has stopped, or when the node is removed.
 
 Source: SwarmKit manager/orchestrator/taskreaper and manager/dispatcher (orphans).
 """

@@ -29,7 +29,7 @@ _Group = tuple[str, ...]
 
 
 def is_pinned(service: Service) -> bool:
-    """Return whether local volumes determine a service's placement, so it cannot be rebalanced."""
+    """Return whether a service must stay with its local volumes, and so cannot be rebalanced."""
     task, labels = service.spec.task, service.spec.labels
     return is_node_bound(task, labels) or (
         follows_volumes(service) and bool(local_mounts(task, labels))

@@ -22,7 +22,11 @@ from cluster.state.tasks import NO_TASKS
 
 
 class RebootShares:
-    """Limits the replicas on recently rebooted nodes during one scheduler pass."""
+    """Keeps the first node that returns from a reboot from receiving all pending replicas.
+
+    While other nodes are still expected back, the scheduler gives it only an even share of each
+    service.
+    """
 
     def __init__(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
@@ -30,7 +34,12 @@ class RebootShares:
         """The limit for each service and set of placement constraints."""
 
     def replicas_max(self, task: Task, node: Node) -> float:
-        """Return how many replicas of the task's service the node may run, or `math.inf`."""
+        """Return how many replicas of the task's service a recently rebooted node may run.
+
+        The limit is the replica count divided by the number of eligible nodes, rounded up. It
+        applies only while other nodes are expected to return. Without a limit, the result is
+        `math.inf`.
+        """
         service = self._snapshot.services.get(task.service)
         if not node.description.has_just_rebooted or service is None or not task.slot:
             return math.inf

@@ -1,13 +1,17 @@
 """Decides when a DOWN node's tasks are replaced, and which ones are kept if it returns (pure).
 
-A desired state never decreases, so a task that might be kept must not be stopped. Once its
-replacement is due, it is *suspended* instead: the rest of the orchestrator sees a copy that is shut
-down and fills the slot as usual, while the stored task is unchanged. The stop is committed when the
-replacement serves. If the node returns first, the replacement is removed instead.
+A request to stop a task cannot be undone, so the original task is left unchanged while its
+replacement starts. Internally this is called *suspending* it: the rest of the orchestrator is given
+a copy that looks shut down, and therefore creates a replacement as usual. Then one of two things
+happens:
 
-This module reads no timers, because `liveness` records the elapsed time in `Node.absence`. The
-scheduler holds back the replacement of a bound or at-most-one task (see `stateful`), so such a task
-is kept.
+- The replacement begins to serve traffic, and the original task is stopped.
+- The node returns first. The original task is kept, and the replacement is removed.
+
+A task that uses a local volume, or must never run twice at once, is always kept, because the
+scheduler does not start its replacement elsewhere (see `stateful`).
+
+This module reads no timers, because `liveness` records the elapsed time in `Node.absence`.
 
 Source: `docs/decisions/0026-task-replacement-is-delayed.md`.
 """
@@ -95,9 +99,10 @@ class Replacements:
         self.tasks = [it for it in shown if not it.replaces or it.desired_state < TaskState.REMOVE]
 
     def combine(self, changes: Iterable[Change]) -> list[Change]:
-        """Return this object's changes, followed by the orchestrator's other `changes`.
+        """Merge the decisions about tasks on DOWN nodes with the orchestrator's other `changes`.
 
-        Each new task in `changes` is linked to the task on a DOWN node that it replaces, if any.
+        The changes for those decisions come first in the result. If one of `changes` creates a
+        replacement for a task on a DOWN node, its `Task.replaces` field is set to that task's ID.
         """
         return self._changes + [
             PutTask(replace(it.task, replaces=self._suspended[slot_key(it.task)]))

@@ -1,9 +1,11 @@
 """Applies a service's restart policy to a task that has exited, as Docker Swarm does (pure).
 
-Attempts are counted from the slot's task history, of which the reaper keeps enough. A new leader
-therefore arrives at the same count, whereas Swarm keeps the count in memory and loses it. The
-policy's window ends when the task exited, not at the current time, so a denied restart stays
-denied.
+Restart attempts are counted from the replica's earlier tasks in the replicated state. The count
+therefore survives a change of leader, whereas Swarm keeps it in memory and loses it.
+
+The policy's time window is measured back from the task's exit, not from the current time.
+Otherwise, old attempts would eventually leave the window, and a task that had reached its limit
+would be restarted after all.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ START_MAX_S = 600.0
 This corresponds to Kubernetes' progress deadline. Docker Swarm waits forever.
 """
 PLACING_S = 1.0
-"""The time allowed for the scheduler to assign a task."""
+"""Seconds that a rolling update allows for the scheduler to assign a new task to a node."""
 _RUNNING = (UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED)
 _PAUSED = (UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED)
 

@@ -1,9 +1,11 @@
 """Passes a summary of a slot's earlier tasks to the next one, for the scheduler (pure).
 
-The summary is stored in the task because the reaper deletes ended tasks. A restart prefers the node
-that last ran the slot, which has the image even if the registry is down, unless its disk is nearly
-full. These are preferences only: the scheduler's filters and the rules of `stateful` take
-precedence.
+A slot is one replica of a service. The summary records where the replica ran and where it failed.
+It is stored in the new task, because old tasks are eventually deleted.
+
+A restarted replica prefers the node that last ran it, unless that node's disk is nearly full. That
+node already has the image, so the restart works even if the registry is down. This is only a
+preference: the scheduler's filters and the volume rules in `stateful` take precedence.
 """
 
 from __future__ import annotations
@@ -22,14 +24,19 @@ FAILURES_MAX = 5
 FAILURES_WINDOW_S = 300.0
 AVOIDED_NODES_MAX = 100
 AVOIDED_NODES_BEFORE_COLOCATION = 2
-"""After failures on this many nodes, a slot prefers nodes that already run its image.
+"""Number of nodes on which a replica must fail before it prefers nodes that run its image.
 
-One bad node is no reason to stop spreading. Two suggest that the image cannot be pulled.
+A failure on one node is probably that node's fault, so replicas are still spread as usual. Failures
+on two nodes suggest that the image cannot be pulled. A node that runs another replica with the same
+image needs no pull.
 """
 
 
 def history_after(before: Task | None, spec: TaskSpec, now: float) -> SlotHistory | None:
-    """Return the `SlotHistory` for a slot's next task, or None if no earlier task is relevant.
+    """Summarize where a replica has run and failed, for storage in its next task.
+
+    The scheduler uses the summary to choose a node. The result is None if there is no previous
+    task, or if that task had no node or used a different image.
 
     Args:
         before: The task that the next task replaces, if any.
@@ -84,7 +91,7 @@ def preferred_nodes(snapshot: Snapshot, task: Task) -> list[frozenset[NodeId]]:
 
 
 def slot_nodes(snapshot: Snapshot, task: Task) -> set[NodeId]:
-    """Return the nodes on which a task's slot has or had a task, as far as that is known."""
+    """Return the nodes that are known to run, or to have run, the same replica as `task`."""
     by_slot = snapshot.tasks.by_service.get(task.service, NO_TASKS).derive(_nodes_by_slot)
     recorded = (task.node, task.history.last_good_node if task.history else None)
     others = by_slot.get(task.slot, ()) if task.slot else ()

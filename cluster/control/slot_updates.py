@@ -1,27 +1,28 @@
 """Replaces tasks within their slots after an exit, a node loss or a spec change (pure).
 
-`SlotUpdates.action` classifies a slot by its newest task, and `SlotUpdates.update` returns the
-resulting changes.
+A slot is one replica of a service. `SlotUpdates.action` classifies a slot by its newest task, and
+`SlotUpdates.update` returns the resulting changes.
 
-A task is *lost* when its node is deleted, or is DOWN and `replacement` has decided to replace the
-task. A lost task is replaced immediately, although it may still be running on the unreachable node.
-Any other task is replaced after it terminates. The scheduler holds back the replacement of an
-at-most-one task (see `stateful`).
+Normally, a task is replaced after it terminates. A *lost* task is replaced immediately, although it
+may still be running. A task is lost when its node is deleted, or when its node is DOWN and the
+`replacement` module has decided to replace it. If the replica must never run twice at once, the
+scheduler keeps the new task pending (see `stateful`).
 
-An update or a move (see `moves`) creates the new task before it stops the old one. With
-`start-first`, the old task stops when the new one serves. With `stop-first`, the new task is a
-*standby* with desired state READY: the old task stops when the standby is prepared, and the standby
-starts after that.
+An update or a move to another node creates the new task before it stops the old one:
 
-`rollout` decides when a slot with an old spec is updated. Slots without a running task are updated
-immediately. While an update is paused, a task that ends is replaced by one with the same spec,
-because the new spec is unproven.
+- With `start-first`, the old task stops when the new one serves traffic.
+- With `stop-first`, the new task is a *standby*: it is prepared but not started (desired state
+  READY). Once it is prepared, the old task stops, and then the standby starts.
+
+The `rollout` module decides when a slot with an old spec is updated. Slots without a running task
+are updated immediately. While an update is paused, the new spec may be faulty, so a task that ends
+is replaced by one with its own spec.
 
 Invariants:
 - A slot has two tasks with desired state RUNNING only during a `start-first` replacement, until the
   new task serves.
-- An at-most-one standby starts only after all other tasks of its slot that were instructed to run
-  have ended.
+- If a replica must never run twice at once, its standby starts only after all of its other tasks
+  that were instructed to run have ended.
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ class SlotAction(Enum):
     STARTING = auto()
     """The task is being scheduled or started."""
     PROMOTE = auto()
-    """The task is a standby that can be started now."""
+    """Start the replacement task, which was waiting for the old task to stop."""
     STOPPING = auto()
     """A task is stopping, and its replacement waits until it has stopped."""
     REPLACE = auto()
@@ -103,8 +104,11 @@ class EligibleNodes:
     def is_lost(self, task: Task) -> bool:
         """Return whether a task must be replaced without waiting for it to stop.
 
-        This applies if its node was deleted, if its node is DOWN and the task is no longer live, or
-        if the task reads a volume that is bound to another node.
+        This applies in three cases:
+
+        - Its node was removed from the cluster.
+        - Its node is DOWN, and the task is finished or marked to be stopped.
+        - It reads a local volume whose data is on a different node.
         """
         if task.node is None:
             return False
@@ -115,7 +119,11 @@ class EligibleNodes:
         return node.state is NodeState.DOWN and not is_live(task)
 
     def is_reachable(self, task: Task) -> bool:
-        """Return whether a task is neither lost nor on a node that is DOWN."""
+        """Return whether a task's node still exists and is not DOWN.
+
+        The result is also False if the task reads a local volume whose data is on a different node,
+        because such a task is replaced as if its node were gone.
+        """
         return not self.is_lost(task) and down_node(self.snapshot, task) is None
 
     def is_connected(self, task: Task) -> bool:
@@ -152,7 +160,11 @@ class SlotUpdates:
         self._rng = rng
 
     def update(self, slots: Sequence[Slot], rollout: Rollout) -> list[Change]:
-        """Return the changes that replace lost and ended tasks, and begin due updates and moves."""
+        """Return the changes that restart, update or move the given replicas (slots) of a service.
+
+        Tasks that have ended or whose node is gone are replaced. Rolling updates and moves to other
+        nodes begin as far as the service's update settings allow.
+        """
         changes: list[Change] = []
         actions: list[tuple[Slot, SlotAction]] = []
         for before in slots:
@@ -206,7 +218,7 @@ class SlotUpdates:
         return is_settled and self._eligible.is_reachable(task)
 
     def action(self, slot: Slot) -> SlotAction:
-        """Return the next action for `slot`, such as replacing or promoting its newest task."""
+        """Return the next step for one replica (slot), such as replacing or starting its task."""
         task = slot.newest
         if slot.predecessor is not None:
             return self._beside_predecessor(slot)

@@ -38,7 +38,10 @@ class Slot:
 
     @property
     def predecessor(self) -> Task | None:
-        """The most recent live task before the newest one, or None if there is none."""
+        """The older task that is still active while the newest task replaces it, or None.
+
+        If there are several, this is the most recent one.
+        """
         return next(filter(is_live, self.tasks[-2::-1]), None)
 
 
@@ -84,7 +87,7 @@ def slot_key(task: Task) -> SlotKey:
 
 
 def should_run(task: Task) -> bool:
-    """Return whether the task's desired state is RUNNING or earlier, so it is not being stopped."""
+    """Return whether the managers intend a task to run, rather than to stop."""
     return task.desired_state <= TaskState.RUNNING
 
 
@@ -99,10 +102,11 @@ def is_serving(task: Task) -> bool:
 
 
 def creation_time(task: Task) -> float:
-    """Return the leader's Unix time, in seconds, at which it created the task.
+    """Return the Unix time, in seconds, at which the leader created a task.
 
-    This differs from `meta.created_at`, which orders a slot's tasks and therefore stays in the
-    future after a clock was ahead.
+    Use this instead of `meta.created_at` to measure delays. That field sorts the tasks of a
+    replica, so it is never earlier than the previous task's value. If a manager's clock was once
+    ahead, it can therefore be in the future.
     """
     return task.meta.updated_at or task.meta.created_at
 
@@ -136,9 +140,9 @@ def is_finished(task: Task) -> bool:
 def is_outdated(service: Service, task: Task) -> bool:
     """Return whether a task no longer matches its service's spec and must be replaced.
 
-    Host-mode ports are compared too, because they are fixed for a task's lifetime. Ingress ports
-    are not, because they forward to whichever tasks exist. (Docker Swarm replaces tasks after any
-    port change; see IsTaskDirty.)
+    A change to a host-mode port makes a task outdated, because those ports are fixed when the task
+    is created. A change to an ingress port does not, because ingress ports forward to whichever
+    tasks exist. (Docker Swarm replaces tasks after any port change; see IsTaskDirty.)
     """
     if task.spec_version < service.spec_version and not _is_equivalent(
         task.spec, service.spec.task

@@ -122,7 +122,10 @@ def _new_task(snapshot: Snapshot, node: NodeId, request: CreateContainer, now: f
             )
     for mount in request.spec.mounts:
         if node in locked_nodes(snapshot, mount.source):
-            raise ConflictError(f"volume {mount.source} is being moved")
+            raise ConflictError(
+                f"volume {mount.source} is being moved between nodes: retry when the move has "
+                "finished"
+            )
     default = TaskSpec(request.spec.image)
     for field in fields(TaskSpec):
         if field.name in _SERVICE_ONLY_FIELDS and getattr(request.spec, field.name) != getattr(

@@ -1,14 +1,17 @@
 """Keeps tasks on the nodes of their volumes, and keeps at-most-one tasks from overlapping (pure).
 
-The scheduler consults `StatefulPlacement` before every assignment, so the rules hold regardless of
-what created the task. `adopt` binds slots that were scheduled by an earlier release or before a
-label changed.
+A *volume binding* records which node stores a replica's local volume. An *at-most-one* replica,
+such as a database, must never have two tasks running at the same time.
+
+The scheduler consults `StatefulPlacement` before it assigns any task, so both rules hold regardless
+of why the task was created. `adopt` adds the bindings of replicas that were scheduled by an earlier
+release or before a label changed.
 
 Invariants:
-- A binding is committed no later than the assignment that causes it.
-- An at-most-one task is assigned only after all other tasks of its slot have ended, including those
-  of a removed service with the same name. A standby is assigned earlier, and `slot_updates` holds
-  back its start.
+- A binding is committed before, or together with, the assignment of the task to its node.
+- An at-most-one task is assigned only after all other tasks of the same replica have ended. This
+  includes the tasks of a removed service with the same name. The new task of a stop-first
+  replacement is assigned earlier, but `slot_updates` delays its start.
 """
 
 from __future__ import annotations
@@ -54,7 +57,10 @@ class Restriction:
 
 
 def adopt(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> list[Change]:
-    """Return the changes that record missing volume bindings of tasks that are already scheduled.
+    """Return the changes that record which nodes store the volumes of already scheduled tasks.
+
+    The scheduler normally writes this record (a volume binding) when it assigns a task. It is
+    missing if an earlier release scheduled the task, or if a service label has changed since.
 
     Args:
         snapshot: The cluster state.
@@ -68,18 +74,26 @@ def adopt(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> li
 
 
 def takes_bound_tasks(node: Node) -> bool:
-    """Return whether a node can start tasks that are bound to its volumes, even when drained."""
+    """Return whether a node can start the replicas whose local volumes it stores.
+
+    The node must be READY, must not be shutting down, and must not have been restored without its
+    volumes. A drained node qualifies too, because these replicas cannot run anywhere else.
+    """
     return can_start_tasks(node) and VOLUMES_MISSING_LABEL not in node.spec.labels
 
 
 def is_bound_to(snapshot: Snapshot, task: Task, node: Node) -> bool:
-    """Return whether `snapshot` has a volume binding that ties the slot of `task` to `node`."""
+    """Return whether `snapshot` records that `node` stores a local volume of `task`'s replica."""
     recorded = (_recorded(snapshot, it) for it in _bindings_for(snapshot, task, node))
     return any(it is not None and it.node == node.id and not it.is_released for it in recorded)
 
 
 def volume_nodes(snapshot: Snapshot, task: Task) -> set[NodeId]:
-    """Return the nodes that store a task's own volumes, or shared volumes that it must follow."""
+    """Return the nodes that store the data of the local volumes which a task mounts.
+
+    Normally, only the volumes of the task's own replica count. For a replicated job or a
+    single-replica service, volumes that other services write to count as well.
+    """
     follows = follows_volumes(snapshot.services.get(task.service))
     return {
         binding.node
@@ -90,7 +104,10 @@ def volume_nodes(snapshot: Snapshot, task: Task) -> set[NodeId]:
 
 
 def is_slot_in_use(snapshot: Snapshot, standby: Task) -> bool:
-    """Return whether another task in a standby task's slot may still be running."""
+    """Return whether an older task of the same replica as `standby` may still be running.
+
+    `standby` is a replacement task that is waiting to start.
+    """
     return slot_name(standby) in snapshot.tasks.by_service[standby.service].derive(_slots_in_use)
 
 
@@ -114,9 +131,10 @@ def volume_readers(snapshot: Snapshot) -> list[ServiceId]:
 
 
 def is_misplaced_reader(snapshot: Snapshot, task: Task) -> bool:
-    """Return whether a task reads a volume that has since been bound to another node.
+    """Return whether a task mounts a local volume read-only, but the data is on another node.
 
-    This happens when a stack creates its backup service before its database.
+    For example, a stack may start its backup service before its database. If the database is then
+    scheduled on another node, the backup task is left with an empty volume.
     """
     if not task.spec.mounts or not follows_volumes(snapshot.services.get(task.service)):
         return False
@@ -130,9 +148,11 @@ def is_misplaced_reader(snapshot: Snapshot, task: Task) -> bool:
 
 
 class StatefulPlacement:
-    """Enforces volume bindings and the at-most-one rule during one scheduler pass.
+    """Limits where and when the scheduler may place tasks that have persistent data.
 
-    It also accounts for the assignments made earlier in the same pass.
+    A replica with a local volume must run on the node that stores the volume. A replica that must
+    never run twice at once waits until its previous task has stopped. An instance lasts for one
+    scheduler run, and takes that run's earlier assignments into account.
     """
 
     def __init__(self, snapshot: Snapshot) -> None:
@@ -220,9 +240,9 @@ class StatefulPlacement:
     def preference(self, task: Task, restriction: Restriction | None) -> Restriction | None:
         """Return the nodes to try first for a task with volumes, or None without a preference.
 
-        The result is a subset of the nodes that `restriction` allows. It avoids nodes on which
-        another replica uses the same volume, and favors nodes that have its moved data or its
-        readers.
+        The result is a subset of the nodes that `restriction` allows. It leaves out nodes on which
+        another replica uses a volume of the same name. Of the rest, it favors a node to which the
+        volume was moved, or else a node on which other tasks already mount the volume read-only.
         """
         if task.node is not None or not task.spec.mounts:
             return None
@@ -250,7 +270,12 @@ class StatefulPlacement:
         )
 
     def assign(self, task: Task, node: Node) -> list[Change]:
-        """Record a task's assignment, and return the volume bindings to commit before it."""
+        """Note that `task` was assigned to `node`, and tie its local volumes to that node.
+
+        Returns:
+            The changes that record that `node` stores the volumes. Commit them before the
+            assignment.
+        """
         if is_standalone(task):  # workers create these, so they must not affect placement
             return []
         self._assigned[slot_name(task)] = (task, node.id)

@@ -26,15 +26,22 @@ from cluster.state.volume_moves import running_users
 from cluster.state.volumes import all_bindings, bindings_of
 
 LEASE_S = 20.0
-"""The leader aborts a move that was not renewed for this long."""
+"""Seconds without a renewal after which the leader aborts a volume move between nodes.
+
+The manager that copies the data renews the move periodically, so a missing renewal means that the
+move was abandoned.
+"""
 
 
 def stop_users(snapshot: Snapshot, now: float, rng: Random) -> list[Change]:
     """Return the changes that stop and replace the tasks which use a volume that is being moved.
 
-    Tasks are replaced regardless of their restart policy, and the scheduler holds the replacements
-    back. The stop is confirmed here, in the same loop as the scheduler, so that no assignment
-    decided before the move can be committed afterwards.
+    Each task gets a replacement regardless of its restart policy. The replacement stays pending
+    until the move ends.
+
+    Once no task uses the volumes, this function marks the move as ready for copying. It must run in
+    the same loop as the scheduler. Otherwise, the scheduler could choose a node before the move
+    began, and start a task there after the copy has started.
 
     Args:
         snapshot: The cluster state.
@@ -59,13 +66,19 @@ def stop_users(snapshot: Snapshot, now: float, rng: Random) -> list[Change]:
 
 
 class MoveLeases:
-    """Expires the leases of volume moves by the leader's own clock, so clock skew has no effect."""
+    """Detects abandoned volume moves: those that were not renewed for `LEASE_S` seconds.
+
+    Only the leader's own clock measures that time, so clock skew between managers has no effect.
+    """
 
     def __init__(self) -> None:
         self._seen_at: dict[VolumeMove, float] = {}
 
     def expire(self, snapshot: Snapshot, now: float) -> list[Change]:
-        """Return the changes that abort moves whose lease has expired by monotonic time `now`."""
+        """Return the changes that abort the volume moves which were not renewed for `LEASE_S`.
+
+        `now` is the monotonic time in seconds.
+        """
         self._seen_at = {it: self._seen_at.get(it, now) for it in snapshot.moves.values()}
         expired = (move for move, at in self._seen_at.items() if now - at >= LEASE_S)
         return [AdvanceMove(move.id, MoveStep.ABORT) for move in expired]
@@ -74,13 +87,16 @@ class MoveLeases:
 def volume_group(
     snapshot: Snapshot, volume: str, source: NodeId, missing: AbstractSet[str]
 ) -> tuple[str, ...]:
-    """Return `volume`, followed by the volumes that must move with it because tasks share them.
+    """Return `volume`, followed by the other volumes that must move to the new node with it.
+
+    A task needs all of its local volumes on one node, so volumes that one task mounts move
+    together.
 
     Args:
         snapshot: The cluster state.
         volume: The volume to move.
         source: The node that stores the volume.
-        missing: The volumes that exist on the source but not on the target.
+        missing: The volumes that exist on the source node but not on the target node.
     """
     by_slot = defaultdict[str, set[str]](set)
     for binding in all_bindings(snapshot):
@@ -109,29 +125,32 @@ def check_move(snapshot: Snapshot, move: VolumeMove, now: float) -> None:
     """
     for task in filter(is_standalone, running_users(snapshot, move)):
         raise ConflictError(
-            f"container {task.service_name} is using the volume. Remove the container first"
+            f"cannot move a volume while container {task.service_name} is using it. Remove "
+            "the container first"
         )
     for volume in move.volumes:
         for binding in bindings_of(snapshot, volume):
             if binding.node == move.target:
                 raise ConflictError(
-                    f"{binding.owner} is bound to another volume named {volume} on node "
-                    f"{move.target_name}. Choose another node, or see `hivewire volume "
-                    "release`"
+                    f"cannot move volume {volume}: node {move.target_name} already has a "
+                    "different volume with that name, which holds the data of replica "
+                    f"{binding.owner}. Choose another node, or detach the replica from that "
+                    "volume with `hivewire volume release`"
                 )
     tasks = _next_tasks(snapshot, move.source)
     users = [it for it in tasks if not mounted_volumes(it).isdisjoint(move.volumes)]
     for task in users:
         if not task.slot:
             raise ConflictError(
-                f"global service {task.service_name} uses the volume on node "
-                f"{node_name(snapshot.nodes[move.source])}. Remove that service first"
+                f"cannot move a volume off node {node_name(snapshot.nodes[move.source])} "
+                f"while global service {task.service_name} uses it there. Remove that service "
+                "first"
             )
     if misfit := first_misfit(snapshot, users, move.target, now):
         task, reason = misfit
         raise ConflictError(
-            f"{slot_name(task)} cannot run on the target node: {reason}. Update the service "
-            "or the node first"
+            f"replica {slot_name(task)} must move with its volume, but cannot run on node "
+            f"{move.target_name}: {reason}. Update the service or the node first"
         )
 
 

@@ -15,7 +15,11 @@ from cluster.state.volumes import bindings_of
 
 @dataclass(frozen=True, slots=True)
 class VolumeRemoval:
-    """A node's request for permission to delete a volume, or its report of a deleted stale copy."""
+    """A node's request to the managers for permission to delete a local volume.
+
+    If the volume was an outdated copy left by a move to another node, the node sends the request
+    again with `is_done` set after deleting it.
+    """
 
     volume: str
     is_done: bool = False
@@ -26,7 +30,10 @@ class RemovalPermit:
     """The managers' permission for a node to delete a volume."""
 
     is_stale: bool = False
-    """Whether the volume is an outdated copy left by a move. The node then reports its deletion."""
+    """Whether the volume is an outdated copy that was left behind by a move to another node.
+
+    If so, the node must notify the managers after it has deleted the copy.
+    """
 
 
 def decide_removal(

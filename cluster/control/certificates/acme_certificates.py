@@ -22,7 +22,10 @@ POLL_S = 1.0
 RETRY_S = 10.0
 """Initial retry delay after a transient error. It doubles with each consecutive failure."""
 REFUSED_RETRY_S = 900.0
-"""Initial retry delay after a rejected order or failed validation: four attempts in two hours."""
+"""Initial retry delay after the ACME server rejects an order or fails to validate a hostname.
+
+The delay doubles with each failure, which allows about four attempts in two hours.
+"""
 RETRY_S_MAX = 2 * 3600.0
 RETRY_AFTER_S_MAX = 7 * 86400.0
 """Longest `Retry-After` that is honored: the period of Let's Encrypt's rate limits."""
@@ -31,7 +34,10 @@ _DOUBLINGS_MAX = 12
 
 
 def due(snapshot: Snapshot, now: float) -> list[AcmeCertificate]:
-    """Return the certificates that should be ordered, renewed or advanced at Unix time `now`."""
+    """Return the ACME certificates that need work at Unix time `now`.
+
+    Such a certificate has not been ordered yet, is due for renewal, or has an unfinished order.
+    """
     settings = snapshot.cluster.spec.acme if snapshot.cluster else None
     if settings is None or not settings.is_usable:
         return []

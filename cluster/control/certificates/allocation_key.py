@@ -1,6 +1,8 @@
 """Generates the key pair that signs endpoint records if the cluster has none (pure).
 
-Without a key, nodes reject all endpoint records. New clusters are created with a key.
+An endpoint record tells the other nodes the address of a task. Nodes accept a record only if the
+managers signed it with this key, called the allocation key. New clusters are created with a key, so
+only clusters from older releases need one generated.
 """
 
 from __future__ import annotations
@@ -13,7 +15,9 @@ from cluster.state.snapshot import Snapshot
 
 
 def decide(snapshot: Snapshot, secret: bytes) -> list[Change]:
-    """Return the change that adds an allocation key, or no change if the cluster already has one.
+    """Return the change that gives the cluster a key for signing task address records.
+
+    The result is empty if the cluster already has such a key (`Cluster.allocation_keys`).
 
     Args:
         snapshot: The cluster state.

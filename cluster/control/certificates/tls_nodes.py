@@ -15,7 +15,11 @@ CONSTRAINTS_MAX = 16
 
 
 def terminates_tls(node: Node, snapshot: Snapshot) -> bool:
-    """Return whether the node is not drained and meets the cluster's TLS constraints."""
+    """Return whether a node may terminate HTTPS connections, and so receives the private keys.
+
+    The node must meet the placement constraints in `ClusterSpec.tls_constraints`. Drained nodes are
+    excluded.
+    """
     constraints = snapshot.cluster.spec.tls_constraints if snapshot.cluster else ()
     return node.spec.availability is not Availability.DRAIN and meets(node, constraints)
 

@@ -1,6 +1,7 @@
 """An index of the IP addresses in use by services and tasks (pure, except for a cache).
 
-Invariant: the result for a snapshot does not depend on the snapshots that were seen before it.
+Invariant: the cache affects only speed. For a given cluster state, the index returns the same
+addresses as a full scan would.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ class AddressUsage:
 
     held: set[int] = field(default_factory=set[int])
     recent: tuple[float, int] = (0.0, 0)
-    """Creation time and address of the newest task or service. Allocation continues after it."""
+    """The newest task or service on the network, as (Unix creation time, IP address).
+
+    The search for the next free address starts after this address.
+    """
 
     def add(self, address: str, created_at: float, *, is_held: bool) -> None:
         """Record an address of a task or service.

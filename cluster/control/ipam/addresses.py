@@ -103,6 +103,6 @@ class AddressPool:
         return None
 
     def release(self, address: str) -> None:
-        """Return an address that `take` allocated to the pool."""
+        """Mark an address as free again after `take` has allocated it."""
         self._held.discard(int(IPv4Address(address)))
         self._is_exhausted = False

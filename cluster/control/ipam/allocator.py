@@ -150,7 +150,10 @@ def _unallocated_tasks(waiting: Group) -> list[Task]:
 
 
 def attached_networks(spec: ServiceSpec, networks: dict[NetworkId, Network]) -> list[NetworkId]:
-    """Return the networks in which a service's tasks have an interface (never `ingress`)."""
+    """Return the networks on which each task of a service gets a network interface.
+
+    The `ingress` network is never included, because its traffic is routed to the tasks instead.
+    """
     return [
         a.target
         for a in spec.task.networks

@@ -39,16 +39,20 @@ class NodeLoad:
     host_ports: set[tuple[str, int]] = field(default_factory=set[tuple[str, int]])
     gateway_hosts: set[int] = field(default_factory=set[int])
     recent_host: tuple[float, int] = (0.0, 0)
-    """Creation time (Unix seconds) and `Task.gateway_host` of the node's newest task."""
+    """The node's newest task, as (Unix creation time, last octet of its node-local IP address).
+
+    The search for the next free address in the node's gateway subnet starts after that octet.
+    """
 
     def hold(self, task: Task, gateway_host: int, partner: Task | None = None) -> None:
-        """Add the reservations and ports of an unfinished task.
+        """Count a task's CPU and memory reservations, ports and address as in use on the node.
 
         Args:
-            task: The task to add.
-            gateway_host: Host part of the task's address in the node's gateway subnet.
-            partner: The task's standby or predecessor, if that was already added. The two never
-                run together, so they count as one replica with the larger of their reservations.
+            task: An unfinished task.
+            gateway_host: Last octet of the task's IP address in the node's local gateway subnet.
+            partner: The other task of a stop-first replacement, if it is already counted. The old
+                and the new task never run at the same time, so they count as one replica with the
+                larger of their reservations.
         """
         own = task.spec.reservations
         shared = partner.spec.reservations if partner else _NO_RESOURCES
@@ -61,7 +65,11 @@ class NodeLoad:
             self.active_total += 1
 
     def release(self, task: Task) -> None:
-        """Undo `hold` for a task that was added without a partner, but keep its gateway address."""
+        """Stop counting a task's CPU and memory reservations and its ports as in use on the node.
+
+        The task's IP address stays in use. The task must have been added by `hold` without
+        `partner`.
+        """
         self.nano_cpus -= task.spec.reservations.nano_cpus
         self.memory_bytes -= task.spec.reservations.memory_bytes
         self.host_ports.difference_update(host_port_keys(task))
@@ -100,28 +108,40 @@ def _predecessor(task: Task, find: Callable[[TaskId], Task | None]) -> Task | No
 
 @dataclass(slots=True, eq=False)
 class Candidate:
-    """A node and its load, including the tasks assigned earlier in this scheduler pass."""
+    """A node that the scheduler is considering for tasks, with the resources in use on it.
+
+    The usage includes the tasks that the current scheduler run has already assigned to the node.
+    """
 
     node: Node
     load: NodeLoad
-    """Cached across passes, so it must be modified only through `own_load`."""
+    """The reservations, ports and addresses in use on the node.
+
+    The object is shared with later scheduler runs. To modify it, get a copy from `own_load`.
+    """
     failures: Mapping[ServiceId, int]
     """Number of recent task failures on the node, by service."""
     owns_load: bool = False
-    """Whether `load` is a private copy."""
+    """Whether `load` was already copied from the shared cache, and is therefore safe to modify."""
     excludes_predecessor: bool = False
-    """Whether `load` currently omits the predecessor of the standby task being scheduled."""
+    """Whether an old task is temporarily left out of `load` while its replacement is scheduled."""
 
     def own_load(self) -> NodeLoad:
-        """Return the node's load for modification, copying the cached value on first use."""
+        """Return a modifiable record of the resources in use on the node.
+
+        The first call copies the record, because the original is cached for later scheduler runs.
+        """
         if not self.owns_load:
             self.load, self.owns_load = self.load.copy(), True
         return self.load
 
     def add(self, task: Task) -> int:
-        """Add the task to the node's load, and return the host part of its gateway address.
+        """Count a task as assigned to this node, and allocate its node-local IP address.
 
         Addresses are allocated round-robin, so a released address is not reused immediately.
+
+        Returns:
+            The last octet of the task's address in the node's /24 gateway subnet.
         """
         load = self.own_load()
         after = load.recent_host[1]
@@ -133,7 +153,9 @@ class Candidate:
 
 
 class Candidates:
-    """The candidate nodes of one scheduler pass, each created on first use.
+    """The nodes that the scheduler can choose from, with the resources in use on each.
+
+    An instance lasts for one scheduler run. It computes a node's usage on first access.
 
     Args:
         snapshot: The cluster state.
@@ -148,7 +170,7 @@ class Candidates:
         self._created: dict[NodeId, Candidate] = {}
 
     def of(self, node: NodeId) -> Candidate:
-        """Return the candidate for the node with this ID."""
+        """Return the node with this ID, with its resource usage and recent task failures."""
         if node not in self._created:
             load = self.load(node)
             recent = [service for service, at in load.failures if at > self._since]
@@ -157,7 +179,7 @@ class Candidates:
         return self._created[node]
 
     def load(self, node: NodeId) -> NodeLoad:
-        """Return a node's load, including the tasks assigned earlier in this pass."""
+        """Return the resources in use on a node, including those of just-assigned tasks."""
         candidate = self._created.get(node)
         if candidate is None:
             return self._tasks.get(node, NO_TASKS).derive(_load)
@@ -165,10 +187,11 @@ class Candidates:
 
     @contextmanager
     def without_predecessor(self, task: Task) -> Generator[None]:
-        """Let a standby task use the ports and reservations of the task that it will replace.
+        """Treat the resources of the task that `task` will replace as free, within a `with` block.
 
-        The predecessor is removed from its node's load for the duration of the block. This has no
-        effect if `task` is not a standby.
+        In a stop-first replacement, the new task is scheduled while the old one still runs, but
+        starts only after the old one has stopped. It can therefore reuse the old task's ports and
+        reservations. For any other task, this context manager has no effect.
         """
         old = _predecessor(task, self.snapshot.tasks.get)
         if old is None or old.node is None or old.node not in self.nodes:

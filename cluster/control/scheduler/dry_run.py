@@ -13,7 +13,7 @@ from cluster.state.snapshot import Snapshot
 
 
 class TrialPlacement:
-    """Applies the scheduler's filters to a series of hypothetical assignments.
+    """Simulates placing tasks on nodes to check that they would fit, without changing any state.
 
     Args:
         snapshot: The cluster state.

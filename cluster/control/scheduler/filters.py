@@ -21,7 +21,10 @@ TASKS_PER_NODE_MAX = 250
 
 
 class Filters:
-    """The node filters of one scheduler pass, in SwarmKit's order and with its messages."""
+    """The checks that a node must pass to receive a task, such as constraints and free memory.
+
+    Their order and their failure messages follow SwarmKit.
+    """
 
     def __init__(self, snapshot: Snapshot) -> None:
         encrypted = [n for n in snapshot.networks.values() if n.spec.is_encrypted]
@@ -58,9 +61,9 @@ class Filters:
         return next((text for passes, text in self._all if not passes(task, candidate)), None)
 
     def exemptions(self, task: Task) -> frozenset[NodeId]:
-        """Return the nodes that may receive the task although they are under disk pressure.
+        """Return the nodes that are low on disk space but may still receive this task.
 
-        These are the nodes that have run its slot or that store its volumes.
+        A node qualifies if it has run the same replica before, or if it stores the task's volumes.
         """
         if not self._full:
             return self._full

@@ -21,10 +21,17 @@ from cluster.model.ids import NodeId
 from cluster.model.task import Task
 
 Rank = tuple[int, int, int, tuple[int, ...], int, int, NodeId]
-"""Sort key of a node for one task; lower is better.
+"""Sort key that orders the nodes for one task. The node with the lowest key is chosen.
 
-The fields are: position among the nodes that the slot avoids, repeated failures of the service,
-node conditions, replicas in each spread group, replicas on the node, tasks on the node, node ID.
+The fields, in order of priority:
+
+1. The node's position in the list of nodes on which this replica failed, or 0 if not listed.
+2. The number of recent failures of the service on the node, or 0 if below `FAILURES_MAX`.
+3. The number of resource shortages that the node reports, such as low disk space.
+4. For each `--placement-pref` label, the service's replicas on nodes with the same label value.
+5. The number of the service's replicas on the node.
+6. The number of all tasks on the node.
+7. The node ID, as a tiebreaker.
 """
 
 
@@ -60,10 +67,11 @@ class NodeRanking:
         return self._heap_of(eligible_nodes(task, self._candidates, restriction))
 
     def best_node(self, task: Task, heap: list[Rank]) -> Candidate | None:
-        """Return the best-ranked node in `heap` that passes the filters, or None if none does.
+        """Return the best node in `heap` on which the task can run, or None if there is none.
 
-        Nodes that fail a filter are removed from the heap. Equivalent tasks can share the heap,
-        because later assignments only reduce the free capacity of those nodes.
+        Nodes that cannot run the task are removed from the heap. The heap can still be reused for
+        identical tasks: further assignments only use up capacity, so a removed node would not fit
+        those tasks either.
         """
         if not heap:
             return None

@@ -91,7 +91,7 @@ def test_abandoned_move_expires_and_cannot_complete(world: World) -> None:
     advance(world, MoveStep.RENEW)
     assert leases.expire(world.snapshot, LEASE_S) == []
     world.apply(leases.expire(world.snapshot, 2 * LEASE_S))
-    with pytest.raises(ConflictError, match="expired"):
+    with pytest.raises(ConflictError, match="aborted or has timed out"):
         advance(world, MoveStep.COMPLETE)
     assert run(world, "run") == {"db.1": "a"}
 
@@ -135,7 +135,7 @@ def test_volumes_of_the_same_tasks_move_together(world: World) -> None:
         (f"{DB} replicas=0 constraints=node.id==a", "constraints not satisfied on node b"),
         ("node b availability=drain", "node b not available"),
         (f"node b cpus=1\n{DB} cpus=2", "insufficient resources"),
-        (f"{DB} replicas=2", "db.2 is bound"),
+        (f"{DB} replicas=2", "holds the data of replica db.2"),
         ("service agent mode=global volumes=data:ro", "global service agent"),
     ],
 )
