@@ -31,7 +31,7 @@ class Challenge:
     url: str
     """The URL to which the client posts to start the validation."""
     file: FileId
-    """The ID under which `credential` is distributed to the nodes."""
+    """The ID of the internal secret in which the managers send `credential` to the nodes."""
     credential: bytes = field(repr=False)
     """The data with which every node responds to the ACME server's validation request.
 
@@ -50,7 +50,7 @@ class Order:
     key: bytes = field(repr=False)
     """PEM private key of the requested certificate."""
     challenges: tuple[Challenge, ...] = ()
-    """Challenges to complete. Empty if the ACME server still has valid authorizations."""
+    """The challenges to complete. Empty if the ACME server has recently validated all hostnames."""
     begun_at: float = 0.0
     """Creation time of the order, in Unix seconds."""
     is_answered: bool = False
@@ -69,7 +69,7 @@ class AcmeCertificate:
     directory: str = ""
     """Directory URL of the most recently used ACME server."""
     file: FileId = FileId("")
-    """The ID under which `credential` is distributed to the nodes."""
+    """The ID of the internal secret in which the managers send the key and certificate to nodes."""
     credential: bytes = field(default=b"", repr=False)
     """PEM private key, certificate and issuer chain. Empty until the first issuance."""
     expires_at: float = 0.0

@@ -1,7 +1,8 @@
 """The state that managers send to a node: its assignment and cluster-wide information (pure).
 
-Managers compute these values from a snapshot. The dispatcher sends them in full at the start of a
-session and incrementally afterwards. The agent persists and applies them.
+A node's assignment consists of its tasks and the networks, services and secrets that they need. A
+manager sends the full state when the node connects, and only the changes afterwards. The node
+persists and applies it.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from dataplane.addressing import GATEWAY_POOL
 
 @dataclass(frozen=True, slots=True)
 class ServiceInfo:
-    """The service attributes that an agent needs to publish and load-balance its endpoints."""
+    """The settings of a service that a node needs to load-balance traffic to its tasks."""
 
     id: ServiceId
     name: str
@@ -32,10 +33,11 @@ class ServiceInfo:
     stop_delay_s: float = 0.0
     """Seconds between a task's removal from load balancing and its stop signal."""
     restart_labels: tuple[tuple[str, str], ...] | None = None
-    """The service's current labels that determine whether its tasks are at-most-one.
+    """The service labels that a node checks before it restarts a task without a manager.
 
-    A task's own copy of the labels may be outdated. None means that the node must not restart any
-    of the service's tasks without a manager.
+    They determine whether two tasks of one replica may run at the same time. The current values are
+    sent here because a task's own copy of the labels may be outdated. None forbids such restarts
+    for all tasks of the service.
     """
 
 
@@ -48,9 +50,15 @@ class DirectoryEntry:
     """The service's virtual IP address. Empty in dnsrr mode, and until it is allocated."""
     aliases: tuple[str, ...] = ()
     hostnames: tuple[str, ...] = ()
-    """The hostnames of the service's replicas, if they do not depend on the task or its node."""
+    """The container hostnames of the service's replicas, such as `db-1` for `db-{{.Task.Slot}}`.
+
+    Empty if the hostname template depends on the individual task or its node.
+    """
     allocation: int = 0
-    """Raft index of the service's latest VIP and port allocation (`Endpoint.allocation`)."""
+    """Raft log index at which the service's VIPs and published ports last changed.
+
+    If two services claim the same VIP or name, the one with the higher index wins.
+    """
     created_at: float = 0.0
     """Creation time of the service, in Unix seconds."""
 
@@ -60,14 +68,21 @@ Directory = dict[NetworkId, dict[ServiceId, DirectoryEntry]]
 
 @dataclass(frozen=True, slots=True)
 class Allocation:
-    """An endpoint record, signed by the managers, that a node may publish for one of its tasks."""
+    """A record of a task's network address, signed by the managers.
+
+    The task's node announces the record to the other nodes, which verify the signature before they
+    route traffic to the address.
+    """
 
     scope: str
     key: str
     body: bytes
-    """The encoded endpoint record (see `cluster.allocation.records`)."""
+    """The encoded record of the task's network address (see `cluster.allocation.records`)."""
     token: bytes
-    """The managers' Ed25519 signature of the record (see `cluster.allocation.tokens`)."""
+    """The managers' Ed25519 signature of the task address record in `body`.
+
+    See `cluster.allocation.tokens`.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +107,8 @@ class Assignment:
     allocations: dict[TaskId, tuple[Allocation, ...]] = field(
         default_factory=dict[TaskId, tuple[Allocation, ...]]
     )
-    """The signed endpoint records that the node may publish, by task."""
+    """For each task, the signed records of its addresses, which the node announces to other nodes.
+    """
     files: dict[FileId, FileContent] = field(default_factory=dict[FileId, FileContent])
     """The secrets and configs of unfinished tasks, and the certificates of HTTPS hostnames.
 
@@ -123,10 +139,10 @@ class NodeInfo:
     terminates_tls: bool = True
     """Whether the node receives HTTPS private keys. If not, it forwards TLS to another node."""
     is_rootless: bool = False
-    """Whether the node runs rootless.
+    """Whether the node's daemon runs as an unprivileged user.
 
-    Its HTTPS proxy then listens outside its network namespace, where the ingress tunnel cannot
-    reach it.
+    Other nodes cannot forward HTTPS connections to a rootless node's proxy. Forwarded traffic
+    arrives inside the daemon's network namespace, but that proxy listens outside it.
     """
     is_shutting_down: bool = False
     """Whether the node's host is shutting down (`NodeDescription.is_shutting_down`)."""
@@ -134,16 +150,19 @@ class NodeInfo:
 
 @dataclass(frozen=True, slots=True)
 class HttpsInfo:
-    """A route of the HTTPS proxy: a service's hostnames, or a tls-alpn-01 challenge for a hostname.
+    """A route of the HTTPS proxy, which determines how connections for some hostnames are handled.
 
-    A challenge has no service. Its entry in `names` consists of the ACME ALPN protocol ID and the
-    hostname.
+    Most routes lead to a service. A route for an ACME tls-alpn-01 challenge has no service, and its
+    entry in `names` consists of the ACME ALPN protocol ID and the hostname.
     """
 
     service: ServiceId
     names: tuple[str, ...]
     speech: str
-    """The protocol between the proxy and the tasks (`Https.speech`), or `ACME_PROTOCOL`."""
+    """The protocol that the HTTPS proxy uses toward the tasks: `http`, `h2` or `bytes` (raw TCP).
+
+    For a route that answers an ACME challenge, the value is `ACME_PROTOCOL`.
+    """
     secret: FileId | None
     """ID of the file with the private key and certificate, or None if the tasks terminate TLS."""
     client_ca: FileId | None = None
@@ -152,7 +171,10 @@ class HttpsInfo:
 
     @property
     def needs_site_key(self) -> bool:
-        """Whether this route uses a site's private key, rather than a disposable challenge key."""
+        """Whether serving this route requires the private key of a service's TLS certificate.
+
+        False for TLS passthrough, and for ACME challenges, which use a temporary key.
+        """
         return self.secret is not None and self.speech != ACME_PROTOCOL
 
 
@@ -164,7 +186,10 @@ class ClusterInfo:
     nodes: tuple[NodeInfo, ...] = ()
     """All nodes of the cluster, sorted by ID."""
     allocation_keys: tuple[bytes, ...] = ()
-    """Public keys that verify endpoint records. If empty, all records are rejected."""
+    """The managers' public keys, with which nodes verify the task addresses that others announce.
+
+    If empty, all announced addresses are rejected.
+    """
     data_path_port: int = 4789
     encrypted_path_port: int = 0
     """UDP port of the WireGuard tunnels between nodes, or 0 if no network is encrypted."""
@@ -174,7 +199,7 @@ class ClusterInfo:
     web_balancers: tuple[str, ...] = ()
     """CIDRs of external load balancers, whose HTTPS connections must start with a PROXY header."""
     web_proofs: tuple[str, ...] = ()
-    """Key authorizations that are served on port 80 for http-01 challenges (RFC 8555, 8.3)."""
+    """The responses that nodes serve on port 80 for ACME http-01 challenges (RFC 8555, 8.3)."""
     node_addresses: tuple[str, ...] = ()
     """Sorted IP addresses of all nodes' hosts. Empty if no node runs an HTTPS proxy."""
     gateway_pool: str = str(GATEWAY_POOL)
@@ -193,7 +218,10 @@ class ClusterInfo:
         return frozenset(it.id for it in self.nodes if it.state is NodeState.DISCONNECTED)
 
     def https_served_by(self, node: NodeId) -> tuple[HttpsInfo, ...]:
-        """Return the HTTPS routes that a node serves itself, and whose secrets it receives."""
+        """Return the HTTPS routes that a node handles itself instead of forwarding to another node.
+
+        The node receives the private keys for these routes only.
+        """
         if not self.https or any(it.id == node and it.terminates_tls for it in self.nodes):
             return self.https
         return tuple(https for https in self.https if not https.needs_site_key)

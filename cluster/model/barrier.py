@@ -1,6 +1,8 @@
 """The interface through which pure code isolates an exception to a single object (pure).
 
-`cluster.aio.fault_barrier` has the implementation that logs and suppresses exceptions.
+A control loop processes each object inside `with barrier(object_id):`. In production, the barrier
+logs and suppresses an exception, so that one faulty service or task does not block the others. That
+implementation is in `cluster.aio.fault_barrier`.
 """
 
 from __future__ import annotations
@@ -9,7 +11,10 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 
 Barrier = Callable[[str], "AbstractContextManager[None, bool]"]
-"""A function that takes an object's ID and returns a context manager that may suppress errors."""
+"""A function that returns a context manager in which to process the object with a given ID.
+
+The context manager may suppress an exception, so that a loop can continue with the next object.
+"""
 
 
 def no_barrier(_object_id: str) -> AbstractContextManager[None, bool]:

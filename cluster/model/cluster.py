@@ -34,7 +34,10 @@ It is adjacent to the gossip port, and avoids 51820, which the host's own WireGu
 
 @dataclass(frozen=True, slots=True)
 class AllocationKey:
-    """A raw Ed25519 key pair with which the managers sign endpoint records."""
+    """A raw Ed25519 key pair with which the managers sign the records of task addresses.
+
+    The signature keeps a node from announcing an address that was not allocated to its tasks.
+    """
 
     public: bytes
     secret: bytes = field(repr=False)
@@ -103,7 +106,7 @@ class NextCa:
 
     root: RootCa
     is_signing: bool = False
-    """Whether the new CA signs node certificates. It starts to once all nodes trust it."""
+    """Whether the new CA already signs node certificates. This is set once all nodes trust it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,15 +121,19 @@ class Cluster:
     """The root CA's private key (PEM, PKCS#8). Only managers store it, encrypted at rest."""
     join_tokens: JoinTokens
     allocation_keys: tuple[AllocationKey, ...] = ()
-    """Keys for endpoint records. The first key signs, and all keys are accepted for verification.
+    """The key pairs with which managers sign the task addresses that nodes announce to each other.
 
-    Empty in a cluster that was created by an older release, until the leader generates a key.
+    The first key signs, and all keys are accepted for verification. Empty in a cluster that was
+    created by an older release, until the leader generates a key.
     """
     address_pool: tuple[str, ...] = DEFAULT_ADDRESS_POOL
     """CIDRs from which the subnets of overlay networks are allocated."""
     subnet_size: int = DEFAULT_SUBNET_SIZE
     gateway_pool: str = str(GATEWAY_POOL)
-    """The /12 from which each node's gateway subnet is taken (see `dataplane.addressing`)."""
+    """The /12 address range from which each node gets a /24 gateway subnet.
+
+    That subnet connects the node's tasks to their host (see `dataplane.addressing`).
+    """
     data_path_port: int = 4789
     encrypted_path_port: int = ENCRYPTED_PATH_PORT
     """UDP port of the WireGuard tunnels between nodes."""
@@ -139,20 +146,31 @@ class Cluster:
     acme_key: bytes = field(default=b"", repr=False)
     """PEM private key of the cluster's ACME accounts. Empty until it is first needed."""
     past_validity_s: float = 0.0
-    """The longest node certificate validity of earlier specs, or 0 if it was never shortened."""
+    """The longest lifetime of node certificates, in seconds, before that setting was reduced.
+
+    Certificates that were issued earlier may still be valid for this long. The value is 0 if the
+    setting was never reduced.
+    """
     users: tuple[User, ...] = ()
     user_ca: RootCa | None = None
-    """The separate CA for API access over TCP, or None if there are no users."""
+    """The CA for users who access the API over TCP, or None if there are no users.
+
+    It is separate from the CA that signs node certificates.
+    """
     meta: Meta = Meta()
     backup_key: bytes = field(default=b"", repr=False)
-    """The stored key for backups, which older clusters lack. Use `effective_backup_key`."""
+    """The key that encrypts backups. Empty in clusters that an older release created.
+
+    Read `effective_backup_key` instead, which works in both cases.
+    """
 
     @property
     def effective_backup_key(self) -> bytes:
         """The 32-byte key that encrypts backups.
 
-        A cluster without a stored key derives it from the CA key, as 0.1.0 did, so that saved keys
-        remain valid. CA rotation stores the derived key before it replaces the CA key.
+        This is `backup_key` if that is set. Otherwise, the key is derived from the CA's private key
+        as in release 0.1.0, so that a backup key which the operator saved then still works. A CA
+        rotation would change the derived key, so it first stores that key in `backup_key`.
         """
         return self.backup_key or hmac.digest(self.ca_key, b"hivewire backup", "sha256")
 

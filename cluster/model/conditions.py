@@ -1,7 +1,9 @@
 """Node conditions that report low disk space and nearly full kernel tables (pure).
 
-A condition is set by the first sample that falls below the threshold. It is cleared only after the
-resource has stayed above a higher threshold for `RECOVERY_S`, because every change is a Raft write.
+A node condition is a warning flag, such as `DiskPressure`, that a node reports to the managers. It
+is set as soon as the free amount of a resource falls to a threshold. It is cleared only after the
+free amount has stayed above a higher threshold for `RECOVERY_S`. This prevents flapping, which is
+costly because every change is a Raft write.
 
 Source: the kubelet's node conditions and its eviction-pressure-transition-period.
 """
@@ -13,16 +15,23 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 RECOVERY_S = 10.0
-"""How long a resource must stay recovered before its condition is cleared.
+"""Seconds for which a resource must be sufficient again before a node stops reporting it low.
 
-It is short because, on a single node, new replicas wait this long after space was freed.
+The time is short because a node that is low on disk space gets no new replicas. In a single-node
+cluster, they therefore wait this long after space was freed.
 """
 RECOVERY_FACTOR = 1.25
-"""A resource has recovered when its free amount exceeds the low threshold by this factor."""
+"""Hysteresis factor for resource shortage warnings, such as low disk space.
+
+The warning ends when the free amount exceeds the threshold that triggered it times this factor.
+"""
 TABLE_MARGIN_SHARE = 0.2
 DISK_MARGIN_SHARE = 0.1
 DISK_MARGIN_BYTES_MAX, DISK_MARGIN_INODES_MAX = 2 << 30, 100_000
-"""Upper limits of the low thresholds, because a tenth of a large disk is still ample space."""
+"""Caps on the free bytes and free inodes at which a node reports that its disk is nearly full.
+
+The threshold is normally 10% of the disk, but on a large disk that is still ample space.
+"""
 
 
 class Condition(StrEnum):
@@ -66,12 +75,19 @@ class ResourceSample:
 
     @property
     def is_low(self) -> bool:
-        """Whether the free amount is low enough to set the resource's node condition."""
+        """Whether the resource is nearly exhausted, so that the node must report a shortage.
+
+        A disk is low when at most 10% is free, with that threshold capped for large disks. A kernel
+        table is low when at most 20% is free.
+        """
         return self._is_within(self._margin)
 
     @property
     def has_recovered(self) -> bool:
-        """Whether the free amount is high enough to clear the resource's node condition."""
+        """Whether enough of the resource is free again for the node to stop reporting a shortage.
+
+        The free amount must exceed `RECOVERY_FACTOR` times the threshold of `is_low`.
+        """
         return not self._is_within(self._margin * RECOVERY_FACTOR)
 
     @property
@@ -87,16 +103,16 @@ class ResourceSample:
 
 
 class ConditionTracker:
-    """Derives node conditions from resource samples, with hysteresis to prevent flapping."""
+    """Tracks which resources a node is short of, such as disk space, with hysteresis."""
 
     def __init__(self) -> None:
         self._last_short_at: dict[Resource, float] = {}
 
     def observe(self, samples: Iterable[ResourceSample], now: float) -> frozenset[Condition]:
-        """Record new samples and return the current node conditions.
+        """Record new usage measurements, and return the node's current resource shortages.
 
         Args:
-            samples: The latest measurements. A resource without a sample counts as recovered.
+            samples: The latest measurements. A resource without a sample counts as sufficient.
             now: Monotonic time in seconds.
         """
         for sample in samples:
@@ -110,5 +126,8 @@ class ConditionTracker:
 
 
 def describe_conditions(conditions: Iterable[Condition]) -> str:
-    """Return a phrase to print after a node's name, such as `is low on disk space or inodes`."""
+    """Describe a node's resource shortages in a phrase such as `is low on disk space or inodes`.
+
+    The phrase is meant to follow the node's name.
+    """
     return " and ".join(f"{_PHRASES[it]} ({it})" for it in sorted(conditions))

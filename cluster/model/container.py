@@ -17,13 +17,20 @@ from msgspec import Struct
 from cluster.model.ids import FileId
 
 ENGINE_SOCKETS = ("/var/run/docker.sock", "/run/docker.sock")
-"""Bind mount sources that are mapped to the node's API socket instead of the host's file."""
+"""The usual paths of the Docker socket.
+
+A task that bind-mounts one of them gets its node's hivewire API socket instead of the host's file.
+"""
 HOST_IMAGE = "host"
 """The special image name that runs a task with the programs installed on the host."""
 
 
 def is_container_image(image: str) -> bool:
-    """Return whether `image` is a registry reference, rather than `host` or a root directory."""
+    """Return whether `image` names a container image in a registry.
+
+    The alternatives are `host`, which runs the host's own programs, and the path of a root file
+    system directory.
+    """
     return image != HOST_IMAGE and not image.startswith("/")
 
 

@@ -8,7 +8,11 @@ from __future__ import annotations
 
 
 class ClusterError(Exception):
-    """Base class for rejected requests. Except for `UnavailableError`, no state was changed."""
+    """Base class for the errors with which the cluster rejects a request.
+
+    A rejected request has changed nothing. The exception is `UnavailableError`, after which a write
+    may or may not have been applied.
+    """
 
 
 class InvalidArgumentError(ClusterError):

@@ -53,7 +53,8 @@ class Https:
     balancers: tuple[str, ...] = ()
     """Sorted CIDRs of external load balancers, whose connections must start with a PROXY header.
 
-    The header precedes the hostname, so the setting applies to all services (see `balancers_of`).
+    The proxy must read that header before it sees the TLS hostname, and so before it can identify
+    the service. The setting therefore applies to all services (see `balancers_of`).
     """
 
     @property

@@ -19,16 +19,23 @@ DRAIN_TIMEOUT_LABEL = "hivewire.drain-timeout"
 STOP_DELAY_LABEL = "hivewire.stop-delay"
 DURATION_LABELS = (REPLACEMENT_DELAY_LABEL, DRAIN_TIMEOUT_LABEL, STOP_DELAY_LABEL)
 REPLACEMENT_DELAY_S_MAX = 24 * 3600.0
-"""Upper limit of the replacement delay: a DOWN node's tasks are orphaned after a day anyway."""
+"""Longest configurable delay before the tasks of a DOWN node are replaced.
+
+A longer delay would have no effect, because such tasks are marked ORPHANED after one day.
+"""
 DURATION_S_MAX = REPLACEMENT_DELAY_S_MAX
 DRAIN_TIMEOUT_S = 300.0
 VOLUMES_MISSING_LABEL = "hivewire.volumes-missing"
-"""Node label that marks a manager restored without its volumes.
+"""Node label that marks a manager which was restored from a backup without its volume data.
 
-Tasks that are bound to the node's volumes do not start there until the node is activated.
+Replicas that kept their data on this node would find empty volumes. They therefore do not start
+until the operator sets the node's availability to `active`.
 """
 UNCHECKED_LABEL = "hivewire.unchecked"
-"""Label of a node that `machine add` has paused. A paused node without it is left paused."""
+"""Node label that marks a new node which `hivewire machine add` has paused until it is checked.
+
+The command activates only nodes with this label, so a node that an operator paused stays paused.
+"""
 HTTPS_LABEL = "hivewire.https"
 _PREFIX = "hivewire."
 _BOOLEAN = "`true`, `false`"
@@ -153,7 +160,10 @@ LABELS = (
         applies_to="node",
     ),
 )
-"""Every `hivewire.*` label. A service label that is missing here is rejected as a misspelling."""
+"""The definitions of all `hivewire.*` labels.
+
+Any other service label with that prefix is rejected as a likely misspelling.
+"""
 SERVICE_LABELS = tuple(
     label.name
     for label in LABELS

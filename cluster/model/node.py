@@ -15,10 +15,10 @@ GOSSIP_PORT = 7946
 RESTART_GRACE_S = 120.0
 """How long a node keeps its tasks and traffic after it announces a daemon restart."""
 REMOVED_NODES_MAX = 1024
-"""Maximum number of removed nodes that are recorded. Beyond it, the oldest record is dropped.
+"""Maximum length of the list of removed nodes, which are barred from reconnecting.
 
-A node whose record was dropped has no node object either, so it still cannot open a session and
-appears in no member list.
+When the list is full, its oldest entry is dropped. That node still cannot connect to a manager or
+appear in a member list, because it is not among the cluster's nodes either.
 """
 
 
@@ -112,7 +112,10 @@ class NodeDescription:
     addresses: tuple[str, ...] = ()
     """All IPv4 addresses of the host."""
     listening: tuple[ListeningPort, ...] = ()
-    """The host's listening ports, as of the registration or the last change to a published port."""
+    """The ports on which other programs on the host are listening.
+
+    The list is refreshed when the node registers with a manager and when a published port changes.
+    """
     tunnel_key: bytes = b""
     """The node's 32-byte WireGuard public key. Empty if it has none yet."""
     gossip_key: bytes = b""
@@ -122,7 +125,10 @@ class NodeDescription:
     issuer: bytes = b""
     """SHA-256 digest of the PEM root certificate that signed the node's certificate."""
     is_shutting_down: bool = False
-    """Whether the host announced a shutdown and has not registered since."""
+    """Whether the host has announced that it is shutting down.
+
+    The flag is cleared when the node next registers with a manager.
+    """
     has_just_rebooted: bool = False
     """Whether the node recently rebooted, in which case other nodes may be about to return too."""
     conditions: frozenset[Condition] = frozenset()
@@ -145,8 +151,9 @@ def sanitized_description(description: NodeDescription) -> NodeDescription:
 def with_status(description: NodeDescription, source: NodeDescription) -> NodeDescription:
     """Return `description` with the shutdown flag, reboot flag and conditions of `source`.
 
-    These fields are transient status, so changing them does not change the node's version. Managers
-    of all releases must compute the same versions.
+    These three fields hold temporary status; the conditions are resource shortages such as low disk
+    space. Unlike the other fields, they can change without increasing the node object's version.
+    Keep it that way, because managers of different releases must compute the same versions.
     """
     return replace(
         description,
@@ -176,12 +183,23 @@ def without_zone(address: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Absence:
-    """The replicated progress of the leader's task replacement timers for a DOWN node."""
+    """Records how far the wait to replace the tasks of a DOWN node has progressed.
+
+    The leader runs the timers and replicates their progress in this object.
+    """
 
     elapsed_s: float = 0.0
-    """The longest replacement delay, among the node's services, that has already expired."""
+    """Seconds for which the DOWN node is known to have been unresponsive.
+
+    A service's tasks on the node are replaced once this reaches the service's replacement delay.
+    The value is not updated continuously: it is the longest of those delays that has already
+    expired.
+    """
     is_held: bool = False
-    """Whether task replacement is on hold after a cold start or an outage of most nodes."""
+    """Whether replacing the DOWN node's tasks is postponed because of a cluster-wide outage.
+
+    An outage is a restart of the whole cluster, or the loss of most nodes at once.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,9 +222,10 @@ class Node:
     message: str = ""
     meta: Meta = Meta()
     absence: Absence | None = None
-    """The task replacement timers of a DOWN node.
+    """For a DOWN node, the progress of the delay after which its tasks are replaced elsewhere.
 
-    None if the node is not DOWN, or if it was marked DOWN by a release without replacement delays.
+    None for any other node. Also None if an older release, which had no such delay, marked the node
+    DOWN.
     """
 
 
@@ -221,7 +240,10 @@ def node_name(node: Node) -> str:
 
 
 def current_conditions(node: Node) -> frozenset[Condition]:
-    """Return a node's conditions, or an empty set if it is DOWN and its last report is outdated."""
+    """Return the resource shortages, such as low disk space, that a node currently reports.
+
+    The result is empty for a DOWN node, because its last report is outdated.
+    """
     return frozenset() if node.state is NodeState.DOWN else node.description.conditions
 
 
@@ -235,7 +257,7 @@ class RemovedNode:
 
     @property
     def error_message(self) -> str:
-        """The error message, including the remedy, with which the node's requests are rejected."""
+        """The error that a removed node gets when it contacts a manager, including the remedy."""
         return (
             f"node {self.id} was removed from this cluster and cannot reconnect: run `swarm "
             "leave --force` on that host, then join again as a new node"

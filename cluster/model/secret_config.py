@@ -15,7 +15,10 @@ from cluster.model.templates import check
 
 SECRET_BYTES_MAX = 500 * 1024
 CONFIG_BYTES_MAX = 1000 * 1024
-"""Exclusive size limit of a config. Both limits match SwarmKit's manager/controlapi."""
+"""A config must be smaller than this many bytes.
+
+This limit and the one for secrets match SwarmKit's manager/controlapi.
+"""
 FILES_BYTES_MAX = 64 * 1024 * 1024
 """Limit on the total size of all secrets and configs, which every manager keeps in memory."""
 
@@ -50,7 +53,10 @@ class SecretOrConfig:
     revision: int = 1
     """The version number among objects with this name. It is 1 at first, and counts updates."""
     replaced: str = ""
-    """The original name if an update or rollback has superseded this version, otherwise empty."""
+    """The name that this secret or config had before a newer version took over that name.
+
+    An update or rollback renames the superseded version. The field is empty for a current version.
+    """
     meta: Meta = Meta()
 
 

@@ -58,9 +58,15 @@ class TaskStatus:
     is_opening: bool = False
     """Whether the task is running but not yet listening on its ports, so it receives no traffic."""
     restarts: int = 0
-    """How many times the node restarted the task in place. Orders statuses with the same state."""
+    """How many times the node restarted the task itself, without a manager creating a new task.
+
+    Of two status reports with the same state, the one with the higher count is newer.
+    """
     attempts: tuple[float, ...] = ()
-    """Unix times of the in-place restarts that count against `RestartPolicy.attempts_max`."""
+    """Unix times at which the node restarted the task itself, without involving a manager.
+
+    These restarts count toward the restart policy's maximum number of attempts.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +81,10 @@ class Attachment:
 
 @dataclass(frozen=True, slots=True)
 class SlotHistory:
-    """A summary of a slot's earlier tasks, used for scheduling (see `control.slot_history`)."""
+    """A summary of where a replica's earlier tasks ran and failed.
+
+    The scheduler uses it to choose a node for the replica's next task (see `control.slot_history`).
+    """
 
     last_good_node: NodeId | None = None
     """The node that last ran the slot with the same image."""
@@ -86,7 +95,11 @@ class SlotHistory:
     failures: tuple[float, ...] = ()
     """Unix times of the recent failures on `last_good_node`."""
     attempts: tuple[float, ...] = ()
-    """Unix times of earlier restarts, so that a disconnected node can enforce the restart limit."""
+    """Unix times of the replica's earlier restarts.
+
+    A node that cannot reach a manager restarts tasks itself, and needs these times to enforce the
+    restart policy's maximum number of attempts.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,10 +121,10 @@ class Task:
     moved_from: TaskId | None = None
     """The task that this one replaces because of a drain, a constraint or a rebalance."""
     standby_for: TaskId | None = None
-    """For a standby task, the task that must stop before this one starts.
+    """In a stop-first replacement, the ID of the old task that must stop before this one starts.
 
-    `state.apply` clears the field when the desired state becomes RUNNING, so a task that still has
-    it was never instructed to run.
+    `state.apply` clears the field when this task's desired state becomes RUNNING. A task that still
+    has the field set has therefore never been started.
     """
     desired_state: TaskState = TaskState.RUNNING
     status: TaskStatus = TaskStatus()
@@ -132,7 +145,7 @@ class Task:
     They do not change during the task's lifetime.
     """
     gateway_host: int = 0
-    """Host part (2 to 254) of the task's address in its assigned node's gateway subnet."""
+    """Last octet (2 to 254) of the task's IP address in its node's local /24 gateway subnet."""
     service_labels: dict[str, str] = field(default_factory=dict[str, str])
     is_removed_at_end: bool = False
     """Whether a standalone container is deleted when it exits (`docker run --rm`)."""
@@ -144,7 +157,10 @@ class Task:
     If that node returns before this task serves, the original task is kept instead.
     """
     reserved_vnis: tuple[int, ...] = ()
-    """VNIs of the task's deleted networks, which must not be reused until the task has stopped."""
+    """VXLAN IDs of networks that were deleted while this task was still attached to them.
+
+    They must not be given to new networks until the task has stopped.
+    """
 
 
 def sanitized_status(status: TaskStatus) -> TaskStatus:

@@ -88,9 +88,10 @@ def with_hostname(task: Task, hostname: str, architecture: str) -> Task:
 
 
 def slot_hostnames(service: Service) -> tuple[str, ...]:
-    """Return the distinct hostnames of a service's first `SLOT_HOSTNAMES_MAX` slots.
+    """Return the distinct container hostnames of a service's replicas.
 
-    The result is empty if the hostname depends on the task or its node, or is invalid.
+    The service's hostname template is expanded for up to `SLOT_HOSTNAMES_MAX` replicas. The result
+    is empty if the template is invalid, or depends on the individual task or its node.
     """
     spec, template = service.spec, service.spec.task.hostname
     if not template or len(template) > HOSTNAME_TEMPLATE_LENGTH_MAX:

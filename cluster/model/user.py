@@ -6,7 +6,10 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 USERS_MAX = 256
-"""Maximum number of users. They are stored in the cluster object, which is always written whole."""
+"""Maximum number of API users.
+
+The number is limited because every change to the cluster object rewrites the whole user list.
+"""
 
 
 class UserRole(StrEnum):

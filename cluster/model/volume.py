@@ -1,5 +1,8 @@
 """Volume bindings, and the mounts and labels that make a task stateful (pure).
 
+A volume binding records which node stores a replica's local volume, so that the replica is always
+scheduled on the node that has its data.
+
 See `docs/guides/volumes.md` for the rules, and
 `docs/decisions/0023-slots-are-bound-to-their-volumes.md` for the reasons.
 """
@@ -34,21 +37,28 @@ class VolumeBinding:
     node_name: str
     """The node's name, kept so that messages can show it after the node is removed."""
     is_released: bool = False
-    """Whether the operator released the binding.
+    """Whether the operator ran `hivewire volume release` to let the replica run on other nodes.
 
-    A released binding does not affect placement. It is kept only so that it is not derived again
-    from the task history.
+    The scheduler ignores a released binding. It is not deleted, because the managers would then
+    recreate it from the replica's earlier tasks.
     """
 
     @property
     def owner(self) -> str:
-        """The name of the slot that owns the binding, in the form `<service>.<slot>`."""
+        """The name of the replica that uses the volume, such as `db.1`.
+
+        For a global service, the node ID takes the place of the replica number.
+        """
         return f"{self.service}.{self.slot or self.node}"
 
 
 @dataclass(frozen=True, slots=True)
 class VolumeMove:
-    """A lease that locks volumes on a source and a target node while their data is moved."""
+    """A move of volumes from one node to another that is in progress.
+
+    No task may use the volumes on either node until the move ends. The move is aborted unless it is
+    renewed periodically.
+    """
 
     id: str
     volumes: tuple[str, ...]
@@ -79,7 +89,7 @@ def local_mounts(spec: TaskSpec, labels: Mapping[str, str]) -> list[Mount]:
 
 
 def is_node_bound(spec: TaskSpec, labels: Mapping[str, str]) -> bool:
-    """Return whether a task writes to node-local storage, which binds its slot to that node.
+    """Return whether a task writes to node-local storage, so its replica must stay on one node.
 
     Args:
         spec: The task spec.
@@ -91,16 +101,18 @@ def is_node_bound(spec: TaskSpec, labels: Mapping[str, str]) -> bool:
 def is_at_most_one(spec: TaskSpec, labels: Mapping[str, str]) -> bool:
     """Return whether a task must never run at the same time as another task of the same replica.
 
-    This is the default for node-bound tasks. The `hivewire.at-most-one` service label overrides it.
+    This is the default for tasks that write to a local volume. The `hivewire.at-most-one` service
+    label overrides it.
     """
     setting = labels.get(AT_MOST_ONE_LABEL)
     return setting == "true" or (setting != "false" and is_node_bound(spec, labels))
 
 
 def volume_name(task: Task, mount: Mount) -> str:
-    """Return the mount's source with all template placeholders expanded, except the node's.
+    """Return the volume name or host path of a mount, with template placeholders expanded.
 
-    The node's placeholders remain, so the result is the same before and after scheduling.
+    Placeholders that refer to the node, such as `{{.Node.Hostname}}`, are left as they are. The
+    result is therefore the same before and after the task is assigned to a node.
     """
     if not is_template(mount.source):
         return mount.source
@@ -109,7 +121,7 @@ def volume_name(task: Task, mount: Mount) -> str:
 
 
 def mounted_volumes(task: Task) -> set[str]:
-    """Return the names of all named volumes of a task, regardless of labels and options."""
+    """Return the names of all named volumes that a task mounts, whether or not they are local."""
     mounts = (it for it in task.spec.mounts if it.kind is MountKind.VOLUME and it.source)
     return {it.source if is_standalone(task) else volume_name(task, it) for it in mounts}
 
@@ -134,8 +146,8 @@ def check_stateful_labels(spec: TaskSpec, labels: Mapping[str, str]) -> None:
             )
     if labels.get(NODE_BOUND_LABEL) == "true" and not local_mounts(spec, labels):
         raise InvalidArgumentError(
-            f"invalid label {NODE_BOUND_LABEL} 'true': "
-            "expected a service with a bind mount or a local named volume"
+            f"invalid label {NODE_BOUND_LABEL} 'true': expected a service with a bind mount "
+            "or a local named volume. Add such a mount, or remove the label"
         )
 
 
