@@ -45,9 +45,10 @@ class _Versioned(Protocol):
 
 
 CERTIFICATE_MARGIN_S = 3600.0
-"""How long after a node's removal a certificate may still have been issued for it.
+"""Extra seconds for which a removed node stays barred, beyond its certificate's lifetime.
 
-Another manager's clock may be behind, or that manager may have been signing one at the time.
+The node may hold a certificate that is dated after its removal: the managers' clocks may differ, or
+another manager may have been signing one at that moment.
 """
 _Id = TypeVar("_Id")
 _Object = TypeVar("_Object")
@@ -71,10 +72,12 @@ def apply(snapshot: Snapshot, changes: Iterable[c.Change], index: int) -> Snapsh
 
 
 class SnapshotDraft:
-    """A mutable builder for the next snapshot, which copies a table before modifying it.
+    """A mutable working copy of the cluster state, from which the next snapshot is built.
 
-    Invariant: a rejected change leaves the draft unmodified. One draft can therefore accumulate
-    many single-change transactions (see `apply_next`).
+    Each table is copied before its first modification, so the original snapshot is unaffected.
+
+    Invariant: a rejected change leaves the draft unmodified. No rollback is needed, so one draft
+    can accumulate many single-change transactions (see `apply_next`).
     """
 
     def __init__(self, base: Snapshot, index: int) -> None:
@@ -215,7 +218,10 @@ class SnapshotDraft:
         if node.id in self._removed:
             raise ForbiddenError(self._removed[node.id].error_message)
         if any(n.index == node.index and n.id != node.id for n in self._nodes.values()):
-            raise ConflictError(f"node index {node.index} is already in use by another node")
+            raise ConflictError(
+                f"node index {node.index} is already in use by another node: each node needs a "
+                "unique index, from which its internal IP addresses are derived"
+            )
         self._nodes = {**self._nodes, node.id: replace(node, meta=self._stamp(node.meta))}
 
     def _delete_node(self, change: c.DeleteNode) -> None:

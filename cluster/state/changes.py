@@ -26,7 +26,7 @@ from cluster.model.task import Attachment, Task, TaskState, TaskStatus
 from cluster.model.volume import VolumeBinding, VolumeMove
 
 ABSENT = 0
-"""The value of `expect` that requires the object not to exist yet."""
+"""The expected version (`expect`) with which a change requires that its object is new."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,9 +70,9 @@ class DeleteNetwork:
 
     id: NetworkId
     ignored_tasks: tuple[TaskId, ...] = ()
-    """Tasks that are being stopped on unreachable nodes.
+    """Tasks on the network that are marked to be stopped, but whose nodes are unreachable.
 
-    They do not block the deletion, but the network's VNI stays reserved until they have stopped.
+    They do not block the deletion. The network's VXLAN ID stays reserved until they have stopped.
     """
 
 
@@ -93,9 +93,11 @@ class PutService:
 class SetUpdateStatus:
     """Record the progress of a service's rolling update.
 
-    The change is ignored if the current status differs from `expect`, because a newer update has
-    begun. The service's version stays the same, so a concurrent user request does not fail with
-    "update out of sequence".
+    The change is ignored if the current status differs from `expect`, which means that a newer
+    update has begun.
+
+    It does not increase the service's version. Otherwise, a user's concurrent `docker service
+    update` would fail with "update out of sequence".
     """
 
     id: ServiceId
@@ -239,7 +241,10 @@ class RelabelFile:
     labels: dict[str, str]
     timestamp: float
     replaced: str = ""
-    """The new value of `SecretOrConfig.replaced`: the original name of a superseded version."""
+    """The secret's or config's former name, if it is renamed to make way for a newer version.
+
+    The value is stored in `SecretOrConfig.replaced`.
+    """
     expect: int | None = None
 
 
@@ -274,7 +279,10 @@ class PutVolumeBinding:
 
 @dataclass(frozen=True, slots=True)
 class ReleaseVolume:
-    """Release all bindings of a volume on one node, so that its replicas can run elsewhere."""
+    """Stop tying replicas to the node that stores their volume, so that they can run elsewhere.
+
+    This applies to all replicas that use the named volume on one node.
+    """
 
     volume: str
     node: NodeId
@@ -284,8 +292,8 @@ class ReleaseVolume:
 class BeginMove:
     """Start moving volumes to another node.
 
-    The change is rejected if one of the volumes is already being moved, or if the source has only a
-    stale copy.
+    The change is rejected if one of the volumes is already being moved. It is also rejected if the
+    source node has only an outdated copy that an earlier move left behind.
     """
 
     move: VolumeMove
@@ -297,9 +305,16 @@ class MoveStep(StrEnum):
     RENEW = "renew"
     CONFIRM_STOP = "confirm-stop"
     INSTALL = "install"
-    """Mark the target's copies as stale before they become visible, in case the move is aborted."""
+    """The step just before the copied volumes become visible on the target node.
+
+    It marks those copies as stale, so that no task uses them if the move is then aborted.
+    """
     COMPLETE = "complete"
-    """Rebind the volumes, mark the source's copies as stale instead, and end the move."""
+    """The final step, which makes the target node's copies of the volumes the current ones.
+
+    The replicas that use the volumes are tied to the target node from then on, and the copies on
+    the source node are marked as stale.
+    """
     ABORT = "abort"
 
 
@@ -316,7 +331,10 @@ class AdvanceMove:
 
 @dataclass(frozen=True, slots=True)
 class ForgetStaleCopy:
-    """Record that a node deleted its stale copy of a volume, so tasks may use the name again."""
+    """Record that a node deleted the outdated copy of a volume that a move had left behind.
+
+    Tasks on that node may then use a volume with this name again.
+    """
 
     volume: str
     node: NodeId

@@ -1,9 +1,11 @@
 """Checks a service's HTTPS settings against the secrets and services of the cluster (pure).
 
-Labels refer to secrets by name, so settings that were valid when they were stored can be invalid
-when they take effect. The API, the orchestrator and the dispatcher share these checks.
+HTTPS labels refer to secrets by name, and a secret can be deleted later. Settings that were valid
+when they were stored can therefore be invalid when they take effect. For that reason, the checks
+run when a request arrives, before a rollback, and when routes are sent to nodes.
 
-`apply` must not call them: managers of the previous release do not, and their state would diverge.
+`state.apply` must not run these checks. Managers of the previous release would accept a change that
+this release rejects, and their copies of the state would diverge.
 """
 
 from __future__ import annotations
@@ -40,11 +42,14 @@ def https_problem(spec: ServiceSpec, snapshot: Snapshot) -> str | None:
 
 
 def name_conflict(spec: ServiceSpec, snapshot: Snapshot) -> str | None:
-    """Return an error message if `spec` and another service could get each other's requests.
+    """Return an error message if HTTPS requests for `spec` and another service could be mixed up.
 
-    That happens if they share a hostname, or if one uses HTTP/2 with a certificate that covers a
-    hostname of the other: browsers reuse an HTTP/2 connection for all names in its certificate
-    (RFC 9113, 9.1.1), whereas the proxy routes whole connections.
+    That happens in two cases:
+
+    - The two services share a hostname.
+    - One uses HTTP/2, and its certificate also covers a hostname of the other. Browsers reuse an
+      HTTP/2 connection for all names in its certificate (RFC 9113, 9.1.1). The proxy sends a whole
+      connection to one service, so some requests would reach the wrong one.
     """
     if spec.https is None:
         return None

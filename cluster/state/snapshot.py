@@ -42,13 +42,19 @@ class Snapshot:
     volumes: dict[str, dict[str, VolumeBinding]] = field(
         default_factory=dict[str, dict[str, VolumeBinding]]
     )
-    """Volume bindings by volume name, then by slot name (`VolumeBinding.owner`)."""
+    """Records of which node stores each replica's local volume, as {volume: {replica: record}}.
+
+    The replica key is `VolumeBinding.owner`, such as `db.1`.
+    """
     moves: dict[str, VolumeMove] = field(default_factory=dict[str, VolumeMove])
     """Volume moves in progress, by ID."""
     stale_copies: dict[str, dict[NodeId, NodeId]] = field(
         default_factory=dict[str, dict[NodeId, NodeId]]
     )
-    """Stale copies left by volume moves, as {volume: {node with the copy: node with the data}}."""
+    """The outdated copies that were left behind when volumes were moved between nodes.
+
+    The layout is {volume name: {node with the outdated copy: node with the current data}}.
+    """
 
 
 def differing(before: Mapping[_K, object], after: Mapping[_K, object]) -> dict[_K, None]:

@@ -21,7 +21,9 @@ _T = TypeVar("_T")
 
 
 class Group(dict[TaskId, Task]):
-    """The tasks of one service, node or ID bucket, in insertion order.
+    """A set of tasks by ID, in insertion order, such as all tasks of one service or one node.
+
+    The task table's index by ID is split into such groups too.
 
     Invariant: a group is never modified once its table is part of a snapshot.
     """

@@ -1,7 +1,9 @@
 """The transitions of a volume move, and the tasks that it affects (pure).
 
-Invariants: a volume on a node belongs to at most one move. Bindings change only in the transaction
-that completes a move, which fails if the move was aborted. Aborting is therefore safe at any time.
+Invariants:
+- A volume on a node belongs to at most one move.
+- Replicas stay tied to the source node until the single transaction that completes the move. That
+  transaction fails if the move was aborted, so aborting is safe at any time.
 """
 
 from __future__ import annotations
@@ -69,19 +71,25 @@ def _begin(snapshot: Snapshot, move: VolumeMove) -> Snapshot:
             raise ConflictError(f"volume {volume} is already being moved")
         if move.source in snapshot.stale_copies.get(volume, {}):
             raise ConflictError(
-                f"the source node has only a stale copy of volume {volume}: see `hivewire "
-                "volume ls`"
+                f"cannot move volume {volume}: the source node has only a stale copy, left by "
+                "an earlier move. Run `hivewire volume ls` to find the node with the current "
+                "data"
             )
     return _put(snapshot, move)
 
 
 def _require_exclusive(snapshot: Snapshot, move: VolumeMove | None) -> VolumeMove:
     if move is None:
-        raise ConflictError("the volume move was aborted, or its lease has expired")
+        raise ConflictError("the volume move was aborted or has timed out: start the move again")
     if not move.is_stopped or running_users(snapshot, move):
-        raise ConflictError("a task is still using the volume")
+        raise ConflictError(
+            f"failed to move volume {', '.join(move.volumes)}: a task is still using it"
+        )
     if move.source not in snapshot.nodes or move.target not in snapshot.nodes:
-        raise ConflictError("the source or target node was removed from the cluster")
+        raise ConflictError(
+            f"failed to move volume {', '.join(move.volumes)}: the source or target node was "
+            "removed from the cluster"
+        )
     return move
 
 

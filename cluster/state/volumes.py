@@ -1,4 +1,7 @@
-"""Queries on the table of volume bindings (pure)."""
+"""Queries on the table of volume bindings (pure).
+
+A volume binding records which node stores a replica's local volume.
+"""
 
 from __future__ import annotations
 
@@ -10,18 +13,27 @@ from cluster.state.snapshot import Snapshot
 
 
 def bindings_of(snapshot: Snapshot, volume: str) -> list[VolumeBinding]:
-    """Return the unreleased bindings of the volumes with this name, on all nodes."""
+    """Return the records that tie replicas to the nodes which store a volume with this name.
+
+    Records that the operator released with `hivewire volume release` are omitted.
+    """
     return [it for it in snapshot.volumes.get(volume, {}).values() if not it.is_released]
 
 
 def all_bindings(snapshot: Snapshot) -> Iterator[VolumeBinding]:
-    """Yield all volume bindings that have not been released."""
+    """Yield every record that ties a replica to the node which stores its local volume.
+
+    Records that the operator released with `hivewire volume release` are omitted.
+    """
     for volume in snapshot.volumes:
         yield from bindings_of(snapshot, volume)
 
 
 def service_labels(snapshot: Snapshot, task: Task) -> Mapping[str, str]:
-    """Return the current labels of a task's service, or the task's copy if it was deleted."""
+    """Return the current labels of a task's service.
+
+    If the service was deleted, return the copy of its labels that is stored in the task.
+    """
     service = snapshot.services.get(task.service)
     return task.service_labels if service is None else service.spec.labels
 
@@ -33,5 +45,8 @@ def may_be_running(task: Task) -> bool:
 
 
 def needs_confirmed_stop(snapshot: Snapshot, task: Task) -> bool:
-    """Return whether a task may still be running and must not overlap with its replacement."""
+    """Return whether a task's node must confirm that it has stopped before it is replaced.
+
+    This applies if the task may still be running, and its replica must never run twice at once.
+    """
     return may_be_running(task) and is_at_most_one(task.spec, service_labels(snapshot, task))
