@@ -2,8 +2,8 @@
 
 Modules:
     connection: Server connections that count against a per-peer connection limit.
-    fault_barrier: Keeps a bug that one object triggers from failing a list, a session or a control
-        loop.
+    fault_barrier: Skips an object whose processing raises an exception, so that other objects are
+        unaffected.
     http_body: Reads HTTP response bodies from untrusted servers, with a size limit.
     reconcile: The generic control loop: observe the state, decide on actions, perform them, and
         wait.

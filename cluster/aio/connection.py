@@ -16,7 +16,10 @@ from gossip.connections import ConnectionLimit
 
 
 class Connection(asyncio.Protocol):
-    """A server connection that holds a slot in a connection limit and wraps another protocol."""
+    """An accepted connection that counts toward a limit on open connections per peer.
+
+    It forwards all events to another asyncio protocol, which handles the data.
+    """
 
     def __init__(
         self,
@@ -41,9 +44,10 @@ class Connection(asyncio.Protocol):
         self._protocol = asyncio.Protocol()
 
     def acquire_slot(self, limit: ConnectionLimit[Connection], holder: str) -> None:
-        """Count this connection against `limit` for the peer `holder`, releasing any earlier slot.
+        """Count this connection toward `limit`, as a connection of the peer `holder`.
 
-        If that exceeds the limit, the connection that the limit selects is closed.
+        The connection stops counting toward any previous limit. If there are now too many
+        connections, `limit` picks one, and that connection is closed.
         """
         self.release_slot()
         self._slot = limit, holder
@@ -101,7 +105,11 @@ class Connection(asyncio.Protocol):
         self._protocol.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Release the slot, cancel the deadline and notify the wrapped protocol."""
+        """Clean up after the connection has closed, and notify the wrapped protocol.
+
+        The connection stops counting toward its connection limit, and its timeout timer is
+        canceled.
+        """
         self.transport = None
         self.release_slot()
         if self.deadline is not None:

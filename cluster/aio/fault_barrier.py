@@ -1,7 +1,9 @@
-"""Keeps a bug that one object triggers from failing a list, a session or a control loop.
+"""Skips an object whose processing raises an exception, so that other objects are unaffected.
 
-Validation is the first defense. If processing an object still raises an exception, the object is
-skipped and logged, so that the cluster keeps working and an operator can remove it.
+Without this, a bug triggered by one service or task could fail a whole API listing, a node's
+session with its manager, or a control loop. Input validation should reject such objects first. If
+one gets through, it is skipped and logged, so that the cluster keeps working and an operator can
+remove it.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from typing import Protocol, TypeVar
 logger = logging.getLogger(__name__)
 
 REPORTED_MAX = 4096
-"""Number of failures that a barrier remembers in order to log each only once."""
+"""Maximum number of already logged failures that are remembered, to avoid logging them again."""
 
 
 class _Identified(Protocol):
@@ -29,7 +31,10 @@ _Result = TypeVar("_Result")
 
 
 class FaultBarrier:
-    """A `model.barrier.Barrier` that logs exceptions and suppresses them."""
+    """Catches and logs exceptions raised while processing one object, such as a service or task.
+
+    The caller can then continue with the remaining objects. Implements `model.barrier.Barrier`.
+    """
 
     def __init__(self, component: str) -> None:
         self._component = component

@@ -26,7 +26,10 @@ Action = TypeVar("Action")
 RETRY_AFTER_S = 0.2
 """Default delay before the next iteration after a failed one."""
 RESYNC_AFTER_S = 30.0
-"""Maximum time between iterations, so that changes without an event are still repaired."""
+"""Maximum time between iterations of a control loop.
+
+The loop also runs when nothing wakes it, so it notices changes for which no event was sent.
+"""
 
 
 def _never(_: object) -> None:

@@ -17,7 +17,10 @@ from cluster.aio.task_group import TaskGroup
 
 READ_BYTES_MAX = 64 * 1024
 LINGER_S = 5.0
-"""Time to wait for the peer to close. Closing first could discard data that it has not read."""
+"""Time to wait for the peer to close the connection after all data has been sent.
+
+If this side closed first, data that the peer has not read yet could be lost.
+"""
 
 
 class TlsBridge:
