@@ -24,5 +24,5 @@ Modules:
     skopeo: Runs skopeo as a child process, and defines the `Runner` interface that `relay` also
         implements.
     store: The image store, which pulls and unpacks each image once and then serves it offline.
-    unpack: Unpacks one layer of an image on top of those below it, as a confined helper process.
+    unpack: Helper process that unpacks one image layer on top of the layers below it.
 """

@@ -27,7 +27,8 @@ class Entry(msgspec.Struct, frozen=True):
     name: str
     """Fully qualified reference, with either a tag or a digest."""
     digest: str
-    """Repository digest: that of the manifest or index in the registry."""
+    """Digest of the image's manifest or multi-platform index in the registry (Docker's RepoDigest).
+    """
     manifest: str
     """Digest of the manifest for this host's CPU architecture."""
     config: str

@@ -28,7 +28,11 @@ logger = logging.getLogger(__name__)
 PERIOD_S = 600.0
 """Interval between garbage collections."""
 WAIT_S = 5.0
-"""Time to wait for pulls that are unpacking. After that, files remain until the next collection."""
+"""Time that garbage collection waits for running pulls to finish unpacking their layers.
+
+Files cannot be deleted during unpacking. If the wait times out, unused files stay on disk until the
+next collection.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +80,7 @@ class GarbageCollector:
         return self._remove_all(expired(images, used, now, self._disk_used()))
 
     def remove(self, name: str, *, is_forced: bool) -> RemovalResult:
-        """Remove a reference like `docker rmi`, deleting the image if it was the last one.
+        """Remove an image name like `docker rmi`, and delete the image if it has no other name.
 
         Raises:
             NotFoundError: If no image matches `name`.

@@ -78,7 +78,8 @@ class Image:
     id: str
     """Image ID: the `sha256:` digest of its configuration, as in Docker."""
     digest: str
-    """Repository digest: that of the image's manifest, or of the index that lists it."""
+    """Digest of the image's manifest or multi-platform index in the registry (Docker's RepoDigest).
+    """
     references: tuple[str, ...]
     """References to the image on this node, in Docker's short form such as `nginx:1.27`."""
     layers: tuple[str, ...]

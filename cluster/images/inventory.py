@@ -15,7 +15,10 @@ from cluster.model.errors import InvalidArgumentError, NotFoundError
 KEEP_S = 7 * 86400.0
 """Time for which an image is kept after its last use."""
 KEEP_WHEN_FULL_S = 3600.0
-"""Retention time on a nearly full disk. It is not 0, because a service may be about to restart."""
+"""Time for which an image is kept after its last use when the disk is nearly full.
+
+It is not 0, because a service that has just stopped may be about to restart with the same image.
+"""
 DISK_FULL_RATIO = 0.85
 """Fraction of used disk space above which the disk counts as nearly full."""
 _ALGORITHM = "sha256:"

@@ -25,10 +25,12 @@ _GZIP = b"\x1f\x8b"
 
 
 class LayerArchive(io.RawIOBase):
-    """The uncompressed content of a blob. Call either `members` or `verify`, once.
+    """Reads the tar archive of an image layer, decompressing it and verifying its digest.
 
-    Both raise ValueError if a bound is exceeded or the content does not match the diff ID, and pass
-    on the errors of `gzip`, `zlib` and `tarfile`.
+    The archive can be read only once: call `members` to iterate over its files, or `verify` to
+    check only the digest. Both raise ValueError if a size limit is exceeded, or if the uncompressed
+    content does not have the expected digest (the diff ID). Errors from `gzip`, `zlib` and
+    `tarfile` propagate.
     """
 
     def __init__(self, blob: io.BufferedReader, diff_id: str) -> None:
@@ -44,7 +46,10 @@ class LayerArchive(io.RawIOBase):
         self._part = "archive"
 
     def read(self, size: int = -1) -> bytes:
-        """Return up to `size` bytes of the uncompressed archive, followed by zero padding.
+        """Return up to `size` bytes of the uncompressed archive.
+
+        After the end of the archive, a fixed number of zero bytes is returned as padding, and then
+        EOF.
 
         Raises:
             ValueError: If a size limit is exceeded.
@@ -68,7 +73,10 @@ class LayerArchive(io.RawIOBase):
             while (member := archive.next()) is not None:
                 vars(archive)["members"].clear()  # tarfile would keep every header in memory
                 if not 0 <= member.size <= LAYER_BYTES_MAX:
-                    raise ValueError(f"invalid size of {member.name!r}: {member.size}")
+                    raise ValueError(
+                        f"invalid size {member.size} of layer entry {member.name!r}: "
+                        f"expected 0 to {LAYER_BYTES_MAX} bytes"
+                    )
                 self._allow(member.size + HEADER_BYTES_MAX, "archive")
                 yield member, archive.extractfile(member) if member.isreg() else None
                 self._allow(HEADER_BYTES_MAX, "header")
@@ -85,7 +93,10 @@ class LayerArchive(io.RawIOBase):
             pass
         actual = f"sha256:{self._hash.hexdigest()}"
         if actual != self._diff_id:
-            raise ValueError(f"invalid diff ID {self._diff_id}: the layer's content has {actual}")
+            raise ValueError(
+                f"invalid diff ID {self._diff_id} in the image configuration: "
+                f"the uncompressed layer has digest {actual}"
+            )
 
     def _allow(self, size_bytes: int, part: str) -> None:
         self._limit_bytes = min(self._read_bytes + size_bytes, LAYER_BYTES_MAX)

@@ -30,7 +30,7 @@ UNPACK_TIMEOUT_S = 3600.0
 
 @dataclass(frozen=True, slots=True)
 class LayerSource:
-    """The archive that an image supplies for a layer."""
+    """The downloaded tar archive of one image layer, with its expected digests."""
 
     blob: str
     """Digest of the blob, as the manifest lists it."""
@@ -83,7 +83,11 @@ class Layers:
         return size
 
     def is_verified(self, chain: str, blob: str) -> bool:
-        """Return whether a layer is stored and was verified against the blob with digest `blob`."""
+        """Return whether the layer `chain` is unpacked and known to match the archive `blob`.
+
+        `blob` is the digest of a downloaded layer archive. Only the most recently verified archive
+        of each layer is remembered.
+        """
         with contextlib.suppress(FileNotFoundError):
             verified = (self._directory / f"{chain}.blob").read_bytes()
             return verified == blob.encode() and self.has(chain)
@@ -92,15 +96,17 @@ class Layers:
     async def add(self, chain: str, below: Sequence[str], source: LayerSource) -> None:
         """Verify a layer's archive, and unpack it unless the layer is already stored.
 
-        An image that merely claims the diff ID of an existing layer must not get its files.
+        The archive is verified even if the layer is stored. Otherwise, a malicious image could list
+        the digest of another image's layer, and get that layer's files without containing them.
 
         Args:
-            chain: Name of the layer.
+            chain: Name of the layer's directory in the store.
             below: Names of the layers under it, topmost first.
-            source: Its archive.
+            source: The layer's archive and expected digests.
 
         Raises:
-            ImageError: If the archive is invalid or does not fit. Nothing is left of it.
+            ImageError: If the archive is invalid or does not fit on the disk. Partially unpacked
+                files are deleted.
         """
         async with locked(self._directory / f"{chain}.lock") as lock:
             if self.is_verified(chain, source.blob):

@@ -30,7 +30,11 @@ class ImageLeases:
         self._directory = directory
 
     def add(self, task: str, record: Path) -> None:
-        """Lease an image to `task` for as long as `record`, the image's JSON file, exists."""
+        """Protect the image that `task` uses from removal.
+
+        `record` is the path of a JSON file that describes the image. The protection ends when that
+        file is deleted or renamed.
+        """
         self._directory.mkdir(mode=0o700, exist_ok=True)
         link = self._directory / task
         link.unlink(missing_ok=True)

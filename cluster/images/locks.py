@@ -1,7 +1,8 @@
 """File locks (flock(2)) that coordinate the daemons of one host.
 
-A lock is released when its holder exits, unless a child process has inherited the descriptor. Work
-that a killed daemon's child is still doing is therefore never started a second time.
+A child process that inherits a lock's descriptor keeps the lock held, even if its daemon is killed.
+Another daemon therefore waits for that child to finish, instead of starting the same work a second
+time. The lock is released when its last holder exits.
 """
 
 from __future__ import annotations
@@ -35,9 +36,9 @@ async def locked(path: Path, *, is_shared: bool = False) -> AsyncGenerator[int]:
 
 @contextmanager
 def try_locked(path: Path, timeout_s: float = 0.0) -> Generator[bool]:
-    """Try to lock `path` exclusively, blocking for up to `timeout_s`, and yield the result.
+    """Try to lock the file `path` exclusively, and yield whether the lock was acquired.
 
-    The holder of the lock may delete the file.
+    Blocks for up to `timeout_s`. The caller may delete the file while it holds the lock.
     """
     deadline = time.monotonic() + timeout_s
     file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

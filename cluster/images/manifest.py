@@ -23,16 +23,19 @@ T = TypeVar("T")
 MANIFEST_BYTES_MAX = 4 * 1024 * 1024
 """Size limit of a manifest or configuration. Registries must accept manifests up to this size."""
 LAYERS_MAX = 127
-"""Docker's limit on layers. This many names fit into the 4,096 bytes of overlayfs mount options."""
-VOLUMES_MAX = 128
-"""Limit on the volumes that an image declares.
+"""Maximum number of layers in an image, as in Docker.
 
-Each costs every task a volume, a mount and a copy.
+The directory names of all layers must fit into the 4,096 bytes of overlayfs mount options.
+"""
+VOLUMES_MAX = 128
+"""Maximum number of `VOLUME` paths that an image may declare.
+
+For each path, every task of the image needs a new volume, a mount, and a copy of the image's files.
 """
 _PATH_BYTES_MAX = 4095
 _Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 CHAIN_CHARS = 24
-"""Length of a layer's name in the store."""
+"""Number of characters in the directory name of an unpacked layer."""
 _IMAGE_TYPE = "application/vnd.oci.image.manifest.v1+json"
 _INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
 """Default media types. The `mediaType` field is required by Docker, but optional in OCI."""
@@ -135,9 +138,10 @@ class ManifestOrIndex:
     """Size of the manifest or index itself, not of the image."""
     is_index: bool
     platforms: tuple[Platform, ...]
-    """Supported platforms.
+    """Platforms (OS and CPU architecture) that the image supports.
 
-    For a single manifest, they must be read from the image configuration.
+    A multi-platform index lists them. A single manifest does not, so its platform must be read from
+    the image configuration.
     """
 
 
@@ -235,10 +239,14 @@ def layout_index(digest: str, size_bytes: int) -> bytes:
 
 
 def chains(diff_ids: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the store name of each layer, derived from its diff ID and those of lower layers.
+    """Return the directory name under which each layer of an image is stored.
 
-    Images share a layer if its name is equal. Names start with `v`, for verified, and so never
-    equal one of `legacy_chains`. Base64 fits 138 bits of the hash into the rest.
+    A name is a hash of the layer's diff ID (the digest of its uncompressed archive) and the diff
+    IDs of all layers below it, like an OCI chain ID. Images that have the same lower layers
+    therefore share those directories.
+
+    Each name is `v` (for "verified") followed by 138 bits of the hash in base64. The prefix
+    distinguishes it from the names of unverified layers, which `legacy_chains` returns.
     """
     names: list[str] = []
     chain = b""
@@ -249,7 +257,10 @@ def chains(diff_ids: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def legacy_chains(diff_ids: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the names under which earlier releases unpacked layers without verifying them."""
+    """Return the directory names that earlier hivewire releases used for an image's layers.
+
+    Those releases did not check the content of a layer against its digest in `diff_ids`.
+    """
     names: list[str] = []
     chain = ""
     for diff_id in diff_ids:

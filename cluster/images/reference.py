@@ -71,7 +71,10 @@ class Reference:
 
     @property
     def is_local(self) -> bool:
-        """Whether the registry is on loopback, where TLS is not verified, as in Docker."""
+        """Whether the registry has a loopback address, such as `localhost:5000`.
+
+        As in Docker, TLS certificates are not verified for such registries.
+        """
         host = self.domain.rpartition(":")[0] if ":" in self.domain else self.domain
         return host == "localhost" or bool(_LOOPBACK.fullmatch(host)) or host == "[::1]"
 

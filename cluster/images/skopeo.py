@@ -18,7 +18,10 @@ from dataplane.memfd import memfd_create
 
 PROGRAM = "skopeo"
 VERBS = ("copy", "inspect", "login")
-"""The skopeo subcommands that hivewire uses. The relay rejects all others."""
+"""The skopeo subcommands that hivewire uses.
+
+The relay server, which runs skopeo for daemons without registry access, accepts only these.
+"""
 REGISTRIES_CONF = "CONTAINERS_REGISTRIES_CONF"
 """Environment variable with the path of a file that replaces the host's registries.conf."""
 OUTPUT_BYTES_MAX = 8 * 1024 * 1024
@@ -33,9 +36,9 @@ class SkopeoCall(msgspec.Struct):
     verb: str
     arguments: list[str]
     authfile: bytes = b"{}"
-    """Contents of skopeo's auth file.
+    """Registry credentials for this call, as the JSON content of skopeo's `--authfile`.
 
-    The stored credentials of the daemon's user are never used.
+    Credentials that the daemon's Unix user has saved with `docker login` are never used.
     """
     input: bytes = b""
 

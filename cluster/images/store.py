@@ -63,7 +63,11 @@ PROGRESS_S = 0.5
 WATCH_S = 0.05
 """Interval between free-space checks during a pull. skopeo can write gigabytes per second."""
 ATTEMPTS = 2
-"""Attempts per pull. A stored blob can be garbage-collected while the others are downloaded."""
+"""Maximum number of attempts per image pull.
+
+A pull skips blobs that are already stored. Garbage collection can delete such a blob while the
+others are downloading, in which case a second attempt downloads it.
+"""
 LOCK = "lock"
 _NAMES_LOCK = "names.lock"
 
@@ -131,12 +135,21 @@ class ImageStore:
         return sorted(found, key=lambda image: image.description.created, reverse=True)
 
     def layers_of(self, description: ImageDescription) -> tuple[str, ...]:
-        """Return an image's layer names, or their legacy names until it is unpacked again."""
+        """Return the directory names of an image's unpacked layers, lowest first.
+
+        If any layer is missing under its current name, the names that earlier hivewire releases
+        used are returned instead. An image pulled by such a release keeps those names until it is
+        unpacked again.
+        """
         layers = chains(description.diff_ids)
         return layers if all(map(self.layers.has, layers)) else legacy_chains(description.diff_ids)
 
     async def restore(self, reference: str, on_progress: OnProgress = _ignore) -> Image | None:
-        """Look up an image like `find`, first unpacking any missing layers from stored blobs."""
+        """Return a locally stored image, or None if it is unavailable. No registry is contacted.
+
+        Layers that are not unpacked yet are first unpacked from their previously downloaded
+        archives.
+        """
         try:
             entry = self.catalog.find(parse_reference(reference))
         except InvalidArgumentError:
@@ -233,7 +246,7 @@ class ImageStore:
         async with locked(self.directory / LOCK, is_shared=True):
             self.leases.add(task, record)
             if not all(map(os.path.isdir, image.layers)):
-                raise ImageError("the image was removed while the task was prepared")
+                raise ImageError(f"image {image.id} was removed while the task was prepared")
 
     async def pull(
         self, requested: Reference, auth: str = "", on_progress: OnProgress = _ignore

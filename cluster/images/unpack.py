@@ -1,11 +1,16 @@
-"""Unpacks one layer of an image on top of those below it, as a confined helper process.
+"""Helper process that unpacks one image layer on top of the layers below it.
 
-Run by `layers` with the blob as standard input. Its root is an overlay of the lower layers with the
-new one as the writable part, so no name or link can escape, and the kernel writes the whiteouts.
-`tarfile` only parses: its extraction creates devices, also as a fallback for hard links.
+The `layers` module runs it with the layer's archive as standard input. The helper mounts an
+overlayfs with the new layer as the writable directory, and makes that mount its root. No path or
+link in the archive can therefore reach the host's files. When the archive deletes a file of a lower
+layer, the kernel creates the overlayfs whiteout.
+
+`tarfile` is used only for parsing, because its extraction code can create device files, even for
+entries that are hard links.
 
 Invariants: only files, directories, links and FIFOs are created. The exit status is 0 only if the
-archive matches its diff ID.
+uncompressed archive has the expected digest (the diff ID).
+
 Source: OCI image-spec 1.0, "Image Layer Filesystem Changeset".
 """
 # ruff: noqa: PTH101, PTH102, PTH112, PTH114, PTH116, PTH118, PTH120, PTH123, PTH208, PTH211
@@ -28,7 +33,10 @@ from cluster.linux.free_space import check_space
 from cluster.linux.image_xattrs import CAPABILITY, is_allowed
 
 ENTRIES_MAX = 2_000_000
-"""Limit on the members of a layer, including the parent directories that they imply."""
+"""Maximum number of files and directories in one layer.
+
+Parent directories that the archive omits, but that must be created, also count.
+"""
 _PATH_CHARS_MAX = 4095
 _ID_MAX = 2**32 - 2
 """Highest UID or GID.
@@ -127,7 +135,9 @@ class _Extraction:
 
     def _extract(self, member: tarfile.TarInfo, content: IO[bytes] | None, path: str) -> None:
         if path == "/" and not member.isdir():
-            raise ValueError(f"invalid member {member.name!r}: expected a directory")
+            raise ValueError(
+                f"invalid layer entry {member.name!r}: expected a directory as the layer's root"
+            )
         if os.path.lexists(path) and not (member.isdir() and _is_directory(path)):
             remove_tree(path)
         is_link_to_device = member.islnk() and _absolute(member.linkname) in self._devices
@@ -170,7 +180,9 @@ class _Extraction:
 
 def _absolute(name: str) -> str:
     if len(name) > _PATH_CHARS_MAX:
-        raise ValueError(f"invalid path: expected at most {_PATH_CHARS_MAX} characters")
+        raise ValueError(
+            f"invalid path in image layer: expected at most {_PATH_CHARS_MAX} characters"
+        )
     return os.path.normpath("/" + name.lstrip("/"))
 
 
@@ -194,12 +206,18 @@ def _create(member: tarfile.TarInfo, content: IO[bytes] | None, path: str) -> No
     elif member.isfifo():
         os.mkfifo(path)
     else:
-        raise ValueError(f"invalid type {member.type!r} of {member.name!r}")
+        raise ValueError(
+            f"invalid tar type {member.type!r} of layer entry {member.name!r}: "
+            "expected a file, directory, link or FIFO"
+        )
 
 
 def _set_metadata(member: tarfile.TarInfo, path: str) -> None:
     if not (0 <= member.uid <= _ID_MAX and 0 <= member.gid <= _ID_MAX):
-        raise ValueError(f"invalid owner of {member.name!r}: expected IDs up to {_ID_MAX}")
+        raise ValueError(
+            f"invalid owner of layer entry {member.name!r}: expected a UID and GID from 0 to "
+            f"{_ID_MAX}"
+        )
     try:
         os.lchown(path, member.uid, member.gid)
     except OSError as error:
@@ -236,6 +254,7 @@ def _startable(capabilities: bytes) -> bytes:
 def _remove_below(directory: str, name: str) -> None:
     if name in ("", ".", ".."):
         raise ValueError(
-            f"invalid whiteout {_WHITEOUT + name!r}: expected a file name after the prefix"
+            f"invalid whiteout (deletion marker) {_WHITEOUT + name!r} in image layer: "
+            f"expected a file name after {_WHITEOUT!r}"
         )
     remove_tree(os.path.join(directory, name))
