@@ -27,9 +27,10 @@ MEMORY_BYTES_MAX = 1024**3
 """Limit on the address space of a helper process."""
 ERROR_CHARS_MAX = 500
 FILE_CAPABILITIES = 0b11011
-"""Capability mask for working with files: CHOWN, DAC_OVERRIDE, FOWNER and FSETID.
+"""Bit mask of the capabilities for working with files: CHOWN, DAC_OVERRIDE, FOWNER and FSETID.
 
-It excludes MKNOD, and DAC_READ_SEARCH, with which open_by_handle_at(2) escapes from any root.
+MKNOD is left out. So is DAC_READ_SEARCH, because it allows open_by_handle_at(2), which can open
+files outside the process's root directory.
 """
 CAP_SYS_ADMIN = 1 << 21
 CAP_SETFCAP = 1 << 31
@@ -54,30 +55,36 @@ def helper_command(module: str, *arguments: str) -> tuple[str, ...]:
 
 
 def image_root(directory: str, overlay: str = "", *, is_read_only: bool = False) -> Root:
-    """Return a function for `confine` that enters an image, mounted nodev, noexec and nosuid.
+    """Return a function that makes an image's files the root directory of the calling process.
+
+    Pass the result to `confine`. The files are mounted nodev, noexec and nosuid.
 
     Args:
-        directory: The files, or the mount point if `overlay` is given.
-        overlay: Options of an overlay mount.
-        is_read_only: Whether to forbid changes.
+        directory: Directory with the image's files, or the mount point if `overlay` is given.
+        overlay: overlayfs mount options that combine several layers, or empty for no overlay.
+        is_read_only: Whether to mount the files read-only.
     """
     return partial(_enter_image, directory, overlay, syscalls.MS_RDONLY if is_read_only else 0)
 
 
 def task_root(pid: int, *, changes_mounts: bool = False) -> Root:
-    """Return a function for `confine` that enters the root file system of a running task.
+    """Return a function that moves the calling process into a running task's root file system.
+
+    Pass the result to `confine`.
 
     Args:
-        pid: A process of the task.
-        changes_mounts: Join the task's mount namespace, instead of a nodev and noexec copy of it.
+        pid: PID of any process of the task.
+        changes_mounts: If True, join the task's mount namespace, so that mount changes affect the
+            task. If False, use a private copy of that namespace, mounted nodev and noexec.
     """
     return partial(_join_task if changes_mounts else _join_copy_of_task, pid)
 
 
 def confine(root: Root, capabilities: int, keep: Collection[int] = ()) -> None:
-    """Enter an untrusted root irreversibly. The process must have a single thread.
+    """Permanently lock this process into an untrusted root directory and drop its privileges.
 
-    From here on, an uncaught exception prints one line to standard error.
+    The process must have a single thread. Afterward, an uncaught exception prints one line to
+    standard error instead of a traceback.
 
     Args:
         root: The root to enter. It also becomes the working directory.
@@ -102,7 +109,9 @@ def confine(root: Root, capabilities: int, keep: Collection[int] = ()) -> None:
 def disable_code_loading() -> None:
     """Stop Python from reading modules, codecs and source files for the rest of the process.
 
-    Tracebacks and warnings quote source files, and import the codec that such a file names.
+    This keeps the process from running code that it finds in an untrusted root directory. Blocking
+    imports alone is insufficient: to print a traceback or warning, Python reads the source file and
+    loads the codec named in its encoding declaration.
     """
     _locale.setlocale(_locale.LC_ALL, "C")  # other locales load gconv libraries on demand
     warnings.simplefilter("ignore")

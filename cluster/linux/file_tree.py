@@ -20,7 +20,10 @@ from typing import NamedTuple
 from cluster.linux import syscalls
 
 OPEN_LEVELS_MAX = 32
-"""Number of ancestor directories that stay open. Deeper ones are reopened through `..`."""
+"""Maximum number of nested directories that a directory walk keeps open at once.
+
+Below this depth, a parent directory is closed, and is reopened through `..` on the way back up.
+"""
 _BLOCK_BYTES = 512
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY
 _CLOSED = -1
@@ -36,7 +39,7 @@ class Entry(NamedTuple):
     name: str
     status: os.stat_result
     depth: int
-    """0 for the top of the tree."""
+    """Nesting level of the entry: 0 for the path where the walk started, 1 for its children."""
     is_leaving: bool = False
     """Whether this is the second visit to a directory, after its contents."""
 
@@ -176,7 +179,11 @@ def _ascend(levels: list[_Level]) -> Entry:
                     parent.close()
         if parent.descriptor == _CLOSED:
             del levels[OPEN_LEVELS_MAX:]
-            raise OSError(errno.ESTALE, "directory was moved during the walk", child.name)
+            raise OSError(
+                errno.ESTALE,
+                "directory was moved while its contents were being traversed",
+                child.name,
+            )
         return Entry(parent.descriptor, child.name, child.status, len(levels) - 1, is_leaving=True)
 
 

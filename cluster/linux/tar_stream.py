@@ -28,21 +28,21 @@ class Destination:
     """The location, boundary and ownership rules for unpacking a tar stream."""
 
     path: Path
-    """Path at which the entry `top` is created.
+    """Path at which the archive's top-level file or directory is created.
 
-    It is absolute, and its parents are not symlinks.
+    It must be absolute, and none of its parent directories may be a symlink.
     """
     top: str
-    """Name of the top-level entry, which must contain all others.
+    """Expected name of the archive's top-level file or directory.
 
-    With `.`, any name is accepted.
+    Entries outside of it are rejected. The value `.` accepts entries with any name.
     """
     boundary: Path
     """Directory that unpacking must not leave. Symlinks are followed only within it."""
     owner: Callable[[tarfile.TarInfo], tuple[int, int]] | None = None
-    """Returns the UID and GID for an entry.
+    """Function that returns the UID and GID to give to an unpacked tar entry.
 
-    If None, the caller owns all files, without set-ID bits.
+    If None, all files belong to the current user, and their setuid and setgid bits are cleared.
     """
 
     def place(self, name: str) -> Path:

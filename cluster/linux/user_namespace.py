@@ -10,10 +10,10 @@ _FIRST_PORT = Path("/proc/sys/net/ipv4/ip_unprivileged_port_start")
 
 
 def user_namespace() -> list[str]:
-    """Return the unshare(1) options that map this user to root, or none if it is already root.
+    """Return the unshare(1) options that create a user namespace in which this user is root.
 
-    If newuidmap is available, the subordinate IDs in /etc/subuid are mapped too, because most
-    images switch from root to another user.
+    The list is empty if the user is already root. If newuidmap is available, the subordinate IDs in
+    /etc/subuid are mapped too, because most images switch from root to another user.
     """
     if os.geteuid() == 0:
         return []
