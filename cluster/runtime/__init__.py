@@ -16,16 +16,15 @@ Modules:
     cgroups: Creates and removes the cgroups of tasks, with cgroup v1 or v2, and detects OOM kills.
     container: The task driver for registry images, which runs them as containers with crun.
     devices: Restricts the devices that the processes of a cgroup can open.
-    eviction: Evicts the task whose writable layer fills the disk, by bytes or by inodes.
-    exec_client: The daemon's side of an exec process: its streams, terminal and exit code.
+    eviction: Evicts a task whose writable layer is using up the disk's space or inodes.
+    exec_client: The daemon's side of `docker exec`: the command's streams, terminal and exit code.
     features: Detects the task features that this node supports and reports to the scheduler.
-    host_task: The task driver for the image `host` and for root directories, which needs no OCI
-        runtime.
+    host_task: Runs tasks that use no container image, without an OCI runtime.
     id_map: Reads which user and group IDs are mapped in the daemon's user namespace.
-    launcher: The daemon's side of the zygote: starts it, and requests shims and exec processes from
-        it.
+    launcher: Starts tasks and exec processes by sending requests to a fork server, called the
+        zygote.
     logs: Reads the log files that a task's shim writes in the format of `shim.log_format`.
-    oci: Builds the OCI configuration of a task: the only definition of its process settings.
+    oci: Builds the OCI runtime configuration (config.json) of a task.
     prepare: Validates a task before it starts, and derives its user, /etc files and shim
         parameters.
     remount: Replaces the API socket that is mounted in a running task after the daemon restarts.

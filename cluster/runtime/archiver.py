@@ -27,9 +27,10 @@ from cluster.linux.confinement import FILE_CAPABILITIES, confine, helper_command
 from cluster.linux.tar_stream import Destination, pack, top_of, unpack_untrusted
 
 Verb = Literal["stat", "pack", "unpack", "unpack-as-task"]
-"""Operation of the helper.
+"""Operation of the `docker cp` helper: describe a path, or copy files out of or into a task.
 
-`unpack` keeps the archive's owners; `unpack-as-task` uses the task's user.
+`unpack` gives files the owners listed in the tar archive. `unpack-as-task` makes the task's user
+their owner.
 """
 _GO_MODES = {stat.S_IFREG: 0, stat.S_IFDIR: 1 << 31, stat.S_IFLNK: 1 << 27}
 _GO_IRREGULAR = 1 << 19
@@ -37,14 +38,18 @@ _GO_IRREGULAR = 1 << 19
 
 
 def command(pid: int, verb: Verb, path: str) -> tuple[str, ...]:
-    """Return the command line that applies `verb` to `path` in the root of process `pid`."""
+    """Return the command line of the helper process that performs `docker cp` for a task.
+
+    The helper runs the operation `verb` on `path`, inside the root file system of the process
+    `pid`.
+    """
     return helper_command(__name__, str(pid), verb, path)
 
 
 def main(pid: str, verb: Verb, path: str) -> None:
-    """Enter the root of process `pid` and apply `verb` to `path`.
+    """Run the `docker cp` operation `verb` on `path`, in the root file system of process `pid`.
 
-    Exit with the errno on failure.
+    On failure, the process exits with the errno as its exit code.
     """
     try:
         user = _user_of(pid)

@@ -23,10 +23,11 @@ _DEFAULT = """
 NAMES = tuple(f"CAP_{name}" for name in _NAMES.split())
 """Names of all capabilities, indexed by capability number."""
 DEFAULT = frozenset(f"CAP_{name}" for name in _DEFAULT.split())
-"""Docker's default capabilities, without MKNOD and NET_RAW.
+"""The capabilities that a task gets by default: Docker's defaults, minus MKNOD and NET_RAW.
 
-MKNOD needs a device cgroup to be safe, and not every node has one. NET_RAW, which Podman also
-drops, would let a task take over the addresses of other tasks by ARP spoofing.
+MKNOD lets a task create device files. That is safe only if a device cgroup blocks access to them,
+and some nodes have no device cgroup. NET_RAW, which Podman also drops, would let a task take over
+the addresses of other tasks by ARP spoofing.
 """
 ALL = "ALL"
 

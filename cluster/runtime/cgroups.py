@@ -35,7 +35,10 @@ PARENT = "hivewire"
 """Name of the parent cgroup of all tasks on this host."""
 CONTROLLERS = ("memory", "cpu", "pids")
 UNLIMITED_CONTROLLERS = ("cpuacct", "cpuset")
-"""Cgroup v1 controllers that tasks join without a limit. Without them, Java ignores all limits."""
+"""Cgroup v1 controllers in which each task gets a cgroup, although no limit is set there.
+
+The JVM ignores a container's memory and CPU limits unless it also finds these controllers.
+"""
 DEFAULT_PIDS_MIN, DEFAULT_PIDS_MAX = 2048, 32_768
 KERNEL_SETTINGS = Path("/proc/sys/kernel")
 REMOVE_ATTEMPTS = 50
@@ -53,15 +56,23 @@ class Cgroups:
     parents: tuple[Path, ...] = ()
     """Directories that get one cgroup per task: one per controller in v1, a single one in v2."""
     device_parent: Path | None = None
-    """Parent of the tasks' device cgroups; may be one of `parents`. None if unavailable."""
+    """Directory under which each task gets a cgroup that restricts its access to devices.
+
+    It may also be listed in `parents`. None if this node cannot create such cgroups.
+    """
     unlimited_parents: tuple[Path, ...] = ()
-    """Parents in the available hierarchies of `UNLIMITED_CONTROLLERS`."""
+    """Directories under which each task gets a cgroup v1 `cpuacct` or `cpuset` cgroup.
+
+    No limits are set in these cgroups. They exist because the JVM needs them to detect other
+    limits.
+    """
 
     def members_files(self, name: str) -> tuple[str, ...]:
-        """Return the files by which a single-threaded process joins the cgroups of task `name`.
+        """Return the control files that a process writes to in order to join task `name`'s cgroups.
 
-        With cgroup v1, these are the `tasks` files. Writing to `cgroup.procs` instead would block
-        all forks on the host for several milliseconds per cgroup.
+        These are `cgroup.procs` files with cgroup v2, and `tasks` files with cgroup v1. A `tasks`
+        file moves only one thread, so the process must be single-threaded. It is preferred because
+        a write to `cgroup.procs` blocks all forks on the host for several milliseconds per cgroup.
         """
         file = "tasks" if self.version == 1 else "cgroup.procs"
         files = {parent: parent / name / file for parent in self.parents}

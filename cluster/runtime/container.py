@@ -34,13 +34,17 @@ _INITS = ("docker-init", "tini-static", "catatonit")
 RUNTIME = "crun"
 """The OCI runtime. runc is not supported, because it creates cgroups outside those of the task."""
 IMAGE = "image"
-"""File in the task's directory with its `Image` as JSON.
+"""Name of the JSON file, in a task's state directory, that describes the task's image.
 
-The image is kept while this file exists.
+The image is protected from removal while this file exists.
 """
 
 ENDED_IMAGE = "ended-image"
-"""Name of `IMAGE` after the task exits. It no longer protects the image, but can be inspected."""
+"""Name to which the JSON file that describes a task's image is renamed when the task exits.
+
+Under this name, the file no longer protects the image from removal, but still shows which image the
+task used.
+"""
 
 
 class ImageProvider(Protocol):
@@ -115,7 +119,9 @@ class ContainerDriver:
             raise TaskRuntimeError(str(error)) from error
 
     async def hold_again(self, task_id: str, directory: Path) -> None:
-        """Protect the image of an exited task from removal, for a restart.
+        """Protect an exited task's image from removal again, before the task is restarted.
+
+        The earlier protection ended when the task exited.
 
         Raises:
             TaskRuntimeError: If the image is no longer stored.
@@ -124,7 +130,9 @@ class ContainerDriver:
             (directory / ENDED_IMAGE).rename(directory / IMAGE)
         image = image_of(directory)
         if image is None or self._images is None:
-            raise TaskRuntimeError(f"task {task_id} was not prepared")
+            raise TaskRuntimeError(
+                f"task {task_id} was not prepared: no image is recorded for it on this node"
+            )
         try:
             await self._images.hold(task_id, image, directory / IMAGE)
         except ImageError as error:
@@ -153,7 +161,10 @@ class ContainerDriver:
         """
         image = image_of(directory)
         if image is None:
-            raise TaskRuntimeError(f"task {run_spec.task_id} was not prepared")
+            raise TaskRuntimeError(
+                f"task {run_spec.task_id} was not prepared: no image is recorded for it on this "
+                "node"
+            )
         mounts = prepare.load_mounts(directory)
         configuration = oci.configuration(
             run_spec,
@@ -185,16 +196,20 @@ class ContainerDriver:
         """
         image = image_of(directory)
         if image is None:
-            raise TaskRuntimeError(f"task {run_spec.task_id} was not prepared")
+            raise TaskRuntimeError(
+                f"task {run_spec.task_id} was not prepared: no image is recorded for it on this "
+                "node"
+            )
         user = _user(run_spec, image, directory)
         config = oci.configuration(run_spec, image.config, user, directory=directory, sandbox=None)
         return oci.to_exec_config(config, spec, run_spec, image.config)
 
 
 def image_of(directory: Path, record: str = IMAGE) -> Image | None:
-    """Return the image recorded in a task's directory, or None if the file `record` is unavailable.
+    """Return a task's image, as described by the JSON file `record` in the task's `directory`.
 
-    With the default `record`, the result is None once the task has exited.
+    Returns None if the file is unavailable. The default file is renamed when the task exits, so the
+    result is None from then on.
     """
     try:
         return msgspec.json.decode((directory / record).read_bytes(), type=Image)

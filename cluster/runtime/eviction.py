@@ -1,11 +1,13 @@
-"""Evicts the task whose writable layer fills the disk, by bytes or by inodes.
+"""Evicts a task whose writable layer is using up the disk's space or inodes.
 
-Under disk pressure, which begins earlier, the layers of exited tasks are deleted first. No command
-reads them, and a restart begins with an empty one.
+When the disk starts to fill up, the writable layers of exited tasks are deleted first. That is
+safe, because no command reads them and a restarted task gets an empty layer.
 
-Eviction kills the task and deletes its layer; volumes and logs remain. Because this loses data, it
-happens only if layers caused the shortage. Raft does not depend on it (see `consensus.reserve`).
-The writable files that are bound into /etc count as part of the layer.
+If the disk becomes nearly full, the task with the largest layer is killed and its layer is deleted.
+Its volumes and logs remain. This loses data, so it happens only if writable layers caused the
+shortage. A task's writable files in /etc, such as `hosts`, count as part of its layer.
+
+The Raft log does not rely on eviction, because it reserves its own space (`consensus.reserve`).
 
 Source: the kubelet's node-pressure eviction.
 """
@@ -34,18 +36,28 @@ HISTORY_SAMPLES_MAX = 1800
 """Number of free-space samples to keep, which covers one hour."""
 LOW_SHARE = 0.05
 LOW_BYTES_MAX, LOW_INODES_MAX = 1 << 30, 50_000
-"""A resource is low when less is free than both `LOW_SHARE` and this amount."""
+"""Free bytes and free inodes below which the disk can count as nearly full.
+
+The free amount must also be less than the fraction `LOW_SHARE` of the disk's total.
+"""
 LAYER_SHARE_MIN = 0.1
-"""Fraction of the file system that a task's layer must use before the task can be evicted."""
+"""Minimum fraction of the file system that a task's writable layer must use to be evicted.
+
+Tasks with smaller layers are never killed to free disk space.
+"""
 BLAME_SHARE_MIN = 0.25
-"""Fraction of the recently consumed space or inodes that all layers together must account for."""
+"""Threshold for treating the tasks' writable layers as the cause of a full disk.
+
+A task is evicted only if all writable layers together use at least this fraction of the space (or
+inodes) that was consumed recently. Otherwise, something else filled the disk.
+"""
 _STAT_BLOCK_BYTES = 512
 _PAUSE_PER_SCAN = 10
 """Ratio of the pause to the scan time, so that scans use at most about a tenth of a CPU."""
 
 
 class Pressure:
-    """Tracks one resource of a file system, bytes or inodes (pure)."""
+    """Tracks a file system's free bytes or free inodes, to decide when to evict a task (pure)."""
 
     def __init__(self, low_max: int) -> None:
         """Begin without history; `low_max` caps the amount below which the resource is low."""
@@ -55,14 +67,17 @@ class Pressure:
         self._free_before = deque[int](maxlen=HISTORY_SAMPLES_MAX)
 
     def observe(self, free: int, total: int) -> None:
-        """Record a sample. A `total` of 0 means that the resource is unlimited."""
+        """Record the current free and total bytes or inodes. A `total` of 0 means no limit."""
         self._free, self._total = free, total
         self.is_low = free < min(self._low_max, total * LOW_SHARE)
         if not self.is_low:
             self._free_before.append(free)
 
     def choose_victim(self, layers: Mapping[str, int]) -> str | None:
-        """Return the task to evict, if any, given the amount that each task's layer uses."""
+        """Return the ID of the task to evict in order to free disk space, or None to evict none.
+
+        `layers` maps each task ID to the bytes or inodes that the task's writable layer uses.
+        """
         consumed = max(self._free_before, default=self._total) - self._free
         if not self.is_low or not layers or sum(layers.values()) < consumed * BLAME_SHARE_MIN:
             return None

@@ -1,6 +1,7 @@
-"""The daemon's side of an exec process: its streams, terminal and exit code.
+"""The daemon's side of `docker exec`: the command's streams, terminal and exit code.
 
-The command runs below the zygote (`shim.exec_process`), and is killed when this side disconnects.
+The command is not a child of the daemon. A separate process (`shim.exec_process`) starts it, and
+kills it when the daemon disconnects.
 """
 
 from __future__ import annotations
@@ -18,11 +19,14 @@ from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.shim import terminal
 
 START_TIMEOUT_S = 30.0
-"""Timeout from the request until the command runs, which normally takes milliseconds."""
+"""Time allowed for a `docker exec` command to start, which normally takes milliseconds."""
 
 
 class ExecStreams:
-    """Both ends of the standard streams of an exec process, as pipes or as one terminal."""
+    """The pipes or pseudoterminal that connect the daemon to a `docker exec` command.
+
+    Holds both the daemon's descriptors and the descriptors that are passed to the command.
+    """
 
     def __init__(self, *, has_tty: bool, has_input: bool) -> None:
         """Open the streams.
@@ -51,7 +55,10 @@ class ExecStreams:
             self.ours = [os.dup(self.terminal), os.dup(self.terminal)]
 
     def close_child_ends(self) -> None:
-        """Close the daemon's copies of the command's ends, so that its output can reach EOF."""
+        """Close the daemon's copies of the descriptors that were passed to the command.
+
+        While those copies are open, the daemon would never read EOF from the command's output.
+        """
         _close(self.theirs)
 
     def close(self) -> None:
@@ -167,7 +174,7 @@ class ExecProcess:
     async def close_input(self) -> None:
         """Close the command's standard input.
 
-        Does nothing for a terminal, which uses Ctrl-D instead.
+        Does nothing if the command has a terminal, where the user ends input by typing Ctrl-D.
         """
         if self._input is not None and self._streams.terminal < 0:
             self._input.close()
@@ -178,7 +185,11 @@ class ExecProcess:
             terminal.resize(self._streams.terminal, rows, columns)
 
     async def wait(self) -> int:
-        """Wait for the command and return its exit code, or -1 if its parent was killed."""
+        """Wait for the command to exit, and return its exit code.
+
+        Returns -1 if the process that supervises the command was killed before it reported the
+        code.
+        """
         if not self._exit.done():
             answer = await self._answers.readline()
             if not self._exit.done():

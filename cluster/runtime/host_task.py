@@ -1,6 +1,8 @@
-"""The task driver for the image `host` and for root directories, which needs no OCI runtime.
+"""Runs tasks that use no container image, without an OCI runtime.
 
-Used by `supervised`. These tasks run as processes that the shim confines with namespaces.
+If a task's image is `host`, it runs programs from the host's file system. If its image is a
+directory path, that directory becomes its root file system. In both cases, the task's supervisor
+process (the shim) isolates it with namespaces. Used by `supervised`.
 """
 
 from __future__ import annotations
@@ -53,13 +55,17 @@ class HostTaskDriver:
         prepare.check(run_spec, self._hidden)
 
     def files(self, run_spec: RunSpec, directory: Path) -> ImageFiles:
-        """Return the root directory, if any, from which new volumes are filled, and their owner."""
+        """Return the source of the initial files for a task's new volumes, and the volumes' owner.
+
+        If the task's image is a directory, files are copied from that directory. If the image is
+        `host`, new volumes stay empty and belong to the task's user.
+        """
         root = prepare.image_root(run_spec.image)
         user = _user(run_spec, directory)
         return ImageFiles((root,) if root else (), owner=(user.uid, user.gid))
 
     def shim_config(self, run_spec: RunSpec, directory: Path, sandbox: Path | None) -> ShimConfig:
-        """Return the launch parameters of a host or directory task.
+        """Return the launch parameters of a task whose image is `host` or a directory path.
 
         Args:
             run_spec: The task.
@@ -82,7 +88,7 @@ class HostTaskDriver:
         return launch
 
     def exec_config(self, run_spec: RunSpec, directory: Path, spec: ExecSpec) -> ShimConfig:
-        """Return the launch parameters of an exec process in a host or directory task.
+        """Return the launch parameters for `docker exec` in a task that uses no container image.
 
         Args:
             run_spec: The running task.

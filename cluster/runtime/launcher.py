@@ -1,9 +1,11 @@
-"""The daemon's side of the zygote: starts it, and requests shims and exec processes from it.
+"""Starts tasks and exec processes by sending requests to a fork server, called the zygote.
 
-No child watcher or thread is needed. The zygote is reaped through a pidfd, and shims are not
-children of the daemon (see `cluster.runtime.shim.main`).
+For each task, the zygote forks a supervisor process, called a shim. Shims are not children of the
+daemon (see `cluster.runtime.shim.main`), and the zygote is reaped through a pidfd. The daemon
+therefore needs no asyncio child watcher or thread.
 
-Invariant: at most `LAUNCHES_MAX` starts are in progress, so a write to the zygote never blocks.
+Invariant: at most `LAUNCHES_MAX` starts are in progress, so the socket to the zygote never fills up
+and a write to it never blocks.
 """
 
 from __future__ import annotations
@@ -38,7 +40,10 @@ main(sys.argv[1:], sys.orig_argv)
 
 
 class Launcher:
-    """Starts tasks through a zygote process, which it spawns on first use and again if it dies."""
+    """Starts tasks through the zygote, a helper process that forks a supervisor for each task.
+
+    The zygote is started on first use, and again if it dies.
+    """
 
     def __init__(self) -> None:
         self._control: socket.socket | None = None
@@ -46,7 +51,7 @@ class Launcher:
         self._launch_slots = asyncio.Semaphore(LAUNCHES_MAX)
 
     async def launch(self, launch: ShimConfig) -> None:
-        """Start a task under a new shim, and return once its command is running.
+        """Start a task under a new supervisor process (shim), and wait until its command runs.
 
         Raises:
             TaskRuntimeError: If the task fails to start. No process is left running.
@@ -100,11 +105,11 @@ class Launcher:
 
     @property
     def pid(self) -> int:
-        """PID of the zygote, or 0 if it has not been started yet."""
+        """PID of the helper process that forks tasks (the zygote), or 0 before it has started."""
         return self._pid
 
     async def close(self) -> None:
-        """Stop the zygote. Running tasks are not affected."""
+        """Stop the helper process that forks new tasks (the zygote). Running tasks keep running."""
         if self._control is not None:
             self._control.close()
             self._control = None

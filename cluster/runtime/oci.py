@@ -1,7 +1,9 @@
-"""Builds the OCI configuration of a task: the only definition of its process settings.
+"""Builds the OCI runtime configuration (config.json) of a task.
 
-crun reads the configuration of a container. `host` tasks, directory tasks and exec do not use crun;
-`to_shim_config` and `to_exec_config` translate the same configuration for `isolation`.
+All process settings of a task, such as its user and capabilities, are defined only here. For a
+container, crun reads the configuration. Tasks without a container image and `docker exec` commands
+do not use crun. For them, `to_shim_config` and `to_exec_config` convert the same configuration into
+parameters that `shim.isolation` applies.
 
 Source: opencontainers/runtime-spec, config.md and config-linux.md; the defaults are Docker's
 (moby, oci/defaults.go).
@@ -35,7 +37,7 @@ ROOT = "rootfs"
 INIT = "/sbin/docker-init"
 """Path at which the init program is mounted in a container, as in Docker."""
 ETC_FILES = ("resolv.conf", "hosts", "hostname")
-"""Files of the task's directory that are bound into /etc."""
+"""Names of the files that are generated for each task and bind-mounted into its /etc."""
 _RESTRICTED_OPTIONS = ("nosuid", "noexec", "nodev")
 _MASKED = (
     "/proc/acpi",
@@ -120,7 +122,11 @@ def configuration(
 
 
 def to_shim_config(config: Json) -> ShimConfig:
-    """Convert the process settings of an OCI configuration. The caller adds the file system."""
+    """Convert an OCI configuration into launch parameters for a process that runs without crun.
+
+    Only process settings, such as the command, user and capabilities, are converted. The caller
+    must add the root file system and the mounts.
+    """
     process, linux = config["process"], config["linux"]
     user, capabilities = process["user"], process["capabilities"]["bounding"]
     return ShimConfig(
@@ -144,12 +150,14 @@ def to_shim_config(config: Json) -> ShimConfig:
 def to_exec_config(
     config: Json, spec: ExecSpec, run_spec: RunSpec, image: ImageConfig
 ) -> ShimConfig:
-    """Return the process settings of a task with the overrides of an exec.
+    """Return the launch parameters of a `docker exec` command, based on its task's settings.
 
     Args:
-        config: Configuration of the task.
-        spec: The exec. As in Docker, its user is resolved later, in the task's current files.
-        run_spec: The task. Its additional groups and explicit HOME apply to every user.
+        config: OCI configuration of the task.
+        spec: The command, and the settings that it overrides. As in Docker, its user is looked up
+            later, in the task's current /etc/passwd.
+        run_spec: The task. Its additional groups, and HOME if it sets that variable, apply even if
+            the command runs as another user.
         image: Configuration of the task's image, which can also set HOME.
     """
     launch = to_shim_config(config)

@@ -38,7 +38,10 @@ _LOCALHOST = """\
 
 
 def check(run_spec: RunSpec, hidden: Sequence[str]) -> None:
-    """Check the root directory, command, user and working directory of a host or directory task.
+    """Check that a task without a container image can start.
+
+    Such a task runs from the host's file system or from a plain directory. Its root directory,
+    command, user and working directory are checked.
 
     Args:
         run_spec: The task.
@@ -66,7 +69,10 @@ def check(run_spec: RunSpec, hidden: Sequence[str]) -> None:
 
 
 def image_root(image: str) -> str:
-    """Return the resolved root directory of a directory image, or an empty string for `host`.
+    """Return the root directory for a task whose image is given as a directory path.
+
+    Symlinks are resolved. For the special image `host`, which means the host's own file system, the
+    result is an empty string.
 
     Raises:
         TaskRuntimeError: If the image is neither `host` nor the absolute path of a directory.
@@ -96,9 +102,10 @@ def _is_in(path: Path, directory: Path) -> bool:
 
 
 def user(run_spec: RunSpec) -> str:
-    """Return the user of a host or directory task, in the format of `RunSpec.user`.
+    """Return the user (`name`, `uid` or `uid:gid`) for a task that has no container image.
 
-    A `host` task defaults to `nobody` where possible. An empty result means the daemon's user.
+    A task that runs on the host's file system (image `host`) defaults to `nobody` where possible.
+    An empty result means the daemon's user.
     """
     if run_spec.user or run_spec.image != HOST_IMAGE:
         return run_spec.user
@@ -106,7 +113,10 @@ def user(run_spec: RunSpec) -> str:
 
 
 def check_groups(layers: Sequence[str], groups: Sequence[str]) -> None:
-    """Check additional groups, which a user namespace with a single ID would silently drop.
+    """Check that a task's supplementary groups exist and can be used on this node.
+
+    On a rootless node, the user namespace may map only one group ID. Without this check, the task
+    would silently start without its other groups.
 
     Args:
         layers: Directories of the root file system, topmost first.
@@ -128,7 +138,9 @@ def check_groups(layers: Sequence[str], groups: Sequence[str]) -> None:
 
 
 def pinned_user(directory: Path, layers: Sequence[str], name: str, groups: Sequence[str]) -> User:
-    """Resolve a task's user once, so that every exec gets the identity of the first process.
+    """Look up a task's UID and groups on the first call, and return the saved result afterward.
+
+    `docker exec` commands thus get the same identity as the task's main process.
 
     Args:
         directory: The task's directory, which stores the result.
@@ -152,14 +164,20 @@ def pinned_user(directory: Path, layers: Sequence[str], name: str, groups: Seque
 
 
 def console(run_spec: RunSpec) -> str:
-    """Return the value of `ShimConfig.console` for a task: terminal, open input, or neither."""
+    """Return the kind of standard input that a task needs, for `ShimConfig.console`.
+
+    The result is `terminal` for a TTY, `input` for a pipe that stays open, or empty for no input.
+    """
     if run_spec.options.has_tty:
         return terminal.TERMINAL
     return terminal.INPUT if run_spec.options.is_stdin_open else ""
 
 
 def log_bytes_max(run_spec: RunSpec) -> str:
-    """Return the size limit of a task's log, in the format of `ShimConfig.log_bytes_max`."""
+    """Return the size limit of a task's log in bytes, as a decimal string.
+
+    `0` means that logging is disabled, and an empty string selects the default limit.
+    """
     driver = run_spec.log_driver
     return "0" if driver.name == "none" else str(driver.bytes_max or "")
 
@@ -203,12 +221,12 @@ def load_mounts(directory: Path) -> Sequence[MountPoint]:
 
 
 def shim_mounts(mounts: Sequence[MountPoint]) -> Mounts:
-    """Convert mounts to the format of `ShimConfig.mounts`."""
+    """Convert mounts to the plain tuples that are sent to the task's supervisor process (shim)."""
     return tuple((it.target, it.source, ",".join(it.options), *it.hidden) for it in mounts)
 
 
 def shim_files(run_spec: RunSpec) -> TaskFiles:
-    """Convert a task's secrets and configs to the format of `ShimConfig.files`."""
+    """Convert a task's secrets and configs to plain tuples for its supervisor process (shim)."""
     return tuple((f.path, f.content, f.uid, f.gid, f.mode) for f in run_spec.files)
 
 

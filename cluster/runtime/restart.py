@@ -17,7 +17,7 @@ _MARKER = "restartable"
 
 
 def permit(directory: Path) -> None:
-    """Permit restarts of a new task."""
+    """Mark a new task as restartable, by creating a marker file in its state `directory`."""
     (directory / _MARKER).touch(0o600)
 
 
@@ -34,7 +34,10 @@ def forbid(directory: Path) -> None:
 
 
 def clear(directory: Path) -> None:
-    """Delete the state of the last run, except for its log."""
+    """Delete an exited task's writable layer and status files, so that it can start again.
+
+    The task's log is kept.
+    """
     eviction.remove_layer(directory)  # a volatile overlay cannot be mounted twice
     if not (directory / main.EXIT).exists():
         # After a power loss, the log may end in a partial record that would hide all later ones.

@@ -63,7 +63,7 @@ class TaskUsage:
 
 
 def processes_of(shim: int) -> Sequence[Process]:
-    """Return the processes of a task, sorted by PID, given the PID of its shim."""
+    """Return a task's processes, sorted by PID. `shim` is the PID of the task's supervisor."""
     children, namespaces = _read_tree()
     own = namespaces.get(shim)
     if own is None:
@@ -78,7 +78,7 @@ def processes_of(shim: int) -> Sequence[Process]:
 
 
 def usage_of(shim: int) -> TaskUsage:
-    """Return the resource usage of a task, given the PID of its shim."""
+    """Return a task's resource usage. `shim` is the PID of the task's supervisor process."""
     found = processes_of(shim)
     ended = _read(shim, own_time=False)
     counted = [*found, *([ended] if ended else [])]

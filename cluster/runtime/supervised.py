@@ -74,7 +74,10 @@ from cluster.volumes.mounts import ImageFiles, TaskMounts
 logger = logging.getLogger(__name__)
 
 KILL_TIMEOUT_S = 5.0
-"""Time that a shim has to kill its task and exit, after which the shim itself is killed."""
+"""Time that a task's supervisor process (shim) gets to kill the task and exit.
+
+After this time, the daemon kills the supervisor itself.
+"""
 _FLOCK = struct.Struct("hhqqi4x")
 """struct flock of 64-bit Linux: type, whence, start, length, pid (fcntl(2))."""
 _THREADS = 2
@@ -102,7 +105,7 @@ class TaskDriver(Protocol):
         ...
 
     def files(self, run_spec: RunSpec, directory: Path) -> ImageFiles:
-        """Return the image data for creating and filling the volumes of a prepared task."""
+        """Return the image layers and `VOLUME` paths used to initialize a task's new volumes."""
         ...
 
     def shim_config(self, run_spec: RunSpec, directory: Path, sandbox: Path | None) -> ShimConfig:
@@ -133,7 +136,10 @@ class TaskDriver(Protocol):
 
 
 class SupervisedRuntime:
-    """The `Runtime` that runs each task under a shim, and stores task state in one directory."""
+    """The `Runtime` that runs each task under its own supervisor process, called a shim.
+
+    The state of each task is stored in a subdirectory of the runtime's directory.
+    """
 
     def __init__(
         self,
@@ -191,7 +197,7 @@ class SupervisedRuntime:
         await eviction.watch_disk(self._directory, self._evict, self._reclaim_layers)
 
     async def close(self) -> None:
-        """Stop the worker threads and the zygote. Tasks keep running."""
+        """Stop the worker threads and the helper process that forks tasks. Tasks keep running."""
         self._threads.shutdown(wait=False, cancel_futures=True)
         await self._launcher.close()
 
@@ -228,12 +234,17 @@ class SupervisedRuntime:
         """
         directory = self._task_directory(run_spec.task_id)
         if not directory.is_dir():
-            raise TaskRuntimeError(f"task {run_spec.task_id} was not prepared")
+            raise TaskRuntimeError(
+                f"task {run_spec.task_id} was not prepared: its state directory is missing on "
+                "this node"
+            )
         if run_spec.task_id in self._standbys:
             try:
                 await self._prepare_mounts(replace(run_spec, is_standby=False), directory)
             except (ClusterError, OSError) as error:
-                raise TaskRuntimeError(f"failed to prepare mounts: {error}") from error
+                raise TaskRuntimeError(
+                    f"failed to prepare the mounts of task {run_spec.task_id}: {error}"
+                ) from error
         if not (directory / shim.ALIVE).exists():
             self._launching.add(run_spec.task_id)
             try:
@@ -250,7 +261,10 @@ class SupervisedRuntime:
         return shim_pid(directory)
 
     async def renew_socket(self, run_spec: RunSpec) -> None:
-        """Replace the stale API socket that a running task has mounted with this daemon's socket.
+        """Mount this daemon's API socket into a running task again, after a daemon restart.
+
+        A restart creates a new socket, while a task that bind-mounts the Docker socket still has
+        the old one.
 
         Raises:
             TaskRuntimeError: If the socket cannot be replaced.
@@ -269,7 +283,9 @@ class SupervisedRuntime:
         return shim_pid(self._task_directory(task_id))
 
     async def wait(self, task_id: str) -> Exit:
-        """Wait for a task's shim to exit, release the task's image and return the exit status.
+        """Wait for a task to exit, and return its exit status.
+
+        From then on, the task no longer protects its image from removal.
 
         Raises:
             TaskRuntimeError: If the task was never started.
@@ -322,7 +338,11 @@ class SupervisedRuntime:
             os.close(shim)
 
     def announce_client(self, task_id: str) -> None:
-        """Make a prepared task hold back its output until a client attaches."""
+        """Declare that a client will attach to a task that has not started yet.
+
+        The task's output is then held back until the client attaches, so that the client misses
+        none of it.
+        """
         (self._task_directory(task_id) / console.AWAITED).touch()
 
     async def attach(self, task_id: str, *, is_watching: bool = True) -> Streams:
@@ -340,12 +360,15 @@ class SupervisedRuntime:
         """Prepare an exited task for another `start`, with an empty writable layer.
 
         Raises:
-            TaskRuntimeError: If the task is running, retired or evicted, or its image or a mount is
-                unavailable.
+            TaskRuntimeError: If the task is running, was evicted to free disk space, or had its
+                restarts disabled by `retire`. Also if its image or a mount is unavailable.
         """
         task_id, directory = run_spec.task_id, self._task_directory(run_spec.task_id)
         if not restart.is_permitted(directory) or self.pid(task_id) or task_id in self._evictions:
-            raise TaskRuntimeError(f"task {task_id} cannot be restarted")
+            raise TaskRuntimeError(
+                f"task {task_id} cannot be restarted: it is still running, was evicted to free "
+                "disk space, or has restarts disabled"
+            )
         self._check_device_access(run_spec)
         try:
             if is_container_image(run_spec.image):
@@ -356,12 +379,15 @@ class SupervisedRuntime:
                 await asyncio.to_thread(restart.clear, directory)
             await self._prepare_mounts(run_spec, directory)
         except (ClusterError, OSError) as error:
-            raise TaskRuntimeError(f"failed to reset the task: {error}") from error
+            raise TaskRuntimeError(
+                f"failed to prepare task {task_id} for a restart: {error}"
+            ) from error
 
     async def retire(self, task_id: str) -> None:
-        """Forbid restarts of a task.
+        """Permanently prevent a task from being restarted.
 
-        Disk errors are only logged, so that the task can still be replaced.
+        If the change cannot be written to disk, the error is logged instead of raised. A failing
+        disk must not keep the caller from replacing the task with a new one.
         """
         try:
             await asyncio.to_thread(restart.forbid, self._task_directory(task_id))
@@ -554,7 +580,10 @@ def _open_shim(directory: Path) -> int | None:
 
 
 def shim_pid(directory: Path) -> int:
-    """Return the PID of the shim that holds the lock in a task's directory, or 0 if none does."""
+    """Return the PID of a task's supervisor process (shim), or 0 if the task is not running.
+
+    The shim is identified by the lock that it holds on a file in the task's state `directory`.
+    """
     try:
         file = os.open(directory / shim.ALIVE, os.O_RDWR | os.O_CLOEXEC)
     except FileNotFoundError:

@@ -13,7 +13,7 @@ Compatibility: shims of the previous release keep running after an upgrade. The 
 directory, the console protocol and the `main.KILL_ALL` signal must not change incompatibly.
 
 Modules:
-    binds: Stages the volumes, bind mounts and tmpfs mounts of a task.
+    binds: Sets up a task's volumes, bind mounts and tmpfs mounts in a temporary staging directory.
     bundle: Starts a container: mounts its root file system, then runs crun.
     config: The launch parameters that the daemon sends to a shim, and their encoding.
     console: The shim's side of `docker attach`: sends a task's output to clients and accepts their
@@ -25,8 +25,8 @@ Modules:
         data.
     isolation: Isolates a forked process and executes the command: namespaces, user, capabilities,
         seccomp.
-    layers: Overlay, read-only and masking mounts that keep a task from modifying or reading
-        directories.
+    layers: Mount helpers that protect directories from a task: overlays, read-only mounts and
+        masks.
     log_format: The on-disk format of a task's log: records in two rotating files of bounded size.
     main: The shim's main loop, which runs as PID 1 of a task's PID namespace.
     mount_points: Bind-mounts files and directories into a task's root, creating missing mount
@@ -34,7 +34,7 @@ Modules:
     mounts: Mounts the root, /proc, /dev, /sys and all other file systems of a host or directory
         task.
     rootfs: Resolves paths and commands inside a task's root file system without entering it.
-    secret_mounts: Stages a task's secrets and configs on a tmpfs, from which they are bind-mounted.
+    secret_mounts: Writes a task's secrets and configs to a tmpfs, from which they are bind-mounted.
     terminal: Creates pseudoterminals in a task's own /dev/pts, where its programs can find them by
         name.
     users: Resolves a task's user and groups from /etc/passwd and /etc/group, which are untrusted

@@ -1,10 +1,11 @@
-"""Stages the volumes, bind mounts and tmpfs mounts of a task.
+"""Sets up a task's volumes, bind mounts and tmpfs mounts in a temporary staging directory.
 
-Used by `mounts` (host and directory tasks) and `bundle` (containers), in the task's mount
-namespace.
+Each mount is fully configured there, which includes hiding any of the daemon's private files that
+it contains. Only then is it bind-mounted at its target, so the task never sees a partly configured
+mount.
 
-Each mount is first created in a staging directory, and later bound to its target. It is therefore
-complete, with the node's private files masked, before the task can see it.
+Runs in the task's mount namespace. Used by `bundle` for containers, and by `mounts` for other
+tasks.
 
 Invariants:
 - A source is exactly the path that the daemon checked. If a symlink has been inserted into that

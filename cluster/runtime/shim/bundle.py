@@ -36,7 +36,10 @@ from cluster.runtime.shim.rootfs import KERNEL_DIRECTORIES, StartError, resolve_
 BUNDLE = "bundle"
 """Subdirectory of the task's directory that holds the OCI bundle and crun's state."""
 MOUNTS = "mounts"
-"""Subdirectory of the bundle with the staged mounts, numbered as in `ShimConfig.mounts`."""
+"""Subdirectory of the OCI bundle in which a container's mounts are set up before it starts.
+
+Each mount is named after its index in `ShimConfig.mounts`.
+"""
 FILES = "files"
 """Subdirectory of the bundle with the secrets and configs; see `secret_mounts.stage`."""
 _TERMINALS = "terminals"

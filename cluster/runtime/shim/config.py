@@ -16,7 +16,10 @@ Pairs = tuple[tuple[str, str], ...]
 TaskFiles = tuple[tuple[str, bytes, int, int, int], ...]
 """Secrets and configs, each as (path in the task, content, UID, GID, mode)."""
 Mounts = tuple[tuple[str, ...], ...]
-"""Mounts, each as (target, source, options, *paths to mask); see `binds.stage`."""
+"""A task's mounts, each as (target, source, options, *paths to hide inside the mount).
+
+`binds.stage` describes the options.
+"""
 
 HEADER = struct.Struct("<I")
 """Prefix of a message: the length of its body in bytes."""

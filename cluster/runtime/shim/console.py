@@ -28,7 +28,11 @@ from cluster.runtime.shim import terminal
 
 SOCKET = "console"
 AWAITED = "awaited"
-"""Marker file in the task's directory. It exists if a client was announced before the start."""
+"""Name of a marker file that means a client is about to attach to the task.
+
+The daemon creates it in the task's state directory before the task starts. The task's output is
+then held back until the client attaches.
+"""
 HEADER = struct.Struct("<BI")
 INPUT, STDOUT, STDERR, INPUT_END, SIZE, WATCH = range(6)
 """Message types. The shim sends STDOUT and STDERR; clients send the others."""
@@ -36,10 +40,16 @@ DATA_BYTES_MAX = 64 * 1024
 """Size limit of the data in one message."""
 CLIENTS_MAX = 8
 PENDING_BYTES_MAX = 64 * 1024
-"""Amount of unread input at which the console stops reading from clients."""
+"""Maximum amount of input to buffer for a task that is not reading its standard input.
+
+At this amount, no more input is read from attached clients.
+"""
 BACKLOG_BYTES_MAX = 64 * 1024
 FIRST_CLIENT_S = 10.0
-"""Maximum time for which a task's output is held back for an announced client."""
+"""Maximum time that a new task's output is held back while waiting for a client to attach.
+
+This applies only if the daemon declared before the start that a client would attach.
+"""
 FLUSH_TIMEOUT_S = 5.0
 """Time that each client has to read the remaining output after the task exits."""
 TERMINAL_SIZE = struct.Struct("<HH")
@@ -109,18 +119,23 @@ class Console:
 
     @property
     def is_busy(self) -> bool:
-        """Whether the shim must pause reading output for a slow or expected client."""
+        """Whether reading the task's output must pause.
+
+        This is the case while an attached client has output waiting to be sent, or while a client
+        that is expected to attach has not done so yet.
+        """
         return self.wait_s > 0 or any(client.unsent for client in self._clients.values())
 
     @property
     def wait_s(self) -> float:
-        """Remaining time to wait for an announced client, or 0 if none is expected."""
+        """Seconds left to wait for a client that is expected to attach, or 0 if there is none."""
         return max(0.0, self._first_until - time.monotonic()) if self._first_until else 0.0
 
     def await_first(self) -> None:
-        """Block until the announced client subscribes or times out.
+        """Block until the client that is expected to attach has done so, or the wait times out.
 
-        Used after the task has exited.
+        Called after the task has exited, so that the client still gets the output of a short-lived
+        task.
         """
         while wait_s := self.wait_s:
             for descriptor, events in self._poll.poll(1000 * wait_s):
@@ -143,7 +158,10 @@ class Console:
         self._update_poll()
 
     def broadcast(self, stream: int, data: bytes) -> None:
-        """Send task output to all subscribed clients, or to the backlog if there are none."""
+        """Send task output to all attached clients that requested it.
+
+        If there are none, the most recent output is buffered for the first such client.
+        """
         message = HEADER.pack(stream, len(data)) + data
         watching = [client for client in self._clients.values() if client.is_watching]
         if not watching:

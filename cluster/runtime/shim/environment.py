@@ -44,9 +44,10 @@ def stage_cgroups(member_files: tuple[str, ...], target: str) -> None:
 
 
 def create_docker_files(root: str, *, with_mtab: bool) -> None:
-    """Create /.dockerenv and /etc/mtab in a container's root, as far as the image allows.
+    """Create /.dockerenv and /etc/mtab in a container's root file system, as Docker does.
 
-    Call this in a child process: it confines the caller to `root`.
+    A file is skipped if the image's contents prevent its creation. Call this in a child process,
+    because it permanently makes `root` the caller's root directory.
     """
     confine(image_root(root), FILE_CAPABILITIES)
     os.umask(0o022)

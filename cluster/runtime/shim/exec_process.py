@@ -33,9 +33,10 @@ from cluster.runtime.shim.main import ALIVE, exit_code
 from cluster.runtime.shim.rootfs import StartError
 
 DESCRIPTORS = 5
-"""Number of descriptors in an exec request.
+"""Number of file descriptors that the daemon sends with a request to run `docker exec`.
 
-They are the daemon's socket, a pidfd of the task's shim, and the three standard streams.
+They are a socket connected to the daemon, a pidfd of the task's supervisor process (shim), and the
+command's standard input, output and error.
 """
 _NAMESPACES = (
     CLONE_NEWNS | CLONE_NEWPID | CLONE_NEWNET | CLONE_NEWIPC | CLONE_NEWUTS | CLONE_NEWCGROUP

@@ -24,7 +24,10 @@ from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.rootfs import resolve
 
 SCRATCH = ("/tmp", "/var/tmp")  # noqa: S108
-"""Directories that are replaced with private ones on disk, without a size limit."""
+"""Temporary directories of which a task on the host's file system gets its own empty versions.
+
+They are stored on disk, and have no size limit.
+"""
 TMPFS_DIRECTORIES = ("/home", "/media", "/mnt", "/root", "/run")
 """Directories that are replaced with a private tmpfs, because they hold user data or sockets."""
 _SECRETS = (
@@ -71,7 +74,11 @@ def mount_host(config: ShimConfig, root: str) -> None:
 
 
 def hide(config: ShimConfig, root: str) -> None:
-    """Mask the node's private files and, unless the host is writable, the host's credentials."""
+    """Hide sensitive host files in the task's root file system, which is mounted at `root`.
+
+    The daemon's private files are always hidden. The host's credential files are hidden too, except
+    on nodes that are configured to give tasks write access to the host.
+    """
     for path in (*config.hidden, *(_SECRETS if config.layer else ())):
         layers.hide(resolve(root, path))
 
@@ -94,7 +101,10 @@ def _mount_disks(config: ShimConfig, root: str) -> None:
 
 
 def other_disks(mountinfo: str, hidden: tuple[str, ...]) -> tuple[list[str], list[str]]:
-    """Classify the host's mount points other than `/`, skipping those that a task cannot see.
+    """List the host's mount points, split into those that hold programs and all others.
+
+    `/` is omitted, and so are mount points below directories that are hidden or replaced in the
+    task.
 
     Args:
         mountinfo: Contents of /proc/self/mountinfo; see proc(5).

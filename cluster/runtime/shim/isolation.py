@@ -76,10 +76,11 @@ def enter(config: ShimConfig, failure: int, prepare: Callable[[ShimConfig], None
 
 
 def adjust_oom_score(config: ShimConfig) -> None:
-    """Set the OOM score of this process and its future children.
+    """Set the OOM score adjustment of this process and its future children.
 
-    Call it before entering the task's root, whose /proc cannot be trusted (CVE-2025-52881).
-    Without CAP_SYS_RESOURCE, a score below the daemon's own minimum is not applied.
+    Call this before entering the task's root. The value is written through /proc, and a task could
+    redirect a write to its own /proc to another file (CVE-2025-52881). Lowering the value below the
+    daemon's own minimum requires CAP_SYS_RESOURCE, and is skipped without it.
     """
     with contextlib.suppress(PermissionError), open("/proc/self/oom_score_adj", "wb") as file:
         file.write(b"%d" % config.oom_score_adjustment)

@@ -1,6 +1,8 @@
-"""Overlay, read-only and masking mounts that keep a task from modifying or reading directories.
+"""Mount helpers that protect directories from a task: overlays, read-only mounts and masks.
 
-Used by `mounts`, `host_rootfs` and `bundle`, in the task's mount namespace.
+An overlay redirects the task's writes to another directory. A mask hides a path by mounting
+something empty over it. Used by `mounts`, `host_rootfs` and `bundle`, in the task's mount
+namespace.
 """
 # ruff: noqa: PTH101, PTH103, PTH110, PTH112
 
@@ -39,11 +41,11 @@ def try_mount(source: str, target: str, kind: str, flags: int, data: str = "") -
 
 
 def mount_layered(lower: str, target: str, layer: str) -> bool:
-    """Mount a directory under a writable overlay, and return whether that succeeded.
+    """Mount a writable overlayfs view of a directory, and return whether that succeeded.
 
-    Mounts below `lower` are not visible in the overlay. In a user namespace, the kernel rejects a
-    `lower` that has host mounts below it. It always rejects a `layer` whose file system cannot hold
-    an upper directory.
+    File systems that are mounted below `lower` are not visible in the overlay. The mount fails in
+    two known cases: if this process is in a user namespace and the host has mounts below `lower`,
+    or if overlayfs does not support the file system of `layer` as an upper directory.
 
     Args:
         lower: Directory that must stay unmodified.
@@ -109,11 +111,12 @@ def bind_device(device: str, target: str) -> None:
 
 
 def cover(directory: str, mount_points: tuple[str, ...] = ()) -> None:
-    """Replace `directory` with a read-only one that contains only the given mount points.
+    """Hide the contents of `directory` by mounting an empty, read-only tmpfs over it.
 
     Args:
-        directory: Absolute path.
-        mount_points: Absolute paths of directories. Those outside of `directory` are ignored.
+        directory: Absolute path of the directory to hide.
+        mount_points: Absolute paths of empty directories to create in the tmpfs, for later mounts.
+            Paths outside of `directory` are ignored.
     """
     syscalls.mount("tmpfs", directory, "tmpfs", RESTRICTED_FLAGS, "size=4k,mode=0555")
     for path in mount_points:

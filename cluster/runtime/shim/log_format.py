@@ -99,7 +99,15 @@ class LogWriter:
 
 
 def file_bytes_max(log_bytes_max: str) -> int:
-    """Return the size limit of each of the two log files, given `ShimConfig.log_bytes_max`."""
+    """Return the size in bytes at which a task's log file is rotated.
+
+    A task's log consists of a current file and one rotated file. Each gets half of the total limit,
+    but at least `FILE_BYTES_MIN`.
+
+    Args:
+        log_bytes_max: Total size limit of the log in bytes, as a decimal string. An empty string
+            selects the default file size. `0` disables logging, and the result is then 0.
+    """
     if not log_bytes_max:
         return FILE_BYTES_MAX
     both = int(log_bytes_max)

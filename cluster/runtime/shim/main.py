@@ -35,16 +35,20 @@ from cluster.runtime.shim.console import AWAITED, Console
 from cluster.runtime.shim.log_format import LogWriter
 
 ALIVE = "alive"
-"""Lock file that the shim holds while it runs. The file remains after the task exits.
+"""Name of the file that a task's supervisor process (shim) keeps locked while it runs.
 
-It contains the PID of the task's main process, relative to the shim's PID namespace.
+The daemon tests the lock to find out whether the task is running. The file remains after the task
+exits. It contains the PID of the task's main process, as seen in the shim's PID namespace.
 """
 EXIT = "exit"
 """File that contains the task's exit code in decimal. It is created when the task has exited."""
 KILL_ALL = 64
-"""Reserved signal (SIGRTMAX) that makes a shim kill its task and then exit cleanly."""
+"""Signal (SIGRTMAX) that makes a task's supervisor process kill the task and then exit cleanly."""
 STARTED = b"started"
-"""The shim's response once the command runs. Any other response is an error message."""
+"""Reply that a task's supervisor process sends to the daemon once the task's command runs.
+
+Any other reply is an error message.
+"""
 
 _READ_BYTES_MAX = 64 * 1024
 _OWN_FAULTS = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL}

@@ -27,7 +27,10 @@ from cluster.runtime.shim.rootfs import StartError, resolve_mount_target
 
 @contextlib.contextmanager
 def pinned(path: str) -> Generator[str]:
-    """Yield an alias of `path` that a concurrent rename or symlink cannot redirect.
+    """Open `path`, and yield a `/proc/self/fd/N` path that refers to the opened file.
+
+    The yielded path keeps referring to that file, even if another process renames `path` or
+    replaces it with a symlink.
 
     Raises:
         OSError: If `path` is missing or contains a symlink.
@@ -106,7 +109,10 @@ class MountPoints:
         return found
 
     def add_own(self, directory: str) -> None:
-        """Mark a directory, given by its host path, as private to the task and safe to write to."""
+        """Record that mount points can be created directly in `directory`, without an overlay.
+
+        `directory` is the host path of a directory that belongs to the task.
+        """
         self._own.append(f"{directory}/")
 
     def make_writable(self, directory: str) -> None:

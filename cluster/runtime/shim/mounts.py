@@ -43,7 +43,7 @@ from cluster.runtime.shim.rootfs import StartError, resolve
 from cluster.runtime.shim.secret_mounts import SECRETS
 
 ETC_FILES = ("resolv.conf", "hosts", "hostname")
-"""Files of the task's directory that are bound into /etc."""
+"""Names of the files that are generated for each task and bind-mounted into its /etc."""
 ROOT_MOUNT_POINT = "root"
 """Subdirectory of the task's directory in which its root file system is assembled."""
 _DEVICE_LINKS = (

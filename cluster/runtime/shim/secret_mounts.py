@@ -1,7 +1,8 @@
-"""Stages a task's secrets and configs on a tmpfs, from which they are bind-mounted.
+"""Writes a task's secrets and configs to a tmpfs, from which they are bind-mounted.
 
-Files whose target is below `SECRETS` share `SECRETS_SUBDIRECTORY`, which containers mount as a
-whole. The tmpfs exists only in the task's mount namespace, and disappears with it.
+All files whose target is below /run/secrets are placed in one subdirectory of the tmpfs, so that a
+container needs a single mount for them. The tmpfs exists only in the task's mount namespace, and
+disappears with it.
 
 Invariants: the contents are never written to disk, and not even the task's root user can modify
 them.

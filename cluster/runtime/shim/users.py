@@ -21,9 +21,10 @@ from cluster.linux import syscalls
 from cluster.runtime.shim.rootfs import StartError
 
 ID_MAX = 2**31 - 1
-"""Highest UID or GID, as in Docker.
+"""Highest UID or GID that a task may use, as in Docker.
 
-Larger IDs wrap to root, or mean "unchanged" to setresuid(2).
+A larger ID could leave the task running as root: it can overflow to 0, or become -1, which
+setresuid(2) treats as "keep the current ID".
 """
 FILE_BYTES_MAX = 1024 * 1024
 """Size limit of /etc/passwd and /etc/group, enough for about 15,000 accounts."""

@@ -33,11 +33,12 @@ _LAZY_IMPORTS = ("array", "encodings.ascii", "encodings.utf_8")
 
 
 def main(arguments: list[str], command_line: list[str]) -> None:
-    """Re-execute the interpreter from a read-only mount, then serve the daemon on standard input.
+    """Run the fork server that starts tasks, reading the daemon's requests from standard input.
 
-    A task whose command is a script for `/proc/self/exe` runs this interpreter, and can open the
-    host's executable through that path. As root, it could overwrite the file and so run code on the
-    host (CVE-2019-5736 in runc). The read-only mount prevents that.
+    The Python interpreter is first executed again from a read-only mount, to prevent the attack of
+    CVE-2019-5736 in runc. A task can make this interpreter run inside the task, with a script that
+    starts with `#!/proc/self/exe`. As root, it could then overwrite the host's interpreter through
+    /proc, and so run code on the host.
 
     Args:
         arguments: The package root, followed after re-execution by a descriptor of the original
