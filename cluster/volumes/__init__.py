@@ -8,8 +8,7 @@ Modules:
     catalog: Stores the volumes of a node and their use by tasks: one JSON file and a directory per
         volume.
     commands: Runs slow external commands, such as mounts and copies, with a timeout.
-    copier: Copies an image's files at a mount point into a new volume, as a confined helper
-        process.
+    copier: Helper process that initializes a new volume with the image's files at the mount target.
     driver: Validates volume names and the options of the `local` volume driver (pure).
     mounts: Prepares the volumes, bind mounts and tmpfs mounts of tasks.
     path_aliases: Finds all paths through which mounts expose the same directory (pure).

@@ -56,12 +56,13 @@ class Record(NamedTuple):
     size_bytes: int = 0
     symlink: str = ""
     hard_link: str = ""
-    """Absolute path of an earlier entry with the same inode."""
+    """If this file is a hard link, the absolute path of its target, which is earlier in the stream.
+    """
     is_leaving: bool = False
 
     @property
     def has_data(self) -> bool:
-        """Whether data extents follow this record in the stream."""
+        """Whether the file's contents follow this metadata record in the stream."""
         return stat.S_ISREG(self.mode) and not self.hard_link
 
     def encode(self) -> bytes:
@@ -89,7 +90,9 @@ def main(verb: str, directory: str) -> None:
 
 
 def unpack_untrusted(stream: IO[bytes]) -> None:
-    """Unpack into the root directory of this confined process, which must be empty.
+    """Unpack a volume's files from `stream` into `/`.
+
+    The process must already have made the empty destination directory its root directory.
 
     Raises:
         OSError: If an entry cannot be created, or the disk is nearly full.
@@ -130,7 +133,7 @@ def _read_record(stream: IO[bytes]) -> Record:
 def _read_exactly(stream: IO[bytes], size_bytes: int) -> bytes:
     data = stream.read(min(size_bytes, EXTENT_BYTES_MAX))
     if len(data) != size_bytes:
-        raise ValueError("truncated or oversized extent")
+        raise ValueError("invalid volume data: a block of file content is truncated or too large")
     return data
 
 
@@ -200,7 +203,7 @@ def _entries() -> Iterator[tuple[Entry, str]]:
         parts[entry.depth :] = [entry.name]
         status, path = entry.status, "/" + "/".join(parts[1:])
         if stat.S_ISBLK(status.st_mode) or (stat.S_ISCHR(status.st_mode) and status.st_rdev):
-            raise OSError(errno.EPERM, "device files cannot be moved", path)
+            raise OSError(errno.EPERM, "a volume that contains a device file cannot be moved", path)
         inode = (status.st_dev, status.st_ino)
         yield entry, paths.get(inode, "")
         if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
@@ -209,7 +212,9 @@ def _entries() -> Iterator[tuple[Entry, str]]:
 
 def _fail(error: OSError) -> None:
     if error.errno == errno.EXDEV:
-        raise OSError(error.errno, "mount points cannot be moved", error.filename)
+        raise OSError(
+            error.errno, "a volume that contains a mount point cannot be moved", error.filename
+        )
     raise error
 
 

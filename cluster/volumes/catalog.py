@@ -155,7 +155,10 @@ class Catalog:
         return volume
 
     def remove(self, name: str, ended: Collection[str] = ()) -> None:
-        """Remove a volume. Its files remain until the caller deletes the paths from `deleted`.
+        """Remove a volume from the catalog, and set its directory aside for deletion.
+
+        The files stay on disk. To free the space, delete the directories that `Catalog.deleted`
+        returns.
 
         Args:
             name: Name of the volume.
@@ -209,14 +212,20 @@ class Catalog:
         self.save()
 
     def deleted(self) -> Sequence[Path]:
-        """Return the leftover directories of removed volumes and of moves, to be deleted."""
+        """Return the directories that are no longer needed, and that the caller should delete.
+
+        They hold the files of removed volumes, or copies left over from volume moves between nodes.
+        """
         parents = filter(Path.exists, (self._deleted, self._staging))
         return [
             it for parent in parents for it in parent.iterdir() if it.name not in self._open_moves
         ]
 
     def open_staging(self, move: str, size_bytes: int) -> None:
-        """Allow incoming copies for a volume move, if the disk has space for `size_bytes`."""
+        """Start accepting volume data from another node, for the volume move with the ID `move`.
+
+        Raises OSError unless the disk has space for `size_bytes`.
+        """
         check_name(move)
         self._load()
         self.save()
@@ -224,25 +233,31 @@ class Catalog:
         self._open_moves.add(move)
 
     def close_staging(self, move: str) -> None:
-        """Close the staging area of a move. `deleted` then returns any copies that remain in it."""
+        """Stop accepting volume data from another node for the volume move with the ID `move`.
+
+        Received copies that have not become volumes are then listed by `Catalog.deleted` for
+        deletion.
+        """
         self._open_moves.discard(move)
 
     def staged(self, move: str, name: str) -> Path:
-        """Return the directory for an incoming copy.
+        """Return the temporary directory that receives volume `name` when it moves to this node.
 
         Raises:
-            NotFoundError: If the move's staging area is not open.
+            NotFoundError: If this node is not accepting data for `move`; see `open_staging`.
         """
         check_name(name)
         if move not in self._open_moves:
-            raise NotFoundError("the move was interrupted")
+            raise NotFoundError(f"the move of volume {name} to this node was interrupted")
         return self._staging / move / name / "_data"
 
     def install(self, move: str, volume: Volume) -> None:
-        """Turn a staged copy into a volume, atomically and durably.
+        """Turn the copy of a volume that was received from another node into a local volume.
+
+        The change is atomic, and is synced to disk. `move` is the ID of the volume move.
 
         Raises:
-            ConflictError: If the name is taken.
+            ConflictError: If a volume with the same name already exists.
         """
         staged, final = self.staged(move, volume.name).parent, self._directories / volume.name
         if volume.name in self._volumes or final.exists():

@@ -1,8 +1,9 @@
-"""Copies an image's files at a mount point into a new volume, as a confined helper process.
+"""Helper process that initializes a new volume with the image's files at the mount target.
 
-Its root is the image, read-only. Its working directory is a detached mount of the volume, which has
-no parent. A link therefore leads to nothing writable outside the volume, even if another task
-changes the volume during the copy. Devices and sockets are not copied.
+The helper's root directory is the image, mounted read-only. Its working directory is a mount of the
+volume that is attached nowhere, so `..` cannot leave it. The volume is thus the only writable place
+that a symlink can lead to, even if another task changes the volume during the copy. Devices and
+sockets are not copied.
 """
 # ruff: noqa: PTH101, PTH102, PTH108, PTH112, PTH123, PTH208, PTH211
 

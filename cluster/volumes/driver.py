@@ -18,7 +18,10 @@ DRIVER = "local"
 NAME_LENGTH_MAX = 200
 """Length limit of a volume name, which must fit into a file name of 255 bytes."""
 FILE_SYSTEMS = ("cifs", "nfs", "nfs4", "tmpfs")
-"""Supported values of the `type` option. Mount local disks in /etc/fstab, and bind them instead."""
+"""File system types that the `type` option of a volume accepts.
+
+To use a local disk, mount it on the host through /etc/fstab, and create a volume with `o=bind`.
+"""
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 _OPTIONS = ("type", "device", "o")
 _BIND_FLAGS = {"bind", "rbind", "rw", "ro", "defaults"}

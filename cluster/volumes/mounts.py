@@ -40,7 +40,7 @@ class ImageFiles:
     volumes: tuple[str, ...] = ()
     """Paths that the image declares as volumes."""
     owner: tuple[int, int] = (0, 0)
-    """UID and GID that own an empty volume if there are no layers."""
+    """UID and GID to set as the owner of a new volume, if the task has no image files to copy."""
 
 
 class TaskMounts:

@@ -18,9 +18,10 @@ class _Mount(NamedTuple):
 
 
 def aliases_of(path: str, mountinfo: str) -> list[str]:
-    """Return `path`, followed by all other paths that expose it or a part of it.
+    """Return `path`, followed by all other host paths that lead to the same files.
 
-    Paths that are covered by a later mount are included.
+    Such paths exist if the directory, a parent or a subdirectory is also mounted elsewhere, for
+    example by a bind mount. A path is included even if a later mount currently hides it.
 
     Args:
         path: An absolute path without symlinks.

@@ -27,7 +27,8 @@ class MountPoint:
     options: tuple[str, ...]
     """Options as in mount(8), such as `rbind`, `rslave`, `ro`, or `size` for a tmpfs."""
     hidden: tuple[str, ...] = ()
-    """Paths to mask in the mount, relative to `source` but with a leading slash."""
+    """Paths inside the mount to hide from the task, relative to `source` but with a leading slash.
+    """
 
 
 def plan(

@@ -117,7 +117,11 @@ class VolumeStore:
 
     @asynccontextmanager
     async def staging(self, move: str, size_bytes: int) -> AsyncGenerator[None]:
-        """Accept incoming copies for a move; on exit, delete those that were not installed."""
+        """Accept volume data from another node for the volume move `move`, until the context exits.
+
+        The disk must have space for `size_bytes`. On exit, received copies are deleted unless
+        `install` has turned them into volumes.
+        """
         try:
             await self._in_thread(partial(self._catalog.open_staging, move, size_bytes))
             yield
@@ -126,15 +130,18 @@ class VolumeStore:
             await self.delete_leftovers()
 
     async def staged(self, move: str, name: str) -> Path:
-        """Return the staging directory for the incoming copy of volume `name` in a volume move."""
+        """Return the temporary directory that receives volume `name` when it moves to this node."""
         return await self._in_thread(partial(self._catalog.staged, move, name))
 
     async def install(self, move: str, volume: Volume) -> None:
-        """Atomically turn the staged copy of a volume move into a volume. See `Catalog.install`."""
+        """Atomically turn the copy of a volume received from another node into a local volume.
+
+        `move` is the ID of the volume move. See `Catalog.install`.
+        """
         await self._in_thread(partial(self._catalog.install, move, volume))
 
     async def delete_leftovers(self) -> None:
-        """Delete the files of interrupted moves and removals, as far as possible."""
+        """Try to delete the files that interrupted volume moves and removals left on disk."""
         with suppress(OSError):
             await self._delete_files()
 
@@ -184,7 +191,11 @@ class VolumeStore:
                 os.chown(volume.path, *owner)
 
     async def abandon_fill(self, volume: AttachedVolume) -> None:
-        """Give up an interrupted copy before a task writes: a retry would overwrite its data."""
+        """Cancel the pending retry of an interrupted copy of image files into a volume.
+
+        Call this before a task gets write access to the volume. Otherwise, a later retry of the
+        copy would overwrite the data that the task has written.
+        """
         async with self._lock_for(volume.name):
             if (await self.find(volume.name)).is_being_filled:
                 note = partial(self._catalog.set_being_filled, is_being_filled=False)
