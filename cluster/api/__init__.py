@@ -7,7 +7,8 @@ changes. All validation happens in this package, once. Code behind it trusts the
 Modules:
     admin: Administrative routes under `/hivewire`, and `/metrics`.
     backend: The interfaces through which the API reaches its node.
-    dashboard: The web dashboard and its read model, which `hivewire top` also displays.
+    dashboard: The web dashboard, and the tables of cluster status that it and `hivewire top`
+        display.
     docker_json: Converts between the Docker Engine API's JSON and the cluster model (pure).
     engine: Engine API routes that concern one node: containers, images, volumes and events.
     http: HTTP support for all routes: requests, errors, filters, streaming and forwarding.

@@ -45,11 +45,15 @@ from cluster.model.task import (
 from cluster.state.snapshot import Snapshot
 
 PROXIED_HEADER = "Hivewire-Proxied"
-"""Marks a request forwarded by a manager. `Via` is unsuitable because other proxies also set it."""
-READERS_MAX = 16
-"""The maximum number of concurrent proxied requests from read-only users to one node.
+"""The HTTP header that a manager adds when it forwards a request to another node.
 
-It is half of the node's dial-back connections, which leaves the rest for administrators.
+It prevents the request from being forwarded again. The standard `Via` header is unsuitable, because
+other proxies also set it.
+"""
+READERS_MAX = 16
+"""The maximum number of requests from read-only users that managers forward to a node at once.
+
+A manager can have twice as many connections to one node, so half remain for administrators.
 """
 _REQUEST_HEADERS = (
     "Accept", "Content-Length", "Content-Type", "Transfer-Encoding", "X-Registry-Auth",

@@ -3,9 +3,10 @@
 `serve(backend, path)` serves the API on a Unix socket for the duration of its context.
 
 Invariants: every request gets exactly one response, and error responses are JSON. The number of
-connections is limited. At the limit, the server closes the oldest connection of the process that
-holds the most (of the source address, on the metrics port). A client that leaks event streams
-therefore loses only its own.
+connections is limited. At the limit, the server finds the client with the most connections and
+closes that client's oldest one. A client that leaks connections therefore does not affect other
+clients. Clients are identified by process on the Unix socket, and by IP address on the metrics
+port.
 """
 
 from __future__ import annotations
@@ -88,8 +89,9 @@ METRICS_CONNECTIONS_MAX = 32
 SHUTDOWN_TIMEOUT_S = 0.1
 """How long open requests may continue after the server stops.
 
-It is short because streams never end on their own and gossip has already stopped, so peers would
-declare a daemon dead that exits slowly during an upgrade.
+Streams such as `docker events` never end on their own, so they always use up this timeout. By then,
+the daemon has stopped responding to gossip probes. With a long timeout, other nodes would declare
+this node dead while its daemon restarts for an upgrade.
 """
 
 

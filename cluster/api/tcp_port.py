@@ -1,8 +1,8 @@
 """Serves the API on a manager's TCP port to users who authenticate with a client certificate.
 
-Users and their CA are stored in the cluster state (see `admin.users`). They are read from the local
-snapshot, so the port also works without a leader. A node that does not have this state closes every
-connection.
+The list of users and the CA that signs their certificates are stored in the cluster state (see
+`admin.users`). The manager reads them from its local copy of that state, so the port also works
+without a Raft leader. A node that has no such copy, such as a worker, closes every connection.
 
 Invariants: every request carries the role of the connection's user (see `http.access`). When a user
 is removed or the certificate expires, that user's connections are closed within

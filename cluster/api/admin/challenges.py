@@ -1,7 +1,9 @@
 """The `/hivewire/challenges` routes, with which `hivewire machine` verifies a host's node ID.
 
-The client sends a nonce through a manager to the node's session, which is authenticated by the
-node's key. It then reads the nonce back from the host over SSH. No other worker sees the nonce.
+The command checks that a host that it reaches over SSH really is a given node. It sends a random
+string (a nonce) through a manager to that node, which stores it. It then logs in to the host and
+reads the stored nonces. If the nonce is among them, the host is that node: the manager
+authenticates the node by its key, and no other worker sees the nonce.
 """
 
 from __future__ import annotations
@@ -19,7 +21,10 @@ NONCE_LENGTH_MAX = 64
 
 
 class ChallengeRoutes:
-    """Keeps the latest nonces in memory. Only administrators may add or read them."""
+    """Handlers that store and list nonces, the random strings that verify a host's node ID.
+
+    The latest nonces are kept in memory. Only administrators may add or read them.
+    """
 
     def __init__(self) -> None:
         self._nonces: deque[str] = deque(maxlen=NONCES_MAX)

@@ -45,15 +45,22 @@ class GossipRoutes:
         return json_response([_member(view, local) for view in local.peer.members()])
 
     async def tables(self, _request: web.Request) -> web.Response:
-        """Respond with a summary of each stored gossip log, one per owner and scope."""
+        """Respond with the version, size and record count of each gossip table on this node.
+
+        Nodes publish records, such as task addresses, to each other through gossip. The response
+        has one entry for each publishing node in each table. A table usually corresponds to one
+        network.
+        """
         local = self._local()
         return json_response([_log(view, local) for view in local.peer.logs()])
 
     async def records(self, request: web.Request) -> web.Response:
-        """Respond with the stored records of one scope, identified by network ID or name.
+        """Respond with this node's copy of the records in one gossip table.
+
+        The path parameter `scope` selects the table, usually by the ID or name of its network.
 
         Raises:
-            NotFoundError: If this node stores no log in that scope.
+            NotFoundError: If this node has no such table.
         """
         local = self._local()
         scope_or_name = request.match_info["scope"]

@@ -1,6 +1,8 @@
 """The `/hivewire/users` routes, which manage the users of the API's TCP port.
 
-The user CA is created with the first user and deleted with the last one. See `tcp_port`.
+Users authenticate with client certificates, which are signed by a CA that exists only for this
+purpose. That CA is created when the first user is added, and deleted when the last one is removed.
+The module `tcp_port` checks the certificates.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""A manager's client for the `volume_transfers` routes of one untrusted node."""
+"""The HTTP client with which a manager calls the source and target nodes of a volume move.
+
+The module `volume_transfers` serves these calls. The nodes are untrusted, so their responses are
+validated.
+"""
 
 from __future__ import annotations
 
@@ -119,4 +123,6 @@ class VolumePeer:
             raise self._disconnected() from error
 
     def _disconnected(self) -> UnavailableError:
-        return UnavailableError(f"lost the connection to node {self.name} (see its log)")
+        return UnavailableError(
+            f"lost the connection to node {self.name}: see that node's daemon log for the cause"
+        )

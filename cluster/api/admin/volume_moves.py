@@ -1,12 +1,15 @@
 """The `/hivewire/volume-moves` route, with which a manager copies volumes between nodes.
 
-The manager that receives the request relays the data. The response is a stream of `MoveProgress`
-lines. The move is aborted if the client disconnects, and its lease expires if this manager fails.
+The manager that receives the request reads the data from the source node and sends it to the target
+node. It reports progress to the client as `MoveProgress` lines, and aborts the move if the client
+disconnects. It also keeps renewing a lease in the cluster state. If this manager fails, the lease
+expires, which aborts the move too.
+
 In this module, the "users" of a volume are the tasks that mount it. See
 `docs/decisions/0024-volume-moves.md`.
 
-Invariants: the source is only read. The bindings change last, after all copies are verified and
-durable on the target.
+Invariants: the source volume is never modified. The cluster records the target as the volume's new
+node only after all copies are verified and flushed to the target's disk.
 """
 
 from __future__ import annotations
@@ -48,7 +51,10 @@ PROGRESS_PERIOD_S = 0.25
 RENEW_PERIOD_S = LEASE_S / 10
 RETRY_S = 0.5
 STOP_MARGIN_S = 60.0
-"""The time allowed for the volume's tasks to stop, in addition to their longest grace period."""
+"""The extra time that a move waits for the tasks that mount the volume to stop.
+
+The total timeout is this margin plus the longest stop grace period of those tasks.
+"""
 START_TIMEOUT_S = 120.0
 VOLUME_BYTES_MAX = 2**60
 
@@ -87,7 +93,9 @@ class VolumeMoveRoutes:
         check_name(name)
         source, target = (find_node(snapshot, request.query.get(it, "")) for it in ("from", "to"))
         if source.id == target.id:
-            raise InvalidArgumentError(f"volume {name} is already on that node")
+            raise InvalidArgumentError(
+                f"cannot move volume {name}: the source and the target are the same node"
+            )
         return await stream_written(
             request,
             {"Content-Type": "application/x-ndjson"},
@@ -156,7 +164,10 @@ class _Mover:
             if self._holds_lease:
                 await self._advance(MoveStep.RENEW)
                 if self._move.id not in self._backend.snapshot().moves:
-                    raise ConflictError("the move's lease has expired")
+                    raise ConflictError(
+                        "the cluster aborted the volume move because this manager did not renew "
+                        "its lease in time; try again"
+                    )
 
     def _check_nodes(self) -> None:
         nodes = self._backend.snapshot().nodes
@@ -165,7 +176,9 @@ class _Mover:
                 raise ConflictError(f"node {peer.name} is down")
         if (availability := nodes[self._target.id].spec.availability) is not Availability.ACTIVE:
             raise ConflictError(
-                f"node {self._target.name} has availability {availability}. Activate it first"
+                f"target node {self._target.name} has availability {availability}. Activate "
+                "it first with `hivewire node update --availability active "
+                f"{self._target.name}`"
             )
 
     async def _plan(self) -> dict[str, int]:
@@ -178,7 +191,8 @@ class _Mover:
         for name in names:
             if name.startswith("/") or "{{" in name:
                 raise ConflictError(
-                    f"the tasks that use it also mount {name}, which is specific to the node"
+                    f"the tasks that use volume {self._name} also mount {name}, which cannot "
+                    "be moved because it is a host path or has a templated name"
                 )
             size_bytes = await self._source.get(f"{EXPORT_PATH}/{name}/size", int)
             sizes[name] = min(max(1, size_bytes), VOLUME_BYTES_MAX)
@@ -222,7 +236,9 @@ class _Mover:
             await self._report(MoveProgress(f"Stopping {_slots(users)}"))
         timeout_s = STOP_MARGIN_S + max((it.spec.stop_grace_s for it in users), default=0)
         if not await self._wait(lambda it: it.moves.get(move.id, move).is_stopped, timeout_s):
-            raise ConflictError(f"the tasks that use it did not stop within {timeout_s:g} s")
+            raise ConflictError(
+                f"the tasks that use volume {self._name} did not stop within {timeout_s:g} s"
+            )
 
     async def _copy(self, name: str, size_bytes: int) -> None:
         status, clock = f"Copying {name}", asyncio.get_running_loop().time

@@ -1,7 +1,9 @@
 """The routes that a manager calls on the source and target nodes of a volume move.
 
-A staging area on the target exists only while the request that opened it is connected, so a failed
-manager leaves no partial copy. Tasks see a copy only after it has been installed.
+The target first unpacks the data into a temporary directory, the staging area. One long-running
+request from the manager creates that directory, and it is deleted when the request ends. A manager
+that fails therefore leaves no partial copy behind. Tasks can mount the copy only after a separate
+`install` request has turned it into a volume.
 """
 
 from __future__ import annotations
@@ -37,12 +39,16 @@ EXPORT_PATH = "/hivewire/volume-exports"
 STAGING_PATH = "/hivewire/volume-staging"
 IMAGE_PATH = "/hivewire/volume-images"
 HELPERS_MAX = 8
-"""The maximum number of concurrent archive helper processes.
+"""The maximum number of child processes that pack, unpack, measure or hash volumes at once.
 
-Further requests are rejected, not queued, because two waiting nodes could deadlock.
+Further requests are rejected instead of queued. A move needs a process on both of its nodes, so two
+moves in opposite directions could otherwise wait for each other forever.
 """
 RELEASE_ATTEMPTS_MAX, RELEASE_RETRY_S = 50, 0.2
-"""How long to wait until the agent has cleaned up after a task that the managers have deleted."""
+"""How many times, and at what interval, to check that no task uses a volume before reading it.
+
+The node may still be cleaning up a task that the managers have already deleted.
+"""
 
 
 class ImageRequest(msgspec.Struct):
@@ -75,7 +81,7 @@ class VolumeTransferRoutes:
         return [Route(method, path, _reporting_disk_errors(it)) for method, path, it in routes]
 
     async def describe(self, request: web.Request) -> web.Response:
-        """Return a volume's catalog entry."""
+        """Respond with a volume's metadata, such as its name and labels."""
         return json_response(await self._find(request))
 
     async def measure(self, request: web.Request) -> web.Response:
@@ -84,7 +90,11 @@ class VolumeTransferRoutes:
         return await self._query(request, "measure", directory)
 
     async def digest(self, request: web.Request) -> web.Response:
-        """Respond with the SHA-256 of an unused volume or a staged copy, including metadata."""
+        """Respond with the SHA-256 of a volume's files and their metadata, to verify a copy.
+
+        On the source node, this hashes the original volume, which no task may be using. On the
+        target node, it hashes the received copy.
+        """
         locate = self._staged if "move" in request.match_info else self._unused
         return await self._query(request, "digest", await locate(request))
 
@@ -120,13 +130,20 @@ class VolumeTransferRoutes:
         return json_response(None)
 
     async def open_staging(self, request: web.Request) -> web.StreamResponse:
-        """Create a staging area for `size` bytes, and keep it until the client disconnects."""
+        """Create the temporary directory that receives the volumes of one move.
+
+        The query parameter `size` is their total size in bytes. The response stays open, and the
+        directory is deleted when the client disconnects.
+        """
         size_bytes = parse_bounded_int(request.query.get("size", ""), UINT64_MAX) or 0
         async with self._backend.volumes.staging(request.match_info["move"], size_bytes):
             return await stream_written(request, {}, lambda _: asyncio.Future[None]())
 
     async def receive(self, request: web.Request) -> web.Response:
-        """Unpack an exported volume into the staging area, and flush it to disk."""
+        """Unpack the volume archive in the request body into the move's temporary directory.
+
+        The files are flushed to disk before the response is sent.
+        """
 
         async def write(process: Process) -> None:
             pipe = cast("asyncio.StreamWriter", process.stdin)
@@ -144,15 +161,19 @@ class VolumeTransferRoutes:
         return json_response(None)
 
     async def install(self, request: web.Request) -> web.Response:
-        """Turn a staged copy into a volume, given the source's catalog entry as the request body.
+        """Turn a copy in the move's temporary directory into a volume that tasks can mount.
+
+        The request body is the original volume's metadata, as returned by `describe`.
 
         Raises:
-            InvalidArgumentError: If the body is not a valid catalog entry.
+            InvalidArgumentError: If the body is not valid volume metadata.
         """
         try:
             volume = msgspec.convert(await read_body_untrusted(request), Volume)
         except msgspec.ValidationError as error:
-            raise InvalidArgumentError(f"invalid volume: {error}") from error
+            raise InvalidArgumentError(
+                f"invalid volume metadata in the request body: {error}"
+            ) from error
         # The source is untrusted: driver options would let it mount this node's directories.
         safe = Volume(
             request.match_info["name"],
@@ -166,7 +187,10 @@ class VolumeTransferRoutes:
     async def _find(self, request: web.Request) -> Volume:
         volume = await self._backend.volumes.find(request.match_info["name"])
         if volume.options:
-            raise ConflictError(f"volume {volume.name} has driver options, so its data is external")
+            raise ConflictError(
+                f"cannot move volume {volume.name}: it has driver options, so its data is stored "
+                "outside the node's volume directory"
+            )
         return volume
 
     async def _unused(self, request: web.Request) -> Path:
@@ -193,7 +217,10 @@ class VolumeTransferRoutes:
     @asynccontextmanager
     async def _helper(self, verb: str, directory: Path) -> AsyncGenerator[Process]:
         if self._helpers.locked():
-            raise ConflictError(f"{HELPERS_MAX} volumes are already being moved")
+            raise ConflictError(
+                f"{HELPERS_MAX} volumes are already being moved to or from this node, which is "
+                "the limit; try again when one has finished"
+            )
         command = helper_command("cluster.volumes.archive", verb, str(directory))
         async with self._helpers:
             process = await asyncio.create_subprocess_exec(

@@ -24,11 +24,22 @@ class AgentView:
 
     info: ClusterInfo
     disconnected_at: float | None
-    """The Unix time by which the agent had lost its manager session, or None while it has one."""
+    """The Unix time at which this node was found to have no connection to a manager.
+
+    It is None while the node is connected.
+    """
     endpoints: Callable[[], Iterable[tuple[str, NodeId, EndpointRecord]]]
-    """Returns the verified endpoint records of other nodes, as (scope, owner, record) tuples."""
+    """Returns the verified records in which other nodes announce the addresses of their tasks.
+
+    Each item is a tuple of the gossip scope (usually a network ID), the ID of the announcing node,
+    and the record.
+    """
     meter: Meter
-    """Reads the data plane's counters. It compares equal until the node applies a new plan."""
+    """Reads this node's traffic counters and load balancer backends.
+
+    The value compares equal to earlier values until the node's network configuration changes, so
+    callers can compare it to detect such a change.
+    """
     routes: Callable[[], Awaitable[Sequence[RouteStats]]]
     """Returns the current counters of the HTTPS proxy."""
     expiries: Mapping[str, float]

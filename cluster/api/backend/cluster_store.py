@@ -52,9 +52,10 @@ class ClusterStore(NodeContext, Protocol):
         ...
 
     def watch(self) -> AbstractContextManager[asyncio.Event]:
-        """Return a context manager that yields an event, which is set on every new snapshot.
+        """Subscribe to changes of the cluster state for the duration of a `with` block.
 
-        The caller clears the event.
+        The context manager yields an `asyncio.Event` that is set whenever the state changes. The
+        caller must clear the event before it waits for the next change.
         """
         ...
 

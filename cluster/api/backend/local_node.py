@@ -27,7 +27,10 @@ if TYPE_CHECKING:
 
 
 class GossipReader(Protocol):
-    """The read-only part of `gossip.peer.Peer`."""
+    """Read-only access to this node's gossip state: the known members and their records.
+
+    `gossip.peer.Peer` implements it.
+    """
 
     @property
     def node_id(self) -> str:
@@ -39,11 +42,14 @@ class GossipReader(Protocol):
         ...
 
     def logs(self) -> Sequence[LogView]:
-        """Return a summary of the local copy of each node's log in each scope."""
+        """Return the version, size and record count of each set of gossip records on this node.
+
+        There is one set for each publishing node in each scope. A scope is usually a network.
+        """
         ...
 
     def stored(self, scope: str) -> Sequence[StoredView]:
-        """Return all records of a scope that are stored on this node."""
+        """Return this node's copy of all gossip records in a scope (usually a network ID)."""
         ...
 
     def unix_s(self, at: float) -> float:
@@ -65,13 +71,19 @@ class LocalTasks:
     """The tasks assigned to this node, and the runtime that runs them."""
 
     assignment: Assignment
-    """The node's assignment, in which each task has its latest local status."""
+    """The tasks that the managers assigned to this node, with their networks and services.
+
+    Each task has the latest status observed on this node.
+    """
     runtime: Runtime
     health: Callable[[TaskId], HealthReport]
     execute: Callable[[TaskId, ExecSpec], Awaitable[Exec]]
     """Starts an exec process in a task. See `Runtime.execute`."""
     subnet: IPv4Network | None = None
-    """The node's gateway subnet, in which each task has an address, or None if not yet known."""
+    """The subnet that connects this node's tasks to the host, like Docker's `docker_gwbridge`.
+
+    It is None until the node has learned its subnet.
+    """
 
 
 class TunnelState(StrEnum):

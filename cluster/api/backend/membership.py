@@ -31,7 +31,10 @@ class InitRequest:
     address_pool: tuple[str, ...] = ("10.0.0.0/8",)
     subnet_size: int = 24
     gateway_pool: str = ""
-    """A /12 in CIDR notation. If empty, a range that this host does not use is chosen."""
+    """The /12 range, in CIDR notation, for the subnets that connect tasks to their hosts.
+
+    Each node gets one subnet from it. If empty, a range that this host does not use is chosen.
+    """
     spec: ClusterSpec = field(default_factory=ClusterSpec)
     availability: Availability = Availability.ACTIVE
     is_forced: bool = False
@@ -68,7 +71,7 @@ class RestoreRequest:
 
 
 class MembershipControl(NodeContext, Protocol):
-    """Operations that change the node's cluster membership, back it up, or suspend it."""
+    """Operations to create, join, leave, back up or restore a cluster, or prepare a shutdown."""
 
     async def swarm_init(self, request: InitRequest) -> NodeId:
         """Create a single-node cluster, and return the node's ID once the cluster is usable.
@@ -106,7 +109,11 @@ class MembershipControl(NodeContext, Protocol):
         ...
 
     def new_join_token(self, cluster: Cluster) -> str:
-        """Return a new join token that pins the root CA that currently signs certificates."""
+        """Return a new random join token for the cluster.
+
+        The token identifies the root CA that currently signs certificates, so that a joining node
+        can verify that it has reached the right cluster.
+        """
         ...
 
     def backup_key(self) -> str:
@@ -140,7 +147,8 @@ class MembershipControl(NodeContext, Protocol):
         See `cluster.node.member.shutdown`.
 
         Args:
-            move_timeout_s: How long to wait for a service's last serving replica to move.
+            move_timeout_s: If this node runs the last available replica of a service, how long to
+                wait for a replacement on another node before stopping it.
         """
         ...
 

@@ -16,7 +16,7 @@ class LocalState(StrEnum):
 
     INACTIVE = "inactive"
     PENDING = "pending"
-    """A join is in progress, or the membership is restarting."""
+    """The node is joining a cluster, or is restarting its cluster components."""
     ACTIVE = "active"
     LOCKED = "locked"
     ERROR = "error"
@@ -43,8 +43,10 @@ class Membership:
     """The advertised IP address, without a port."""
     managers: tuple[ManagerPeer, ...] = ()
     error: str = ""
-    """A message for users that explains the ERROR state, or why the node's manager component has
-    stopped while the rest of the node is running.
+    """An error message for users, or an empty string.
+
+    In the ERROR state, it gives the cause. It is also set if the node's manager component has
+    stopped while the rest of the node keeps running.
     """
 
 
@@ -71,7 +73,11 @@ class EngineInfo:
     features: frozenset[Feature] = frozenset(Feature)
     """The features that the node's runtime supports."""
     published_port_min: int = 1
-    """The lowest published port that is reachable from the host of a local cluster."""
+    """The lowest published port that clients on the host can reach.
+
+    It matters for a local cluster, whose nodes all run on one host. Publishing a lower port
+    produces a warning.
+    """
     api_listen: tuple[str, int] | None = None
     """The host and port of the API's TCP listener, or None if it is disabled."""
     allows_ui_actions: bool = False
@@ -85,9 +91,9 @@ class NodeContext(Protocol):
         ...
 
     async def wait_until_ready(self) -> None:
-        """Wait briefly for a membership that is starting or restarting to become ready.
+        """Wait briefly for this node's cluster components, if they are starting or restarting.
 
-        The wait is bounded, so the membership may still be pending afterward.
+        The wait has a timeout, so the node's state may still be `PENDING` afterward.
         """
         ...
 

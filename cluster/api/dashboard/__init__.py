@@ -1,8 +1,9 @@
-"""The web dashboard and its read model, which `hivewire top` also displays.
+"""The web dashboard, and the tables of cluster status that it and `hivewire top` display.
 
-    snapshot (on a worker: worker_snapshot) ──► state ──┐
-    each node: sampling ──► reports ──► collector ──► merge ──► overview, detail ──► routes (SSE)
-    events and failed tasks ──► timeline ───────────────┘
+The tables have three sources. `state` converts the cluster state to rows; a worker gets that state
+from `worker_snapshot`. `sampling` measures each node's load and traffic, and `collector` and
+`merge` combine these measurements. `timeline` lists events and failed tasks. `overview` and
+`detail` assemble the tables, and `routes` streams them as server-sent events.
 
 Invariant: all work runs within an open request, so nothing is computed or measured while there are
 no viewers.
@@ -11,18 +12,20 @@ no viewers.
 
 Modules:
     actions: The changes that the dashboard can make if the daemon runs with `--ui-actions`.
-    collector: Collects the report streams of all nodes on a manager, or the local one on a worker.
+    collector: Collects the measurements that nodes stream for the dashboard.
     detail: The live tables of one service: load balancer backends, replica health and logs.
     merge: Merges the reports of several nodes into table rows (pure).
-    overview: The live tables of the cluster, computed once for all viewers.
+    overview: The dashboard's live tables for the whole cluster, computed once for all viewers.
     reports: The reports that a node streams, as JSON lines, while the dashboard has a viewer
         (pure).
     routes: The dashboard's routes under `/hivewire/ui/`, and the node reports at
         `/hivewire/report`.
     rows: The row types of the tables that the dashboard and `hivewire top` receive (pure).
-    sampling: Measures this node while a client is reading its reports.
-    state: Converts a snapshot to table rows, and diagnoses the problems of each object (pure).
-    timeline: Converts daemon events and failed tasks to the rows of the timeline (pure).
-    worker_snapshot: Builds a snapshot from a worker's local state, so that workers can use the read
-        model (pure).
+    sampling: Measures this node's load, traffic and services for the dashboard.
+    state: Converts the cluster state to dashboard rows, and diagnoses each object's problems
+        (pure).
+    timeline: Converts daemon events and failed tasks to the rows of the dashboard's timeline
+        (pure).
+    worker_snapshot: Builds a partial cluster state from a worker's local data, for its dashboard
+        (pure).
 """

@@ -1,7 +1,9 @@
-"""Collects the report streams of all nodes on a manager, or the local one on a worker.
+"""Collects the measurements that nodes stream for the dashboard.
 
-Invariant: `reports` contains nothing older than `SILENCE_S_MAX`. A node whose stream has failed has
-no entry.
+A manager collects the reports of all nodes. A worker collects only its own.
+
+Invariant: `ReportCollector.reports` holds only current data. A node's report is removed when its
+stream fails, or when it sends nothing for `SILENCE_S_MAX` seconds.
 """
 
 from __future__ import annotations
@@ -25,23 +27,30 @@ from cluster.model.node import NodeState
 logger = logging.getLogger(__name__)
 
 CONNECTIONS_MAX = 192
-"""The limit on connections to other nodes, for all views together.
+"""The maximum number of connections to other nodes, for all open dashboard views together.
 
-It is lower than `DIAL_BACKS_MAX`, so that connections remain available for `exec`.
+It is lower than a manager's total limit on such connections (`DIAL_BACKS_MAX`), so that some remain
+available for `docker exec`.
 """
 NODES_MAX = CONNECTIONS_MAX // 2
-"""The maximum number of nodes that one view queries. Others are shown without measurements."""
+"""The maximum number of nodes from which one dashboard view collects measurements.
+
+Any further nodes are listed without measurements.
+"""
 SILENCE_S_MAX = 2 * PERIOD_S_MAX
 RETRY_S = 3.0
 MEMBERS_PERIOD_S = 1.0
 PAUSE_S = 0.25
-"""The minimum pause after each report, which throttles a node that sends too many."""
+"""The minimum pause after reading a node's report, so that a node cannot flood the manager."""
 BYTES_PER_S_MAX = 256 * 1024
 """The rate limit for one node's reports, which bounds the CPU time spent on hostile input."""
 
 
 class ReportCollector(Generic[Report]):
-    """Keeps the latest report of each node in `reports` while `run` is active."""
+    """Receives the measurements that nodes stream for the dashboard.
+
+    While `run` is active, the attribute `reports` holds the latest report of each node.
+    """
 
     def __init__(
         self,
@@ -112,7 +121,10 @@ class ReportCollector(Generic[Report]):
             await call.send("GET", self._path)
             status, _ = await call.read_head_untrusted()
             if status != HTTPStatus.OK:
-                raise UnavailableError(f"unexpected HTTP status {status}")
+                raise UnavailableError(
+                    f"node {node} responded to the request for dashboard reports with HTTP status "
+                    f"{status}"
+                )
             async for line in lines(call.body_untrusted()):
                 await take(decode_untrusted(line, self._kind))
                 await asyncio.sleep(max(PAUSE_S, len(line) / BYTES_PER_S_MAX))

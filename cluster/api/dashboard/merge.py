@@ -18,13 +18,23 @@ from dataplane.addressing import gateway_subnet
 from dataplane.driver import port_target, vip_target
 
 VARIANTS_MAX = 8
-"""The maximum number of distinct backend sets that are compared per node and target."""
+"""The maximum number of backend lists checked for one VIP or published port on one node.
+
+Each task has its own load balancer, so a node reports several lists if these disagree. Further
+lists are ignored.
+"""
 SURPLUS_MAX = 64
-"""The number of backends compared beyond the task count, which bounds work on hostile input."""
+"""How many more backends than the service has tasks are read from a node's backend list.
+
+The rest of the list is ignored, so that a malicious node cannot cause unbounded work.
+"""
 
 
 def targets_of(endpoint: Endpoint | None) -> list[str]:
-    """Return the keys of a service's load-balanced addresses: its VIPs and ingress ports."""
+    """Return a string identifier for each VIP and each ingress-mode published port of a service.
+
+    Nodes use the same identifiers when they report load balancer backends and traffic.
+    """
     if endpoint is None:
         return []
     ports = (port for port in endpoint.ports if port.mode is PublishMode.INGRESS)
@@ -35,9 +45,11 @@ def targets_of(endpoint: Endpoint | None) -> list[str]:
 
 
 def measured_tables(reports: Mapping[NodeId, NodeReport], snapshot: Snapshot) -> Tables:
-    """Merge the nodes' reports into the tables `loads`, `links` and `traffic`.
+    """Combine the nodes' measurements into three dashboard tables.
 
-    Entries for peers and services that are not in the snapshot are dropped.
+    `loads` has each node's resource usage, `links` the connectivity between pairs of nodes, and
+    `traffic` each service's traffic summed over all nodes. Measurements of peers and services that
+    do not exist in `snapshot` are dropped.
     """
     parts = defaultdict[str, list[Traffic]](list)
     for report in reports.values():
@@ -76,14 +88,18 @@ def service_tables(
     snapshot: Snapshot,
     pool: IPv4Network,
 ) -> Tables:
-    """Merge the nodes' service reports into the tables `balancers`, `replicas` and `expiries`.
+    """Combine the nodes' reports on one service into three dashboard tables.
+
+    `balancers` compares each node's load balancer backends with the expected ones. `replicas` has
+    each task's health and last log line. `expiries` has the expiry time of the service's TLS
+    certificate on each node.
 
     Args:
         service: The ID of the service.
         tasks: The rows of the service's tasks in `snapshot`, by task ID.
         reports: The latest report of each node. A node can report only on its own replicas.
         snapshot: The current cluster state.
-        pool: The cluster's gateway address pool.
+        pool: The address range of the subnets that connect tasks to their hosts.
     """
     found = snapshot.services.get(service)
     balancers: dict[str, BalancerRow] = {}

@@ -1,8 +1,8 @@
-"""The live tables of the cluster, computed once for all viewers.
+"""The dashboard's live tables for the whole cluster, computed once for all viewers.
 
-Each viewer's request calls `Overview.watch`. One request at a time computes the tables, and another
-takes over when it ends, so no background task is needed. A slow viewer skips intermediate states
-instead of queuing them.
+Each viewer's HTTP request calls `Overview.watch`. One of these requests computes the tables and
+shares them with the others. When that request ends, another one takes over, so no background task
+is needed. A slow viewer always gets the latest tables, and misses the versions in between.
 """
 
 from __future__ import annotations
@@ -29,10 +29,17 @@ from cluster.state.snapshot import Snapshot
 
 REPORT_PATH = "/hivewire/report"
 POLL_S = 0.5
-"""The polling interval for changes outside Raft: gossip states, and all state on a worker."""
+"""The longest interval between two updates of the dashboard's tables.
+
+A change to the Raft state triggers an update by itself. Polling detects all other changes: the
+gossip status of nodes, and everything on a worker, which has no Raft state.
+"""
 PAUSE_S_MIN = 0.03
 PAUSE_FACTOR = 40
-"""The pause after a round, as a multiple of the round's CPU time. It is capped at `POLL_S`."""
+"""The pause after computing the dashboard's tables, as a multiple of the CPU time spent.
+
+This limits the dashboard's CPU usage. The pause is at most `POLL_S`.
+"""
 _STATE_NOTICES = {
     LocalState.INACTIVE: "This node is not in a cluster. Run `hivewire swarm init` to create one.",
     LocalState.PENDING: "This node is joining a cluster.",
@@ -57,7 +64,7 @@ class ClusterView:
         """The IDs of the nodes that are down or unreachable."""
 
     def refresh(self) -> None:
-        """Update `snapshot`, `nodes` and `lost` from the node's current state."""
+        """Reload the cluster state, the node table and the set of down or unreachable nodes."""
         backend = self._backend
         replica, agent = backend.snapshot(), backend.agent_view()
         if replica.index or agent is None or (local := backend.local_tasks()) is None:

@@ -1,7 +1,8 @@
 """The reports that a node streams, as JSON lines, while the dashboard has a viewer (pure).
 
-Workers are untrusted. Types and ranges are validated here, and `merge` ignores a node's statements
-about tasks on other nodes. All rates are per second.
+Workers are untrusted, so this module validates the type and range of each value. In addition, the
+`merge` module ignores anything that a node reports about tasks on other nodes. All rates are per
+second.
 """
 
 from __future__ import annotations
@@ -22,18 +23,27 @@ Text = Annotated[str, Meta(max_length=TEXT_LENGTH_MAX)]
 
 
 class Traffic(Struct, omit_defaults=True):
-    """The traffic rates of one service. Their sum over all nodes is a row of `traffic`."""
+    """The traffic rates of one service on one node.
+
+    The dashboard's `traffic` table shows their sum over all nodes.
+    """
 
     connections: Number = 0
     """New connections per second to the service's VIPs, published ports and HTTPS hostnames."""
     requests: Number = 0
     """HTTP/1.1 requests per second to the service's HTTPS hostnames."""
     errors: Number = 0
-    """Connections rejected for lack of a replica, plus HTTPS proxy failures, per second."""
+    """The number of failures per second when clients connect to the service.
+
+    It counts connections rejected because no replica was available, and HTTPS proxy failures.
+    """
     received_bytes: Number = 0
     sent_bytes: Number = 0
     networks: dict[str, Number] = {}
-    """Bytes per second in both directions, by network ID. The empty ID is ingress and egress."""
+    """The bytes per second that the service's tasks send and receive, by network ID.
+
+    The key "" covers traffic through published ports and to destinations outside the cluster.
+    """
     calls: dict[str, Number] = {}
     """Outgoing connections per second, by the ID of the destination service."""
 
@@ -52,7 +62,10 @@ class Load(Struct, frozen=True):
 
 
 class Link(Struct, frozen=True, array_like=True):
-    """One node's view of a peer, which is a row of `links` with the key `OBSERVER PEER`."""
+    """The connectivity from the reporting node to one other node.
+
+    In the dashboard's `links` table, the key is the two node IDs, with the reporting node first.
+    """
 
     state: Annotated[str, Meta(max_length=16)]
     """The peer's gossip state: alive, relayed (reachable only indirectly), suspect, dead or left.
@@ -88,10 +101,14 @@ class Line(Struct, frozen=True):
 
 
 class ServiceReport(Struct, frozen=True):
-    """The state of one service on one node."""
+    """One node's report on a service: load balancer backends, task health and new log lines."""
 
     backends: dict[str, list[list[Text]]]
-    """The distinct sets of backend addresses, by VIP or published port. See `Meter.backends`."""
+    """The IP addresses to which this node's load balancers send the service's connections.
+
+    The key identifies a VIP or a published port. The value normally holds one list of addresses.
+    Each task has its own load balancer for VIPs, so there are several lists if these disagree.
+    """
     replicas: dict[str, Replica]
     lines: Annotated[list[Line], Meta(max_length=LINES_MAX)]
     """The log lines written since the previous report."""
@@ -110,4 +127,6 @@ def decode_untrusted(line: bytes, kind: type[Report]) -> Report:
     try:
         return msgspec.json.decode(line, type=kind)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise InvalidArgumentError(f"malformed report: {error}") from error
+        raise InvalidArgumentError(
+            f"malformed report in a node's stream of dashboard measurements: {error}"
+        ) from error

@@ -35,9 +35,13 @@ PREFIX = "/hivewire/ui"
 HEARTBEAT_S = 2.0
 """The idle time after which an empty event is sent, so that both ends detect dead connections."""
 STREAMS_MAX = {"cluster": 32, "service": 8, "report": 32}
-"""The limit on concurrent streams by kind. Each service stream connects to every node."""
+"""The maximum number of open streams of each kind that this node serves.
+
+The kinds are the dashboard's cluster overview, its page for one service, and this node's own
+measurements. The limit for service pages is lower, because each one connects to every node.
+"""
 ADMIN_STREAMS = 2
-"""The number of streams of each kind that are reserved for administrators."""
+"""How many of the streams allowed by each `STREAMS_MAX` limit are reserved for administrators."""
 _STATIC = Path(__file__).with_name("static")
 _FILES = {
     "": "text/html",
@@ -108,7 +112,11 @@ class DashboardRoutes:
         return json_response({})
 
     async def report(self, request: web.Request) -> web.StreamResponse:
-        """Stream this node's reports as JSON lines, either on the node or on one service."""
+        """Stream this node's measurements for the dashboard as JSON lines.
+
+        If the path names a service, the reports describe that service's tasks on this node.
+        Otherwise, they describe the node's load and traffic.
+        """
 
         async def run(write: Write) -> None:
             async def send(report: object) -> None:

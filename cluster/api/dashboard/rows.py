@@ -17,21 +17,33 @@ from cluster.state.snapshot import differing
 
 Level = Literal["ok", "warning", "critical", "ended"]
 Tables = Mapping[str, Mapping[Any, object]]
-"""Rows by table name and string key. A table is replaced on change, never mutated."""
+"""The dashboard's data, as a mapping from table name to row key to row.
+
+When a table changes, it is replaced by a new object and never modified in place.
+"""
 
 
 class Source(Struct, frozen=True):
-    """The node that serves the tables. It is the only row of `source`, with the key `self`."""
+    """The node from which the dashboard gets its data, and whether that data is current.
+
+    The `source` table has this as its only row, with the key `self`.
+    """
 
     name: str
     is_manager: bool
     notice: str
-    """The reason why the tables are partial or stale, or an empty string if they are neither."""
+    """A message that explains why the dashboard's data is incomplete or outdated.
+
+    It is empty if the data is complete and current.
+    """
     stale_since: float | None
 
 
 class Viewer(Struct, frozen=True):
-    """The client's permissions. It is the only row of `viewer`, with the key `self`."""
+    """Whether the dashboard's user may make changes, such as scaling a service.
+
+    The `viewer` table has this as its only row, with the key `self`.
+    """
 
     may_act: bool
 
@@ -75,7 +87,7 @@ class Update(Struct, frozen=True):
     message: str
     started_at: float
     done: int
-    """The number of serving replicas that run the current spec."""
+    """The number of replicas that already run the new service spec and accept connections."""
 
 
 class ServiceRow(Struct, frozen=True):
@@ -85,7 +97,10 @@ class ServiceRow(Struct, frozen=True):
     image: str
     mode: str
     version: int
-    """The service's object version, which actions send back to detect concurrent changes."""
+    """The version number of the service, which increases whenever the service changes.
+
+    The dashboard sends it with each action, which is rejected if the service has changed since.
+    """
     ready: int
     desired: int
     level: Level
@@ -127,9 +142,10 @@ class BalancerRow(Struct, frozen=True):
     target: str
     desired: int
     actual: list[str]
-    """The configured backends, by task name, or by address if no task is known.
+    """The backends to which the node's load balancer currently sends connections.
 
-    `missing` and `unexpected` use the same format.
+    Each is a task name, or an IP address if no known task has that address. The fields `missing`
+    and `unexpected` use the same format.
     """
     missing: list[str]
     unexpected: list[str]

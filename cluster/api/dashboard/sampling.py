@@ -1,7 +1,8 @@
-"""Measures this node while a client is reading its reports.
+"""Measures this node's load, traffic and services for the dashboard.
 
-`report_node` and `report_service` run until canceled. The interval grows with the time that a
-report takes to produce, so that the dashboard uses only a small share of the node's CPU.
+`report_node` and `report_service` send reports periodically until they are canceled, which happens
+when the client disconnects. The longer a report takes to produce, the longer they pause before the
+next one. The dashboard therefore uses only a small share of the node's CPU.
 """
 
 from __future__ import annotations
@@ -36,21 +37,34 @@ from cluster.runtime.base import TaskRuntimeError
 from dataplane.driver import NamespaceCounters, port_target, vip_target
 
 PERIOD_S = 3.0
-"""The minimum interval between node reports, after the first."""
+"""The minimum interval between two reports of this node's load and traffic.
+
+The first report is sent sooner, after `FIRST_PERIOD_S`.
+"""
 FIRST_PERIOD_S = 0.5
 SERVICE_PERIOD_S = 1.0
 PERIOD_S_MAX = 5.0
 PAUSE_FACTOR = 30
-"""The minimum pause after a measurement, as a multiple of its duration, up to `PERIOD_S_MAX`."""
+"""The pause after a measurement, as a multiple of the time that the measurement took.
+
+This limits the CPU usage of measuring. The pause is never longer than `PERIOD_S_MAX`.
+"""
 TAIL_LINES = 20
 
 Totals = dict[tuple[str, str, str], float]
-"""Counter values by (kind, owner, subject). Each value only increases, until it is reset."""
+"""Cumulative counters, each of which only increases until it is reset.
+
+The key has three parts: the quantity (such as `sent` or `connections`), where it was counted (such
+as a task ID, or "" for the node), and the network, address or peer that it refers to.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class CounterOwners:
-    """The mappings that attribute counters to services."""
+    """Lookup tables that give the service to which a task or a destination address belongs.
+
+    They are used to sum traffic counters by service.
+    """
 
     of_task: Mapping[str, str]
     of_target: Mapping[str, str]
@@ -81,10 +95,12 @@ async def report_node(backend: LocalNode, send: Callable[[NodeReport], Awaitable
 def rates(before: Totals, after: Totals, seconds: float) -> Totals:
     """Return the increase per second of each counter between two readings.
 
-    A counter that has decreased was reset, and is assumed to have restarted at 0. A new connection
-    or error counter also starts at 0 if its owner was in the earlier reading, because the kernel
-    creates it on the first connection. Any other new counter gets a rate of 0, because the earlier
-    reading may just have missed it.
+    If a counter has decreased, it was reset, so its increase is counted from 0.
+
+    A counter that appears only in the later reading normally gets a rate of 0, because the earlier
+    reading may just have missed it. Connection and error counters are an exception, because the
+    kernel creates them on the first connection. They are counted from 0 if the earlier reading has
+    other counters of the same task, proxy or node.
 
     Args:
         before: The earlier reading.

@@ -1,6 +1,7 @@
-"""Converts a snapshot to table rows, and diagnoses the problems of each object (pure).
+"""Converts the cluster state to dashboard rows, and diagnoses each object's problems (pure).
 
-The dashboard and `hivewire top` only display `level` and `problem`, so they always agree.
+Each node, task and service gets a severity (`level`) and a description (`problem`). The dashboard
+and `hivewire top` display these fields without a diagnosis of their own, so they always agree.
 
 Invariant: the cache in `ServiceRows` does not affect results. A new instance would produce the same
 rows.
@@ -36,7 +37,10 @@ from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 
 RECENT_S = 120.0
-"""How long a restart or rollback remains a warning, so that a crash loop never looks healthy."""
+"""How long the dashboard keeps showing a warning after a task restart or a service rollback.
+
+Without it, a task that crashes repeatedly would look healthy between its crashes.
+"""
 _RESERVED_ADDRESSES = 3
 """The network, gateway and broadcast addresses of a subnet."""
 _FAILED = ("failed", "rejected")

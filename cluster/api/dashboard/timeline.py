@@ -1,7 +1,7 @@
-"""Converts daemon events and failed tasks to the rows of the timeline (pure).
+"""Converts daemon events and failed tasks to the rows of the dashboard's timeline (pure).
 
-The daemon retains both regardless of viewers, so the timeline also covers the time before the
-dashboard was opened.
+The daemon keeps recent events and failed tasks even while the dashboard is closed, so the timeline
+also covers the time before it was opened.
 """
 
 from __future__ import annotations

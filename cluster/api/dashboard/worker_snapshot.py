@@ -1,8 +1,9 @@
-"""Builds a snapshot from a worker's local state, so that workers can use the read model (pure).
+"""Builds a partial cluster state from a worker's local data, for its dashboard (pure).
 
-A worker has the list of all nodes and its own tasks. Through gossip, it also has the endpoints in
-its networks and behind published ports. It does not have the desired replica counts, so it uses the
-number of visible replicas instead.
+Only managers store the full cluster state. A worker has the list of all nodes and its own tasks.
+Through gossip, it also has the addresses of other tasks that share a network with its own or that
+serve a published port. It does not have the desired replica count of a service, so it uses the
+number of replicas that it can see instead.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ def worker_snapshot(
     Args:
         info: The cluster information received from the managers.
         assignment: The worker's own tasks, networks and services.
-        records: The endpoint records of other nodes, as (scope, owner, record) tuples.
+        records: The task addresses that other nodes announce through gossip. Each item is a tuple
+            of the scope (usually a network ID), the announcing node's ID, and the record.
     """
     remote: dict[TaskId, Task] = {}
     endpoints: dict[ServiceId, Endpoint] = {}

@@ -1,11 +1,12 @@
 """Converts between the Docker Engine API's JSON and the cluster model (pure).
 
-Clients send anything that Go's JSON decoder accepts: keys in any case, null for absent values, and
-unknown keys. `canonical` normalizes a body once, and the `read_*` functions then validate every
-value that the model stores. The `*_view` functions build responses.
+Clients send anything that Go's JSON decoder accepts: keys in upper or lower case, null for absent
+values, and unknown keys. `canonical` normalizes a body once, and the `read_*` functions then
+validate every value that the model stores. The `*_view` functions build responses.
 
-Invariants: for any JSON input, a reader raises only `InvalidArgumentError` or `UnimplementedError`
-(or `ForbiddenError` for a reserved name). The output of a view is valid as an update request.
+Invariants: for any JSON input, a `read_*` function raises only `InvalidArgumentError` or
+`UnimplementedError` (or `ForbiddenError` for a reserved name). A client can send the output of a
+`*_view` function back as an update request.
 
 Modules:
     canonical: Normalizes the keys of a request body and reports unknown keys (pure).
@@ -29,7 +30,8 @@ Modules:
     node: Converts nodes to and from Docker's JSON (pure).
     node_network: Converts a task's DNS and hosts options, and the predefined node-local networks
         (pure).
-    request_keys: The keys that each Engine API request body may contain, by position (pure).
+    request_keys: The JSON keys that each Engine API request body may contain, as nested trees
+        (pure).
     run_spec: Parses the container create request of `docker run` into a `TaskSpec` (pure).
     secret_config: Converts secrets and configs to and from Docker's JSON (pure).
     service_spec: Parses Docker's ServiceSpec JSON into a `ServiceSpec` (pure).

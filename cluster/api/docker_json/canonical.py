@@ -1,8 +1,9 @@
 """Normalizes the keys of a request body and reports unknown keys (pure).
 
-Go's JSON decoder matches keys in any case, and docker-py relies on that (`replicated`). A key is
-respelled only if it is valid at its position, according to a tree from `request_keys`. Unknown and
-misplaced keys are kept, so that a newer client reads back what it wrote, and produce a warning.
+Docker ignores the case of JSON keys, and clients rely on that: docker-py sends `replicated` for
+`Replicated`. This module changes each known key to Docker's spelling. The module `request_keys`
+lists the keys that each object in a request may have. Any other key produces a warning, but is kept
+unchanged, so that a newer client reads back the data that it wrote.
 """
 
 from __future__ import annotations

@@ -67,7 +67,8 @@ def read_init(body: Json) -> InitRequest:
     encrypted_path_port = _data_path_port(request, "EncryptedPathPort") or ENCRYPTED_PATH_PORT
     if data_path_port == encrypted_path_port:
         raise InvalidArgumentError(
-            f"unencrypted and encrypted networks cannot share port {data_path_port}"
+            f"unencrypted and encrypted networks cannot share port {data_path_port}: choose "
+            "different values for DataPathPort and EncryptedPathPort"
         )
     spec = read_cluster_spec(request.fields("Spec").raw(), ClusterSpec())
     if read_ca_rotation(request.fields("Spec").raw()) is not None:

@@ -44,12 +44,17 @@ class Container:
     task: Task
     """The task, including its latest status."""
     assignment: Assignment
-    """The node's assignment, used to look up the task's networks and service."""
+    """The tasks, networks and services that the managers have sent to this node.
+
+    It is used to look up the task's networks and service.
+    """
     health: HealthReport = HealthReport()
     image: Image | None = None
     """The task's image, or None if it has no container image or the image is not on this node."""
     subnet: IPv4Network | None = None
-    """The node's gateway subnet, which containers see as the `bridge` network, if it is allocated.
+    """The subnet that connects this node's tasks to the host, or None if it is not allocated yet.
+
+    The API presents it as Docker's `bridge` network.
     """
 
     @property

@@ -62,10 +62,11 @@ def read_container_spec(container: Fields) -> TaskSpec:
 
 
 def read_image(reference: str) -> str:
-    """Validate an image name, and return `host`, a directory path or a registry reference.
+    """Validate an image name, and return it in normalized form.
 
-    Docker's clients expand `host` to `host:latest` or `host@sha256:…`; these all map back to
-    `host`.
+    A task's image is a registry reference, a directory path, or the special name `host`, which runs
+    programs installed on the host. Docker's clients expand `host` to `host:latest` or
+    `host@sha256:…`, so these forms are converted back to `host`.
 
     Raises:
         InvalidArgumentError: If the name is empty or is not a valid image reference.

@@ -1,11 +1,12 @@
-"""The keys that each Engine API request body may contain, by position (pure).
+"""The JSON keys that each Engine API request body may contain, as nested trees (pure).
 
-`canonical` uses these trees to correct the case of keys, and to report unknown or misplaced keys.
-A key that a reader consumes must be listed here; otherwise it is reported as having no effect.
+The module `canonical` uses these trees to correct the case of keys, and to warn about keys that are
+unknown or are in the wrong object. Every key that a `read_*` function uses must be listed here.
+Otherwise, the client gets a false warning that the key has no effect.
 
 Source: the Engine API specification v1.51, plus hivewire's extensions and the older keys that
-clients still send. The readers look up `Healthcheck`, `TTY` and `NanoCPUs`, so the trees use these
-spellings even where the specification differs in case.
+clients still send. The `read_*` functions look up `Healthcheck`, `TTY` and `NanoCPUs`, so the trees
+use these spellings even where the specification differs in case.
 """
 
 from __future__ import annotations
@@ -157,4 +158,7 @@ CONTAINER_CREATE = KeyTree(
     ),
     NetworkingConfig=KeyTree(EndpointsConfig=ANY_KEYS),
 )
-"""Lists only the supported keys; `run_spec` rejects other keys unless they have a default value."""
+"""The supported JSON keys of a `POST /containers/create` request.
+
+The module `run_spec` rejects a request that sets any other key to a non-default value.
+"""

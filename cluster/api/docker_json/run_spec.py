@@ -1,8 +1,9 @@
 """Parses the container create request of `docker run` into a `TaskSpec` (pure).
 
-The request is first translated to the equivalent ContainerSpec, so that `container_spec` validates
-containers and services alike, and both support the same features. A key without a translation is
-rejected unless it has a default value.
+The request is first translated to a ContainerSpec, the format in which services describe their
+containers. The module `container_spec` then validates it, so containers and services support the
+same features. An option with no ContainerSpec equivalent must have its default value, or the
+request is rejected.
 """
 
 from __future__ import annotations
@@ -86,10 +87,12 @@ def run_warnings(body: Json) -> list[str]:
 
 
 def validate_container(request: CreateContainer) -> None:
-    """Check that a node's request to create a container is one that the API would accept.
+    """Validate a container spec that an untrusted node has sent to a manager.
 
-    The spec is rendered as JSON and parsed by the API's own reader. Every field must come back
-    unchanged, so a field that `docker run` cannot set is rejected without being listed here.
+    The spec may contain only settings that `docker run` could have produced. To check this, it is
+    converted to Docker's JSON and parsed again like a `docker run` request. A field that `docker
+    run` cannot set is lost in this round trip, so any difference from the original is an error. No
+    list of forbidden fields is needed.
 
     Raises:
         InvalidArgumentError: If a field is invalid or cannot be set by `docker run`.

@@ -78,10 +78,11 @@ def _view(task: Task, spec: Json, snapshot: Snapshot) -> Json:
 
 
 def desired_state(task: Task) -> TaskState:
-    """Return a task's desired state as Swarm reports it: at least SHUTDOWN after it exits.
+    """Return the `DesiredState` that the API shows for a task.
 
-    The stored desired state is left unchanged, because the control loops use it to distinguish a
-    task that exited on its own from one that was stopped.
+    As in Swarm, a task that has exited is shown as SHUTDOWN even if its stored desired state is
+    still RUNNING. The stored value is left unchanged, because the managers use it to distinguish a
+    task that exited on its own from one that they stopped.
     """
     has_exited = is_ended(task.status.state)
     return max(task.desired_state, TaskState.SHUTDOWN) if has_exited else task.desired_state

@@ -1,8 +1,8 @@
 """The `docker run` routes, which create, start and prune standalone containers.
 
 A standalone container is a task without a service. It is registered with the managers (see
-`control.standalone`), so it has addresses and DNS names in its networks. Creating it prepares the
-task. It can be started only once, and after it exits, only its logs remain until it is removed.
+`control.standalone`), which give it addresses and DNS names in its networks. It can be started only
+once. After it exits, only its logs are kept, until the container is removed.
 """
 
 from __future__ import annotations

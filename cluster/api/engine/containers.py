@@ -284,7 +284,7 @@ async def remove_container(backend: LocalNode, task_id: TaskId) -> None:
 
 
 async def wait_until_removed(backend: LocalNode, task_id: TaskId) -> None:
-    """Wait up to `REMOVAL_TIMEOUT_S` for a task to disappear from this node's assignment."""
+    """Wait up to `REMOVAL_TIMEOUT_S` for a task to disappear from this node's list of tasks."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(REMOVAL_TIMEOUT_S):
             while True:

@@ -43,7 +43,11 @@ logger = logging.getLogger(__name__)
 EVENTS_KEPT_MAX = 256
 """The size of the event history, which is the same as in Docker."""
 WATCH_PERIOD_S = 1.0
-"""How often the watch is renewed, which bounds the delay of events after a change of cluster."""
+"""The longest wait for a change of the cluster state before subscribing to changes again.
+
+The node may leave its cluster and join another. Subscribing again ensures that events from the new
+cluster are delayed by at most this long.
+"""
 CONTAINERS_PERIOD_S = 0.5
 """The polling interval for container events."""
 UNTIL_CHECK_PERIOD_S = 0.5
@@ -54,7 +58,10 @@ MANAGERS_RETRY_S = 1.0
 
 
 class EventRoutes:
-    """Keeps the event history and streams it to clients. The server must run `run`."""
+    """The handler of `docker events`, which keeps recent events and streams them to clients.
+
+    Events are collected only while the `run` method is running, so the server must start it.
+    """
 
     def __init__(self, backend: StoreLocalAndRemote) -> None:
         self._backend = backend

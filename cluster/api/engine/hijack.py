@@ -37,18 +37,23 @@ DISCONNECT_CHECK_PERIOD_S = 1.0
 LAST_OUTPUT_S = 1.0
 """The grace period for output that is still in transit when a process exits."""
 LAST_OUTPUT_BYTES_MAX = 4 * 1024 * 1024
-"""The amount of output after which the grace period is no longer extended.
+"""The amount of output after a process's exit at which waiting for a slow client ends.
 
-It exceeds the capacity of the pipes, so further output must come from leftover child processes.
+After the exit, the connection stays open while the client is still reading the remaining output.
+This limit is more than the pipes can buffer, so any further output must come from child processes
+that are still running.
 """
 HEAD_PAUSE_S = 0.02
-"""The pause between the response headers and the first output.
+"""The pause between sending the response headers and sending the first process output.
 
-docker-py discards output that it reads together with the headers. Docker itself starts the process
-during this interval.
+docker-py discards output that arrives together with the headers, so the two must be sent
+separately. Docker has a similar gap, because it starts the process after sending the headers.
 """
 HEAD_PAUSES_MAX = 100
-"""The maximum number of such pauses while the client has not read the headers."""
+"""How many times to wait `HEAD_PAUSE_S` for the client to read the response headers.
+
+After that, the process output is sent even if the headers are still unread.
+"""
 _STREAM_TYPES = {LogStream.STDOUT: 1, LogStream.STDERR: 2}
 
 

@@ -1,7 +1,8 @@
 """Empty lists and explicit errors for Docker Engine features that hivewire does not have.
 
-`docker inspect NAME` tries containers, images, networks, volumes and plugins before services, and
-continues only after a 404 response in Docker's format.
+Some of these routes are needed for `docker inspect NAME` to find a service. That command first
+looks for a container, image, network, volume or plugin with the name. It tries the next type only
+if it gets a 404 response in Docker's format.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Role-based authorization of API requests: admin or read-only.
 
-Clients of the Unix socket are administrators. `tcp_port` overwrites `ROLE_HEADER` with the role of
-the authenticated user, and `node_proxy` forwards it. A socket client that sets the header itself
-can only reduce its own privileges.
+A request carries its role in the header `ROLE_HEADER`, and counts as admin without it. On the TCP
+port, the server overwrites this header with the authenticated user's role. The header is kept when
+a manager forwards a request to another node. Clients of the Unix socket are administrators, so by
+setting the header they can only reduce their own privileges.
 
 Invariant: a read-only user can call only the routes in `READ_ONLY`, so new routes are denied by
 default. None of these routes exposes tokens, keys, environment variables, config data or the files
@@ -49,11 +50,12 @@ def is_read_only(request: web.Request) -> bool:
 def authorized(route: Route) -> Route:
     """Wrap a route with a role check and an audit log.
 
-    Read-only users get redacted responses. A named user's requests are logged unless they are reads
-    of a path in `READ_ONLY`.
+    Administrators may make any request. Read-only users may only read the paths in `READ_ONLY`, and
+    their responses omit environment variables and config data. Every other request from an
+    authenticated user is logged, whether it is allowed or denied.
 
     Raises:
-        ForbiddenError: From the returned route, if a read-only user makes any other request.
+        ForbiddenError: From the returned route, if a read-only user's request is denied.
     """
     redacted = redact_private_fields(route.handler)
 

@@ -18,9 +18,10 @@ from cluster.model.errors import InvalidArgumentError
 PATTERNS_MAX = 128
 """The maximum number of regular expressions per filter key, which bounds a request's memory."""
 UNICODE_CLASSES_MAX = 32
-"""The maximum number of Unicode classes per filter key.
+"""The maximum number of Unicode character classes in the regular expressions of a filter key.
 
-RE2 expands each class while it parses the pattern, which is slow and blocks the event loop.
+RE2 expands each class, such as "all letters", while it parses the pattern. That is slow and blocks
+the event loop.
 """
 
 
@@ -80,7 +81,11 @@ class Filters:
         return True
 
     def prunes(self, labels: Mapping[str, str]) -> bool:
-        """Return whether these labels pass the prune filters `label` and `label!`."""
+        """Return whether the filters allow a prune command to delete an object with these labels.
+
+        The object must match all `label` filters. If there are `label!` filters, an object that
+        matches all of them is kept.
+        """
         is_kept = self.values("label!") and self.labels("label!", labels)
         return self.labels("label", labels) and not is_kept
 

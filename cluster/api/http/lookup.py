@@ -54,7 +54,8 @@ def find_network(snapshot: Snapshot, text: str) -> Network:
 def find_node(snapshot: Snapshot, text: str) -> Node:
     """Return a node by ID, assigned name, hostname or ID prefix.
 
-    Workers choose their hostnames, so a hostname does not override another node's ID prefix.
+    A worker chooses its own hostname, and could set it to another node's short ID to receive that
+    node's requests. Text that matches both is therefore rejected as ambiguous.
 
     Raises:
         NotFoundError: If no node matches.

@@ -13,9 +13,12 @@ import re2
 from cluster.model.errors import InvalidArgumentError
 
 PATTERN_LENGTH_MAX = 1024
-"""The maximum number of characters in a pattern. It bounds parsing, which `max_mem` does not."""
+"""The maximum number of characters in a regular expression.
+
+It limits the cost of parsing the expression, which RE2's own memory limit does not cover.
+"""
 MEMORY_BYTES_MAX = 64 * 1024
-"""RE2's `max_mem`: the budget for one compiled program and its DFA cache."""
+"""The memory limit for one compiled regular expression and its cache (RE2's `max_mem` option)."""
 _QUOTED_LENGTH_MAX = 80
 
 

@@ -39,7 +39,10 @@ API_VERSION_MIN = "1.24"
 DRY_RUN = "dryRun"
 """The query parameter that validates a create or update without applying it (not in Docker)."""
 BODY_BYTES_MAX = 4 * 1024 * 1024
-"""The size limit of a request body. The limit of a Raft proposal is lower."""
+"""The size limit of a request body.
+
+A smaller request may still be rejected later, because Raft has a lower limit for one change.
+"""
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -187,9 +190,9 @@ def _not_a_manager(membership: Membership) -> str:
 
 
 async def fresh_snapshot(backend: ClusterStore) -> Snapshot:
-    """Return a snapshot that includes every change committed before this call.
+    """Return a snapshot of the cluster state that includes every change committed so far.
 
-    If the membership is starting or restarting, wait briefly for it first.
+    If this node's cluster components are starting or restarting, wait briefly for them first.
 
     Raises:
         NodeRoleError: If this node is not a manager.

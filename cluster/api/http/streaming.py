@@ -144,7 +144,9 @@ async def lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
             rest.clear()
         rest += unfinished
         if len(rest) > LINE_BYTES_MAX:
-            raise UnavailableError(f"received a line longer than {LINE_BYTES_MAX} bytes")
+            raise UnavailableError(
+                f"invalid response from another node: a line is longer than {LINE_BYTES_MAX} bytes"
+            )
 
 
 async def _raise_on_disconnect(request: web.Request) -> None:

@@ -5,13 +5,14 @@ Modules:
     cluster: Handles `/swarm`: initializing, joining, leaving, updating and unlocking the cluster.
     hostnames: Validates a service's HTTPS settings against other services and the cluster state
         (pure).
-    https_commit: Serializes commits to services and secrets that could create an HTTPS conflict.
+    https_commit: Commits changes to HTTPS services and their secrets one at a time, to prevent
+        conflicts.
     key_pairs: Validates the TLS key pair and client CA that a service provides as secrets (pure).
     log_collector: Merges the logs of tasks on many nodes into one stream for one client.
     log_follow: Follows the logs of a service, including tasks that start later.
     logs: Handles `/services/{id}/logs` and `/tasks/{id}/logs`.
     networks: Handles `/networks`: overlay networks and the predefined node-local networks.
-    node_logs: Transfers the logs of many tasks from one node to a manager, over one reverse tunnel.
+    node_logs: Transfers the logs of many tasks from one node to a manager, over one connection.
     nodes: Handles `/nodes`: listing, updating and removing cluster nodes.
     rebalance: Handles `/hivewire/services/{id}/rebalance`, which spreads a service's replicas
         evenly.

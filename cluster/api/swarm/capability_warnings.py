@@ -1,6 +1,7 @@
 """Warns about service settings that some nodes cannot apply.
 
-This follows Docker on a kernel without memory limits: the task runs, and the limit is discarded.
+On such a node, the task still runs, but without the setting. Docker does the same with a memory
+limit when the kernel does not support memory limits.
 """
 
 from __future__ import annotations

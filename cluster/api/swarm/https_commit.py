@@ -1,8 +1,12 @@
-"""Serializes commits to services and secrets that could create an HTTPS conflict.
+"""Commits changes to HTTPS services and their secrets one at a time, to prevent conflicts.
 
-HTTPS conflicts involve several objects, so the version of one object does not detect them. These
-transactions also rewrite the cluster object unchanged, and its version serializes them across
-managers. Unlike a new rule in `state.apply`, this has the same result on older managers.
+Two concurrent requests could give the same hostname to two different services. The usual version
+check would miss this, because each request changes a different object. Each of these transactions
+therefore also rewrites the cluster object, which increases its version. The second transaction then
+fails its version check, and is validated again against the new state.
+
+The conflict check is not part of `state.apply`, because managers that run an older release would
+lack it, and their state would diverge.
 """
 
 from __future__ import annotations
@@ -18,7 +22,10 @@ from cluster.state.changes import Change, PutCluster, PutService
 from cluster.state.snapshot import Snapshot
 
 ATTEMPTS_MAX = 100
-"""Maximum number of commit attempts. An attempt is retried only after another request succeeded."""
+"""Maximum number of attempts to commit a change to HTTPS settings.
+
+An attempt is repeated only if a concurrent request committed its own change first.
+"""
 
 
 async def commit_service(backend: ClusterStore, snapshot: Snapshot, change: PutService) -> None:
@@ -46,7 +53,10 @@ async def commit_service(backend: ClusterStore, snapshot: Snapshot, change: PutS
 async def commit_file(
     backend: ClusterStore, snapshot: Snapshot, file: SecretOrConfig, changes: Sequence[Change]
 ) -> None:
-    """Commit a secret or config, rechecking a certificate if another change was committed first.
+    """Commit a change that creates or replaces a secret or config.
+
+    If the secret holds a TLS certificate and a concurrent change is committed first, the
+    certificate is validated again against the HTTPS services in the new state.
 
     Args:
         backend: The cluster store.

@@ -23,7 +23,10 @@ from cluster.runtime.base import LogLine
 from gossip.messages import MemberState
 
 WATCH_PERIOD_S = 1.0
-"""Maximum time until a follower detects that this node has left the cluster."""
+"""Longest interval between checks of the cluster state while following a service's logs.
+
+It limits how long the stream stays open after this node has left the cluster.
+"""
 
 
 def has_output(task: Task) -> bool:

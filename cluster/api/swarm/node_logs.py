@@ -1,8 +1,9 @@
-"""Transfers the logs of many tasks from one node to a manager, over one reverse tunnel.
+"""Transfers the logs of many tasks from one node to a manager, over one connection.
 
 The manager posts a `NodeLogQuery` to `NODE_LOGS_PATH` of the node's API. The node responds with one
-JSON `LogEvent` per line, and ends each task's log with an event that has no log line. Nodes of
-0.2.0 lack this endpoint, so their tasks are read one by one from `/containers/{id}/logs`.
+JSON `LogEvent` per line, and ends each task's log with an event that has no log line. Nodes that
+run release 0.2.0 lack this endpoint, so their tasks are read one by one from
+`/containers/{id}/logs`.
 
 Nodes are untrusted: their responses are validated here, and may only cover the requested tasks.
 """
@@ -39,7 +40,10 @@ NODE_LOGS_PATH = "/hivewire/task-logs"
 TIME_HEADER = "hivewire-time"
 """Response header with the node's Unix time in nanoseconds, taken before it reads any log."""
 LINE_BYTES_MAX = 64 * 1024
-"""Longer log lines are truncated. The runtime itself splits lines at 16 KiB."""
+"""Maximum length of a log line received from another node. Longer lines are truncated.
+
+This affects only misbehaving nodes, because the container runtime splits lines at 16 KiB.
+"""
 _TIME_NS_MAX = 2**32 * 10**9
 _FRAME_HEADER_BYTES = 8
 _FRAME_STREAMS = {1: LogStream.STDOUT, 2: LogStream.STDERR}
@@ -59,20 +63,24 @@ class LogEvent:
 
     task: TaskId
     line: LogLine | None = None
-    """None at the end of the log."""
+    """The log line, or None if this event marks the end of the task's log."""
     has_failed: bool = False
     """Whether the log ended early because the node could not read it."""
 
 
 class LogReceiver(Protocol):
-    """The consumer of one node's response."""
+    """The callbacks that receive the task logs that one node sends to a manager."""
 
     def opened(self, node_time_ns: int) -> None:
-        """Record that the node accepted the query at the given Unix time, by its own clock."""
+        """Handle the start of a node's log stream, given the node's Unix time in nanoseconds."""
         ...
 
     async def receive(self, event: LogEvent) -> None:
-        """Process an event. Calls never overlap, and waiting applies backpressure to the node."""
+        """Handle one log line, or the end of a task's log.
+
+        The next event is read only after this call returns, so a slow receiver slows down the
+        sending node.
+        """
         ...
 
 
@@ -88,7 +96,9 @@ async def serve_node_logs(backend: StoreLocalAndRemote, request: web.Request) ->
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise InvalidArgumentError(f"invalid log query: {error}") from error
     if any(not 0 <= (options.tail or 0) < 2**31 for options in query.tasks.values()):
-        raise InvalidArgumentError("invalid log query: tail is out of range")
+        raise InvalidArgumentError(
+            f"invalid log query: expected a `tail` line count from 0 to {2**31 - 1}"
+        )
     runtime = _runtime(backend)
 
     async def run(write: Write) -> None:
@@ -134,12 +144,14 @@ async def read_node_logs(
         async for data in lines(call.body_untrusted()):
             event = decode_event_untrusted(data)
             if event.task not in unfinished:
-                raise UnavailableError("the node sent the log of a task that was not requested")
+                raise UnavailableError(f"node {node} sent the log of a task that was not requested")
             if event.line is None:
                 unfinished.remove(event.task)
             await receiver.receive(event)
         if unfinished:
-            raise UnavailableError("the node's log stream ended early")
+            raise UnavailableError(
+                f"the log stream from node {node} ended early, before all requested logs were sent"
+            )
 
 
 def decode_event_untrusted(data: bytes) -> LogEvent:
@@ -151,7 +163,10 @@ def decode_event_untrusted(data: bytes) -> LogEvent:
     try:
         event = msgspec.json.decode(data, type=LogEvent)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise UnavailableError("the node sent an invalid log event") from error
+        raise UnavailableError(
+            "failed to read task logs from another node: its response has a line that is not a "
+            "valid JSON log event"
+        ) from error
     return event if event.line is None else replace(event, line=_validated(event.line))
 
 
@@ -185,7 +200,7 @@ async def read_container_log(
         await call.send("GET", target, {"Hivewire-Proxied": "1"})
         status, _ = await call.read_head_untrusted()
         if status == HTTPStatus.NOT_FOUND:
-            raise NotFoundError(f"the node has no container for task {task.id}")
+            raise NotFoundError(f"node {task.node} has no container for task {task.id}")
         _check_status(status)
         receiver.opened(_now_ns(backend))
         split = _terminal_lines if task.spec.options.has_tty else _framed_lines
@@ -243,7 +258,10 @@ async def _framed_lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[LogLine]:
         while len(buffer) >= _FRAME_HEADER_BYTES:
             size = int.from_bytes(buffer[4:_FRAME_HEADER_BYTES])
             if buffer[0] not in _FRAME_STREAMS or size > LINE_BYTES_MAX:
-                raise UnavailableError("the node sent an invalid log frame")
+                raise UnavailableError(
+                    "failed to read task logs from another node: its response has a frame with "
+                    "an unknown stream type or an excessive length"
+                )
             end = _FRAME_HEADER_BYTES + size
             if len(buffer) < end:
                 break
@@ -271,29 +289,42 @@ def _timestamped(stream: LogStream, data: bytes) -> LogLine:
     """Parse a line that starts with an RFC 3339 timestamp with nanoseconds."""
     match = _TIMESTAMP.match(data)
     if match is None:
-        raise UnavailableError("the node sent a log line without a timestamp")
+        raise UnavailableError(
+            "failed to read task logs from another node: it sent a log line without a timestamp"
+        )
     try:
         seconds = int(datetime.fromisoformat(f"{match[1].decode()}Z").timestamp())
     except ValueError as error:
-        raise UnavailableError("the node sent an invalid timestamp") from error
+        raise UnavailableError(
+            "failed to read task logs from another node: it sent a log line with an "
+            "invalid timestamp"
+        ) from error
     return _validated(LogLine(stream, seconds * 10**9 + int(match[2]), data[match.end() :]))
 
 
 def _validated(line: LogLine) -> LogLine:
     if not 0 <= line.written_at_ns < _TIME_NS_MAX:
-        raise UnavailableError("the node sent an invalid timestamp")
+        raise UnavailableError(
+            "failed to read task logs from another node: "
+            "it sent a log line with an out-of-range timestamp"
+        )
     return replace(line, data=line.data[:LINE_BYTES_MAX])
 
 
 def _time_ns_untrusted(text: str) -> int:
     if not re.fullmatch(r"[0-9]{1,19}", text):
-        raise UnavailableError("the node sent an invalid timestamp")
+        raise UnavailableError(
+            "failed to read task logs from another node: "
+            "its response header has an invalid timestamp"
+        )
     return int(text)
 
 
 def _check_status(status: int) -> None:
     if status != HTTPStatus.OK:
-        raise UnavailableError(f"the node responded with HTTP status {status}")
+        raise UnavailableError(
+            f"failed to read task logs from another node: it responded with HTTP status {status}"
+        )
 
 
 def _runtime(backend: StoreLocalAndRemote) -> Runtime:

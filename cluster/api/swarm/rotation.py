@@ -1,9 +1,9 @@
 """Rotates and rolls back the data of a secret or config that services use (pure).
 
-The data of an object is immutable, so a rotation creates a new object. It takes over the name and
-labels of the old one, and replaces it in every service, which triggers a normal rolling update. The
-old object is kept as `NAME@1`, `NAME@2` and so on; users cannot create such names. A rollback swaps
-the two versions.
+The data of a secret or config cannot be modified, so a rotation creates a new object with the same
+name and labels. Every service that used the old object is switched to the new one, which triggers a
+normal rolling update. The old object is renamed to `NAME@1`, `NAME@2` and so on; users cannot
+create such names. A rollback swaps the current version with the previous one.
 
 Invariant: each rotation or rollback is a single atomic transaction.
 """

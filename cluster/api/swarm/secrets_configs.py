@@ -176,7 +176,8 @@ class SecretConfigRoutes:
 def _check_current(file: SecretOrConfig) -> None:
     if file.replaced:
         raise InvalidArgumentError(
-            f"{file.name} is an earlier version: update {file.replaced} instead"
+            f"{file.kind} {file.name} is an earlier version, which is kept only for rollback: "
+            f"update {file.replaced} instead"
         )
 
 

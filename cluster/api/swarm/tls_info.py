@@ -16,7 +16,10 @@ from cluster.model.node import NodeDescription
 
 @lru_cache(maxsize=4)
 def tls_info(certificate_pem: bytes) -> Mapping[str, str]:
-    """Return Docker's `TLSInfo` for a CA certificate; only `TrustRoot` if it is malformed."""
+    """Return Docker's `TLSInfo` object for a CA certificate.
+
+    If the certificate cannot be parsed, the result has only the `TrustRoot` field.
+    """
     trust = {"TrustRoot": certificate_pem.decode("ascii", "replace")}
     try:
         certificate = x509.load_pem_x509_certificate(certificate_pem)

@@ -27,9 +27,10 @@ class TlsKeyRoutes:
         return [Route("POST", "/hivewire/tls-keys/rotate", self.rotate)]
 
     async def rotate(self, _request: web.Request) -> web.Response:
-        """Make every ACME certificate due for renewal; each order generates a new key.
+        """Replace the private keys of all ACME certificates by scheduling their immediate renewal.
 
-        Certificates that no service uses are renewed when a service uses them again.
+        Every renewal generates a new key. An unused certificate is renewed only when a service uses
+        it again.
         """
         snapshot = await fresh_snapshot(self._backend)
         for key in sorted(snapshot.certificates):
@@ -42,8 +43,9 @@ class TlsKeyRoutes:
 
 
 def check_tls_node_remains(before: Snapshot, after: Snapshot) -> None:
-    """Check that an update of a node or of the TLS constraints keeps the HTTPS sites reachable.
+    """Check that at least one node can still terminate TLS for HTTPS services after an update.
 
+    The update changes either a node or the constraints that select the nodes that terminate TLS.
     Draining every node is allowed, because that stops the services anyway.
 
     Raises:

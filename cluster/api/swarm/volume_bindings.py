@@ -1,4 +1,8 @@
-"""Handles `/hivewire/volume-bindings`, and checks requests that affect stateful services."""
+"""Handles `/hivewire/volume-bindings`, and checks requests that affect stateful services.
+
+A binding records which node holds a service's local volume, so that the tasks that need the volume
+are scheduled only on that node.
+"""
 
 from __future__ import annotations
 
@@ -30,13 +34,16 @@ from cluster.state.volumes import (
 
 
 class VolumeBindingRoutes:
-    """Handles requests to list and release the bindings between volumes and nodes."""
+    """Handles requests to list and delete volume bindings.
+
+    A binding keeps a service's tasks on the node that holds their volume.
+    """
 
     def __init__(self, backend: ClusterStore) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the routes for volume bindings and stale volume copies."""
+        """Return the `/hivewire/volume-bindings` and `/hivewire/stale-volumes` routes."""
         return [
             Route("GET", "/hivewire/volume-bindings", self.list),
             Route("DELETE", "/hivewire/volume-bindings", self.release),
@@ -44,7 +51,7 @@ class VolumeBindingRoutes:
         ]
 
     async def list(self, _: web.Request) -> web.Response:
-        """Handle `GET /hivewire/volume-bindings`: list bound volumes with their nodes."""
+        """Handle `GET /hivewire/volume-bindings`: list service volumes and their nodes."""
         snapshot = await fresh_snapshot(self._backend)
         return json_response([_view(snapshot, binding) for binding in all_bindings(snapshot)])
 
@@ -60,7 +67,9 @@ class VolumeBindingRoutes:
         return json_response(copies)
 
     async def release(self, request: web.Request) -> web.Response:
-        """Release the bindings that match the query parameters `volume` and `node` (an ID).
+        """Unbind a volume from a node, so that the tasks that use it can be scheduled elsewhere.
+
+        The query parameters are `volume` (a name) and `node` (an ID).
 
         Raises:
             FailedPreconditionError: If the volume is being moved or is in use on a live node.
@@ -78,9 +87,10 @@ class VolumeBindingRoutes:
 
 
 def release_changes(snapshot: Snapshot, volume: str, node: NodeId) -> list[Change]:
-    """Return the transaction that releases a volume, and stops its writers if the node is down.
+    """Return the changes that unbind a volume from a node, so that its tasks can run elsewhere.
 
-    Otherwise a writer would bind the volume again when its node returns.
+    If the node is down, the changes also shut down its tasks that write to the volume. Otherwise,
+    those tasks would bind the volume to the node again when it comes back.
 
     Args:
         snapshot: The cluster state.
@@ -103,7 +113,11 @@ def release_changes(snapshot: Snapshot, volume: str, node: NodeId) -> list[Chang
 
 
 def update_order_warnings(spec: ServiceSpec) -> list[str]:
-    """Return a warning if the service requests start-first updates but must use stop-first."""
+    """Return a warning if the service's `start-first` update order will be ignored.
+
+    A stateful service is always updated `stop-first`, because an old and a new task that run at the
+    same time could corrupt their data.
+    """
     orders = (spec.update.order, spec.rollback.order)
     if UpdateOrder.START_FIRST not in orders or not is_at_most_one(spec.task, spec.labels):
         return []
@@ -130,7 +144,7 @@ def shared_volume_warnings(spec: ServiceSpec) -> list[str]:
 
 
 def second_writer_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
-    """Return a warning for each writable volume that is bound to another existing service."""
+    """Return a warning for each volume that both this service and another service write to."""
     if not is_at_most_one(spec.task, spec.labels):
         return []
     others = {service.spec.name for service in snapshot.services.values()} - {spec.name}
@@ -145,7 +159,9 @@ def second_writer_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
 
 
 def bound_volume_warnings(snapshot: Snapshot, node: Node, consequence: str) -> list[str]:
-    """Return a warning that lists the volumes binding replicas to a node, if there are any.
+    """Return a warning that lists the service volumes stored on a node, if there are any.
+
+    The replicas that use these volumes can run only on that node.
 
     Args:
         snapshot: The cluster state.
@@ -165,7 +181,8 @@ def check_unforced_removal(snapshot: Snapshot, node: Node) -> None:
     """Check that a node can be removed without `--force`.
 
     Raises:
-        FailedPreconditionError: If it holds bound volumes, or may be running an at-most-one task.
+        FailedPreconditionError: If the node holds the volume of a service's replica, or may still
+            be running a stateful task that must stop before its replacement starts.
     """
     remedy = "make sure that the host is powered off, then use --force"
     if warnings := bound_volume_warnings(snapshot, node, remedy):
