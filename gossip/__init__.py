@@ -41,7 +41,8 @@ Modules:
     replication: Record replication by immediate broadcast and periodic anti-entropy (pure).
     report: Builds the read-only views of members, logs and counters for the API and metrics (pure).
     scopes: Tracks which nodes are attached to each scope, and which records are visible (pure).
-    signatures: Signs this node's records and log heads, and verifies those of other nodes (pure).
+    signatures: Signs this node's records and their checksums, and verifies those of other nodes
+        (pure).
     simulation: Deterministic simulator that runs the gossip protocol on many nodes in virtual time.
     swim: Failure detection: SWIM with the Lifeguard extensions (pure).
     timers: Timers, token buckets and a hybrid logical clock, all driven by the caller's time

@@ -173,10 +173,10 @@ class ConnectionLimit(Generic[_C]):
             del self._held[holder]
 
     def take(self) -> tuple[str, _C]:
-        """Remove the oldest connection of the next holder in round-robin order.
+        """Remove one connection, taking turns among the clients (addresses or nodes) that hold any.
 
         Returns:
-            The holder and the connection.
+            The client whose turn it is, and its oldest connection.
 
         Raises:
             StopIteration: If no connection is registered.

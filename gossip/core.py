@@ -24,7 +24,10 @@ class GossipConfig:
     """
 
     probe_interval_s: float = 1.0
-    """Time between two probes, each of one member. Scaled by the local health score."""
+    """Time between two liveness probes, each of which pings one other node.
+
+    The interval is lengthened while this node itself seems slow or poorly connected.
+    """
     probe_timeout_s: float = 0.5
     """Upper bound of the time to wait for a direct ack before sending indirect probes."""
     probe_timeout_min_s: float = 0.05
@@ -33,31 +36,41 @@ class GossipConfig:
     indirect_probes: int = 3
     """Number of members that are asked to relay a probe after the direct probe times out."""
     nack_share: float = 0.8
-    """Fraction of the probe timeout after which a relay sends a nack (Lifeguard, section IV-A)."""
-    isolated_after_s: float = 2.0
-    """Time without packets from any member after which suspicion timers pause.
+    """Fraction of the probe timeout after which a node that pings on another's behalf gives up.
 
-    This is not part of SWIM or Lifeguard. Even if only two nodes remain, each receives two packets
-    from the other within this time.
+    It then sends the requester a negative acknowledgment (Lifeguard paper, section IV-A).
+    """
+    isolated_after_s: float = 2.0
+    """Time without packets from any other node after which this node considers itself cut off.
+
+    While it is cut off, the timers that declare suspected nodes dead are paused. Healthy nodes do
+    not reach this limit: even in a two-node cluster, each receives two packets within this time.
+    This setting is not part of SWIM or Lifeguard.
     """
     health_max: int = 7
-    """Maximum (worst) local health score. Probe interval and timeout are multiplied by score + 1.
+    """Upper limit of the score that rises while this node itself seems slow or poorly connected.
+
+    Zero is healthy. The probe interval and the probe timeout are multiplied by the score plus 1.
     """
     suspicion_multiplier: int = 4
-    """Lifeguard's alpha. The minimum suspicion timeout for n nodes is alpha * max(1, log10 n) probe
-    intervals.
+    """Factor for the minimum time that a node is suspected of failure before it is declared dead.
+
+    With n nodes, that time is this factor times max(1, log10 n) probe intervals. The Lifeguard
+    paper calls the factor alpha.
     """
     suspicion_max_multiplier: int = 6
-    """Lifeguard's beta: the ratio of the maximum suspicion timeout to the minimum.
+    """Ratio of the longest to the shortest wait before a suspected node is declared dead.
 
-    The maximum applies while no other member has confirmed the suspicion.
+    The longest wait applies until another node confirms the suspicion. The Lifeguard paper calls
+    this ratio beta.
     """
     suspicion_floor_s: float = 2.0
-    """Absolute lower bound of the suspicion timeout."""
+    """Minimum time that a node is suspected of failure before it is declared dead."""
     unresponsive_after_s: float = 0.5
-    """Time after which a suspect that has not acked this node's probe is reported as unresponsive.
+    """Time to wait for a suspected node to answer a ping before reporting it as unresponsive.
 
-    This is not part of SWIM or Lifeguard.
+    This gives an early warning before the node is declared dead. It is not part of SWIM or
+    Lifeguard.
     """
     retry_s: tuple[float, float] = (0.2, 60.0)
     """Initial and maximum delay of the exponential backoff between handshake attempts."""
@@ -72,18 +85,20 @@ class GossipConfig:
     degraded_tick_s: float = 0.2
     """Delay between gossip rounds while `packet_rate` is exceeded."""
     sync_interval_s: float = 1.0
-    """Minimum time between anti-entropy rounds of one scope, each with one random peer."""
+    """Minimum time between two comparisons of a network's records with a random peer
+    (anti-entropy).
+    """
     sync_interval_max_s: float = 4.0
     """Maximum anti-entropy interval. The interval doubles after each round without differences."""
     sync_extra_s: tuple[float, ...] = (0.1, 0.3, 0.6, 1.0)
-    """Delays of the extra anti-entropy rounds after joining the cluster or a scope.
+    """Delays after which a node that joined the cluster or a network fetches missing records.
 
-    Each round uses a different peer.
+    Each of these extra anti-entropy rounds uses a different peer.
     """
     packet_bytes_max: int = 1400
     """Maximum UDP payload size."""
     tombstone_s: float = 900.0
-    """Retention time of tombstones, and of the hidden records of a dead member."""
+    """How long deletion markers (tombstones) and the records of a dead node are kept."""
 
     def __post_init__(self) -> None:
         if not 0 < self.probe_timeout_min_s <= self.probe_timeout_s < self.probe_interval_s:

@@ -64,20 +64,21 @@ class Handshakes:
         self._timer = 0
 
     def schedule_hellos(self, *, now: float) -> None:
-        """Start handshakes with the members that are not live, as their backoff delays expire.
+        """Start retrying handshakes with the nodes that are not known to be running.
 
-        The first check runs at monotonic time `now`.
+        Each node is retried with exponential backoff. The first check for due retries runs at
+        monotonic time `now`.
         """
         self._core.timers.cancel(self._timer)
         self._timer = self._core.timers.at(now, self._send_due_hellos)
 
     def reverify(self, member: Member, *, now: float, to: Address | None = None) -> None:
-        """Challenge a member after an unverified sign that it is live or has restarted.
+        """Start a new handshake with a member, to check a hint that it is back up or has restarted.
 
         Does nothing if the rate limit is exceeded.
 
         Args:
-            member: Member to challenge.
+            member: Member to check.
             now: Current monotonic time, in seconds.
             to: Destination address. Defaults to the member's known address.
         """

@@ -19,7 +19,11 @@ from gossip.messages import Address, MemberState
 _WINDOW_BITS = 128
 """Size of the replay window, in packets. Older packets are treated as replays."""
 WINDOWS_MAX = 64
-"""Maximum number of replay windows per member. Each salt, and thus each daemon start, has one."""
+"""Maximum number of anti-replay windows kept for one member.
+
+A window tracks the packet counters already received. Each restart of the member's daemon needs a
+new one.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +47,10 @@ class Member:
     node_id: str
     tag: bytes
     address: Address
-    """The member's gossip address, from its latest verified Hello or else from the member list."""
+    """The member's gossip IP address and port.
+
+    It comes from the latest handshake or, before the first one, from the managers' member list.
+    """
     data_address: str
     since: float
     """Time of the last state change, in monotonic seconds."""
@@ -53,39 +60,55 @@ class Member:
     reporter: str | None = None
     """ID of the node that reported the current state, or None if the member is ALIVE or UNSEEN."""
     incarnation: int = 0
-    """Incarnation verified by the latest handshake. Records of other incarnations are ignored."""
+    """Random ID of the current run of the member's daemon, as verified by the latest handshake.
+
+    Records that the member published in other runs are ignored.
+    """
     previous_incarnation: int = 0
-    """The incarnation before the current one, used to detect two hosts with one identity."""
+    """Random ID of the previous run of the member's daemon.
+
+    If this ID appears again, two hosts are using the same node ID.
+    """
     salt: bytes = b""
-    """Nonce salt in the packets of the current incarnation."""
+    """Random prefix of the encryption nonces in the member's packets. It changes on each restart.
+    """
     translated: Address | None = None
     """Source address of the member's packets if NAT changes their port, otherwise None."""
     cipher: Cipher | None = None
     """Cipher shared with the member, derived on first use."""
     windows: dict[bytes, tuple[int, int]] = field(default_factory=dict[bytes, tuple[int, int]])
-    """Replay windows by salt: the highest counter, and a bitmap whose bit i is highest - i."""
+    """The packet counters already received from the member, used to reject replayed packets.
+
+    Each key is the random nonce prefix (salt) of one run of the member's daemon. Each value is the
+    highest counter received, and a bitmap in which bit i is set if counter `highest - i` was
+    received.
+    """
     challenge: int = 0
     """Outstanding handshake challenge, or 0 if there is none."""
     challenge_created_at: float = -1e9
-    """When `challenge` was generated. Repeating it does not extend its validity."""
+    """Monotonic time at which the pending handshake challenge was generated.
+
+    The challenge expires relative to this time, even if it is sent again later.
+    """
     challenge_sent_at: float = -1e9
     retry_at: float = 0.0
     retry_s: float = 0.0
 
     @property
     def reached_at(self) -> Address:
-        """The destination address for packets to this member.
+        """The IP address and port to which packets for this member are sent.
 
-        A NAT device accepts replies only on the translated port (RFC 4787), so that port is
-        preferred.
+        If a NAT device changes the source port of the member's packets, the changed port is used,
+        because the device accepts replies only there (RFC 4787).
         """
         return self.translated or self.address
 
     def accept_counter(self, salt: bytes, counter: int) -> bool:
-        """Record an authenticated packet; return False if it is a replay (RFC 4303, 3.4.3).
+        """Record a packet's counter, and return False if the packet is a replay (RFC 4303, 3.4.3).
 
-        Salts without a completed handshake have windows too. Otherwise one recorded packet could
-        use up the member's rate limits again and again.
+        Counters are tracked separately for each `salt`, which identifies one run of the sender's
+        daemon. This starts even before the handshake with that run is complete. Otherwise, an
+        attacker could replay one captured packet repeatedly to use up the member's rate limits.
         """
         highest, seen = self.windows.get(salt, (0, 0))
         if counter > highest:

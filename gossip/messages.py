@@ -15,11 +15,12 @@ Address = tuple[str, int]
 """An IP address, and a port number that is used for both UDP and TCP."""
 
 NODES = "_nodes"
-"""The built-in scope that all nodes share. Its records list the scopes that each node is attached
-to.
+"""Name of the built-in scope (group of replicated records) that every node receives.
+
+Each node publishes in it which other scopes, usually networks, it has joined.
 """
 LEFT_KEY = "_left"
-"""Key of the record in scope `NODES` that announces that its owner is leaving the cluster."""
+"""Key of the record that a node publishes to all nodes to announce that it leaves the cluster."""
 
 PUBLIC_KEY_BYTES = 32 + 33
 """Size of a node's public keys: an X25519 key and a compressed P-256 point (see `keys`)."""
@@ -28,9 +29,12 @@ SCOPE_CHARS_MAX = 64
 KEY_BYTES_MAX = 128
 VALUE_BYTES_MAX = 1024
 RECORDS_PER_LOG_MAX = 4096
-"""Maximum number of records, including tombstones, per owner and scope."""
+"""Maximum number of records, including deletion markers, that one node may have in one network."""
 LOG_BYTES_MAX = 2 << 20
-"""Maximum size of one log. Ensures that its snapshot fits in one 4 MiB stream frame."""
+"""Maximum total size of the records that one node publishes in one scope (usually a network).
+
+The limit ensures that all of them can be sent in a single 4 MiB frame over TLS.
+"""
 SCOPES_PER_OWNER_MAX = 256
 
 
@@ -58,21 +62,28 @@ class MemberState(IntEnum):
 
 
 class Stamp(NamedTuple):
-    """The generation of a record log. A log with a newer stamp replaces the older log entirely."""
+    """The generation of the records that one node publishes in one scope (usually a network).
+
+    It changes when the node restarts or rejoins the scope. Records of a newer generation replace
+    all records of the older one.
+    """
 
     incarnation: int
-    """The owner's incarnation, a random number generated when its daemon starts."""
+    """Random number that identifies one run of the publishing node's daemon."""
     attachment: int
-    """Version of the owner's attachment to the scope; 0 in scope `NODES`."""
+    """Number that increases each time the publishing node joins the scope (usually a network).
+
+    It is 0 for the built-in scope `NODES`, which nodes never join or leave.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One versioned key-value entry in a node's log."""
+    """One versioned key-value pair that a node publishes to other nodes through gossip."""
 
     key: str
     version: int
-    """Position in the log. Increases by exactly one with each write to the log."""
+    """Sequence number of the write. It increases by one with each write by a node to a scope."""
     hlc: int
     """Time of the write on the owner's hybrid logical clock, in Unix milliseconds."""
     value: bytes | None
@@ -101,7 +112,10 @@ class Ping:
 
     sequence: int
     is_suspect: bool = False
-    """Whether the sender suspects the receiver, which then worsens its own local health score."""
+    """Whether the sender suspects that the receiver has failed.
+
+    The receiver takes this as a sign that it is slow itself, and lengthens its own probe timeouts.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +136,7 @@ class PingRequest:
 
 @dataclass(frozen=True, slots=True)
 class Nack:
-    """A relay's report that the target of an indirect probe has not replied (Lifeguard)."""
+    """A report that a node that was pinged on the receiver's behalf has not replied."""
 
     sequence: int
 
@@ -138,7 +152,7 @@ class Suspect:
 
 @dataclass(frozen=True, slots=True)
 class Update:
-    """A broadcast of one record to the members that are attached to its scope."""
+    """A message that broadcasts one record to the nodes in its scope (usually a network)."""
 
     scope: str
     owner: str
@@ -147,54 +161,75 @@ class Update:
 
 
 class DigestStage(IntEnum):
-    """The step of an anti-entropy exchange that a digest represents."""
+    """The step that two nodes have reached in comparing their records (anti-entropy)."""
 
     COMPARE = 0
-    """The receiver sends the records that the sender lacks, and requests the ones it lacks itself.
+    """A request to compare records in both directions.
+
+    The receiver sends the records that the sender lacks, and requests those that it lacks itself.
     """
     PULL = 1
-    """The receiver sends the records that the sender lacks from the listed owners."""
+    """A request for the records that the sender lacks, limited to the publishing nodes listed."""
     EQUAL = 2
     """The comparison found no differences."""
 
 
 NEEDS_SNAPSHOT = 1
-"""Special value of `DigestEntry.proof_mark` that requests a complete log.
+"""Value of `DigestEntry.proof_mark` that requests a full copy of one node's records.
 
-Used when the local records were evicted, or conflict with the owner's signed head.
+A node sends it if it has discarded its copy to free memory, or if its copy does not match the
+checksum that the publishing node signed.
 """
 
 
 class DigestEntry(NamedTuple):
-    """The position up to which a node has replicated one owner's log."""
+    """A summary of how up to date a copy of the records published by node `owner` is."""
 
     owner: str
     stamp: Stamp
     maximum: int = 0
-    """Version up to which the log is complete."""
+    """Highest record version up to which the sender has received all of the owner's writes."""
     gc: int = 0
-    """Version up to which the owner has garbage-collected its tombstones."""
+    """Record version up to which the publishing node has purged its deletion markers (tombstones).
+    """
     proof_mark: int = 0
-    """`signatures.head_mark` of the signed head for exactly this position, or 0 if there is none.
+    """Fingerprint of the checksum that the publishing node signed for this copy of its records.
+
+    It is computed by `signatures.head_mark`, and is 0 if no signed checksum matches `maximum` and
+    `gc`.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class Digest:
-    """An anti-entropy summary of the sender's logs in one scope, as hashes or as entries."""
+    """A summary of the sender's records in one scope, from which a peer finds missing records.
+
+    It contains either hashes, or one entry per publishing node with the version that the sender
+    has.
+    """
 
     scope: str
     stage: DigestStage
     mask: int = 0
-    """Bitmask of the 64 hash buckets for which `entries` is complete."""
+    """Bitmask of the hash buckets that this message lists in full in `entries`.
+
+    The publishing nodes are divided into 64 buckets by a hash of their IDs.
+    """
     hashes: bytes = b""
-    """One hash of the whole scope, or one hash per bucket. Empty if the digest has entries."""
+    """Hashes that let the receiver check whether it has the same records as the sender.
+
+    This is either one hash for all publishing nodes, or one for each of the 64 buckets into which
+    they are divided. It is empty if the message has `entries` instead.
+    """
     entries: tuple[DigestEntry, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """An owner's signed summary of its complete log at one version (see `signatures`)."""
+    """A signed checksum of all records that one node has published in one scope, at one version.
+
+    It lets other nodes verify that their copy is authentic and complete (see `signatures`).
+    """
 
     maximum: int
     gc: int
@@ -206,10 +241,13 @@ class Head:
 
 @dataclass(frozen=True, slots=True)
 class Delta:
-    """The records of one log with versions in (start, end]. If `start` is 0, it is a snapshot.
+    """A message with the records that one node published in one scope, for a range of versions.
 
-    Without a head, each record is verified by its own signature. A delta with a head and no records
-    lets a receiver confirm that its copy of the log is complete.
+    The range is (start, end]. If `start` is 0, the message is a full snapshot.
+
+    `head` is a checksum of all of that node's records, signed by it. If it is absent, each record
+    is verified by its own signature. A message with only `head` lets the receiver confirm that its
+    copy is complete.
     """
 
     scope: str
@@ -218,10 +256,11 @@ class Delta:
     start: int
     end: int
     gc: int
-    """Version up to which the owner has garbage-collected its tombstones."""
+    """Record version up to which the publishing node has purged its deletion markers (tombstones).
+    """
     records: tuple[Record, ...]
     head: Head | None = None
-    """The owner's signed head at version `end`, if available."""
+    """The publishing node's signed checksum of all its records at version `end`, if available."""
 
 
 Message = Hello | Ping | Ack | PingRequest | Nack | Suspect | Update | Digest | Delta

@@ -114,7 +114,10 @@ class Outbox:
         return self._encrypt(member, [encode(message)])
 
     def push(self, member: Member, bodies: Iterable[list[bytes]]) -> None:
-        """Buffer a stream to a member, with one frame per body. TLS encrypts the frames."""
+        """Queue messages to send to a member over a TLS connection instead of UDP.
+
+        Each item of `bodies` is a list of encoded messages, and becomes one frame.
+        """
         self.pushes.append(StreamPush(member.node_id, member.address, tuple(map(pack, bodies))))
 
     def drain(self) -> list[tuple[bytes, Address]]:

@@ -210,12 +210,13 @@ def _delta(  # noqa: PLR0917 - one parameter for each field on the wire
     first, last = _count(start), _count(end)
     if first > last:
         raise wire.MalformedPacketError(
-            f"invalid delta: start version {first} is after end version {last}"
+            f"invalid gossip record batch: start version {first} is after end version {last}"
         )
     decoded = tuple(_record(*_array(record)) for record in _array(records))
     if any(not first < record.version <= last for record in decoded):
         raise wire.MalformedPacketError(
-            f"invalid delta: expected record versions from {first + 1} to {last}"
+            f"invalid gossip record batch: a record's version is outside the declared range "
+            f"{first + 1} to {last}"
         )
     where = (_scope(scope), _name(owner), _stamp(incarnation, attachment))
     proof = None if head is None else _head(*_array(head))

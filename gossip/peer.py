@@ -171,16 +171,18 @@ class Peer:
         self._flush()
 
     def attach(self, scope: str) -> None:
-        """Join a scope to publish and receive its records. Does nothing if already attached.
+        """Join a scope (a group of records, usually a network) to publish and receive records.
+
+        Does nothing if this node has already joined it.
 
         Raises:
-            InvalidError: If the name is invalid, or this node is attached to too many scopes.
+            InvalidError: If the name is invalid, or this node has joined too many scopes.
         """
         self._protocol.attach(scope, now=self._clock())
         self._flush()
 
     def detach(self, scope: str) -> None:
-        """Leave a scope, which removes this node's records in it from all nodes."""
+        """Leave a scope (a group of records). All nodes drop the records this node put in it."""
         self._protocol.detach(scope, now=self._clock())
         self._flush()
 
@@ -208,18 +210,19 @@ class Peer:
         return self._protocol.members()
 
     def records(self, scope: str) -> Sequence[RecordView]:
-        """Return the visible records of an attached scope, sorted by owner and key.
+        """Return the current records of a scope that this node has joined, sorted by node and key.
 
-        The result includes this node's own records.
+        The result includes this node's own records. It omits those of nodes that are dead or have
+        left the scope.
         """
         return self._protocol.records(scope)
 
     def logs(self) -> Sequence[LogView]:
-        """Return a summary of every stored record log, sorted by scope and owner."""
+        """Return a summary of the stored records for each scope and publishing node, sorted."""
         return self._protocol.logs()
 
     def stored(self, scope: str) -> Sequence[StoredView]:
-        """Return all stored records of a scope, including hidden records and tombstones."""
+        """Return all stored records of a scope, even deletion markers and those of dead nodes."""
         return self._protocol.stored(scope)
 
     def unix_s(self, at: float) -> float:
@@ -228,7 +231,7 @@ class Peer:
 
     @contextmanager
     def watch(self) -> Generator[asyncio.Event]:
-        """Yield an event that is set whenever a member's state or a visible record changes."""
+        """Yield an event that is set whenever a member's state or a published record changes."""
         changed = asyncio.Event()
         self._watchers.add(changed)
         try:

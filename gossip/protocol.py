@@ -114,7 +114,10 @@ class GossipProtocol:
 
     @property
     def identity(self) -> tuple[str, int, bytes]:
-        """This node's ID, incarnation and packet salt, as a peer learns them from a handshake."""
+        """This node's ID, the random ID of this daemon run, and the random prefix of its nonces.
+
+        Other nodes normally learn these three values from a handshake.
+        """
         return self._core.node_id, self._core.incarnation, self._packet_cipher.salt
 
     @property
@@ -165,7 +168,7 @@ class GossipProtocol:
         self._scopes.dirty.update(member.node_id for member in met)
 
     def own_deltas(self, scope: str) -> list[Delta]:
-        """Return this node's complete log in a scope, as anti-entropy would send it."""
+        """Return all records that this node has published in `scope`, as messages for a peer."""
         mine = self._digests.entry(scope, self._core.node_id)
         return [] if mine is None else self._digests.deltas(scope, mine, None, capacity_bytes=None)
 
@@ -174,12 +177,13 @@ class GossipProtocol:
         self._core.clock.wall_offset_s = wall_offset_s
 
     def attach(self, scope: str, *, now: float) -> None:
-        """Join a scope to publish and receive its records. Does nothing if already attached.
+        """Join a scope (a group of records, usually a network) to publish and receive records.
 
-        `now` is the current monotonic time, in seconds.
+        Does nothing if this node has already joined it. `now` is the current monotonic time, in
+        seconds.
 
         Raises:
-            InvalidError: If the name is invalid, or this node is attached to too many scopes.
+            InvalidError: If the name is invalid, or this node has joined too many scopes.
         """
         update = self._scopes.attach(scope, hlc=self._core.clock.next(now))
         if update is not None:
@@ -266,7 +270,7 @@ class GossipProtocol:
             self._handle_verified(messages, member, header.salt, source, now=now)
 
     def receive_frame(self, data: bytes, *, peer: str, now: float) -> bool:
-        """Process one frame of a TLS stream. Messages other than deltas are ignored.
+        """Process one frame received over TLS. Only batches of records (`Delta`) in it are used.
 
         Args:
             data: Untrusted frame, without its length prefix.
@@ -360,11 +364,11 @@ class GossipProtocol:
         return report.members(self._core, self._membership, since=self._since or 0.0, state=state)
 
     def records(self, scope: str) -> Sequence[RecordView]:
-        """Return the visible records of an attached scope, including this node's own."""
+        """Return the records that live nodes, including this one, have published in `scope`."""
         return self._scopes.records(scope)
 
     def holds(self, scope: str, owner: str, key: str) -> bool:
-        """Return whether the record `key` of `owner` in `scope` is visible on this node."""
+        """Return whether this node sees a current record `key` from node `owner` in `scope`."""
         return self._scopes.holds(scope, owner, key)
 
     def peers(self, scope: str) -> Sequence[str]:
@@ -372,15 +376,18 @@ class GossipProtocol:
         return self._scopes.peers(scope)
 
     def logs(self) -> list[LogView]:
-        """Return a summary of every stored record log, sorted by scope and owner."""
+        """Return a summary of the stored records for each scope and publishing node, sorted."""
         return report.logs(self._scopes)
 
     def stored(self, scope: str) -> list[StoredView]:
-        """Return all stored records of a scope, including hidden records and tombstones."""
+        """Return all stored records of a scope, even deletion markers and those of dead nodes."""
         return report.stored(self._scopes, scope)
 
     def positions(self, scope: str) -> Sequence[DigestEntry]:
-        """Return the replication position of each log in a scope, including hidden logs."""
+        """Return the version up to which this node has each node's records in `scope`.
+
+        Dead nodes whose records are still stored are included.
+        """
         return self._digests.entries(scope)
 
     def stats(self) -> GossipStats:

@@ -30,7 +30,7 @@ class Priority(IntEnum):
     """The broadcast priority of a queued update. Lower values are sent first."""
 
     OWN_SUSPECT = 0
-    """A Suspect message that originates from this node."""
+    """Priority of this node's own report that another node failed a liveness probe."""
     OWN_RECORD = 1
     RELAYED_MEMBERSHIP = 2
     RELAYED_RECORD = 3

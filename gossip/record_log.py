@@ -1,16 +1,19 @@
 """Record logs, one per scope and owner, and the rules for merging them (pure).
 
-Only the owner appends to a log. Other nodes merge records in any order, and merging is idempotent.
-Each log has a stamp: the owner's incarnation and the version of its attachment. A newer stamp
-replaces the whole log and an older one is ignored, so a node can leave and rejoin without other
-nodes writing tombstones for it. The design follows Scuttlebutt and chitchat.
+A log holds the key-value records that one node (its owner) has published in one scope (usually a
+network). Only the owner appends to a log. Other nodes merge records in any order, and merging is
+idempotent. The design follows Scuttlebutt and chitchat.
+
+Each log has a generation (`Stamp`), which changes when the owner restarts or rejoins the scope. A
+newer generation replaces the whole log, and an older one is ignored. A node can therefore leave and
+rejoin without other nodes writing deletion markers (tombstones) for it.
+
+The owner regularly signs a checksum of the whole log, called a head. In a busy log, records are
+overwritten before the next head arrives, so the overwritten records are kept until then. This
+allows a head to be verified after newer records have arrived. It also allows the log to be sent in
+two parts: the state that the head describes, then the newer records.
 
 This module does not verify signatures; `replication.validation` does that first.
-
-A signed head describes a log at one version, but a busy log is always ahead of its head. A log
-therefore retains the records that were overwritten since its head. This allows it to be sent in two
-parts (the state at the head, then newer records), and allows a head to be verified after newer
-records have arrived.
 
 Invariants:
     A log's stamp never decreases, and neither does (maximum, gc) for one stamp.
@@ -49,7 +52,7 @@ _AHEAD_MAX = 1024
 
 
 class MergeResult(Enum):
-    """The result of merging a record or a delta into a log."""
+    """The result of merging records received from another node into the local copy."""
 
     NEW = "new"
     """The merge changed the log."""
@@ -58,37 +61,53 @@ class MergeResult(Enum):
     STALE = "stale"
     """The data is older than the stored data."""
     REJECTED = "rejected"
-    """The data cannot be stored: the log is full or needs a snapshot, or the incarnation is
-    unknown.
+    """The received records cannot be stored.
+
+    Either the local copy is full, or it was discarded and must be fetched in full first, or the
+    records come from a run of the publishing daemon that no handshake has verified.
     """
 
 
 @dataclass(slots=True)
 class RecordLog:
-    """The local copy of one owner's records in one scope."""
+    """The local copy of the records that one node published in one scope (usually a network)."""
 
     stamp: Stamp
     live_max: int = RECORDS_PER_LOG_MAX
     """Maximum number of records, excluding tombstones."""
     maximum: int = 0
-    """Version up to which the log is complete."""
+    """Highest record version up to which all of the publishing node's writes have been received."""
     gc: int = 0
-    """Version up to which the owner has garbage-collected its tombstones."""
+    """Record version up to which the publishing node has purged its deletion markers (tombstones).
+    """
     is_evicted: bool = False
-    """Whether the records were discarded. Only a snapshot that reaches `maximum` restores them."""
+    """Whether the records were discarded to free memory.
+
+    They can be restored only from a full copy that is at least as new as version `maximum`.
+    """
     records: dict[str, Record] = field(default_factory=dict[str, Record])
     ahead: set[int] = field(default_factory=set[int])
     """Versions above `maximum` that were received out of order."""
     size_bytes: int = 0
     live: int = 0
     head: Head | None = None
-    """The owner's latest signed head, which may be older than the newest record."""
+    """The latest checksum of this log that the publishing node has signed.
+
+    It may predate the newest records.
+    """
     past: deque[Record] = field(default_factory=lambda: deque[Record](maxlen=_PAST_MAX))
-    """Records overwritten or removed since `head`, retained to verify that head or a later one."""
+    """Records that were overwritten or removed since the last signed checksum (`head`).
+
+    They are needed to rebuild an earlier state of the log, to check it against a signed checksum.
+    """
 
     @property
     def position(self) -> tuple[int, int]:
-        """The (maximum, gc) pair that digests advertise, or (0, 0) if the log is evicted."""
+        """The replication progress reported to peers, or (0, 0) if the records were discarded.
+
+        The first number is the version up to which all writes were received. The second is the
+        version up to which deletion markers were purged.
+        """
         return (0, 0) if self.is_evicted else (self.maximum, self.gc)
 
     def after(self, version: int) -> list[Record]:
@@ -114,13 +133,16 @@ class RecordLog:
 
     @property
     def proof(self) -> Head | None:
-        """The signed head if it matches the log's current position, otherwise None."""
+        """The publishing node's signed checksum of this log, or None if missing or outdated."""
         head = self.head
         is_current = head is not None and (head.maximum, head.gc) == (self.maximum, self.gc)
         return head if is_current else None
 
     def settles(self, version: int) -> bool:
-        """Return whether the log has an up-to-date signed head that covers `version`."""
+        """Return whether the records up to `version` are confirmed by a current signed checksum.
+
+        If so, a single received record with that version cannot change the log.
+        """
         return version <= self.maximum and self.proof is not None
 
     def at(self, version: int, gc: int, more: Iterable[Record] = ()) -> list[Record]:
@@ -141,14 +163,20 @@ class RecordLog:
         return [r for r in found.values() if r.value is not None or r.version > gc]
 
     def at_head(self) -> list[Record] | None:
-        """Return the records as of the signed head, or None if they cannot be reconstructed."""
+        """Return the records as they were when the publishing node signed its latest checksum.
+
+        Returns None if there is no signed checksum, or if some of those records are no longer kept.
+        """
         if self.head is None:
             return None
         found = self.at(self.head.maximum, self.head.gc)
         return found if len(found) == self.head.count else None
 
     def set_head(self, head: Head) -> None:
-        """Store a newer, verified head, and discard the overwritten records up to its version."""
+        """Store a newer signed checksum of this log, which the caller has verified.
+
+        Overwritten records up to the checksum's version are no longer needed, and are discarded.
+        """
         self.head = head
         kept = [record for record in self.past if record.version > head.maximum]
         self.past.clear()
@@ -170,7 +198,7 @@ class RecordLog:
             self.live -= _is_live(old)
 
     def clear(self) -> None:
-        """Remove all records, but keep the log's replication position."""
+        """Remove all records, but remember up to which version they had been received."""
         self.records, self.size_bytes, self.live = {}, 0, 0
 
     def cover(self, version: int) -> None:
@@ -235,7 +263,9 @@ class LogTable:
         log = self._open(scope, owner, stamp)
         if log is None:
             raise InvalidError(
-                f"failed to write to gossip scope {scope!r}: log generation {stamp} is outdated"
+                f"failed to write to gossip scope {scope!r}: the write is for generation "
+                f"{stamp} "
+                "of this node's records, but a newer generation is already stored"
             )
         record = Record(key, log.maximum + 1, hlc, value)
         if not log.fits(record):
@@ -248,9 +278,10 @@ class LogTable:
         return record
 
     def classify(self, update: Update) -> MergeResult:
-        """Predict the result of merging an update, without changing the log.
+        """Return the result that merging a received record would have, without changing anything.
 
-        The result is also NEW if the update would only mark its version as received.
+        A record that a newer one has already overwritten still counts as NEW the first time that it
+        arrives, because it fills a gap in the received versions.
         """
         log = self.get(update.scope, update.owner)
         if log is None or log.stamp < update.stamp:
@@ -268,9 +299,10 @@ class LogTable:
         return MergeResult.KNOWN if is_covered else MergeResult.NEW
 
     def put(self, update: Update) -> MergeResult:
-        """Merge one record from another node into its log.
+        """Merge one record from another node into the local copy of that node's records.
 
-        The result is REJECTED if the log is full, or was evicted and needs a snapshot.
+        The result is REJECTED if the copy is full, or was discarded and must be fetched in full
+        first.
         """
         log = self._open(update.scope, update.owner, update.stamp)
         if log is None:
@@ -280,9 +312,10 @@ class LogTable:
         return _merge(log, update.record)
 
     def records_after(self, delta: Delta) -> list[Record] | None:
-        """Return the records that a log would contain at `delta.end` after applying `delta`.
+        """Return the records that would result from a received batch, without storing them.
 
-        Returns None if the stored log has a newer stamp. The log is not changed.
+        The result is the state at the batch's last version, `delta.end`. It is None if the batch is
+        obsolete because the stored records are of a newer generation (`Stamp`).
         """
         log = self.get(delta.scope, delta.owner)
         if log is not None and log.stamp > delta.stamp:
@@ -292,10 +325,12 @@ class LogTable:
         return log.at(delta.end, delta.gc, delta.records)
 
     def contradicts(self, delta: Delta) -> bool:
-        """Return whether a delta that does not match its head conflicts with the local log.
+        """Return whether a checksum mismatch after applying a batch of records is a real conflict.
 
-        This is the case if the local log has no gap before the delta and no records after it.
-        Either the owner signed two different logs for one version, or the sender omitted records.
+        Call this when the local records plus `delta` do not match the checksum that the publishing
+        node signed. The mismatch can be harmless if this node lacks earlier records or already has
+        later ones. Otherwise, either the publisher signed two different states for one version, or
+        the sender omitted records.
         """
         log = self.get(delta.scope, delta.owner)
         if log is None or log.stamp != delta.stamp or log.is_evicted:
@@ -304,11 +339,11 @@ class LogTable:
         return 0 < delta.start <= log.maximum and newest <= delta.end
 
     def put_proven(self, delta: Delta, records: Sequence[Record]) -> MergeResult:
-        """Merge a delta whose result has been verified against the owner's signed head.
+        """Merge a batch of records that was verified against the publishing node's signed checksum.
 
         Args:
-            delta: The received delta.
-            records: The verified result of `records_after` for the delta.
+            delta: The received batch.
+            records: All of the publisher's records after applying the batch, from `records_after`.
 
         Returns:
             The merge result, which is REJECTED if the records exceed the log's size limits.
@@ -342,7 +377,7 @@ class LogTable:
         self._scopes.pop(scope, None)
 
     def evict(self, scope: str, owner: str) -> None:
-        """Discard a log's records to free memory, but keep its replication position."""
+        """Discard node `owner`'s records in `scope` to free memory, but keep the last version."""
         log = self.get(scope, owner)
         if log is not None:
             log.clear()

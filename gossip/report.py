@@ -68,7 +68,7 @@ def stats(core: Core, membership: Membership, scopes: Scopes, queues: Queues) ->
 
 
 def logs(scopes: Scopes) -> list[LogView]:
-    """Return a summary of every stored record log, sorted by scope and owner."""
+    """Return a summary of the stored records for each scope and publishing node, sorted."""
     table = scopes.table
     return [
         LogView(
@@ -90,9 +90,9 @@ def logs(scopes: Scopes) -> list[LogView]:
 
 
 def stored(scopes: Scopes, scope: str) -> list[StoredView]:
-    """Return all stored records of a scope, sorted by owner and key.
+    """Return all records stored for a scope, sorted by publishing node and key.
 
-    The result includes hidden records and tombstones.
+    The result includes deletion markers (tombstones) and the records of dead nodes.
     """
     return [
         StoredView(

@@ -1,11 +1,13 @@
 """Tracks which nodes are attached to each scope, and which records are visible (pure).
 
-This module combines the stored logs with the local view of the members. An attachment is a record
-in scope `NODES` whose key is the name of the attached scope, so attachments are replicated like any
-other record.
+A scope is a named group of records, usually one network. A node attaches to (joins) a scope by
+publishing a record with the scope's name as its key in the built-in scope `NODES`. Attachments are
+therefore replicated like any other record. A record is visible if it is returned to the rest of the
+daemon, and its owner is the node that published it.
 
 Invariants:
-    A record is visible if and only if its owner is live and attached, and its stamp is current.
+    A record is visible if and only if its owner is live and attached, and has not restarted or
+        reattached since writing it.
     A dead owner's records are hidden but kept for `tombstone_s`, and reappear when it returns.
     `changed` contains every scope whose visible records may have changed since it was cleared.
 """
@@ -35,7 +37,7 @@ from gossip.views import RecordView
 
 
 class Scopes:
-    """This node's scope attachments, and its view of all nodes' records in those scopes."""
+    """The scopes (groups of records, usually networks) this node joined, and their records."""
 
     def __init__(
         self, core: Core, sign: Callable[[Update], Update], on_left: Callable[[str], None]
@@ -63,11 +65,11 @@ class Scopes:
 
     @property
     def scopes(self) -> list[str]:
-        """The scopes this node is attached to."""
+        """The names of the scopes (groups of records, usually networks) this node has joined."""
         return list(self._attachments)
 
     def is_attached(self, scope: str) -> bool:
-        """Return whether this node is attached to `scope`. It is always attached to `NODES`."""
+        """Return whether this node has joined `scope`. Always true for the built-in `NODES`."""
         return scope == NODES or scope in self._attachments
 
     def attach(self, scope: str, *, hlc: int) -> Update | None:
@@ -192,7 +194,10 @@ class Scopes:
         return scopes
 
     def attachment(self, owner: str, scope: str) -> int | None:
-        """Return the version of a node's attachment to `scope`, or None if it is not attached."""
+        """Return the version of the record in which node `owner` announced joining `scope`.
+
+        Returns None if that node is not in the scope.
+        """
         if owner == self.node_id:
             return 0 if scope == NODES else self._attachments.get(scope)
         member = self._members.get(owner)
@@ -229,7 +234,11 @@ class Scopes:
         return shared | {NODES}
 
     def is_current(self, scope: str, owner: str) -> bool:
-        """Return whether a log has a live, attached owner and a current stamp, so it is visible."""
+        """Return whether the stored records of node `owner` in `scope` are still in effect.
+
+        They are if that node is live, is still in the scope, and has not restarted or rejoined
+        since it wrote them.
+        """
         log = self.table.get(scope, owner)
         if log is None or log.is_evicted:
             return False
@@ -240,7 +249,7 @@ class Scopes:
         return log.stamp.attachment == self.attachment(owner, scope)
 
     def records(self, scope: str) -> tuple[RecordView, ...]:
-        """Return the visible records of a scope, sorted by owner and key."""
+        """Return the records that live nodes have published in `scope`, sorted by node and key."""
         if scope not in self._attachments:
             return ()
         found = self._views.get(scope)
@@ -257,16 +266,17 @@ class Scopes:
         return found
 
     def holds(self, scope: str, owner: str, key: str) -> bool:
-        """Return whether the record `key` of `owner` in `scope` is visible, in constant time."""
+        """Return in constant time whether node `owner` has a current record `key` in `scope`."""
         log = self.table.get(scope, owner)
         record = None if log is None else log.records.get(key)
         is_there = record is not None and record.value is not None
         return is_there and scope in self._attachments and self.is_current(scope, owner)
 
     def classify_update(self, update: Update) -> MergeResult:
-        """Predict the result of `merge_update` without changing any state.
+        """Return the result that merging a received record would have, without merging it.
 
-        The result is REJECTED if this node does not accept records for the update's log.
+        The result is REJECTED if this node does not store the publisher's records in that scope
+        (see `accepts`).
         """
         if not self.accepts(update.scope, update.owner, update.stamp):
             return MergeResult.REJECTED
@@ -280,9 +290,10 @@ class Scopes:
         return result
 
     def merge_proven(self, delta: Delta, records: Sequence[Record]) -> MergeResult:
-        """Merge a delta whose resulting `records` were verified against the owner's signed head.
+        """Merge a batch of records that was verified against the publishing node's signed checksum.
 
-        The result is KNOWN if the stored records did not change.
+        `records` is the publisher's complete set of records after applying the batch `delta`. The
+        result is KNOWN if the stored records did not change.
         """
         result = self.table.put_proven(delta, records)
         self.dirty.add(delta.owner)
@@ -291,14 +302,14 @@ class Scopes:
         return result
 
     def set_head(self, scope: str, head: Head) -> None:
-        """Store a newly signed head in this node's own log for `scope`."""
+        """Store a newly signed checksum (`head`) of the records this node published in `scope`."""
         log = self.table.get(scope, self.node_id)
         if log is not None:
             log.set_head(head)
             self.dirty.add(self.node_id)
 
     def member_changed(self, node_id: str) -> None:
-        """Drop, hide or restore a member's records after its state or incarnation has changed."""
+        """Drop, hide or restore a member's records after it failed, left, returned or restarted."""
         member = self._members.get(node_id)
         self.dirty.add(node_id)
         for scope in self.table.scopes():
@@ -324,13 +335,14 @@ class Scopes:
                         self.table.evict(scope, member.node_id)
 
     def accepts(self, scope: str, owner: str, stamp: Stamp) -> bool:
-        """Return whether this node stores received records for a log.
+        """Return whether this node should store records that node `owner` published in `scope`.
 
         Args:
-            scope: Scope of the log. This node must be attached to it.
-            owner: Owner of the log, which must be another member.
-            stamp: Generation of the log. It must have the owner's verified incarnation, and must
-                not be older than the owner's latest attachment.
+            scope: Scope of the records. This node must have joined it.
+            owner: The publishing node, which must be another member.
+            stamp: Generation of the records. They must come from the run of the owner's daemon that
+                the latest handshake verified, and must not predate the owner's latest joining of
+                the scope.
         """
         if owner == self.node_id or not self.is_attached(scope):
             return False

@@ -1,13 +1,15 @@
-"""Signs this node's records and log heads, and verifies those of other nodes (pure).
+"""Signs this node's records and their checksums, and verifies those of other nodes (pure).
 
 A signature covers the cluster ID and the encoded message. The encoding starts with the message
 type, so a signature for one type is invalid for any other. Public keys come from the member list.
 
-A head authenticates a whole log with one signature. It states that at version `maximum`, with the
-tombstones up to `gc` removed, the log consists of exactly the records that hash to `root`. Unlike
-per-record signatures, it proves that no record is missing, and it is much faster to verify. If a
-faulty owner signs two heads for one version, all nodes prefer the later one by `head_order`; a node
-with the other head's records requests a snapshot.
+A head is a signed checksum of all records that one node has published in one scope. It states that
+at version `maximum`, with the deletion markers up to version `gc` removed, those records hash to
+`root`. Unlike per-record signatures, it proves that no record is missing, and it is much faster to
+verify.
+
+A faulty node might sign two heads for one version. All nodes then prefer the later one by
+`head_order`, and a node that has the records of the other one requests a full copy.
 
 Invariant: the number of verifications is limited per packet, and per second for each sender.
 """
@@ -50,7 +52,11 @@ class Signatures:
         self._left = _CHECKS_PER_PACKET
 
     def begin_packet(self, node_id: str) -> None:
-        """Reset the per-packet limit on signature checks, and charge later checks to `node_id`."""
+        """Start counting signature checks for a new packet, received from node `node_id`.
+
+        Checks are limited per packet and per sender. This resets the first limit, and selects the
+        sender for the second.
+        """
         self._sender, self._left = node_id, _CHECKS_PER_PACKET
 
     def sign_update(self, update: Update) -> Update:
@@ -61,15 +67,18 @@ class Signatures:
         )
 
     def sign_head(self, scope: str, stamp: Stamp, head: Head) -> Head:
-        """Return a copy of `head`, signed for this node's log with this `scope` and `stamp`."""
+        """Return a copy of `head`, a checksum of this node's records, signed with this node's key.
+
+        The signature also covers the records' `scope` and their generation, `stamp`.
+        """
         statement = _head_statement(scope, self._core.node_id, stamp, head)
         return replace(head, signature=self._sign(statement))
 
     def is_update_signed(self, update: Update, *, now: float) -> bool:
-        """Return whether a record has a valid signature from its owner.
+        """Return whether a record has a valid signature from the node that published it.
 
-        Also returns False if the verification budget is exhausted. `now` is the current monotonic
-        time, in seconds.
+        Also returns False if the sender has exceeded its rate limit for signature checks. `now` is
+        the current monotonic time, in seconds.
         """
         unsigned = replace(update, record=replace(update.record, signature=b""))
         hlc, signature = update.record.hlc, update.record.signature
@@ -78,15 +87,16 @@ class Signatures:
         )
 
     def is_head_signed(self, delta: Delta, head: Head, *, held: int, now: float) -> bool:
-        """Return whether a log head has a valid signature from its owner.
+        """Return whether a checksum of one node's records has a valid signature from that node.
 
-        The verification budget is also charged for reconstructing and hashing the log. Returns
-        False if the budget is exhausted.
+        Also returns False if the sender has exceeded its rate limit for signature checks. The work
+        of hashing the records afterward counts toward that limit too.
 
         Args:
-            delta: Delta that identifies the log.
-            head: The delta's head.
-            held: Number of locally stored records that must be scanned to reconstruct the log.
+            delta: The received batch of records, which identifies the scope and the publishing
+                node.
+            head: The signed checksum in that batch.
+            held: Number of locally stored records that must be scanned to recompute the checksum.
             now: Current monotonic time, in seconds.
         """
         scans = (held + len(delta.records)) / _SCANS_PER_CHECK
@@ -150,36 +160,39 @@ def root(records: Collection[Record]) -> bytes:
 
 
 def head_of(records: Collection[Record], *, maximum: int, gc: int, hlc: int) -> Head:
-    """Return the unsigned head that summarizes a log.
+    """Return an unsigned checksum (`Head`) of all records that one node published in one scope.
 
     Args:
-        records: All records of the log, including tombstones.
-        maximum: Latest version of the log.
-        gc: Version up to which tombstones were garbage-collected.
+        records: The records, including deletion markers (tombstones).
+        maximum: Version of the latest write.
+        gc: Version up to which deletion markers were purged.
         hlc: Timestamp from the hybrid logical clock, in Unix milliseconds.
     """
     return Head(maximum, gc, len(records), root(records), hlc)
 
 
 def head_order(head: Head) -> tuple[int, int, int, int, bytes]:
-    """Return a sort key that orders the heads of one log from earliest to latest.
+    """Return a key that sorts the signed checksums of one node's records from oldest to newest.
 
-    Different heads have different keys. The mark is compared before the timestamp because digests
-    carry only the mark. Otherwise, out-of-range timestamps would be ordered inconsistently, and two
-    nodes would keep sending each other logs that neither accepts.
+    Different checksums have different keys. The fingerprint from `head_mark` is compared before the
+    full timestamp, because peers exchange only the fingerprint to decide whose copy is newer. For a
+    timestamp too large for the fingerprint, the two comparisons could otherwise disagree. Two nodes
+    would then keep sending each other records that neither accepts.
     """
     return (head.maximum, head.gc, head_mark(head), head.hlc, head.root)
 
 
 def head_mark(head: Head) -> int:
-    """Return a 64-bit fingerprint that orders the heads of one log version by timestamp.
+    """Return a 64-bit fingerprint of a signed checksum of one node's records.
 
-    Only 16 bits come from the root hash. A malicious owner can find a collision in about 65,536
-    attempts, and thereby leave different copies of its own log on different nodes.
+    The upper 48 bits are the timestamp, so a later checksum has a larger fingerprint. The lower 16
+    bits come from the hash of the records. A malicious node can therefore find two sets of its own
+    records with the same fingerprint in about 65,536 attempts, and other nodes would not notice
+    that their copies differ.
     """
     return min(head.hlc, _HLC_MAX) << 16 | int.from_bytes(head.root[:2], "big")
 
 
 def is_proven(records: Collection[Record], head: Head) -> bool:
-    """Return whether `records` match the record count and root hash of `head`."""
+    """Return whether `records` have the count and the hash stated in the signed checksum `head`."""
     return len(records) == head.count and root(records) == head.root

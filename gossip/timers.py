@@ -122,8 +122,9 @@ class TokenBuckets:
 class HybridClock:
     """A clock in Unix milliseconds that never goes backward.
 
-    Its values timestamp records, and order the heads that one owner signs for the same version.
-    They never decide ownership or deletion. See Kulkarni et al., "Logical Physical Clocks" (2014).
+    Its values timestamp gossip records. They also break the tie if a node signs two checksums for
+    the same version of its records. They never decide who owns a record or whether it is deleted.
+    See Kulkarni et al., "Logical Physical Clocks" (2014).
     """
 
     def __init__(self, wall_offset_s: float) -> None:

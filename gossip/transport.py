@@ -40,7 +40,10 @@ _BUFFER_BYTES = 1 << 20
 STREAMS_MAX = 16
 _STREAMS_PER_NODE_MAX = 4
 HANDSHAKES_MAX = 64
-"""Maximum number of concurrent TLS handshakes per class of address. Each uses about 100 KB."""
+"""Maximum number of concurrent inbound TLS handshakes. Each uses about 100 KB of memory.
+
+The limit applies once to the addresses of cluster members, and once to all other addresses.
+"""
 _HANDSHAKE_S = 5.0
 _STREAM_S = 10.0
 _FRAME_BYTES_MAX = 4 << 20
@@ -292,11 +295,15 @@ class Transport:
             size = int.from_bytes(head, "big")
             total += size
             if size > _FRAME_BYTES_MAX or total > _STREAM_BYTES_MAX:
-                raise _InvalidStreamError("gossip frame or stream exceeds the size limit")
+                raise _InvalidStreamError(
+                    f"node {peer} sent too much gossip data: a frame of {size} bytes "
+                    f"(limit {_FRAME_BYTES_MAX}), {total} bytes in total (limit "
+                    f"{_STREAM_BYTES_MAX})"
+                )
             frame = await reader.readexactly(size)
             if not self._protocol.receive_frame(frame, peer=peer, now=self._clock()):
                 raise _InvalidStreamError(
-                    "gossip frame is malformed, or its sender is not a member"
+                    f"node {peer} sent malformed gossip data, or is not a member of this cluster"
                 )
             self.flush()
             await asyncio.sleep(0)  # yield, because many small frames may be buffered

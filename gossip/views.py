@@ -41,40 +41,47 @@ class MemberView:
 
 @dataclass(frozen=True, slots=True)
 class RecordView:
-    """A visible gossip record, published by a live member that is attached to the scope."""
+    """A key-value record that a live node has published through gossip."""
 
     owner: str
     key: str
     version: int
-    """Position in the owner's log. Increases with each write while the owner stays attached."""
+    """Sequence number of the write among the publishing node's writes to the scope.
+
+    The numbering starts again when that node restarts or rejoins the scope.
+    """
     value: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class LogView:
-    """A summary of the local copy of one owner's records in one scope."""
+    """A summary of the local copy of the records that one node has published in one scope."""
 
     scope: str
     owner: str
     incarnation: int
     attachment: int
-    """Version of the owner's attachment to the scope. With `incarnation`, it identifies the log."""
+    """Number that increases each time the publishing node joins the scope (usually a network).
+
+    Together with `incarnation`, it identifies the generation of that node's records.
+    """
     version: int
     """Version up to which the local copy is complete."""
     gc: int
-    """Version up to which the owner has garbage-collected its tombstones."""
+    """Record version up to which the publishing node has purged its deletion markers (tombstones).
+    """
     records: int
     tombstones: int
     size_bytes: int
     is_visible: bool
-    """Whether the owner is live and attached to the scope."""
+    """Whether the records are in effect: their publisher is live and is still in the scope."""
     written_at: float
     """Unix time of the newest record on the owner's clock, or 0 if the log is empty."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoredView:
-    """The metadata of one stored gossip record, which may be hidden or a tombstone."""
+    """The metadata of a stored gossip record, possibly a deletion marker or from a dead node."""
 
     owner: str
     key: str
@@ -88,7 +95,7 @@ class StoredView:
 
 @dataclass(frozen=True, slots=True)
 class MemberChanged:
-    """An event reporting that a member's state or incarnation changed in the local view."""
+    """An event reporting that this node saw a member restart or change its liveness state."""
 
     node_id: str
     state: MemberState
@@ -112,7 +119,7 @@ class ResponsivenessChanged:
 
 @dataclass(frozen=True, slots=True)
 class RecordsChanged:
-    """An event reporting that the visible records of a scope may have changed."""
+    """An event reporting that the records of a scope (usually a network) may have changed."""
 
     scope: str
 
@@ -156,8 +163,10 @@ class Counters:
     malformed: int = 0
     unauthentic: int = 0
     unknown_senders: int = 0
-    """Packets dropped because the sender is not a member, or because they are for another node and
-    no relay request is active.
+    """Number of packets dropped because of their sender or receiver.
+
+    Either the sender is not a cluster member, or the packet is for another node and this node was
+    not asked to relay it.
     """
     replayed: int = 0
     probes: int = 0
@@ -171,8 +180,10 @@ class Counters:
     updates_new: int = 0
     updates_known: int = 0
     updates_refused: int = 0
-    """Updates rejected because of an unknown owner, an unattached scope, a full log or an
-    unverified signature.
+    """Number of broadcast records that this node rejected.
+
+    The causes are an unknown publishing node, a scope that this node has not joined, a size limit,
+    or a signature that was not verified.
     """
     oversized: int = 0
     """Messages that were too large for a datagram. Anti-entropy sends their data over a stream."""
@@ -181,32 +192,39 @@ class Counters:
     checked: int = 0
     """Number of signature verifications."""
     checks_deferred: int = 0
-    """Signature verifications skipped by the rate limit. Anti-entropy delivers the records again.
+    """Number of signature checks skipped because the sender exceeded its rate limit.
+
+    The affected records are dropped, and are fetched again by the periodic comparison with peers.
     """
     responses_deferred: int = 0
     """Responses withheld because the requester exceeded its rate limit."""
     refused_forged: int = 0
-    """Records and heads rejected because they lack a valid signature from their owner."""
+    """Number of records and checksums rejected for lack of a valid signature from their publisher.
+    """
     refused_quota: int = 0
     """Records rejected because their log has reached a size limit."""
     identity_conflicts: int = 0
-    """Number of times that a member returned with its previous incarnation.
+    """Number of times that two hosts were detected using the same node ID.
 
-    This indicates that two hosts use the same node ID.
+    The sign is that a member appears to restart, and then its previous daemon run answers again.
     """
     clocks_ahead: int = 0
     """Records whose timestamp was more than ten seconds ahead of the local clock."""
     lag_eager: LagHistogram = field(default_factory=LagHistogram)
     """Replication delay of new records that arrived by broadcast."""
     lag_repaired: LagHistogram = field(default_factory=LagHistogram)
-    """Replication delay of records that arrived in anti-entropy deltas, excluding snapshots."""
+    """Replication delay of records that were missed at first and later fetched from a peer.
+
+    Records that arrived as part of a full copy are not counted.
+    """
     syncs: int = 0
     syncs_repeated: int = 0
     """Anti-entropy rounds that were started because the previous one received no response."""
     syncs_equal: int = 0
     deltas_in: int = 0
     repairs: int = 0
-    """Anti-entropy deltas that contained records missing on this node."""
+    """Number of batches from periodic record comparisons that contained records this node lacked.
+    """
     deltas_refused: int = 0
     snapshots_in: int = 0
     streams_out: int = 0
@@ -225,14 +243,18 @@ class GossipStats:
     relay_only: int
     """Number of members that respond only to indirect probes."""
     scopes: int
-    """Number of scopes that this node is attached to."""
+    """Number of scopes (groups of records, usually networks) that this node has joined."""
     records: int
     """Number of stored records, including tombstones."""
     queued: int
     """Number of messages waiting to be broadcast."""
     queue_dropped: int
     health: int
-    """Lifeguard's local health score. Zero is healthy, and higher values slow down probing."""
+    """Score that rises while this node itself seems slow or poorly connected (see the Lifeguard
+    paper).
+
+    Zero is healthy. Higher values make this node probe less often and wait longer for replies.
+    """
     counters: Counters
     """A copy of the cumulative counters at the time of the snapshot."""
 

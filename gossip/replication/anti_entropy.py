@@ -70,7 +70,7 @@ class _Schedule:
 
 
 class Syncer:
-    """Schedules this node's anti-entropy rounds, and responds to digests from peers."""
+    """Repairs missed updates by periodically comparing records with a peer (anti-entropy)."""
 
     def __init__(
         self,
@@ -130,10 +130,11 @@ class Syncer:
             self._arm(scope, now=now)
 
     def resync_with(self, node_id: str, *, now: float) -> None:
-        """Schedule extra rounds in the scopes shared with a member that has become live.
+        """Schedule extra record comparisons (anti-entropy) after a node has become reachable.
 
-        Either side may have missed updates. Members that return at the same time share one series
-        of rounds. `now` is the current monotonic time, in seconds.
+        Either node may have missed updates, so this covers every scope that both have joined. If
+        several nodes return at the same time, only one series of comparisons is scheduled. `now` is
+        the current monotonic time, in seconds.
         """
         for scope in sorted(self._scopes.shared_with(node_id)):
             self.reset_interval(scope, now=now)
@@ -143,10 +144,10 @@ class Syncer:
                 self.schedule_extra_rounds(scope, now=now)
 
     def piggyback(self, node_id: str, now: float) -> None:
-        """Start the rounds that are almost due, so that they share a packet with a probe.
+        """Start record comparisons that are almost due, so that they share a ping's packet.
 
         Args:
-            node_id: The member that is being probed.
+            node_id: The member that is being pinged.
             now: Current monotonic time, in seconds.
         """
         soon = now + self._slack_s
@@ -155,17 +156,22 @@ class Syncer:
             self._round(scope, now, node_id)
 
     def answered(self, scope: str, node_id: str | None) -> None:
-        """Cancel the retry of a scope's current round if `node_id` is one of its peers."""
+        """Cancel the retry of a request to compare records, because a peer has answered it.
+
+        Does nothing unless the latest request for `scope` was sent to `node_id`.
+        """
         schedule = self._schedules.get(scope)
         if schedule is not None and node_id in schedule.queried:
             self._timers.cancel(schedule.repeat)
 
     def pull_snapshot(self, delta: Delta, sender: Member, *, now: float) -> None:
-        """Request a complete log after a delta conflicted with the local copy. Rate-limited.
+        """Request a full copy of one node's records after a conflict with the local copy.
+
+        The requests are rate-limited.
 
         Args:
-            delta: The conflicting delta, which identifies the log.
-            sender: Member that sent the delta, and receives the request.
+            delta: The conflicting batch, which identifies the scope and the publishing node.
+            sender: Member that sent the batch, and receives the request.
             now: Current monotonic time, in seconds.
         """
         if self._snapshot_budgets.take(f"{delta.scope} {delta.owner}", now=now):
@@ -173,10 +179,10 @@ class Syncer:
             self._outbox.send(sender, Digest(delta.scope, DigestStage.PULL, 0, b"", (entry,)))
 
     def handle_digest(self, digest: Digest, sender: Member, *, now: float) -> None:
-        """Compare a peer's digest with the local logs, and send or request the differences.
+        """Compare a peer's record summary with the local records, and exchange the differences.
 
         Args:
-            digest: Received message.
+            digest: The peer's summary.
             sender: Authenticated sender.
             now: Current monotonic time, in seconds.
         """

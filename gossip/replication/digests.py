@@ -1,11 +1,13 @@
 """Builds the digest entries, bucket hashes and deltas that anti-entropy exchanges (pure).
 
-An entry gives the replication position of one owner's log. In scope `NODES`, every member has an
-entry. The hash of a bucket is the XOR of the hashes of its entries.
+Two nodes find missing records by comparing summaries. A digest entry states up to which version a
+node has the records of one publishing node. In the built-in scope `NODES`, every member has an
+entry. Entries are divided into 64 buckets, and the hash of a bucket is the XOR of the hashes of its
+entries. A delta is a batch of records that a peer lacks.
 
-Logs of dead members and other hidden logs are excluded from the hashes: nodes discard them at
-different times, so anti-entropy would restore them indefinitely. They are still listed as entries,
-so that peers do not resend them.
+Records that are no longer in effect, such as those of dead members, are left out of the hashes.
+Nodes discard such records at different times, so they would otherwise keep restoring them from each
+other. The records still have entries, so that peers do not resend them.
 """
 
 from __future__ import annotations
@@ -68,14 +70,17 @@ class _Segment:
 
 
 class Digests:
-    """Computes anti-entropy digest entries, hashes and deltas from this node's logs."""
+    """Computes the summaries that nodes compare to find missing records, and the replies."""
 
     def __init__(self, core: Core, scopes: Scopes) -> None:
         self._core, self._scopes = core, scopes
         self._hashes: dict[str, _Hashes] = {}
 
     def entry(self, scope: str, owner: str) -> DigestEntry | None:
-        """Return the digest entry for the log of `owner` in `scope`, or None if there is none."""
+        """Return up to which version this node has the records of node `owner` in `scope`.
+
+        Returns None if there is nothing to report for that node.
+        """
         member = self._core.members.get(owner)
         is_gone = member is not None and not member.is_live and member.state is not MemberState.LEFT
         if scope == NODES and is_gone:
@@ -93,7 +98,11 @@ class Digests:
         )
 
     def entries(self, scope: str, mask: int = ALL_BUCKETS) -> tuple[DigestEntry, ...]:
-        """Return a scope's digest entries, limited to the hash buckets in the bitmask `mask`."""
+        """Return up to which version this node has each publishing node's records in `scope`.
+
+        Nodes are divided into 64 buckets by a hash of their IDs. The bitmask `mask` selects the
+        buckets to include.
+        """
         owners = self._owners(scope)
         if mask != ALL_BUCKETS:
             owners = [owner for owner in owners if mask >> _bucket(owner) & 1]
@@ -101,14 +110,22 @@ class Digests:
         return tuple(entry for entry in found if entry is not None)
 
     def entries_by_bucket(self, scope: str, mask: int) -> dict[int, list[DigestEntry]]:
-        """Return a scope's digest entries by bucket, for the buckets in the bitmask `mask`."""
+        """Return up to which version this node has each node's records in `scope`, by bucket.
+
+        Nodes are divided into 64 buckets by a hash of their IDs. The bitmask `mask` selects the
+        buckets to include.
+        """
         found: dict[int, list[DigestEntry]] = {}
         for entry in self.entries(scope, mask):
             found.setdefault(_bucket(entry.owner), []).append(entry)
         return found
 
     def hashes(self, scope: str) -> list[int]:
-        """Return the hashes of a scope's 64 buckets. The caller must not modify the list."""
+        """Return 64 hashes of the record versions in `scope`, one per group of publishing nodes.
+
+        Peers compare them to narrow down where their records differ. The caller must not modify the
+        list.
+        """
         self._refresh()
         held = self._hashes.get(scope)
         if held is None:
@@ -118,7 +135,7 @@ class Digests:
         return held.buckets
 
     def total(self, scope: str) -> bytes:
-        """Return the 8-byte hash over all digest entries of a scope."""
+        """Return an 8-byte hash of the record versions in `scope`, to compare with a peer's."""
         self.hashes(scope)
         return self._hashes[scope].total.to_bytes(HASH_BYTES, "big")
 
@@ -127,7 +144,11 @@ class Digests:
         self._hashes.pop(scope, None)
 
     def counts(self, scope: str, entry: DigestEntry) -> bool:
-        """Return whether a log is current, and is therefore hashed and sent to peers."""
+        """Return whether the records that `entry` summarizes are compared with those of peers.
+
+        This is the case if the node that published them is live and still in `scope`, and has not
+        restarted or rejoined since.
+        """
         if scope != NODES:
             return self._scopes.is_current(scope, entry.owner)
         member = self._core.members.get(entry.owner)
@@ -141,18 +162,21 @@ class Digests:
         *,
         capacity_bytes: int | None,
     ) -> list[Delta]:
-        """Return the deltas that bring a peer's copy of a log up to date.
+        """Return the batches of records that bring a peer's copy of one node's records up to date.
 
-        The records that the owner's head covers come first, followed by newer records. A snapshot
-        is never split if tombstones were garbage-collected, because a part cannot show which keys
-        were deleted. The same applies if the peer evicted the log (`LogTable.evict`), because its
-        position may be beyond the end of a part.
+        The records covered by the publishing node's signed checksum come first, followed by newer
+        ones.
+
+        A full copy is sent as a single batch, regardless of size, in two cases. If deletion markers
+        were purged, only a complete copy shows which keys were deleted. If the peer discarded its
+        copy (`LogTable.evict`), it would reject a partial batch that ends before the version it
+        once had.
 
         Args:
-            scope: Scope of the log.
-            mine: This node's digest entry.
-            other: The peer's digest entry, or None if it does not have the log.
-            capacity_bytes: Approximate maximum size of each delta, or None for no limit.
+            scope: Scope of the records.
+            mine: The version of this node's copy.
+            other: The version of the peer's copy, or None if it has none.
+            capacity_bytes: Approximate maximum size of each batch, or None for no limit.
         """
         log = self._scopes.table.get(scope, mine.owner)
         held = None if other is None or other.stamp != mine.stamp else other
@@ -179,7 +203,7 @@ class Digests:
         return found
 
     def count(self, scope: str) -> int:
-        """Return the number of digest entries in a scope."""
+        """Return the number of publishing nodes that a full summary of `scope` would list."""
         return (
             1 + len(self._core.members) if scope == NODES else len(self._scopes.table.logs(scope))
         )
@@ -208,9 +232,10 @@ class Digests:
 
 
 def compare(mine: DigestEntry, other: DigestEntry) -> DigestOrder:
-    """Return which of two digest entries for one log is more recent.
+    """Return whether this node or a peer has the more recent copy of one node's records.
 
-    The result is NONE if they are equal, or belong to different incarnations of the owner.
+    The result is NONE if the copies are equal. It is also NONE if they come from different runs of
+    the publishing node's daemon, because runs have no order.
     """
     if mine.stamp.incarnation != other.stamp.incarnation:
         return DigestOrder.NONE

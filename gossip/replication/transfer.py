@@ -38,7 +38,10 @@ _RECORDS_PER_UNIT = 256
 """Number of records that can be scanned for one unit of the `Outbox.may_respond` budget."""
 
 Gap = tuple[DigestEntry, DigestEntry | None]
-"""The local digest entry of a log, and the older entry of a peer (None if it lacks the log)."""
+"""A pair that shows how far a peer's copy of one node's records is behind the local copy.
+
+It holds the version of the local copy, then that of the peer's copy (None if it has none).
+"""
 
 
 class Transfer:
@@ -75,10 +78,12 @@ class Transfer:
         self._outbox.send_encoded(peer, messages)
 
     def stream_done(self, node_id: str, *, is_sent: bool, now: float) -> None:
-        """Record the result of a stream. A failure temporarily disables streams to the peer.
+        """Record whether sending records to a peer over TLS succeeded.
+
+        After a failure, TLS is not used for that peer for a while.
 
         Args:
-            node_id: The stream's destination.
+            node_id: The peer's node ID.
             is_sent: Whether all frames were sent.
             now: Current monotonic time, in seconds.
         """

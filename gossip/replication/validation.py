@@ -1,12 +1,13 @@
 """Verifies the signatures of received records and merges them into the logs (pure).
 
-A single record is verified by its own signature. A delta is accepted as a whole, with a single
-signature check, if the resulting log matches the owner's signed head. If there is no head, or it
-does not match because newer records have arrived, the records are verified individually and any
-gaps in the log's position are closed by the next head.
+A log holds the records that one node (its owner) has published in one scope. After each change, but
+at most once per second, the owner signs a checksum of the whole log, called a head. It broadcasts
+the head like a record.
 
-An owner signs a new head after each change, at most once per second and log, and broadcasts it like
-a record.
+A single record is verified by its own signature. A batch of records (delta) needs only one
+signature check if the log matches the head after the batch is applied. If there is no head, or
+newer records prevent a match, the records are verified one by one. The next head then confirms that
+no versions are missing.
 
 Invariants:
     Data without its owner's signature is never stored, forwarded or marked as received.
@@ -35,7 +36,7 @@ _REPEATED_MAX = 64
 
 
 class Validator:
-    """Verifies and merges received records, and broadcasts this node's records and signed heads."""
+    """Verifies and merges received records, and broadcasts this node's records and checksums."""
 
     def __init__(
         self,
@@ -51,7 +52,7 @@ class Validator:
         self._signed_at: dict[str, float] = {}
 
     def publish(self, update: Update, *, now: float) -> None:
-        """Broadcast one of this node's records, and schedule a new signed head for its log.
+        """Broadcast one of this node's records, and schedule a new signed checksum of its records.
 
         `now` is the current monotonic time, in seconds.
         """
@@ -73,9 +74,10 @@ class Validator:
                     self.publish(update, now=now)
 
     def plan_head(self, scope: str, *, now: float) -> None:
-        """Schedule a new signed head for this node's log in `scope`, at most once per second.
+        """Schedule signing and broadcasting a checksum of this node's records in `scope`.
 
-        `now` is the current monotonic time, in seconds.
+        Other nodes use the checksum to verify that their copy is complete. At most one is signed
+        per second. `now` is the current monotonic time, in seconds.
         """
         if scope not in self._due:
             self._due.add(scope)
@@ -83,7 +85,7 @@ class Validator:
             self._core.timers.at(at, partial(self._sign_head, scope))
 
     def forget(self, scope: str) -> None:
-        """Discard the head-signing state of a scope that this node has left."""
+        """Forget when this node last signed a checksum of its records in a scope that it left."""
         self._signed_at.pop(scope, None)
 
     def handle_update(self, update: Update, *, now: float) -> None:
@@ -104,11 +106,14 @@ class Validator:
                 counters.updates_refused += 1
 
     def handle_delta(self, delta: Delta, sender: Member, *, now: float) -> None:
-        """Verify and merge a range of another node's log, or a signed head without records.
+        """Verify and merge a received batch of one node's records.
+
+        The batch may be empty and carry only the publishing node's signed checksum of its records.
 
         Args:
-            delta: Received message.
-            sender: Member that sent the delta, which need not be the log's owner.
+            delta: The received batch.
+            sender: Member that sent the batch, which need not be the node that published the
+                records.
             now: Current monotonic time, in seconds.
         """
         counters = self._core.counters

@@ -83,7 +83,7 @@ class Node:
     listed: list[MemberEntry] = field(default_factory=list[MemberEntry])
     """The node's stored copy of the member list, which survives restarts."""
     is_list_due: bool = False
-    """Whether the delivery of a newer member list is scheduled."""
+    """Whether the simulator has scheduled sending this node an updated list of cluster members."""
     is_up: bool = True
     is_paused: bool = False
     is_blocked: bool = False
@@ -125,7 +125,7 @@ class Faults:
     """Fraction of packets that are delayed by up to `reorder_s` more."""
     reorder_s: float = 0.05
     streams: bool = True
-    """Whether streams can be opened."""
+    """Whether simulated nodes can open TCP connections to each other. UDP is not affected."""
 
     def waits(self, rng: Random) -> list[float]:
         """Return one delay in seconds per delivered copy of a packet. A lost packet has none."""

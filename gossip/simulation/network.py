@@ -192,7 +192,7 @@ class SimNetwork:
         self.nodes[name].inbox.clear()
 
     def restart(self, name: str, *, clock_s: float = 0.0) -> None:
-        """Start a node with a new incarnation, and its wall clock set `clock_s` seconds ahead."""
+        """Restart a simulated node's daemon, with its wall clock set `clock_s` seconds ahead."""
         node = self.nodes[name]
         node.begin(self.make_protocol(name, clock_s=clock_s))
         self._boot(node)
@@ -275,7 +275,7 @@ class SimNetwork:
         )
 
     def seen(self, name: str, scope: str) -> dict[tuple[str, str], bytes]:
-        """Return the values of the records that are visible on a node, keyed by (owner, key)."""
+        """Return the record values that node `name` sees in `scope`, by (publishing node, key)."""
         return {(r.owner, r.key): r.value for r in self.protocol(name).records(scope)}
 
     def make_protocol(self, name: str, *, clock_s: float = 0.0) -> GossipProtocol:

@@ -34,7 +34,7 @@ class Scenario:
     play: Callable[[SimNetwork], Iterable[Measurement]]
     nodes: int = 25
     joins: bool = False
-    """Whether the nodes start without completed handshakes."""
+    """Whether the scenario simulates nodes joining, instead of starting with a formed cluster."""
 
 
 @dataclass(frozen=True, slots=True)

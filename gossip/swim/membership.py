@@ -87,10 +87,10 @@ class Membership:
         self.handshakes.schedule_hellos(now=now)
 
     def handle_suspect(self, suspect: Suspect, *, now: float) -> None:
-        """Probe the subject of a Suspect message, and rebroadcast the message if it is new.
+        """Ping a node that was reported as possibly failed, and pass the report on if it is new.
 
-        The message is ignored unless both its subject and its reporter are live. `now` is the
-        current monotonic time, in seconds.
+        The report is ignored unless both the reporting node and the suspected node are currently
+        considered live. `now` is the current monotonic time, in seconds.
         """
         member = self._core.members.get(suspect.subject)
         reporter = self._core.members.get(suspect.reporter)

@@ -1,8 +1,9 @@
 """Schedules when a node probes which member (pure).
 
 In SWIM, each node shuffles the members independently, so a failed node can go unprobed for several
-intervals. Here, all nodes derive the same shuffle from Unix time: in each interval, every node
-probes the member at the same distance in circular ID order. This costs no additional packets.
+intervals. Here, the nodes form a ring sorted by ID. In each interval, all nodes derive the same
+offset from Unix time, and each probes the node that many places further along the ring. This costs
+no additional packets.
 
 Invariants:
     If healthy nodes agree on time and members, every member is probed exactly once per interval.
@@ -34,21 +35,24 @@ class ProbeSchedule:
         self._members_version = -1
 
     def next_start(self, intervals: int, *, now: float) -> float:
-        """Return the start of the first probe interval at least roughly `intervals` after `now`.
+        """Return the monotonic time of the next probe, about `intervals` intervals after `now`.
 
-        Both times are in monotonic seconds. Interval boundaries are aligned to Unix time.
+        The result is aligned to a multiple of the interval in Unix time, so that all nodes probe
+        together. It may be up to a quarter interval early, so that a slightly late timer does not
+        skip a probe.
         """
         interval_s = self._core.config.probe_interval_s
         earliest = now + max(0.0, intervals - _LATENESS_RATIO_MAX) * interval_s
         return earliest + -self._core.clock.unix_s(earliest) % interval_s
 
     def target(self, *, now: float, skips_intervals: bool) -> str | None:
-        """Return the member to probe, or None if none is live.
+        """Return the ID of the member to probe next, or None if no member is live.
 
         Args:
-            now: Start of the interval, in monotonic seconds.
-            skips_intervals: Whether poor local health slows this node down. It then takes the
-                least recently probed member, because it would miss some of the scheduled ones.
+            now: Start of the probe interval, in monotonic seconds.
+            skips_intervals: Whether this node probes less often than normal because it seems slow
+                itself. The regular schedule would then skip some members, so the least recently
+                probed member is chosen instead.
         """
         core = self._core
         if self._members_version != core.members.version:

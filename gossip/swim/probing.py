@@ -104,9 +104,11 @@ class Prober:
         self._core.timers.at(self._schedule.next_start(0, now=now), self._next_probe)
 
     def stalled(self) -> None:
-        """Abandon the current probe and worsen the local health score, after this process stalled.
+        """Abandon the current liveness probe, because this process was paused or starved of CPU.
 
-        An ack that was missed during a stall is no evidence that the target has failed.
+        The reply may have been missed during the pause, so its absence does not show that the
+        target has failed. This node also rates its own health lower, which lengthens its probe
+        timeouts.
         """
         self._worsen()
         if self._probe is not None:
@@ -114,7 +116,10 @@ class Prober:
             self._probe = None
 
     def check(self, node_id: str, *, now: float) -> None:
-        """Probe a suspect repeatedly until its suspicion ends, starting at monotonic time `now`."""
+        """Keep pinging a node that may have failed, until it answers or is declared dead.
+
+        The pings start at monotonic time `now`.
+        """
         if node_id not in self._checked:
             self._checked.add(node_id)
             self._check(node_id, None, now)
@@ -122,7 +127,8 @@ class Prober:
     def handle_ping(self, ping: Ping, member: Member, source: Address, *, now: float) -> None:
         """Acknowledge a ping, unless this node has left the cluster.
 
-        If the sender suspects this node, the local health score worsens, at most once per interval.
+        If the sender suspects that this node has failed, this node may be slow. It then rates its
+        own health lower, at most once per probe interval, which lengthens its probe timeouts.
 
         Args:
             ping: Received message.
@@ -161,7 +167,10 @@ class Prober:
         self._on_answer(probe.target, now)
 
     def handle_nack(self, nack: Nack, member: Member) -> None:
-        """Record that the relay `member` is reachable but got no reply from the probe's target."""
+        """Record that `member`, which pinged a node on this node's behalf, got no reply from it.
+
+        The report also shows that `member` itself is reachable.
+        """
         probe = self._probe
         if probe is not None and probe.sequence == nack.sequence:
             probe.nacks.add(member.node_id)
@@ -188,7 +197,7 @@ class Prober:
         timers.at(now + timeout_s, partial(self._give_up, ends, relay))
 
     def forward(self, packet: bytes, header: PacketHeader) -> bool:
-        """Forward a packet between two other nodes if a relay request for them is active.
+        """Forward a packet between two other nodes, if this node is relaying a probe for them.
 
         Returns:
             Whether the packet was forwarded.
@@ -406,6 +415,6 @@ class Reachability:
         return sum(count >= _RELAYED_PROBES for count in self._relayed.values())
 
     def forget(self, node_id: str) -> None:
-        """Discard the measurements of a member that has left or was removed."""
+        """Discard the round-trip time and reachability of a member that left or was removed."""
         self._round_trips.pop(node_id, None)
         self._relayed.pop(node_id, None)

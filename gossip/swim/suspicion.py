@@ -1,13 +1,14 @@
 """Suspicion timeouts, after which an unresponsive member is declared dead (pure).
 
 A timeout starts at its maximum, and shrinks as other members confirm the suspicion (LHA-Suspicion;
-Lifeguard, Dadgar et al. 2017, section IV-B). It pauses while this node is isolated, because a node
-that receives no packets cannot distinguish a failed member from its own network failure.
+Lifeguard, Dadgar et al. 2017, section IV-B). It pauses while this node receives no packets at all,
+because this node's own network may be at fault.
 
 Invariants:
-    A timeout is at least alpha * max(1, log10 n) intervals, and at least `suspicion_floor_s`.
-    Isolation extends a timeout by at most the maximum timeout, after which this node is assumed to
-        be partitioned. There is no extension if all live members are suspects.
+    With n nodes, a timeout lasts at least `suspicion_multiplier` * max(1, log10 n) probe intervals,
+        and at least `suspicion_floor_s`.
+    Pauses extend a timeout by at most the maximum timeout. After that, this node assumes a network
+        partition. There is no extension if all live members are suspected.
 """
 
 from __future__ import annotations
@@ -40,12 +41,15 @@ class Isolation:
         self._last_packet_at = now
 
     def note_stall(self, lag_s: float) -> None:
-        """Exclude `lag_s` seconds, during which this process was stalled, from the current gap."""
+        """Do not count `lag_s` seconds as network silence, because this process was paused."""
         if self._last_packet_at is not None:
             self._last_packet_at += lag_s
 
     def isolated_s(self, now: float) -> float:
-        """Return the total seconds that this node has been isolated, up to monotonic time `now`."""
+        """Return the total seconds during which this node was cut off from all other members.
+
+        The total runs up to monotonic time `now`.
+        """
         return self._isolated_s + self._silent_s(now)
 
     def _silent_s(self, now: float) -> float:
