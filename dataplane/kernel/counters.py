@@ -33,11 +33,12 @@ class KernelMeter:
     """The kernel implementation of `dataplane.driver.Meter`, which reads traffic counters."""
 
     run_directory: Path
-    """The driver's run directory, below which the network namespaces are pinned."""
+    """The driver's run directory. Network namespaces are bind-mounted in its `netns` subdirectory.
+    """
     node: Path | None
     """Path of the node's network namespace, or None if it is this process's namespace."""
     plan: NodePlan
-    """The current plan, which lists the sandboxes and networks to read."""
+    """The node's desired network state, which lists the task namespaces and networks to read."""
 
     async def counters(self) -> Counters:
         """Return the current traffic counters of the node and of each sandbox."""
@@ -47,7 +48,9 @@ class KernelMeter:
     async def backends(self, targets: Collection[str]) -> dict[str, set[frozenset[str]]]:
         """Return the backend addresses installed in nftables for each VIP or published port.
 
-        See `Meter.backends` for the shape of the result.
+        Each task's network namespace has its own copy of a VIP's rules, and the copies can differ.
+        The result therefore holds one set of addresses for each distinct copy. A VIP is omitted if
+        no local task is attached to its network.
         """
         read = partial(
             _read_backends, self.run_directory / names.NETNS_DIRECTORY, self.plan, targets

@@ -66,10 +66,10 @@ class DeferredFlows:
         self._unbalanced[name] = FlushUnbalanced(name, vips, ports)
 
     def take(self) -> FlushRemovedBackends | FlushUnbalanced | None:
-        """Remove and return the next flush, or None if the queue is empty.
+        """Remove and return the next conntrack flush, or None if the queue is empty.
 
-        Flushes of UDP flows without a backend come first. The others are returned one flow at a
-        time.
+        Flushes for UDP flows that began before their service had a backend come first, because a
+        client is waiting. Flushes for connections to removed backends follow, one flow per call.
         """
         if self._unbalanced:
             return self._unbalanced.pop(next(iter(self._unbalanced)))

@@ -153,7 +153,11 @@ class KernelDriver:
             watch = self._on_node(lambda: DriftWatcher(self._directory))
         except OSError as error:
             logger.warning(
-                "failed to watch for network changes; repairs may take minutes: error=%s", error
+                (
+                    "failed to watch for network changes by other programs; "
+                    "such changes may take minutes to be detected and undone: error=%s"
+                ),
+                error,
             )
             return
         with contextlib.closing(watch):
@@ -244,7 +248,7 @@ class KernelDriver:
         return names.sandbox_path(self._directory, sandbox_id)
 
     def run_in_sandbox(self, sandbox_id: str, call: Callable[[], T]) -> T:
-        """Run `call` in the sandbox's network namespace and return its result. This blocks.
+        """Run `call` in a task's network namespace (sandbox), wait for it, and return its result.
 
         Raises:
             OSError: If the sandbox does not exist.

@@ -59,8 +59,10 @@ class UnderlayConfig:
     """Settings for how this node's WireGuard traffic reaches the other nodes."""
 
     open_udp_socket: SocketFactory | None = None
-    """Opens WireGuard's UDP socket in the host's namespace, in rootless mode. None if other nodes
-    are reachable from the node's own namespace.
+    """A function that opens WireGuard's UDP socket in the host's network namespace, or None.
+
+    It is needed in rootless mode, where the node runs in a separate namespace from which it cannot
+    reach other nodes directly.
     """
     keepalive_s: int = 0
     """Interval of the keepalive packets that keep NAT mappings open, or 0 to disable them."""

@@ -111,7 +111,7 @@ class OperationFailures:
         )
 
     def concerns(self, operation: diff.Operation) -> bool:
-        """Return whether the operation targets a sandbox for which an earlier operation failed."""
+        """Return whether an earlier operation failed on the same task namespace as `operation`."""
         return getattr(operation, "sandbox", None) in self.sandboxes
 
 
@@ -212,7 +212,10 @@ class Executor:
             case diff.FlushUnbalanced():
                 self._flush_unbalanced(operation)
             case diff.SetServices():
-                raise AssertionError("SetServices operations must be executed in batches")
+                raise AssertionError(
+                    "internal error: a load-balancer update (SetServices) was executed on its own; "
+                    "expected it to be grouped with the other updates"
+                )
             case _:
                 self._on_sandbox(operation)
 

@@ -48,7 +48,10 @@ def host_settings(run_directory: Path) -> HostForwarding:
 
 
 def enable(run_directory: Path) -> list[str]:
-    """Save the host's settings and enable forwarding. The filter must already be installed.
+    """Save the host's per-interface forwarding settings, then enable forwarding on all interfaces.
+
+    Install hivewire's packet filter (`filter_rules`) first. Otherwise, the host would forward any
+    traffic between its interfaces.
 
     Returns:
         The names of the sysctls that were changed.
@@ -69,7 +72,10 @@ def enable(run_directory: Path) -> list[str]:
 
 
 def restore(run_directory: Path) -> None:
-    """Undo `enable`, unless the host has become a router. Call this before removing the filter.
+    """Restore the per-interface forwarding settings that `enable` saved.
+
+    The settings are left alone if someone has turned on `net.ipv4.ip_forward` since. Call this
+    before removing hivewire's packet filter, so that the host never forwards unfiltered traffic.
 
     Raises:
         OSError: If the settings cannot be changed.

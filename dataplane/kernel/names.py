@@ -15,12 +15,16 @@ from pathlib import Path
 TABLE = "hivewire"
 """Name of hivewire's nftables tables, in the node's namespace and in every sandbox."""
 NETNS_DIRECTORY = "netns"
-"""Subdirectory of the run directory in which network namespaces are pinned."""
+"""Subdirectory of the run directory that holds the bind mounts of the network namespaces."""
 GENERATION = "generation_"
-"""Name prefix of the empty marker chain that records the digest of a table's contents."""
+"""Name prefix of an empty nftables chain whose name ends in a hash of its table's contents.
+
+After a restart, the driver reads that hash to check whether the table is up to date.
+"""
 GATEWAY_DEVICE = "hw-gw"
-"""Name of the device that holds the node's gateway address. Packets for unassigned addresses in the
-gateway subnet are routed to it.
+"""Name of the network interface that holds the IP address of the local tasks' default gateway.
+
+Packets for addresses in the gateway's subnet that no task has are also routed to this interface.
 """
 INGRESS_DEVICE = "vx-ing"
 NETWORK_BRIDGE = "br0"
@@ -28,32 +32,44 @@ NETWORK_TUNNEL = "vx0"
 WIREGUARD_DEVICE = "hw-wg"
 """Name of the node's WireGuard device, the only link in the WireGuard namespace."""
 TEMPORARY_TUNNEL_PREFIX = "hw-vx"
-"""Prefix that, followed by the VNI, names a new VXLAN device until it is renamed in its namespace.
+"""Prefix of the temporary name of a new VXLAN device. The VNI follows it.
+
+The device is renamed once it is in its overlay network's namespace.
 """
 PORT_PREFIX = "hv"
-"""Name prefix of the outer end of a sandbox's veth pair. It is followed by 12 hex digits."""
+"""Name prefix of the end of a task's veth pair that is outside the task. 12 hex digits follow."""
 
 MARK = 0x48570000
-"""Base of the firewall marks ("HW" in ASCII) for connections that entered through another node. The
-entry node's index is added to it.
+"""Base value of the firewall marks for connections that another node forwarded to a local task.
+
+A connection's mark is this value ("HW" in ASCII) plus the index of the forwarding node, so that
+replies can be routed back through that node.
 """
 MARK_MASK = 0xFFFFF000
 ROUTE_TABLE = 0x4857
 """ID of the routing table for packets marked with `MARK`, and the priority of its routing rule."""
 PEER_ROUTE_TABLE_BASE = 0x48570000
-"""Base ID of the per-node routing tables that are used if the kernel has no egress hook. The entry
-node's index is added to it.
+"""Base ID of the routing tables that send replies back to the node that forwarded a connection.
+
+Each other node has one table, whose ID is this value plus that node's index. The tables are used
+only if the kernel lacks the netfilter egress hook.
 """
 PROXY_MARK = 0x48571000
 """Firewall mark of connections that the HTTPS proxy opens with a client's source address."""
 PROXY_ROUTE_TABLE = 0x4858
 """ID of the routing table for replies to the HTTPS proxy, and the priority of its routing rule."""
 INSIDE_GROUP = 0x4857
-"""Link group of the sandbox uplinks and the ingress VXLAN device. Firewall rules match on it."""
+"""Interface group (see ip-link(8)) by which firewall rules recognize hivewire's interfaces.
+
+It contains the veth devices that connect tasks to the node, and the ingress VXLAN device.
+"""
 REMOVAL_GROUP = 0x4858
 """Temporary link group that is used to delete many links in one request."""
 UPLINK_MAC = "02:fe:01:00:00:01"
-"""MAC address of the node's end of every uplink. It is fixed, so neither end needs ARP."""
+"""MAC address of the node's end of each veth pair that connects a task to the node.
+
+The address is a constant, so it does not have to be resolved with ARP.
+"""
 RESOLVER = ("127.0.0.11", 53)
 """Address and port of the name server in a sandbox's /etc/resolv.conf, as in Docker."""
 RESOLVER_LISTENER = ("127.0.0.11", 61_053)
@@ -61,34 +77,41 @@ RESOLVER_LISTENER = ("127.0.0.11", 61_053)
 ephemeral range.
 """
 REJECT_ADDRESS = IPv4Address("127.72.87.1")
-"""Loopback address to which connections to a VIP without backends are redirected.
+"""Loopback address to which connections are redirected if their service VIP has no backends.
 
-They are then rejected on input. Rejecting them on output would make a UDP `send` fail with EPERM
-instead of ECONNREFUSED.
+A rule in the input hook then rejects them, and the client gets ECONNREFUSED. Rejecting them
+directly in the output hook would make a UDP `send` fail with EPERM instead.
 """
 RETURN_MAC = "02:fe:00:00:ff:fe"
-"""MAC address of the placeholder next hop for replies that return to their entry node."""
+"""Placeholder next-hop MAC address for replies to connections that another node forwarded here.
+
+A rule on the ingress VXLAN device then sends each reply to the node that forwarded the connection.
+"""
 
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 
 
 def network_path(directory: Path, network: str) -> Path:
-    """Return the path at which an overlay network's namespace is pinned."""
+    """Return the path of the bind mount that keeps an overlay network's namespace alive."""
     return directory / f"n-{_checked(network)}"
 
 
 def wireguard_path(directory: Path) -> Path:
-    """Return the path at which the WireGuard namespace is pinned."""
+    """Return the bind mount path of the network namespace that holds the WireGuard device."""
     return directory / "sealed"
 
 
 def sandbox_path(directory: Path, sandbox: str) -> Path:
-    """Return the path at which a sandbox's network namespace is pinned."""
+    """Return the path of the bind mount that keeps a task's network namespace (sandbox) alive."""
     return directory / f"t-{_checked(sandbox)}"
 
 
 def port_name(sandbox: str, number: int) -> str:
-    """Return the node-unique name of the outer veth end for a sandbox's interface `number`."""
+    """Return the name of the veth device that is the peer of a task's interface `number`.
+
+    The name is derived from the ID of the task's network namespace (`sandbox`), so it is unique on
+    the node.
+    """
     digest = hashlib.sha256(f"{sandbox}/{number}".encode()).hexdigest()
     return PORT_PREFIX + digest[:12]
 
@@ -109,7 +132,7 @@ def port_chain(protocol: str, port: int | str) -> str:
 
 
 def is_port_name(name: str) -> bool:
-    """Return whether a device name is that of the outer end of a sandbox's veth pair."""
+    """Return whether `name` matches hivewire's naming of the peers of tasks' veth devices."""
     return re.fullmatch(PORT_PREFIX + "[0-9a-f]{12}", name) is not None
 
 

@@ -108,17 +108,18 @@ def _route_to_proxy(channel: Channel, base: Base) -> None:
 
 
 def prepare_for_proxy() -> None:
-    """Disable TCP early demux, so that forwarded packets are not matched to HTTPS proxy sockets.
+    """Disable TCP early demux, which would disrupt packet forwarding while the HTTPS proxy runs.
 
-    With early demux, the kernel looks up a packet's socket before routing it. The proxy binds
-    sockets to its clients' addresses, so a client's forwarded packets could match one and not be
+    With early demux, the kernel looks for a matching local socket before it routes a packet. The
+    proxy connects to tasks from its clients' IP addresses. A client's packet that should be
+    forwarded to a task could therefore match one of the proxy's sockets, and would not be
     forwarded.
     """
     write_sysctl("net/ipv4/tcp_early_demux", "0")
 
 
 def is_ingress_device(link: dumps.Link, base: Base) -> bool:
-    """Return whether `link` is an ingress VXLAN device with the settings that `base` requires."""
+    """Return whether `link` is the ingress VXLAN device and has the settings in `base`."""
     return (
         link.kind == "vxlan"
         and link.vni == INGRESS_VNI

@@ -47,8 +47,9 @@ _HEADERS_BYTES = _OUTER_BYTES + _IP.size + _ECHO.size
 
 
 PEERS_MAX = 100
-"""Maximum number of peers probed at once. Each gets one full-size probe, and a probe of every size
-if that one is lost.
+"""Maximum number of nodes whose path MTU is probed at the same time.
+
+Each node is sent one probe of the largest size. If that is lost, it is sent one of every size.
 """
 
 

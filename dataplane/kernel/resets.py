@@ -1,8 +1,11 @@
 """Resets connections to backends that can no longer close them, in the current namespace.
 
-Deleting a conntrack entry makes the client's next packet reach another backend or a reject rule,
-which responds with a reset. A client that only reads sends no such packet. So if its socket is in
-this namespace, the socket is aborted; otherwise, the client is sent an ACK that it must answer.
+First, the connection's conntrack entry is deleted. The client's next packet then reaches another
+backend or a reject rule, and either one responds with a TCP reset.
+
+A client that only reads never sends such a packet. If its socket is in this network namespace, the
+socket is aborted directly. Otherwise, the client is sent an ACK that it must answer, and its answer
+triggers the reset.
 
 Source: sock_diag(7), `ss --kill`; RFC 9293, 3.10.7.4 (CTDB calls this a "tickle ACK").
 """
@@ -56,7 +59,9 @@ def reset_flows(flows: Iterable[Flow]) -> None:
 
 
 def reset_subnets(subnets: Collection[IPv4Network]) -> None:
-    """Reset the current namespace's connections to backends in the given /24 gateway subnets.
+    """Reset the current network namespace's connections to backends in the given subnets.
+
+    Each subnet is the /24 from which one node assigns addresses to its tasks.
 
     Raises:
         OSError: If conntrack entries cannot be listed or deleted.

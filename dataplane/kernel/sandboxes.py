@@ -50,7 +50,10 @@ SYSCTLS = (
 
 
 def uplink_sysctls(far: str) -> tuple[tuple[str, str], ...]:
-    """Return the (sysctl, value) pairs for `far`, the node's end of a sandbox's uplink."""
+    """Return the (sysctl, value) pairs to set on the veth device that connects the node to a task.
+
+    `far` is the name of that device in the node's network namespace.
+    """
     return (
         (f"net/ipv6/conf/{far}/disable_ipv6", "1"),
         # Local clients may connect to a published port on 127.0.0.1; replies arrive on this device.

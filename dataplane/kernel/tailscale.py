@@ -26,8 +26,9 @@ _OUR_DEVICES = (INGRESS_DEVICE, f"{PORT_PREFIX}+", "lo")
 
 
 def find_conflicts(pool: IPv4Network) -> list[str]:
-    """Return a message with a remedy for each Tailscale rule that drops gateway pool traffic.
+    """Return a message with a remedy for each Tailscale firewall rule that drops task traffic.
 
+    `pool` is the address range from which tasks get the addresses that connect them to their node.
     This reads all firewall rules in the calling thread's network namespace, which can be slow.
     """
     if not pool.overlaps(SHARED_SPACE):
@@ -42,11 +43,11 @@ def find_conflicts(pool: IPv4Network) -> list[str]:
 
 
 def legacy_conflicts(rules: str, pool: IPv4Network) -> list[str]:
-    """Return a message with a remedy if Tailscale's legacy iptables rule drops pool traffic (pure).
+    """Return a message with a remedy if Tailscale's legacy iptables rule drops task traffic (pure).
 
     Args:
         rules: Output of `iptables-legacy -S`.
-        pool: The cluster's gateway pool.
+        pool: The address range from which tasks get the addresses that connect them to their node.
     """
     before, found, _ = rules.partition(_IPTABLES_RULE)
     if not found or f"-A {TAILSCALE_CHAIN} -s {pool} -i {INGRESS_DEVICE} " in before:

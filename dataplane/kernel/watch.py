@@ -58,8 +58,9 @@ class Drift:
     """Paths of the namespaces whose nftables table was modified. None is the node's own namespace.
     """
     has_foreign_links: bool = False
-    """Whether a non-hivewire device changed. This is not drift, but the underlay MTU may be
-    different.
+    """Whether a network interface that hivewire does not own has changed.
+
+    Nothing needs to be repaired in that case, but the MTU of the host's network may have changed.
     """
 
     def __bool__(self) -> bool:
@@ -67,7 +68,11 @@ class Drift:
 
 
 class DriftWatcher:
-    """Watches the calling thread's namespace, and those pinned in `directory`, for changes."""
+    """Watches for network configuration changes that other programs make.
+
+    It covers the calling thread's network namespace, and the namespaces that are bind-mounted in
+    `directory`.
+    """
 
     def __init__(self, directory: Path) -> None:
         """Subscribe to routing and nftables notifications.
@@ -100,7 +105,7 @@ class DriftWatcher:
                 loop.remove_reader(listener)
 
     def follow(self) -> None:
-        """Start watching newly pinned namespaces, and stop watching those that were deleted."""
+        """Start watching newly created network namespaces, and stop watching deleted ones."""
         known = set(self._namespaces.values())
         found = {path for path in self._directory.iterdir() if is_namespace(path)}
         self._namespaces = {n: path for n, path in self._namespaces.items() if path in found}
@@ -110,11 +115,12 @@ class DriftWatcher:
                 self._namespaces[_nsid_of(path)] = path
 
     def skip(self, *, is_nft_in_process: bool) -> None:
-        """Discard the pending notifications, which the driver's own changes caused.
+        """Discard pending netlink notifications, so that the driver's own changes are not reported.
 
         Args:
-            is_nft_in_process: Whether nftables commands run in this process. If so, their
-                notifications are already filtered out, and the pending nftables ones are kept.
+            is_nft_in_process: Whether the driver runs nftables commands in this process. If so, a
+                socket filter already drops the notifications that they cause. Any pending nftables
+                notifications then come from other programs, and are kept.
         """
         for listener in (self._routing,) if is_nft_in_process else (self._routing, self._firewall):
             for _ in _receive(listener):

@@ -102,7 +102,11 @@ def list_all() -> Message:
 
 
 def is_unbalanced(entry: Received, operation: FlushUnbalanced) -> bool:
-    """Return whether a UDP entry targets the operation's VIPs or ports but has no backend."""
+    """Return whether a UDP conntrack entry for a service was never directed to a backend.
+
+    Only entries whose destination is one of the VIPs or published ports in `operation` are
+    considered.
+    """
     flow = read_connection(entry)
     is_selected = flow.destination in operation.vips or flow.destination_port in operation.ports
     return is_selected and flow.backend in {flow.destination, REJECT_ADDRESS}

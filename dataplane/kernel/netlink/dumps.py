@@ -365,7 +365,9 @@ def _link(body: bytes) -> Link:
 
 def _split(header: struct.Struct, body: bytes) -> tuple[tuple[int, ...], dict[int, bytes]]:
     if len(body) < header.size:
-        raise MalformedNetlinkError("truncated netlink message: the family header is incomplete")
+        raise MalformedNetlinkError(
+            "truncated netlink message from the kernel: it is shorter than its fixed-size header"
+        )
     return header.unpack_from(body), unpack_attributes(body[header.size :])
 
 

@@ -39,8 +39,8 @@ def is_routing_change(received: Received, names: DeviceNames | None) -> bool:
 
     Args:
         received: An rtnetlink notification.
-        names: Resolves interface indexes in the node's namespace, which also contains other
-            programs' devices. None for a namespace in which hivewire owns everything.
+        names: Maps an interface index to its name, to tell hivewire's devices from those of other
+            programs. Pass None for a namespace that contains only hivewire's devices.
     """
     match received.type:
         case rt.RTM_NEWLINK | rt.RTM_DELLINK:

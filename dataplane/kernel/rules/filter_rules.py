@@ -39,7 +39,7 @@ SETS = {
     "ingress_targets": ("set", "type ipv4_addr . inet_proto . inet_service"),
     "link_local_clients": ("set", "type ipv4_addr"),
 }
-"""The nftables keyword and type declaration of each set that `elements` fills, by set name."""
+"""The nftables sets that the node's packet filter uses: name -> (keyword, type declaration)."""
 
 _BRIDGES_MAX = 65_535
 # Reset connections to a sandbox that no longer exists, so that they do not hang.
@@ -65,7 +65,11 @@ _OUTPUT = [
 
 
 def elements(rules: IngressRules) -> dict[str, frozenset[str]]:
-    """Return the elements of each nftables set in `SETS`, by set name."""
+    """Return the contents of the packet filter's nftables sets in nft syntax, by set name.
+
+    The sets list the task ports that other nodes may forward connections to, and the tasks that may
+    reach link-local addresses.
+    """
     return {
         "ingress_targets": frozenset(" . ".join(map(str, t)) for t in rules.ingress_targets),
         "link_local_clients": frozenset(map(str, rules.link_local_clients)),
@@ -73,10 +77,10 @@ def elements(rules: IngressRules) -> dict[str, frozenset[str]]:
 
 
 def drop_forged_sources(base: Base) -> list[str]:
-    """Return the rules that drop packets with spoofed source addresses.
+    """Return the nftables rules that drop packets with spoofed source addresses.
 
-    They belong in a prerouting chain, because older kernels support reverse path lookups only
-    there.
+    The rules use reverse path lookups. Put them in a prerouting chain, because older kernels
+    support such lookups only there.
     """
     return [
         # An uplink's strict `rp_filter` has no effect if `conf.all.rp_filter` is 2.
@@ -87,9 +91,10 @@ def drop_forged_sources(base: Base) -> list[str]:
 
 
 def blocks(rules: IngressRules) -> list[str]:
-    """Return the nftables definitions of the packet filter's chains, as lines of the table body.
+    """Return the lines of nftables text that define the chains of the node's packet filter.
 
-    They must follow the definitions of `SETS` and of the load balancer, which they refer to.
+    The chains refer to the sets in `SETS` and to the load balancer's sets, so the caller must put
+    those definitions earlier in the table.
     """
     pairs = f"type iface_index . iface_index; flags dynamic; size {_BRIDGES_MAX}"
     return [

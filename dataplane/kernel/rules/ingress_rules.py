@@ -102,7 +102,10 @@ EGRESS_HOOK_PROBE = (
     '  type filter hook egress device "lo" priority 0\n'
     "  fwd ip to meta mark map { 1 : 192.0.2.1 } device meta oif\n }\n}\n"
 )
-"""A ruleset for a dry run, which succeeds only if the kernel can forward from the egress hook."""
+"""An nftables ruleset that tests whether the kernel can forward packets from the egress hook.
+
+It is only submitted as a dry run, and never installed.
+"""
 
 
 def timeouts_probe(others: Sequence[tuple[str, int]] = ()) -> str:
@@ -126,10 +129,10 @@ class KernelFeatures:
     has_timeouts: bool = True
     """Whether conntrack timeout policies are supported (CONFIG_NF_CONNTRACK_TIMEOUT)."""
     timeouts_s: tuple[tuple[str, int], ...] = ()
-    """The node's conntrack TCP timeouts from sysctl, as sorted (nftables state name, seconds)
-    pairs.
+    """The host's conntrack TCP timeouts from sysctl, as sorted (TCP state, seconds) pairs.
 
-    The timeout policy repeats them, because nft would use its own defaults for omitted states.
+    hivewire installs an nftables timeout policy to shorten the timeout of unanswered SYNs. That
+    policy must list these values too, because nft would use its own defaults for any omitted state.
     """
 
 
@@ -173,7 +176,8 @@ def full(rendered: Rendered, rotation: int, *, is_new: bool = False) -> str:
     Args:
         rendered: The desired contents, from `render`.
         rotation: Offset of the backend at which each round robin starts.
-        is_new: Whether the node has never load-balanced traffic, so it has no UDP flows to flush.
+        is_new: Whether these are the node's first load-balancing rules. If so, no earlier UDP flows
+            exist that might need to be flushed from conntrack.
     """
     generation = nft.chain_block(nft.generation_chain(rendered.digest), [])
     first = [*generation, *nft.datagrams_block(is_new=is_new)]
@@ -229,7 +233,8 @@ def delta(before: Rendered, after: Rendered, rotation: int) -> tuple[str, ...]:
 
     Args:
         before: The installed contents.
-        after: The desired contents, which must have the same `Base` as `before`.
+        after: The desired contents. The node-wide settings (`Base`), such as the node's address and
+            MTU, must be the same as in `before`.
         rotation: Offset of the backend at which each rewritten round robin starts.
     """
     commands = [f"delete chain {TABLE_NAME} {nft.generation_chain(before.digest)}"]

@@ -34,12 +34,14 @@ from dataclasses import dataclass
 from dataplane.kernel.names import GENERATION
 
 DATAGRAMS = "datagrams"
-"""Name of the set that records whether a table has ever load-balanced UDP. Most tables never do,
-and their UDP conntrack flushes are skipped.
+"""Name of the nftables set that becomes non-empty once its table has load-balanced a UDP packet.
+
+While the set is empty, there are no UDP conntrack entries to flush, so the driver skips the flush.
 """
 NOTE_DATAGRAMS = f"meta l4proto udp add @{DATAGRAMS} {{ meta l4proto }}"
-"""A rule that records UDP traffic in `DATAGRAMS`. It precedes the DNAT rule, and likewise sees only
-the first packet of each flow.
+"""An nftables rule that adds an element to the `DATAGRAMS` set when a UDP flow is load-balanced.
+
+It is placed before the DNAT rule. Like all NAT rules, it sees only the first packet of each flow.
 """
 BALANCED, REFUSED = "balanced", "refused"
 """Names of the sets that count load-balanced and refused connections per target.
@@ -49,7 +51,10 @@ survive a change of backends and list only the targets in use. The kernel limits
 elements.
 """
 TARGETS_MAX = 64
-"""Maximum number of targets that one transaction adds or changes (about 20 ms of kernel time)."""
+"""Maximum number of VIPs or published ports that one nftables transaction adds or changes.
+
+A transaction of this size takes about 20 ms of kernel time.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,10 +63,15 @@ class Target:
 
     chain: str
     key: str
-    """The target's key in the verdict map and in the set of rejected targets."""
+    """The nftables key for this VIP or port.
+
+    It is used in the verdict map that selects the load-balancing chain, or, if there are no
+    backends, in the set of destinations to reject.
+    """
     match: str
-    """The expressions that precede `dnat` in the target's rules. Either empty or ending with a
-    space.
+    """The nftables match expressions that come before `dnat` in the rules for this VIP or port.
+
+    The text is either empty or ends with a space.
     """
     backends: tuple[str, ...]
     may_be_datagrams: bool
@@ -87,19 +97,23 @@ class Balancer:
     map: str
     key_type: str
     rejected: str
-    """Name of the set of targets that have no backends."""
+    """Name of the nftables set of VIPs or ports that have no backends and reject connections."""
 
 
 EXAMPLE = Target("example", "example", "", ("example", "another"), may_be_datagrams=True)
-"""A placeholder that stands in for the real targets when a table's text is hashed."""
+"""A dummy load-balanced destination, used to hash the format of a table's rules.
+
+See `digest`, which hashes the real VIPs and ports separately.
+"""
 
 
 def digest(example: str, parts: Iterable[str]) -> str:
-    """Return a 24-digit hexadecimal digest that identifies a table's contents.
+    """Return a 24-digit hexadecimal hash that identifies the contents of an nftables table.
 
     Args:
-        example: The table's text, rendered with the `EXAMPLE` target. Hashing it makes a release
-            that renders the same plan differently rewrite the table.
+        example: The table's text, rendered with one dummy VIP or port (`EXAMPLE`). If a new release
+            changes the format of the rules, this text and the hash change, so the table is
+            rewritten.
         parts: All other inputs on which the table's contents depend.
     """
     state = hashlib.sha256(example.encode())
@@ -109,7 +123,7 @@ def digest(example: str, parts: Iterable[str]) -> str:
 
 
 def generation_chain(name: str) -> str:
-    """Return the name of the marker chain that records the content digest `name` in a table."""
+    """Return the name of the empty nftables chain that labels a table with the hash `name`."""
     return GENERATION + name
 
 
@@ -145,11 +159,12 @@ def set_block(name: str, kind: str, elements: Sequence[str], keyword: str = "set
 
 
 def datagrams_block(*, is_new: bool) -> list[str]:
-    """Return the lines that define the `DATAGRAMS` set.
+    """Return the lines that define the nftables set that records whether UDP was load-balanced.
 
     Args:
-        is_new: Whether the namespace has never load-balanced traffic. If false, the set starts out
-            non-empty, because earlier UDP flows may still exist.
+        is_new: Whether these are the network namespace's first load-balancing rules. If so, the set
+            starts empty. Otherwise, it starts with an element, because UDP flows from the earlier
+            rules may still exist.
     """
     elements = [] if is_new else ["  elements = { udp }"]
     return [
@@ -258,11 +273,13 @@ def transactions(
 
 
 def additions(balancer: Balancer, targets: Sequence[Target], rotation: int) -> list[list[str]]:
-    """Return the commands of `addition`, split into lists for at most `TARGETS_MAX` targets each.
+    """Return nftables commands that add VIPs or published ports to a table, in batches.
+
+    Each batch is a list of commands that adds at most `TARGETS_MAX` of them.
 
     Args:
         balancer: Names of the load balancer's nftables objects.
-        targets: The targets to add, which must not be in the table yet.
+        targets: The VIPs or ports to add, which must not be in the table yet.
         rotation: Offset of the backend at which each round robin starts.
     """
     return [

@@ -98,7 +98,11 @@ class RuleWriter:
             release_memory()
 
     def clear_generation(self) -> None:
-        """Delete the current namespace's digest marker chain, which forces a table rewrite."""
+        """Force a rewrite of hivewire's nftables table in the current network namespace.
+
+        This deletes the empty chain whose name holds the hash of the table's contents. Without that
+        chain, the driver treats the table as out of date.
+        """
         with Channel(NETLINK_NETFILTER) as channel:
             chains = dumps.read_chains(channel.dump(dumps.list_chains()), TABLE)
         for _, name in chains:

@@ -52,12 +52,13 @@ _HOOKS = [
 
 @dataclass(frozen=True, slots=True)
 class Rendered:
-    """A sandbox's services prepared for nftables: load-balancing targets and content digest."""
+    """The input for one task's nftables table: its VIPs with their backends, and a content hash."""
 
     services: tuple[VirtualService, ...]
     targets: tuple[nft.Target, ...]
     digest: str
-    """Digest of the table's contents, which names its generation chain."""
+    """Hash of the nftables table's contents, used to check whether the installed table is current.
+    """
 
 
 def render(services: tuple[VirtualService, ...]) -> Rendered:
