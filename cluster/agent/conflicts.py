@@ -1,9 +1,12 @@
 """Resolves conflicts between endpoints that claim the same name, address or port (pure).
 
-All endpoint records are signed by the managers, but a node can keep publishing an outdated one,
-whose address, port, name or VIP has since been reallocated. The later allocation wins, and the
-loser loses only the contested item. The same applies to a service's slot, which represents a share
-of its connections: if two tasks serve one slot, the later task receives them.
+Each node publishes records with its tasks' addresses, ports, names and VIPs. The managers sign
+these records, but a node can keep publishing an outdated one after the managers have given one of
+its items to another task or service. The record that was allocated later then wins that item. The
+older record keeps its other items.
+
+The same rule applies to a service's slot (replica number). If two tasks serve the same slot, only
+the later task receives new connections.
 """
 
 from __future__ import annotations
@@ -22,12 +25,18 @@ from dataplane.addressing import Address
 from dataplane.plan import Protocol
 
 Claim = str | Address | tuple[Protocol, int]
-"""An item that only one service in a scope can own: a lowercase name, a VIP or a published port."""
+"""A lowercase name, VIP or published port. Only one service in a network can own each.
+
+For published ports, that network is the ingress network.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ReservedNames:
-    """The names and VIP of a service's directory entry, minus those lost to a later allocation."""
+    """The DNS names and VIP that a service holds on a network, even while it has no tasks.
+
+    `name` or `vip` is None if the managers have since allocated it to another service or task.
+    """
 
     name: str | None
     vip: Address | None
@@ -37,13 +46,13 @@ class ReservedNames:
 
 @dataclass(frozen=True, slots=True)
 class ResolvedEndpoints:
-    """The endpoints of one network or of the ingress scope, after conflict resolution."""
+    """The task endpoints of one network, with a single owner for each address, name and port."""
 
     at: Mapping[Address, Endpoint] = field(default_factory=dict[Address, Endpoint])
     """The winning endpoint for each IP address, sorted by address."""
     lost: AbstractSet[tuple[ServiceId, Claim]] = frozenset()
     conflicts: int = 0
-    """The number of contested addresses and claims."""
+    """The number of IP addresses, names, VIPs and ports that had more than one claimant."""
     reserved: tuple[ReservedNames, ...] = ()
 
     def vip_of(self, record: EndpointRecord) -> Address | None:
@@ -60,10 +69,11 @@ class ResolvedEndpoints:
 
 
 def supersede(endpoints: Collection[Endpoint]) -> list[Endpoint]:
-    """Return the endpoints, with each marked as draining if a later task serves the same slot.
+    """Return the endpoints, marking those of replaced tasks as draining.
 
-    Open connections are kept, because a task that is about to stop is indistinguishable from one
-    that stopped long ago. An endpoint keeps serving until its successor does.
+    A task counts as replaced once a later task in the same service slot is serving. A draining
+    endpoint gets no new connections. It keeps its open ones, because this node cannot determine
+    whether the old task has stopped or is still finishing requests.
     """
     latest: dict[tuple[ServiceId, str], int] = {}
     for record in (endpoint.record for endpoint in endpoints):
@@ -82,10 +92,15 @@ def supersede(endpoints: Collection[Endpoint]) -> list[Endpoint]:
 def resolve_conflicts(
     endpoints: Iterable[Endpoint], directory: Mapping[ServiceId, DirectoryEntry] | None = None
 ) -> ResolvedEndpoints:
-    """Decide which endpoint or service owns each address, name, VIP and port in one scope.
+    """Decide which task or service owns each address, name, VIP and port in one network.
 
-    Directory entries compete like endpoint records, because they are outdated on a node that has no
-    manager.
+    If several claim the same item, the one that the managers allocated last wins.
+
+    Args:
+        endpoints: The task endpoints that nodes have published for the network.
+        directory: The names and VIP of each service, as last sent by a manager. They have no
+            priority over `endpoints`, because they become outdated while this node cannot reach a
+            manager.
     """
     at: dict[Address, Endpoint] = {}
     claimed: defaultdict[Claim, dict[ServiceId, int]] = defaultdict(dict)

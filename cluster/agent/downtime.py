@@ -12,14 +12,22 @@ from collections.abc import Callable
 from pathlib import Path
 
 DOWNTIME_S_MAX = 3600.0
-"""Longest downtime that counts as brief. Managers reserve a lost node's task addresses for a day.
+"""Longest agent downtime after which it may restart its saved tasks without a manager.
+
+The managers reserve the IP addresses of an unreachable node's tasks for a day, and may then reuse
+them. This limit is well below that, so a restarted task still owns its addresses.
 """
 RECORD_INTERVAL_S = 60.0
 _FILE = "last-alive"
 
 
 def was_brief(directory: Path, now: float) -> bool:
-    """Return whether an agent is known to have run within `DOWNTIME_S_MAX` of Unix time `now`."""
+    """Return whether the agent was down for at most `DOWNTIME_S_MAX`; False if that is unknown.
+
+    Args:
+        directory: The directory in which `record_uptime` stored when the agent last ran.
+        now: Unix time in seconds.
+    """
     try:
         downtime_s = now - (directory / _FILE).stat().st_mtime
     except OSError:
@@ -28,7 +36,10 @@ def was_brief(directory: Path, now: float) -> bool:
 
 
 async def record_uptime(directory: Path, now: Callable[[], float]) -> None:
-    """Record the current Unix time periodically, until canceled."""
+    """Periodically store the Unix time in a file in `directory`, until canceled.
+
+    The next agent reads that file to calculate how long the agent was down.
+    """
     while True:
         with contextlib.suppress(OSError):  # an old record only prevents restarts
             await asyncio.to_thread(_record, directory / _FILE, now())

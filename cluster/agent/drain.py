@@ -10,7 +10,7 @@ from cluster.agent.gossip_view import DecodedRecords
 from cluster.model.ids import NodeId, TaskId
 
 ScopeMember = tuple[str, NodeId]
-"""A gossip scope and a node that is attached to it."""
+"""A pair of a gossip scope (a network ID, or `ingress`) and a node that subscribes to it."""
 
 
 def unacknowledged(
@@ -19,17 +19,21 @@ def unacknowledged(
     reading: DecodedRecords,
     pending: AbstractSet[ScopeMember] = frozenset(),
 ) -> frozenset[ScopeMember]:
-    """Return the (scope, node) pairs of live nodes that may still send connections to a task.
+    """Return the live nodes that may still send new connections to a draining task.
 
-    An attached node without an `applied` record has no plan yet, and is ignored unless it is in
-    `pending`.
+    Each node gossips a list of the draining tasks that it has removed from its load balancers. A
+    node that has published no such list has not configured load balancing yet. It is ignored,
+    unless it is in `pending`.
 
     Args:
         task: The draining task.
-        scopes: The gossip scopes in which the task has endpoints.
-        reading: The other nodes' records.
-        pending: Nodes that must acknowledge even if their record is missing, because their daemon
-            may be restarting while its old plan remains in the kernel.
+        scopes: The gossip scopes (network IDs, or `ingress`) in which the task has endpoints.
+        reading: The data that the other nodes have gossiped.
+        pending: Nodes to wait for even if their list is missing. Their daemon may be restarting
+            while the kernel still applies the old load-balancing rules.
+
+    Returns:
+        A (scope, node) pair for each scope in which a node has not listed the task yet.
     """
     expected = task_hash(task)
     rows = {

@@ -1,8 +1,9 @@
 """Encodes the `applied` gossip record, with which a node acknowledges draining tasks (pure).
 
-The record lists the draining tasks to which the node's applied plan sends no new connections. Every
-attached node publishes one per scope, even if empty, so the records also show which nodes are
-attached. Unlike endpoint records, it is not signed by the managers.
+The record lists the draining tasks that the node has removed from its load balancers. A node
+publishes one for each gossip scope (overlay network, or ingress) that it subscribes to, even if the
+list is empty. The records therefore also show which nodes subscribe to a scope. The managers do not
+sign them, unlike the records that describe task endpoints.
 
 The wire format is a msgpack array. Later versions may append fields, which this one ignores.
 """
@@ -17,11 +18,20 @@ import msgspec
 from cluster.allocation.records import MalformedRecordError, unpack_untrusted
 
 APPLIED_KEY = "applied"
-"""The gossip key of a node's `applied` record. It cannot collide with a task ID."""
+"""The gossip key under which a node lists the draining tasks that it has stopped routing to.
+
+All other gossip keys of a node are based on task IDs, which never equal this value.
+"""
 TASK_HASH_BYTES = 6
-"""Long enough to distinguish the tasks that drain at the same time, because task IDs are random."""
+"""Length of the hash that stands for a task ID when a node acknowledges that task's drain.
+
+Task IDs are random, so this is enough to distinguish the tasks that drain at the same time.
+"""
 APPLIED_TASKS_MAX = 128
-"""Maximum tasks per `applied` record. Omitted tasks wait for their drain timeout."""
+"""Maximum number of draining tasks that a node can acknowledge in one gossip record.
+
+Any further tasks get no acknowledgment, so they stop only after their drain timeout.
+"""
 _KIND = 2
 
 

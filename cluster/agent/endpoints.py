@@ -19,7 +19,12 @@ from cluster.model.ids import TaskId
 def endpoint_values(
     assignment: Assignment, phases: Mapping[TaskId, Phase]
 ) -> dict[RecordKey, bytes]:
-    """Return the encoded endpoint records to publish in gossip for the tasks in `phases`."""
+    """Return the encoded records that announce this node's tasks to other nodes through gossip.
+
+    Args:
+        assignment: This node's tasks, with the records that the managers signed for them.
+        phases: The tasks to announce, and whether each is starting, serving or draining.
+    """
     return {
         RecordKey(allocation.scope, allocation.key): encode(
             phase, allocation.body, allocation.token
@@ -31,7 +36,12 @@ def endpoint_values(
 def endpoint_records(
     assignment: Assignment, phases: Mapping[TaskId, Phase]
 ) -> dict[RecordKey, EndpointRecord]:
-    """Return the decoded endpoint records of the local tasks in `phases`, by scope and key."""
+    """Return the decoded records (addresses, names and ports) that announce this node's tasks.
+
+    Args:
+        assignment: This node's tasks, with the records that the managers signed for them.
+        phases: The tasks to include, and whether each is starting, serving or draining.
+    """
     return {
         RecordKey(allocation.scope, allocation.key): decode_body(allocation.body, phase)
         for allocation, phase in _offered(assignment, phases)

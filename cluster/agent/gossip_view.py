@@ -1,11 +1,12 @@
 """Decodes and verifies the endpoint records that other nodes publish in gossip (pure).
 
-An endpoint is accepted only if the managers allocated it to the node that publishes it. Records of
-nodes that are not live are hidden, and reappear when the node returns.
+An endpoint record holds a task's addresses, names and ports. It is accepted only if the managers
+signed it for the node that publishes it. A dead node's records are hidden until it returns.
 
-After the daemon starts, the previous daemon's cached records substitute for those that have not
-arrived yet. A restart therefore does not interrupt traffic, and a node that boots alone can forward
-it. `RestartCache` does the same while another node's daemon restarts.
+After this node's daemon starts, gossip needs time to deliver all records again. Until then, the
+records that the previous daemon saved fill the gaps. A restart therefore does not interrupt
+traffic, and a node can forward traffic even if it boots before it reaches any other. `RestartCache`
+fills the same gaps while another node's daemon restarts.
 
 Invariant: current records of a node in a scope replace all cached records of that node and scope.
 """
@@ -49,7 +50,7 @@ class GossipView:
     records: dict[str, tuple[RawRecord, ...]] = field(
         default_factory=dict[str, tuple[RawRecord, ...]]
     )
-    """The records of live nodes, by scope."""
+    """The records that live nodes have published, by gossip scope (a network ID, or `ingress`)."""
     suspects: frozenset[NodeId] = frozenset()
     """The live members that are in the SUSPECT state."""
 
@@ -61,7 +62,11 @@ class Endpoint:
     owner: NodeId
     record: EndpointRecord
     is_avoided: bool = False
-    """Its node is suspected and another replica serves; see `traffic.mark_avoided`."""
+    """Whether load balancers skip this task because its node may have failed.
+
+    This is set only if the service has a serving replica on a healthy node
+    (`traffic.mark_avoided`).
+    """
 
     @property
     def is_backend(self) -> bool:
@@ -77,22 +82,28 @@ class DecodedRecords:
     endpoints: Mapping[str, tuple[Endpoint, ...]] = field(
         default_factory=dict[str, tuple[Endpoint, ...]]
     )
-    """The endpoints of live nodes, by scope."""
+    """The task endpoints on live nodes, by gossip scope (a network ID, or `ingress`)."""
     applied: Mapping[str, Mapping[NodeId, frozenset[bytes]]] = field(
         default_factory=dict[str, Mapping[NodeId, frozenset[bytes]]]
     )
-    """The hashes of the draining tasks that each attached node has acknowledged, by scope and node.
+    """The draining tasks that each node has removed from its load balancers, as task ID hashes.
+
+    The outer key is the gossip scope (a network ID, or `ingress`), and the inner key is the node.
     """
     suspects: frozenset[NodeId] = frozenset()
     """The live nodes that are in the SUSPECT state."""
     lost: Mapping[NodeId, str] = field(default_factory=dict[NodeId, str])
-    """The data path address of each dead node whose host still responds. Routes to it are kept."""
+    """The nodes whose daemon is down but whose host still responds, with their data path addresses.
+
+    Their tasks may still be running, so routes to them are kept.
+    """
     stranded_endpoints: Mapping[str, tuple[Endpoint, ...]] = field(
         default_factory=dict[str, tuple[Endpoint, ...]]
     )
-    """The endpoints of `lost` nodes, by scope.
+    """The endpoints of tasks on nodes whose daemon is down but whose host still responds.
 
-    They stay reachable, but get new connections only if their service has no other backend.
+    The key is the gossip scope (a network ID, or `ingress`). These tasks stay reachable, but get
+    new connections only if their service has no other backend.
     """
     malformed: int = 0
     unsigned: Mapping[NodeId, int] = field(default_factory=dict[NodeId, int])
@@ -106,14 +117,15 @@ class DecodedRecords:
 def merge_cached(
     current: GossipView, remembered: GossipView, *, unknown_live: bool, silent_live: bool
 ) -> GossipView:
-    """Return the current gossip view, with gaps filled from a cached view.
+    """Return the current gossip members and records, with missing ones filled in from a cache.
 
     Args:
-        current: The current view.
-        remembered: The cached view.
-        unknown_live: Whether cached members that gossip has not discovered yet count as live, with
-            their cached records.
-        silent_live: Whether live members without current records in a scope keep their cached ones.
+        current: The members and records that gossip has delivered so far.
+        remembered: The cached members and records.
+        unknown_live: Whether to include cached members that gossip has not discovered yet. They
+            count as live, and keep their cached records.
+        silent_live: Whether to use a live member's cached records for each network in which none of
+            its current records have arrived.
     """
     unknown = {n for n in remembered.live if n not in current.live and n not in current.dead}
     if not unknown_live:
@@ -157,9 +169,10 @@ def with_absent(current: GossipView, before: GossipView, absent: Collection[Node
 
 
 class RestartCache:
-    """Caches the gossip records of nodes whose daemon restarted, until they publish again.
+    """Keeps the gossip records of a node whose daemon restarted, until it publishes them again.
 
-    A new incarnation hides the records of the previous one, and its own arrive slightly later.
+    A restarted daemon announces a higher incarnation number, which makes gossip hide its old
+    records at once. Its new records arrive slightly later. This cache covers the gap.
     """
 
     def __init__(self, silent_s_max: float) -> None:
@@ -170,12 +183,15 @@ class RestartCache:
         self._records: dict[str, tuple[RawRecord, ...]] = {}
 
     def update(self, incarnations: Mapping[NodeId, int], before: GossipView, now: float) -> bool:
-        """Cache the records of newly restarted nodes, and return whether there are any.
+        """Detect nodes whose daemon has just restarted, and cache their previous gossip records.
 
         Args:
-            incarnations: The current incarnation number of each live member.
-            before: The previous view, including nodes whose daemon is absent.
+            incarnations: The gossip incarnation number of each live node. A restart changes it.
+            before: The previous gossip members and records, including nodes whose daemon was down.
             now: Monotonic time in seconds.
+
+        Returns:
+            Whether any node has restarted since the last call.
         """
         new = {
             node
@@ -198,11 +214,14 @@ class RestartCache:
 
     @property
     def cached_view(self) -> GossipView:
-        """A view of the cached records that substitute for those not yet republished."""
+        """The old gossip records of restarted nodes that have not published new ones yet."""
         return GossipView(records=self._records)
 
     def complete(self, current: GossipView) -> GossipView:
-        """Return `current` with the cached records added, evicting those that were republished."""
+        """Return `current` plus the old records of restarted nodes that have no new ones yet.
+
+        Old records are dropped from the cache as soon as new ones replace them.
+        """
         if not self._records:
             return current
         for scope, records in self._records.items():
@@ -214,12 +233,15 @@ class RestartCache:
 def is_cache_confirmed(
     current: GossipView, remembered: GossipView, scopes: Collection[str], own: NodeId
 ) -> bool:
-    """Return whether every other node with cached records has published again or is dead.
+    """Return whether gossip has caught up with the records that were cached before a restart.
+
+    That is the case once every other node in the cache has published again or has been declared
+    dead.
 
     Args:
-        current: The current view.
-        remembered: The cached view.
-        scopes: The scopes to check.
+        current: The members and records that gossip has delivered so far.
+        remembered: The cached members and records.
+        scopes: The gossip scopes (network IDs, or `ingress`) to check.
         own: This node's ID.
     """
     for scope in scopes:
@@ -261,7 +283,14 @@ def with_lost(
 
 
 def only_lost(reading: DecodedRecords, lost: Mapping[NodeId, str]) -> DecodedRecords:
-    """Return the records without the stranded endpoints of nodes that are not in `lost`."""
+    """Return a copy of `reading` that keeps dead nodes' endpoints only for the nodes in `lost`.
+
+    The endpoints of live nodes are unchanged.
+
+    Args:
+        reading: The task endpoints of other nodes, including the last known ones of dead nodes.
+        lost: The nodes whose daemon is down but whose host still responds, with their IP addresses.
+    """
     stranded_endpoints = {
         scope: tuple(endpoint for endpoint in endpoints if endpoint.owner in lost)
         for scope, endpoints in reading.stranded_endpoints.items()
@@ -342,9 +371,10 @@ class RecordReader:
             self._read[key_path] = _Read(raw.value, RejectReason.MALFORMED)
 
     def reading(self, gossip_view: GossipView, scopes: Collection[str]) -> DecodedRecords:
-        """Return the other nodes' verified records in `scopes`, and evict obsolete cache entries.
+        """Return the verified gossip records that other nodes publish in the given networks.
 
-        A record keeps its previous value until `examine` has processed the new one.
+        If a record has changed but `examine` has not verified the new value yet, the previous value
+        is returned. Records that no longer exist are dropped from the cache.
         """
         endpoints: dict[str, tuple[Endpoint, ...]] = {}
         applied: dict[str, Mapping[NodeId, frozenset[bytes]]] = {}

@@ -1,10 +1,12 @@
 """Watches gossip, and maintains the verified endpoint records of the other nodes.
 
-Signatures are verified in small batches, so that the event loop stays responsive.
+An endpoint record holds a task's addresses, names and ports. After each gossip change, a refresh
+reads the records and verifies their signatures. It works in small batches, so that the event loop
+stays responsive.
 
 Invariants: a refresh takes effect atomically. Until it completes, the previous result applies, and
-a new scope has no data (`is_ready`). After a daemon start, a node's cached records are used until
-its current ones have arrived completely.
+a newly joined network has no data (`is_ready`). After this daemon starts, it uses the saved records
+of each other node until all of that node's current records have arrived.
 """
 
 from __future__ import annotations
@@ -40,21 +42,31 @@ from gossip.messages import MemberState
 logger = logging.getLogger(__name__)
 
 COALESCE_S = 0.005
-"""Gossip changes within this time share one refresh."""
+"""Delay before reading gossip after a change, so that a burst of changes is processed once."""
 VERIFY_BATCH_SIZE = 20
 """Records verified before yielding to the event loop, about 5 ms of work."""
 VERIFIED_PER_REFRESH_MAX = 2000
-"""Maximum records verified per refresh, about 0.5 s of work. The rest wait for the next one."""
+"""Maximum number of gossip records whose signatures are verified in one pass.
+
+This is about 0.5 s of work. The remaining records are verified in the next pass.
+"""
 WARNING_INTERVAL_S = 600.0
 """Minimum interval between warnings about one node's unsigned records."""
 RECALL_UNKNOWN_S = 30.0
-"""Time after a daemon start for which cached members count as live until gossip discovers them."""
-RECALL_SILENT_S = 3.0
-"""Time after a local or remote daemon start for which live members' records may be in transit."""
-JOIN_S = 0.7
-"""Time after attaching to a scope by which the other nodes' records have arrived.
+"""How long a restarted daemon assumes that the nodes in its saved state are still alive.
 
-Gossip exchanges digests within one probe interval, so a node that is still silent has no records.
+This applies only to nodes that gossip has not rediscovered yet.
+"""
+RECALL_SILENT_S = 3.0
+"""How long a live node's cached gossip records stay in use while its new ones are awaited.
+
+The time counts from a restart of either this node's daemon or that node's daemon.
+"""
+JOIN_S = 0.7
+"""Maximum wait for other nodes' records after this node subscribes to a network's gossip.
+
+Nodes compare their records within one gossip probe interval. A node that has sent nothing after
+this time therefore has no records for that network.
 """
 RECALL_FIRST_S = 2.0
 """Maximum wait after a daemon start for the first records from other nodes."""
@@ -117,7 +129,7 @@ class GossipWatcher:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the last refresh covered all attached scopes."""
+        """Whether gossip records have been read for every network that was set with `listen`."""
         return self._scopes <= self._read_scopes
 
     @property
@@ -126,7 +138,11 @@ class GossipWatcher:
         return not self.gossip_view.live.keys() - {self._node}
 
     def trust(self, info: ClusterInfo) -> None:
-        """Update the manager keys that verify records, and the list of planned daemon restarts."""
+        """Take the managers' public keys from `info`, to verify the signatures of gossip records.
+
+        This also notes which nodes have announced a daemon restart, so that they keep receiving
+        traffic.
+        """
         self._note_restarts(info.restarting_nodes)
         verifier = Verifier(info.cluster, info.allocation_keys)
         if verifier != self._reader.verifier:
@@ -134,7 +150,10 @@ class GossipWatcher:
             self._due.set()
 
     def listen(self, scopes: frozenset[str]) -> None:
-        """Set the gossip scopes to read. The gossip peer must already be attached to them."""
+        """Set the gossip scopes (network IDs, or `ingress`) whose records are read.
+
+        The caller must already have subscribed to them with `Gossip.attach`.
+        """
         loop = asyncio.get_running_loop()
         if scopes - self._scopes:
             self._due.set()
@@ -144,14 +163,18 @@ class GossipWatcher:
         self._synced_at = {scope: at for scope, at in self._synced_at.items() if scope in scopes}
 
     def has_synced_since(self, moment: float) -> bool:
-        """Return whether any scope got its first remote records after monotonic time `moment`."""
+        """Return whether other nodes' records first arrived for some network after `moment`.
+
+        `moment` is a monotonic time in seconds.
+        """
         return any(at > moment for at in self._synced_at.values())
 
     def is_synced(self, scope: str, before: float) -> bool:
-        """Return whether a scope's remote records had arrived by monotonic time `before`.
+        """Return whether other nodes' records for a network had arrived by monotonic time `before`.
 
-        A task that starts earlier could fail to resolve existing names. The result is also true if
-        there are no other nodes, or once `JOIN_S` has passed.
+        The records supply the network's DNS names, so a task that starts without them could fail to
+        resolve other tasks. The result is also true if there is no other live node, or if this node
+        has already waited `JOIN_S` for them.
         """
         now = asyncio.get_running_loop().time()
         if self._is_alone:

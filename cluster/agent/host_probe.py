@@ -58,7 +58,12 @@ class DeadHosts:
         self._is_alone = False
 
     def take(self, dead: Mapping[NodeId, DeadMember], *, is_alone: bool) -> None:
-        """Set the members that are currently dead. `is_alone` means that all other members are."""
+        """Set the nodes that gossip has declared dead, so that their hosts are probed.
+
+        Args:
+            dead: The addresses of each dead node.
+            is_alone: Whether this node is the only live gossip member.
+        """
         self._is_alone = is_alone
         before, self._dead = self._dead, dict(sorted(dead.items())[:PROBED_HOSTS_MAX])
         self._gone &= self._dead.keys()
@@ -67,7 +72,7 @@ class DeadHosts:
 
     @property
     def living(self) -> dict[NodeId, str]:
-        """The data path address of each dead member whose host counts as up."""
+        """The data path addresses of nodes whose daemon is dead but whose host seems to be up."""
         is_cut_off = self._is_alone and len(self._dead) > 1 and self._gone == self._dead.keys()
         gone = frozenset[NodeId]() if is_cut_off else self._gone
         return {n: m.data_address for n, m in self._dead.items() if n not in gone}
@@ -84,7 +89,10 @@ class DeadHosts:
                 }
             gone = {node for node, probe in probes.items() if not probe.result()}
             for node in sorted(gone - self._gone):
-                logger.info("host of dead node is unreachable: node=%s", node)
+                logger.info(
+                    "node stopped responding to gossip, and its host is unreachable too: node=%s",
+                    node,
+                )
             if gone != self._gone:
                 self._gone = gone & self._dead.keys()
                 self._on_change()

@@ -68,9 +68,11 @@ def plan_https_routes(
 
 
 def proxy_ports(info: ClusterInfo) -> frozenset[tuple[Protocol, int]]:
-    """Return the ports at which the proxy accepts connections that other nodes forward.
+    """Return the ports on which the HTTPS proxy accepts connections forwarded by other nodes.
 
-    They are open on every node, because nodes learn of a drain at different times.
+    A node that does not terminate TLS forwards its HTTPS connections to a node that does. The ports
+    are open on every node, because a node that is being drained can still receive connections from
+    nodes that have not learned of the drain yet.
     """
     has_sites = any(https.needs_site_key for https in info.https)
     return frozenset({(Protocol.TCP, PORT)} if has_sites else ())
@@ -107,7 +109,10 @@ def _advertised_ipv4(nodes: Iterable[NodeInfo]) -> list[IPv4Address]:
 
 
 def plain_ports(ports: Iterable[PublishedPort]) -> tuple[ProxyPort, ...]:
-    """Convert published ports to plain TCP or UDP proxy ports, as a rootless node needs."""
+    """Convert published ports to proxy ports that forward raw TCP or UDP.
+
+    A rootless node cannot serve published ports in the kernel, so its userspace proxy serves them.
+    """
     return tuple(
         ProxyPort(
             port.port + (UDP if port.protocol is Protocol.UDP else 0),
@@ -173,7 +178,11 @@ def plan_proxy_ports(
 
 
 def credential_of(https: HttpsInfo) -> str:
-    """Return the name by which routes refer to a service's TLS secrets; empty for passthrough."""
+    """Return the key under which the HTTPS proxy looks up a service's TLS certificate.
+
+    The key consists of the IDs of the certificate secret and, if there is one, the client CA
+    secret. It is empty if the service uses TLS passthrough.
+    """
     return " ".join(_secrets(https))
 
 

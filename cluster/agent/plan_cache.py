@@ -12,10 +12,14 @@ _Calls = dict[tuple[str, object], tuple[object, object]]
 
 
 class PlanCache:
-    """Caches function results for two planning rounds. Arguments and results must not be mutated.
+    """Reuses function results between consecutive computations of a node's network configuration.
 
-    `functools.lru_cache` is unsuitable: hashing thousands of records is a large part of the cost of
-    planning them, whereas comparison stops early at identical objects.
+    Each computation is one round, and a result is kept until the end of the next round. Arguments
+    and results must not be mutated.
+
+    Arguments are compared with `==`, which is fast for identical objects. `functools.lru_cache`
+    would hash thousands of records instead, which costs a large part of the time that the cache
+    saves.
     """
 
     def __init__(self) -> None:

@@ -1,13 +1,15 @@
 """Reconciles the node's data plane and its gossip records with the desired state.
 
-Changes come from `update` and from gossip. This node's records are published immediately. The plan
-is recomputed and applied by one loop, so a burst of changes is applied once.
+The desired network configuration of the node is called its plan. It changes with calls to `update`
+and with gossip from other nodes. This node's own gossip records are published immediately. A single
+loop recomputes and applies the plan, so a burst of changes is applied once.
 
-A driver failure in one sandbox affects only that task. It is retried with exponential backoff, and
-the rest of the plan takes effect.
+A failure to configure one task's network namespace affects only that task. It is retried with
+exponential backoff, and the rest of the plan takes effect.
 
-Invariants: nothing is applied before the first `update`. An `applied` record acknowledges only
-drains that an applied plan implements, except within a broken sandbox.
+Invariants: nothing is applied before the first `update`. This node acknowledges that a task is
+draining only after it has applied a plan that sends the task no new connections. Namespaces that
+could not be configured do not delay that acknowledgment.
 """
 
 from __future__ import annotations
@@ -46,17 +48,21 @@ logger = logging.getLogger(__name__)
 
 RETRY_AFTER_S = 0.5
 SANDBOX_ATTEMPTS_MAX = 3
-"""Consecutive failures after which a sandbox's task fails.
+"""Consecutive failures to set up a task's network namespace after which the task fails.
 
-The attempts span 1.5 s, enough for transient errors such as a VNI that the kernel has not released.
+The attempts span 1.5 s. That outlasts transient errors, such as a VXLAN ID that the kernel has not
+released yet.
 """
 REAPPLY_AFTER_S = 30.0
-"""Interval for reapplying an unchanged plan, which repairs partial failures such as a DNS listener.
+"""Interval for reapplying the node's network configuration even if it is unchanged.
+
+This repairs parts that have failed in the meantime, such as a DNS listener.
 """
 COOLDOWN_S_MAX = 0.2
-"""Upper bound of the pause after applying a plan, which otherwise equals the time that it took.
+"""Maximum pause between two updates of the node's network configuration.
 
-When many tasks start, the pause batches them into fewer plans and reduces the kernel's work.
+After each update, the loop pauses for as long as the update took, up to this limit. When many tasks
+start, their changes are thus combined into fewer updates, which reduces the kernel's work.
 """
 _DOUBLINGS_MAX = 10
 _TIMER_SLACK_S = 0.01
@@ -99,23 +105,22 @@ class PlanStats:
     """Counters and current state of data plane reconciliation."""
 
     plans: int
-    """The number of plans applied."""
+    """The number of times that the node's desired network configuration was applied."""
     failures: int
-    """The number of plans that failed entirely or in part."""
+    """The number of attempts to apply the network configuration that failed entirely or in part."""
     broken: int
-    """The number of sandboxes that currently differ from the plan."""
+    """The number of task network namespaces whose latest configuration attempt failed."""
     last_apply_ms: float
     records: int
     """The number of gossip records that this node currently publishes."""
     refused: int
-    """The number of records and scopes that the gossip peer rejected."""
+    """The number of record publications and subscriptions that the local gossip layer rejected."""
     malformed: int
     """The number of other nodes' records that could not be decoded in the last refresh."""
     unsigned: int
     """The number of other nodes' records without a valid manager signature in the last refresh."""
     conflicts: int
-    """The number of addresses, names, VIPs and ports that several records claim in the last plan.
-    """
+    """The number of addresses, names, VIPs and ports that several tasks or services claim."""
     live_nodes: int
     """The number of live nodes other than this one."""
 
@@ -221,7 +226,7 @@ class PlanLoop:
 
     @property
     def gossip_view(self) -> GossipView:
-        """The view to save for the next daemon; see `GossipWatcher.last_known`."""
+        """The last known gossip members and records, to be saved for use after a daemon restart."""
         return self._watcher.last_known
 
     @property
@@ -236,7 +241,7 @@ class PlanLoop:
 
     @property
     def has_published(self) -> bool:
-        """Whether this node's records have been passed to the gossip peer."""
+        """Whether this node has handed its task endpoints to the gossip layer for distribution."""
         return bool(self._publisher.published.scopes)
 
     def sandbox(self, task: TaskId) -> Path | None:
@@ -306,7 +311,8 @@ class PlanLoop:
 
         Args:
             task: The draining task.
-            pending: Nodes that must acknowledge while they are live, even without a record.
+            pending: (network, node) pairs to wait for as long as the node is alive, even if its
+                gossip data is missing, for example because its daemon is restarting.
         """
         if self._applied is None:
             return False
@@ -316,7 +322,11 @@ class PlanLoop:
         return not unacknowledged(task, scopes, self._watcher.reading, pending)
 
     def suspects(self, task: TaskId) -> frozenset[ScopeMember]:
-        """Return the (scope, node) pairs of suspected nodes that have not acknowledged a drain."""
+        """Return the possibly failed nodes that may still send connections to a draining task.
+
+        These nodes are in gossip's SUSPECT state, and have not acknowledged the drain. Each is
+        paired with the network (an ID, or `ingress`) for which its acknowledgment is missing.
+        """
         scopes = {p.scope for p in self._publisher.published.records if _task_of(p) == task}
         reading = self._watcher.reading
         pending = unacknowledged(task, scopes, reading)

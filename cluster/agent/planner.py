@@ -1,8 +1,11 @@
 """Computes a node's data plane plan from its assignment, gossip records and liveness (pure).
 
-Invariants: equal inputs, in any order, produce an equal plan. A remote endpoint is in the plan
-exactly while its record exists, its node is a cluster member, and its host is up. New connections
-go only to serving endpoints that `traffic` selects, and only to the latest task of each slot.
+The plan is the node's desired network configuration. Invariants:
+- Equal inputs, in any order, produce an equal plan.
+- A task on another node is in the plan exactly while its gossip record exists, its node is a
+  cluster member, and its host is up.
+- New connections go only to serving tasks on the nodes that `traffic` selects. If a service slot
+  has several such tasks, only the latest receives them.
 """
 
 from __future__ import annotations
@@ -55,15 +58,20 @@ class PlanInputs:
     assignment: Assignment
     info: ClusterInfo
     sandboxes: Collection[TaskId] = ()
-    """The local tasks that have or need a sandbox."""
+    """The IDs of this node's tasks that have or need their own network namespace."""
     phases: Mapping[TaskId, Phase] = field(default_factory=dict[TaskId, Phase])
-    """The phase of each local task that is reachable."""
+    """Whether each task on this node is starting, serving or draining. Unreachable ones are
+    omitted.
+    """
     reading: DecodedRecords = DecodedRecords()
     """The verified records of the other nodes. This node's own gossip records are ignored."""
     taken: Collection[tuple[str, int]] = ()
     """The (protocol, port) pairs on which other programs on this host listen."""
     has_reachable_ports: bool = True
-    """Whether the driver can serve published ports. If not, the HTTPS proxy forwards them."""
+    """Whether the network driver can serve published ports itself.
+
+    If it cannot, as on a rootless node, the userspace HTTPS proxy forwards those ports instead.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +80,10 @@ class PlanResult:
 
     plan: NodePlan
     draining: frozenset[tuple[str, TaskId]] = frozenset()
-    """The (scope, task) pairs that their nodes are draining. They receive no new connections."""
+    """The tasks that are about to stop, and so receive no new connections from this node.
+
+    Each is paired with a gossip scope (a network ID, or `ingress`) in which it has an endpoint.
+    """
     conflicts: int = 0
     """The number of addresses, names, VIPs and ports that several records claim."""
     yielded: frozenset[tuple[str, int]] = frozenset()

@@ -1,10 +1,11 @@
 """Publishes and withdraws this node's gossip records to match the desired set.
 
-`difference` is pure. `Publisher` applies its result to the gossip peer, whose methods only queue
-packets.
+Records are grouped into scopes, which are topics that a node subscribes to: one per overlay network
+and one for ingress. `difference` computes the necessary operations without I/O. `Publisher` passes
+them to the gossip layer, whose methods only queue packets.
 
-Invariants: a scope is attached before anything is published in it. Detaching a scope removes its
-records. A rejected record does not affect the others.
+Invariants: the node subscribes to a scope before it publishes there. Unsubscribing removes the
+scope's records. A rejected record does not affect the others.
 """
 
 from __future__ import annotations
@@ -27,15 +28,15 @@ class Gossip(Protocol):
     """The part of `gossip.peer.Peer` that the agent uses."""
 
     def attach(self, scope: str) -> None:
-        """Start sending and receiving the records of a scope.
+        """Subscribe to a gossip topic (`scope`), to start sending and receiving its records.
 
         Raises:
-            InvalidError: If the gossip peer rejects the scope.
+            InvalidError: If the gossip layer rejects the scope.
         """
         ...
 
     def detach(self, scope: str) -> None:
-        """Leave a scope, and drop all its records."""
+        """Unsubscribe from a gossip topic (`scope`), and drop all its records."""
         ...
 
     def publish(self, scope: str, key: str, value: bytes) -> None:
@@ -52,7 +53,7 @@ class Gossip(Protocol):
         ...
 
     def withdraw(self, scope: str, key: str) -> None:
-        """Delete one of this node's records from a scope."""
+        """Delete the record that this node published under `key` in the gossip topic `scope`."""
         ...
 
     def members(self) -> Sequence[MemberView]:
@@ -60,11 +61,11 @@ class Gossip(Protocol):
         ...
 
     def records(self, scope: str) -> Sequence[RecordView]:
-        """Return the visible records of an attached scope, including this node's own."""
+        """Return the records of all nodes, including this one, in the gossip topic `scope`."""
         ...
 
     def logs(self) -> Sequence[LogView]:
-        """Return the replication progress of each node's record log in each scope."""
+        """Return how much of each node's record history has arrived here, for each gossip topic."""
         ...
 
     def watch(self) -> AbstractContextManager[asyncio.Event]:
@@ -74,16 +75,16 @@ class Gossip(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Publication:
-    """The gossip scopes that this node is attached to, and the records that it publishes."""
+    """The gossip topics (scopes) that this node subscribes to, and the records it publishes."""
 
     scopes: frozenset[str] = frozenset()
     records: Mapping[RecordKey, bytes] = field(default_factory=dict[RecordKey, bytes])
-    """Each record's scope must be in `scopes`."""
+    """The encoded records to publish, by gossip topic and key. Each topic must be in `scopes`."""
 
 
 @dataclass(frozen=True, slots=True)
 class PublicationDiff:
-    """The gossip operations that turn one publication into another, applied in field order."""
+    """The changes to make to this node's gossip subscriptions and records, in field order."""
 
     attach: tuple[str, ...]
     withdraw: tuple[RecordKey, ...]
@@ -126,7 +127,11 @@ class Publisher:
 
     @property
     def published(self) -> Publication:
-        """The last published set. It includes rejected records, which are not retried unchanged."""
+        """The gossip subscriptions and records from the last call to `sync`.
+
+        This includes records that the gossip layer rejected, so they are retried only if they
+        change.
+        """
         return self._published
 
     def sync(self, desired: Publication) -> None:

@@ -28,7 +28,10 @@ from cluster.model.task import Task, TaskStatus
 logger = logging.getLogger(__name__)
 
 WITHHELD_LOGIN = "e30="
-"""Replaces a task's registry login on disk. It is `{}` in base64, an anonymous login."""
+"""The placeholder that is saved to disk instead of a task's registry credentials.
+
+It is `{}` in base64, which means an anonymous login.
+"""
 _MAGIC = b"hivewire worker 1\n"
 _DIGEST_BYTES = 16
 
@@ -38,14 +41,17 @@ class WorkerState:
     """The agent state that is saved to disk and survives a daemon restart."""
 
     assignment: Assignment | None = None
-    """None if no manager has sent an assignment yet."""
+    """The tasks that the managers last assigned to this node, or None if none has sent any yet."""
     info: ClusterInfo | None = field(default=None, repr=False)
     statuses: dict[TaskId, TaskStatus] = field(default_factory=dict[TaskId, TaskStatus])
     gossip_view: GossipView = GossipView()
     boot_id: str = ""
-    """The boot during which this was saved; empty if an earlier release saved it."""
+    """The kernel's boot ID when this state was saved. Empty if an earlier release saved it."""
     interruptions: dict[TaskId, str] = field(default_factory=dict[TaskId, str])
-    """See `TaskView.interruption`. Saved in case the daemon stops before it reports them."""
+    """The reason, by task, for tasks that were stopped by a host reboot or shutdown.
+
+    It is saved in case the daemon exits before it has reported these tasks to the managers.
+    """
 
     def predates(self, boot_id: str) -> bool:
         """Return whether this state is known to be from an earlier boot than the given one."""
@@ -119,7 +125,7 @@ def _parse(data: bytes) -> WorkerState:
     if not data.startswith(_MAGIC):
         raise ValueError("unknown state file format")
     if _digest(data[start:]) != data[len(_MAGIC) : start]:
-        raise ValueError("the checksum does not match")
+        raise ValueError("the state file's checksum does not match its contents")
     return _decode(data[start:])  # msgspec's errors are ValueErrors
 
 

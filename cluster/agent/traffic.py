@@ -1,7 +1,8 @@
 """Decides which peers receive new connections, and which keep their open ones (pure).
 
-`traffic_status` is the only place where liveness becomes a traffic decision. It relies on this
-node's own probes, so no node can divert traffic by reporting another as suspect.
+`traffic_status` is the only function that turns a node's liveness into a routing decision. It
+avoids a suspected node only if that node also fails this node's own probes. A malicious node
+therefore cannot divert traffic merely by reporting another node as suspect.
 """
 
 from __future__ import annotations
@@ -19,9 +20,12 @@ class TrafficStatus(IntEnum):
 
     ACTIVE = auto()
     AVOIDED = auto()
-    """Open connections continue. New ones go there only if no active replica serves."""
+    """The node may have failed. Open connections to its tasks continue.
+
+    It gets new connections only for services that have no serving replica on a healthy node.
+    """
     DEAD = auto()
-    """The peer is left out of the plan, which makes the data plane reset its connections."""
+    """The node is down. Routes to its tasks are removed, and open connections to them are reset."""
 
 
 def traffic_status(peer: NodeId, reading: DecodedRecords) -> TrafficStatus:
@@ -39,11 +43,14 @@ def traffic_status(peer: NodeId, reading: DecodedRecords) -> TrafficStatus:
 
 
 def mark_avoided(endpoints: list[Endpoint], avoided: Collection[NodeId]) -> list[Endpoint]:
-    """Set `is_avoided` on the serving endpoints of avoided nodes that have an alternative.
+    """Return the endpoints, with those on possibly failed nodes excluded from load balancing.
+
+    An endpoint is excluded by setting its `is_avoided`. That happens only if a healthy node has a
+    serving replica of the same service with the same ports.
 
     Args:
-        endpoints: All endpoints of one scope.
-        avoided: The nodes whose status is AVOIDED.
+        endpoints: All task endpoints of one network.
+        avoided: The nodes that may have failed (`TrafficStatus.AVOIDED`).
     """
     if not avoided:
         return endpoints

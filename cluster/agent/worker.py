@@ -1,11 +1,11 @@
 """The agent of one node, which runs the tasks that the managers assign to it.
 
-Each task has its own `TaskRunner`. The data plane and gossip are shared, and handled by
-`plan_loop`.
+Each task has its own `TaskRunner`. Networking and gossip are shared, and handled by `plan_loop`.
 
-Invariants: tasks keep running without managers, including across a daemon restart. An unknown
-process is stopped only after a manager has sent an assignment. Secrets and configs are held only in
-memory, so after a restart, tasks that need them wait until a manager resends them.
+Invariants: tasks keep running without managers, including across a daemon restart. If the agent
+finds a running task that it has no record of, it stops that task only after a manager has sent the
+node's task list. Secrets and configs are held only in memory. After a restart, tasks that need them
+therefore wait until a manager resends them.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ CHECKS_MAX = 4
 SAVE_AFTER_S = 1.0
 """Minimum interval between writes of the state file, unless a task is waiting for one."""
 UNKNOWN_GRACE_S = 10.0
-"""Stop grace period for a task that is not in any assignment."""
+"""Time between the stop signal and SIGKILL for a running task that is not assigned to this node."""
 UNKNOWN_RETRY_S = 5.0
 UNKNOWN_ATTEMPTS_MAX = 5
 
@@ -239,7 +239,7 @@ class Worker:
             self._take(assignment)
 
     def set_cluster_info(self, info: ClusterInfo) -> None:
-        """Apply the cluster info from a manager. May be called before `run`."""
+        """Apply the cluster's node list, keys and settings. May be called before `run`."""
         self._info = info
         self._update()
         self._wake()
@@ -316,7 +316,10 @@ class Worker:
 
     @property
     def subnet(self) -> IPv4Network | None:
-        """This node's gateway subnet, or None if no manager has sent it yet."""
+        """The subnet in which this node's tasks get addresses for egress and published ports.
+
+        None if no manager has sent it yet.
+        """
         nodes = () if self._info is None else self._info.nodes
         own = next((node for node in nodes if node.id == self._node_id), None)
         if self._info is None or own is None:
@@ -325,7 +328,10 @@ class Worker:
 
     @property
     def has_published(self) -> bool:
-        """Whether this node's records, including those of adopted tasks, are in gossip."""
+        """Whether this node has announced its tasks to the other nodes through gossip.
+
+        This includes the tasks that were already running when the daemon started.
+        """
         return self._plans.has_published
 
     def plan(self) -> NodePlan | None:

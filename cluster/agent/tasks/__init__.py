@@ -8,7 +8,7 @@ Modules:
     local_restart: Decides whether and when a node restarts a task in place, without a manager
         (pure).
     local_task: The node-local state of one task, and the dependencies that all task runners share.
-    overlap: Decides whether an at-most-one task must wait for another process on its node (pure).
+    overlap: Decides whether a task must wait for a previous instance on its node to stop (pure).
     run_spec: Translates a task into the `RunSpec` that the runtime starts (pure).
     runner: Runs one task through its lifecycle by performing the steps that `state_machine`
         selects.

@@ -1,8 +1,8 @@
 """Evaluates health check results as Docker does, and schedules the next check (pure).
 
-Docker runs the first check after a whole interval, 30 seconds by default, and a healthy task gets
-no traffic until then. Here, checks begin immediately, but failures count only from the time that
-Docker's would.
+Docker runs the first check after a whole interval, 30 seconds by default, so a healthy task gets no
+traffic until then. Here, checks begin immediately. Failures during that first interval are ignored,
+so a slow task has as much time to start as in Docker.
 
 Settings come from the service, then the image, then Docker's defaults. `health_monitor` runs the
 checks, and `runner` acts on the results.
@@ -49,7 +49,10 @@ class Probe:
 
     @property
     def lenient_s(self) -> float:
-        """The time after a task's start in which failed checks are ignored, until one passes."""
+        """The grace period after a task starts, during which failed health checks are ignored.
+
+        It ends early as soon as one check passes.
+        """
         return max(self.start_period_s, self.interval_s)
 
 

@@ -1,11 +1,13 @@
 """Decides whether and when a node restarts a task in place, without a manager (pure).
 
-When a process exits, the agent first reports only that the task is not serving. If the managers
-commit that report, they are available: the agent reports the exit, and they replace the task.
-Otherwise the agent restarts it. The decision record on restarting in place gives the reasons.
+When a task's process exits, the agent first reports only that the task has stopped serving. If the
+managers commit that report in time, they are evidently available. The agent then reports the exit,
+and they replace the task. Otherwise the agent restarts the process itself. The decision record on
+restarting in place gives the reasons.
 
-Invariants: a task whose exit may have been reported is never restarted (`Runtime.retire`), so a
-confirmed stop is final. A task that is known to be at-most-one is never restarted.
+Invariants: once a task's exit may have been reported, it is never restarted (`Runtime.retire`), so
+the managers can rely on a reported stop. Neither is a task that is known to require at most one
+running instance, because the managers may have started a replacement elsewhere.
 """
 
 from __future__ import annotations
@@ -21,9 +23,15 @@ from cluster.model.task import ATTEMPTS_RECORDED_MAX, Task, TaskStatus, slot_nam
 from cluster.model.volume import is_at_most_one
 
 MANAGER_TIMEOUT_S = 5.0
-"""Time for the managers to commit a report. It also limits the rate of a crash loop."""
+"""How long a node waits for the managers after a task exits, before restarting the task itself.
+
+This also limits the rate of a crash loop.
+"""
 MANAGER_TIMEOUT_AFTER_BOOT_S = 10.0
-"""The same timeout after a reboot, when the node must first connect to managers and peers."""
+"""How long a rebooted node waits for the managers before restarting its tasks itself.
+
+It exceeds `MANAGER_TIMEOUT_S`, because the node must first connect to managers and other nodes.
+"""
 
 
 class ExitCause(Enum):
@@ -42,11 +50,13 @@ def is_allowed(task: Task, service: ServiceInfo | None) -> bool:
 
 
 def is_superseded(task: Task, endpoints: Mapping[str, Iterable[Endpoint]]) -> bool:
-    """Return whether a newer task has this task's slot or one of its addresses.
+    """Return whether a task has been replaced by a newer task on another node.
+
+    That is the case if the newer task has the same service slot or one of the same IP addresses.
 
     Args:
         task: A task of this node.
-        endpoints: The verified records of other nodes, by gossip scope.
+        endpoints: The task endpoints that other nodes have published, by network ID.
     """
     addresses: set[tuple[str, str]] = {(it.network, it.address) for it in task.attachments}
     return any(

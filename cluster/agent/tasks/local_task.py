@@ -21,7 +21,7 @@ from cluster.model.task import Task, TaskState, TaskStatus, is_ended
 from cluster.runtime.base import Exit, Runtime
 
 Port = tuple[str, int]
-"""A protocol name and a port number inside the task's sandbox."""
+"""A protocol name and a port number inside the task's network namespace."""
 
 
 @dataclass(slots=True)
@@ -43,7 +43,7 @@ class LocalTask:
     exit: Exit | None = None
     failure: str = ""
     interruption: str = ""
-    """See `TaskView.interruption`."""
+    """The reason if a host reboot or shutdown stops the task (see `TaskView`); otherwise empty."""
 
     @property
     def has_process(self) -> bool:
@@ -52,7 +52,11 @@ class LocalTask:
 
     @property
     def may_have_process(self) -> bool:
-        """Whether the task's process is running, is starting, or has not been looked up yet."""
+        """Whether the task's process may exist.
+
+        This is true while it is starting or running. It is also true after a daemon restart, until
+        the agent has checked whether the process survived.
+        """
         return self.has_process or self.is_launching or self.is_adopting
 
     @property
@@ -63,7 +67,10 @@ class LocalTask:
 
     @property
     def missed_status(self) -> TaskStatus | None:
-        """The status to report because the managers' copy is behind, or None if it is not."""
+        """The task's local status if it is further along than the managers' copy, or else None.
+
+        The agent must report such a status again.
+        """
         status = self.status
         if status.state is TaskState.ORPHANED:
             # Only managers may set this state. After a restore from a backup, they have lost it.
@@ -123,12 +130,17 @@ class TaskNetwork(Protocol):
 
         Args:
             task: The draining task.
-            pending: Nodes that must acknowledge while they are live, even without a record.
+            pending: (network, node) pairs to wait for as long as the node is alive, even if its
+                gossip data is missing, for example because its daemon is restarting.
         """
         ...
 
     def suspects(self, task: TaskId) -> frozenset[ScopeMember]:
-        """Return the (scope, node) pairs of suspected nodes that have not acknowledged a drain."""
+        """Return the possibly failed nodes that may still send connections to a draining task.
+
+        These nodes are in gossip's SUSPECT state, and have not acknowledged the drain. Each is
+        paired with the network (an ID, or `ingress`) for which its acknowledgment is missing.
+        """
         ...
 
 
@@ -161,16 +173,23 @@ class TaskContext:
     open_ports: Callable[[TaskId], Awaitable[AbstractSet[Port] | None]]
     """Returns the ports that the task listens on, or None if that is unknown."""
     may_overlap: Callable[[Task], bool]
-    """Returns whether an at-most-one task must wait before it starts."""
+    """Returns whether a task must wait to start because a previous instance may still be running.
+
+    This applies only to tasks that must never have two instances running at once.
+    """
     may_restart: Callable[[Task], bool]
     """Returns whether a task may restart without a manager."""
     is_superseded: Callable[[Task], bool]
-    """Returns whether gossip shows a newer task with a task's slot or address."""
+    """Returns whether a newer task on another node has taken over a task's slot or IP address."""
     is_shutdown_near: Callable[[], bool]
-    """Whether the node has announced its shutdown, or is stopping its tasks for it."""
+    """Returns whether this host is about to shut down, or is already stopping its tasks to do so.
+    """
     is_shutting_down: Callable[[], bool]
     was_down_briefly: bool
-    """Whether tasks that ended before this agent started may restart; see `downtime`."""
+    """Whether the agent was down for at most `downtime.DOWNTIME_S_MAX` before it started.
+
+    Only then may it restart, without a manager, the tasks that exited while it was down.
+    """
     wait_until_committed: Callable[[TaskId], Awaitable[None]]
     """Returns once the managers have committed a task's last report."""
     starts: asyncio.Semaphore
@@ -183,6 +202,6 @@ class TaskContext:
     changed: Callable[[TaskId], None]
     """Notifies the worker that a task's local state changed. Does not block."""
     drained: Callable[[bool], None]
-    """Counts a completed drain. The argument is false if the drain timed out."""
+    """Updates the drain counters. Called with True if a task drained fully, False on a timeout."""
     spawn: Callable[[Coroutine[None, None, None]], asyncio.Task[None]]
     """Runs a coroutine in the worker's task group."""

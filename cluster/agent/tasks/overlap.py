@@ -1,7 +1,8 @@
-"""Decides whether an at-most-one task must wait for another process on its node (pure).
+"""Decides whether a task must wait for a previous instance on its node to stop (pure).
 
-The scheduler keeps such tasks apart, but managers that were restored from a backup do not know
-every process.
+Some tasks must never have two instances running at once ("at-most-one"), for example because they
+write to a volume. The scheduler normally ensures this. The node checks it again, because managers
+that were restored from a backup are unaware of tasks that started after the backup.
 """
 
 from __future__ import annotations
@@ -14,13 +15,18 @@ from cluster.model.volume import is_at_most_one, written_volumes
 
 
 def may_overlap(task: Task, others: Iterable[LocalTask], *, is_uncertain: bool) -> bool:
-    """Return whether an at-most-one task must wait before it starts.
+    """Return whether a task must wait to start because a previous instance may still be running.
+
+    This applies only to tasks that must never have two instances running at once. A previous
+    instance is a stopping task in the same service slot, or one of another service that writes to
+    the same volume.
 
     Args:
         task: The task to start.
         others: All tasks of this node.
-        is_uncertain: No manager has confirmed the saved assignment, or a process that no
-            assignment names may still be running.
+        is_uncertain: Whether `others` may be incomplete, in which case such a task always waits.
+            This is so until a manager has sent the node's task list, and while unassigned processes
+            are being stopped.
     """
     if is_standalone(task) or not is_at_most_one(task.spec, task.service_labels):
         return False

@@ -14,7 +14,7 @@ from cluster.model.templates import Value, expand, values_of
 from cluster.runtime.base import RunSpec
 
 CLUSTER_DNS = "127.0.0.11"
-"""The address of the DNS server in every sandbox, as in Docker."""
+"""The address of the embedded DNS server in each task's network namespace, as in Docker."""
 _OWN_ADDRESS = "127.0.1.1"
 """The /etc/hosts address for the hostname of a task without networks, as in Debian."""
 

@@ -34,25 +34,41 @@ from cluster.runtime.base import Exec, ExecSpec, Exit, RunSpec, TaskRuntimeError
 logger = logging.getLogger(__name__)
 
 DRAIN_TIMEOUT_S = 2.0
-"""Maximum wait for other nodes to acknowledge a drain. Swarm always waits this long."""
-DRAIN_SUSPECT_S = 6.0
-"""The drain timeout if a node is suspected.
+"""Maximum wait for other nodes to confirm that they have stopped routing to a stopping task.
 
-Its daemon may be restarting, while its kernel still forwards connections to the task.
+Docker Swarm has no such confirmation, and always waits this long.
+"""
+DRAIN_SUSPECT_S = 6.0
+"""Maximum wait for a possibly failed node to confirm that it stopped routing to a stopping task.
+
+This is longer than `DRAIN_TIMEOUT_S`, because that node's daemon may only be restarting. Its kernel
+then still forwards connections to the task.
 """
 DRAIN_SHUTDOWN_S = 20.0
-"""The drain timeout during a host shutdown, when the other nodes are busy starting replacements."""
+"""Maximum wait for other nodes to stop routing to a task while this host is shutting down.
+
+This is longer than `DRAIN_TIMEOUT_S`, because those nodes are busy starting replacement tasks.
+"""
 DRAIN_GRACE_S = 0.1
 """Delay after the last drain acknowledgment, so that connections in flight reach the process."""
 ADOPT_PROBE_S = 0.05
-"""Time to wait for an adopted task's exit status before assuming that it is running."""
+"""How long a restarted daemon waits for the exit status of a task that it found on the host.
+
+If no exit status arrives in this time, the task is assumed to be still running.
+"""
 OPENING_TIMEOUT_S = 30.0
 """Maximum time that traffic is withheld from a running task that does not listen on any port yet.
 """
 OTHER_PORTS_S = 1.0
-"""The same timeout once the task listens on some port, because it may never open the others."""
+"""Maximum wait for a new task to open its remaining ports, once it listens on one.
+
+The task then receives traffic anyway, because it may never open the other ports.
+"""
 UNDECLARED_S = 1.0
-"""The same timeout if the service declares no port, because the task may never listen."""
+"""Maximum wait for a new task to listen on a port, if its service declares no ports.
+
+The task then receives traffic anyway. The wait is short, because it may never listen at all.
+"""
 OPENING_POLL_S = (0.02, 0.5)
 """Initial and maximum interval for polling a task's listening ports."""
 PROGRESS_S = 2.0

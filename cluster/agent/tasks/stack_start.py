@@ -16,10 +16,13 @@ from cluster.model.task import Task, TaskState
 
 STACK_LABEL = "com.docker.stack.namespace"
 QUIET_S = 2.0
-"""Time without a new service after which a deployment counts as complete."""
+"""Time without a new service after which a `docker stack deploy` is assumed to have finished."""
 DELAY_S_MAX = 15.0
 FIRST_TASKS_WITHIN_S = 2.0
-"""Tasks created later than this after their service are never delayed."""
+"""Maximum time from a service's creation to a task's, for it to count as an initial task.
+
+Only initial tasks wait for the other services of their stack to be created.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +39,15 @@ class StackStart:
         self._delays: dict[TaskId, _Delay] = {}
 
     def update(self, assignment: Assignment, now: float) -> set[float]:
-        """Update the start delays at monotonic time `now`, and return the newly set end times."""
+        """Recompute how long new tasks wait for the other services of their stack to be created.
+
+        Args:
+            assignment: This node's tasks, and the services on their networks.
+            now: Monotonic time in seconds.
+
+        Returns:
+            The monotonic times at which the waits that this call started or extended will end.
+        """
         end_times = set[float]()
         known, self._delays = self._delays, {}
         directory = assignment.directory

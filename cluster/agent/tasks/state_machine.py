@@ -37,22 +37,30 @@ class TaskView:
     failure: str = ""
     """The error if preparation, sandbox setup, startup or the health check has failed."""
     has_sandbox: bool = False
-    """Whether the data plane has created the task's sandbox."""
+    """Whether the task's network namespace has been created."""
     has_names: bool = True
     """Whether the task can resolve the names of the peers on its networks."""
     is_remembered: bool = False
     """Whether the task is saved in the state file, so that it survives a daemon crash."""
     has_files: bool = True
-    """Whether its secrets and configs are in memory. After a restart, a manager must resend them.
+    """Whether the task's secrets and configs are in memory.
+
+    They are never saved to disk, so a manager must resend them after a daemon restart.
     """
     has_login: bool = True
     """Whether its registry login is in memory, or it needs none. Logins are never saved to disk."""
     may_overlap: bool = False
-    """Whether it is an at-most-one task, and another task of its slot may be running."""
+    """Whether the task must wait to start because a previous instance may still be running.
+
+    This applies only to tasks that must never have two instances running at once.
+    """
     interruption: str = ""
     """NODE_RESTARTED or NODE_SHUT_DOWN if a host reboot or shutdown stops it; otherwise empty."""
     may_restart: bool = False
-    """Whether its process has exited, and will restart in place unless a manager responds first."""
+    """Whether the task's process has exited and this node may restart it without a manager.
+
+    The node does so only if no manager responds in time.
+    """
     is_restart_due: bool = False
     is_drained: bool = False
     """Whether all nodes have stopped sending it new connections, or the drain has timed out."""
@@ -95,7 +103,10 @@ class Start:
 
 @dataclass(frozen=True, slots=True)
 class AwaitManagers:
-    """Step: wait until a manager commits the task's exit, or its in-place restart is due."""
+    """Step: after the task's process exits, wait for the managers to respond.
+
+    If none responds in time, this node restarts the process itself.
+    """
 
 
 @dataclass(frozen=True, slots=True)

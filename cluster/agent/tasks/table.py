@@ -29,7 +29,10 @@ class TaskTable:
 
     @property
     def assignment(self) -> Assignment | None:
-        """The assignment plus any deleted tasks that remain, or None before the first one."""
+        """The tasks assigned to this node, plus deleted tasks that it has not finished removing.
+
+        None until the first assignment has been applied.
+        """
         if self._received is None:
             return None
         tasks = {task: runner.local.task for task, runner in sorted(self.runners.items())}
@@ -43,7 +46,7 @@ class TaskTable:
         return any(runner.local.is_adopting for runner in self.runners.values())
 
     def take(self, assignment: Assignment) -> list[Task]:
-        """Apply a new assignment, and return its tasks that have no runner yet."""
+        """Update the table with the managers' latest task list, and return the new tasks."""
         self._received = assignment
         for task_id, runner in self.runners.items():
             task = assignment.tasks.get(task_id)
@@ -82,7 +85,10 @@ class TaskTable:
         return found | ({("tcp", service.https_port)} if service and service.https_port else set())
 
     def stop_delay_s(self, service_id: ServiceId) -> float:
-        """Return the current stop delay of a service, or 0 if it was removed."""
+        """Return the seconds between draining a service's task and sending it the stop signal.
+
+        The result is 0 if the service was removed.
+        """
         service = self._services.get(service_id)
         return 0.0 if service is None else service.stop_delay_s
 
