@@ -1,9 +1,10 @@
 """Signed endpoint records, which authorize a node to publish its tasks in gossip (pure).
 
-For each gossip scope of a task, a manager builds a record with the task's addresses, names and
-ports. It signs the record with the cluster's allocation key, for the one node that runs the task,
-and sends both in that node's assignment. The node adds only the task's phase. All other nodes
-verify the signature before they use the record.
+A manager builds a record with a task's addresses, names and ports: one for each of the task's
+networks, and one for its published ports. It signs the record for the one node that runs the task,
+and sends the record and the signature to that node. The node adds only whether the task is
+starting, serving or draining, and gossips the result. All other nodes verify the signature before
+they use the record.
 
 Modules:
     build: Builds the endpoint records that a node may publish for a task, one per gossip scope

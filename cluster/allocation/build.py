@@ -71,7 +71,10 @@ def published_ports(ports: Iterable[PortSpec], mode: PublishMode) -> tuple[Recor
 
 
 def ingress_ports(service: ServiceInfo) -> tuple[RecordPort, ...]:
-    """Return the ports that any node may forward to: the HTTPS backend and ingress-mode ports."""
+    """Return the ports of a service to which any node may forward connections.
+
+    These are its ports published in ingress mode, and the port to which the HTTPS proxy forwards.
+    """
     ports = published_ports(service.endpoint.ports, PublishMode.INGRESS)
     if service.https_port:
         return (RecordPort(Protocol.TCP, PUBLISHED_BY_HOSTNAME, service.https_port), *ports)
@@ -81,13 +84,17 @@ def ingress_ports(service: ServiceInfo) -> tuple[RecordPort, ...]:
 def build_records(
     task: Task, service: ServiceInfo, networks: Mapping[NetworkId, Network], subnet: IPv4Network
 ) -> Iterator[tuple[RecordKey, EndpointRecord]]:
-    """Yield the endpoint records of a task, each with the scope and key to publish it under.
+    """Yield the records that announce a task's addresses, names and ports to other nodes.
+
+    Each record is paired with the gossip scope (a network ID, or `ingress`) and key to publish it
+    under.
 
     Args:
         task: The task, with its hostname template expanded.
         service: The task's service.
         networks: The known networks, by ID.
-        subnet: The gateway subnet of the task's node.
+        subnet: The subnet from which tasks on the same node get their addresses for egress and
+            published ports.
     """
     bare = EndpointRecord(
         task=task.id,

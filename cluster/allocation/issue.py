@@ -23,7 +23,10 @@ from cluster.model.templates import with_hostname
 from dataplane.addressing import gateway_subnet
 
 ISSUED_MAX = 50_000
-"""Maximum number of tasks in the cache. Evicted entries are signed again when they are needed."""
+"""Maximum number of tasks whose signed endpoint records are cached.
+
+Evicted records are signed again when they are needed.
+"""
 _PRUNE_AT_GROWTH = 1.5
 _NO_STATUS = TaskStatus()
 _NO_META = Meta()
@@ -62,9 +65,10 @@ class Issuer:
         self._size_after_pruning = 0
 
     def prune(self, tasks: Container[TaskId]) -> None:
-        """Drop the cached allocations of tasks that are not in `tasks`.
+        """Drop the cached signed records of all tasks other than those in `tasks`.
 
-        The cache is scanned only after it has grown by half, so the cost per task is constant.
+        To keep the average cost per task constant, this does nothing until the cache has grown by
+        half since it was last pruned.
         """
         if len(self._issued) > self._size_after_pruning * _PRUNE_AT_GROWTH:
             self._issued = {task: it for task, it in self._issued.items() if task in tasks}

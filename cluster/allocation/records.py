@@ -27,12 +27,18 @@ from dataplane.plan import Protocol
 RECORD_BYTES_MAX = 1024
 """Maximum size of an encoded record, which equals gossip's limit for values."""
 BODY_BYTES_MAX = 944
-"""Maximum size of a record's body: `RECORD_BYTES_MAX` minus the phase, token and framing."""
+"""Maximum size of the signed part of an endpoint record.
+
+The rest of `RECORD_BYTES_MAX` holds the signature, the task's lifecycle phase and the framing.
+"""
 PORTS_MAX = 48
 """Maximum number of ports per record. A task with more ports has several records."""
 ALIASES_MAX = 64
 INGRESS_SCOPE = "ingress"
-"""The gossip scope for published ports, which every node joins. Other scopes are network IDs."""
+"""The gossip topic (scope) in which tasks' published ports are announced. Every node subscribes.
+
+Each other topic belongs to one overlay network, and is named by its ID.
+"""
 _KIND = 1
 _NAME = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_.-]{0,189}[A-Za-z0-9_])?")
 
@@ -74,10 +80,10 @@ class RecordPort:
 
 @dataclass(frozen=True, slots=True)
 class EndpointRecord:
-    """Describes how to reach one task within one gossip scope.
+    """The addresses, names and ports of one task, as its node announces them to other nodes.
 
-    A record in a network's scope has the task's address. A record in `ingress` has its published
-    ports.
+    A task has a record for each of its overlay networks, with its IP address there. Its published
+    ports are in separate records, in the gossip topic `ingress`.
     """
 
     task: TaskId
@@ -85,11 +91,20 @@ class EndpointRecord:
     service: ServiceId
     service_name: str
     phase: Phase = Phase.STARTING
-    """The task's lifecycle phase. The node sets it, so it is not part of the signed body."""
+    """Whether the task is starting, serving or draining.
+
+    The task's node sets this field, so the managers' signature does not cover it.
+    """
     allocation: int = 0
-    """Raft index of the address allocation. The higher index wins an address conflict."""
+    """The Raft log index at which the task's IP address was allocated.
+
+    If two records claim the same address, the one with the higher index wins.
+    """
     service_allocation: int = 0
-    """Raft index of the service allocation. The higher index wins a name, VIP or port conflict."""
+    """The Raft log index at which the service's VIP and ports were allocated.
+
+    If two services claim the same name, VIP or port, the one with the higher index wins.
+    """
     mode: EndpointMode = EndpointMode.VIP
     address: Address | None = None
     """The task's overlay IP address, or None in the `ingress` scope.
@@ -165,14 +180,18 @@ def encode(phase: Phase, body: bytes, token: bytes) -> bytes:
 
 
 def decode_untrusted(data: bytes) -> SignedRecord:
-    """Split a received record into its phase, body and token, without verifying the body.
+    """Split an endpoint record from another node into task phase, signed body and signature.
+
+    The signature is not verified here.
 
     Raises:
         MalformedRecordError: If `data` is not an endpoint record.
     """
     wire = unpack_untrusted(data, _decoder)
     if wire.kind != _KIND:
-        raise MalformedRecordError(f"unexpected record kind {wire.kind}: expected {_KIND}")
+        raise MalformedRecordError(
+            f"invalid endpoint record from another node: type is {wire.kind}, expected {_KIND}"
+        )
     return SignedRecord(wire.phase, wire.body, wire.token)
 
 
@@ -184,7 +203,7 @@ def unpack_untrusted(data: bytes, decoder: msgspec.msgpack.Decoder[_T]) -> _T:
     """
     if len(data) > RECORD_BYTES_MAX:
         raise MalformedRecordError(
-            f"record of {len(data)} bytes exceeds the limit of {RECORD_BYTES_MAX}"
+            f"gossip record of {len(data)} bytes exceeds the limit of {RECORD_BYTES_MAX} bytes"
         )
     try:
         return decoder.decode(data)
@@ -231,15 +250,22 @@ def decode_body_untrusted(body: bytes, phase: Phase) -> EndpointRecord:
     required = (record.task, record.task_name, record.service, record.service_name)
     if not all(map(_NAME.fullmatch, (*required, *record.aliases))):
         raise MalformedRecordError(
-            "a name or alias in the record is empty or contains invalid characters"
+            "invalid task endpoint received from another node: its task or service name, ID "
+            "or network alias is empty or contains invalid characters"
         )
     if record.hostname and not _NAME.fullmatch(record.hostname):
-        raise MalformedRecordError("the hostname in the record contains invalid characters")
+        raise MalformedRecordError(
+            "invalid task endpoint received from another node: its hostname contains invalid "
+            "characters"
+        )
     return record
 
 
 def decode_body(body: bytes, phase: Phase) -> EndpointRecord:
-    """Decode a trusted body from one of the cluster's managers, and combine it with the phase."""
+    """Decode an endpoint record that a manager sent, and set its lifecycle phase to `phase`.
+
+    Managers are trusted, so the names in the record are not validated.
+    """
     wire = _body_decoder.decode(body)
     return EndpointRecord(
         task=TaskId(wire.task),

@@ -21,7 +21,11 @@ from cluster.model.cluster import AllocationKey
 from cluster.model.ids import ClusterId, NodeId
 
 DOMAIN = "hivewire allocation v1"
-"""The domain separator. No other message signed with an allocation key may start with it."""
+"""The prefix of the data that managers sign for an endpoint record (a domain separator).
+
+Any other kind of message signed with the same key must use a different prefix, so that its
+signature cannot be passed off as that of an endpoint record.
+"""
 SECRET_BYTES = 32
 PUBLIC_BYTES = 32
 TOKEN_BYTES = 64
@@ -36,7 +40,7 @@ def new_key(secret: bytes) -> AllocationKey:
 
 
 class Signer:
-    """Signs endpoint records with one of a cluster's allocation keys."""
+    """Signs task endpoint records with the managers' Ed25519 key, so that nodes can verify them."""
 
     def __init__(self, cluster: ClusterId, key: AllocationKey) -> None:
         self._cluster = cluster
