@@ -37,12 +37,19 @@ from gossip.timers import TokenBuckets
 logger = logging.getLogger(__name__)
 
 INDEX_MAX = 4094
-"""Largest node index (see `dataplane.addressing`)."""
+"""The largest node index, and so the maximum number of nodes in a cluster.
+
+Each node has a unique index, from which its internal addresses are derived
+(`dataplane.addressing`).
+"""
 ATTEMPTS_MAX = 10
 """Maximum attempts to commit a new node. Another manager may allocate the same index concurrently.
 """
 INDEX_SPREAD = 32
-"""Number of free node indexes from which a retry picks one at random."""
+"""Number of free node indexes from which a manager picks at random when it retries a join.
+
+Each node needs a unique index. The random choice makes concurrent joins unlikely to collide again.
+"""
 JOINS_PER_ADDRESS, JOINS_PER_ADDRESS_S = 64, 0.2
 """Rate limit for joins from one IP address: the burst size, and the refill rate per second."""
 JOIN_VISIBLE_TIMEOUT_S = 2.0
@@ -95,6 +102,8 @@ def new_node(
 def check_networks(pool: str, in_use: Iterable[str]) -> None:
     """Check that a host's own networks do not overlap the cluster's gateway address pool.
 
+    Tasks get their addresses for egress and published ports from that pool.
+
     Args:
         pool: The gateway address pool, in CIDR notation.
         in_use: The host's networks, in CIDR notation.
@@ -130,12 +139,15 @@ def check_ingress(snapshot: Snapshot, features: Collection[Feature]) -> None:
 def describe_change(
     node: Node, registration: Registration, seen_address: str
 ) -> DescribeNode | None:
-    """Return the change that stores a node's registration, or None if it is already stored.
+    """Return the cluster state update that stores a node's reported description and addresses.
 
     Args:
         node: The stored node object.
         registration: The description and addresses that the node reports.
-        seen_address: The session's source IP address, used if the node advertises none.
+        seen_address: The source IP address of the node's connection, used if it advertises none.
+
+    Returns:
+        The update, or None if the stored node already has these values.
     """
     address = registration.address or seen_address
     change = DescribeNode(

@@ -1,14 +1,16 @@
 """Computes each node's assignment, and the differences that a session sends (pure).
 
-A `SnapshotView` holds the data that all sessions derive from one snapshot. Unchanged objects are
-shared between snapshots, so a session detects by identity that it has nothing to send
+An assignment is a node's tasks, with the networks, services, secrets and configs that they need. A
+`SnapshotView` holds the data that all nodes' assignments share. Unchanged objects are reused
+between snapshots, so comparing them with `is` shows whether there is anything to send
 (`sources_of`).
 
-Two changes do not count as differences. One is a task's status, because the node itself reports it;
-it is sent only along with another change to the task, or in a full assignment. The other is the
-removal of a task's allocations, which happens when the task exits or its service is deleted: the
-node drains the task with the allocations that it has. A running task with nothing to publish has an
-empty entry instead.
+Two kinds of change are not sent as differences:
+- A change of a task's status, because the node itself reported it. The status is sent only along
+  with another change to the task, or in a full assignment.
+- The removal of a task's signed endpoint records (allocations), when the task exits or its service
+  is deleted. The node still needs them to drain the task. If a running task has nothing left to
+  publish, an empty list is sent instead.
 
 Invariant: `patch(old, difference(old, new))` equals `new`, apart from those two cases.
 """
@@ -54,10 +56,11 @@ from cluster.state.snapshot import Snapshot, differing
 from cluster.state.tasks import NO_TASKS, Group
 
 PAGE_OBJECTS = 100
-"""Maximum objects per message, as in SwarmKit's dispatcher (`modificationBatchLimit`).
+"""Maximum number of tasks, services and other objects in one message from a manager to a node.
 
-Each secret or config has a message of its own, because it may be large. A message can also carry
-this many directory entries.
+The limit matches SwarmKit's dispatcher (`modificationBatchLimit`). It also applies to the entries
+that list services' DNS names and VIPs. Each secret or config is sent in a message of its own,
+because it may be large.
 """
 HEARTBEATS_MISSED_MAX = 3
 """Heartbeat periods without a message after which a session is closed, as in SwarmKit."""
@@ -69,7 +72,10 @@ _V = TypeVar("_V")
 
 
 Sources = tuple[object, ...]
-"""The objects from which a value is computed, for comparison by identity."""
+"""The input objects from which a value was computed.
+
+If a later set of inputs holds the same objects (compared with `is`), the value is unchanged.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +86,10 @@ class SnapshotView:
     info: ClusterInfo
     directory: Directory = field(default_factory=Directory)
     services: Mapping[ServiceId, ServiceInfo] = field(default_factory=dict[ServiceId, ServiceInfo])
-    """Shared by all assignments. An entry is replaced only when its value changes."""
+    """The service settings that are sent to nodes, by service ID.
+
+    All nodes' assignments share these objects. An entry is replaced only when its value changes.
+    """
 
 
 def view_of(snapshot: Snapshot, before: SnapshotView | None = None) -> SnapshotView:
@@ -124,7 +133,7 @@ def _service_infos(
 
 
 def affected_nodes(view: SnapshotView, before: SnapshotView) -> Iterable[NodeId]:
-    """Return the nodes whose assignment or cluster info may differ between two views."""
+    """Return the nodes that may need an update after the cluster state changed from `before`."""
     old, new = before.snapshot, view.snapshot
     if view.info is not before.info or not is_same(_shared(new), _shared(old)):
         return new.nodes.keys() | old.nodes.keys()
@@ -143,9 +152,9 @@ def _shared(snapshot: Snapshot) -> Sources:
 
 
 def sources_of(view: SnapshotView, node: NodeId) -> Sources:
-    """Return the objects from which the assignment of `node` is computed.
+    """Return the cluster state objects from which a node's task assignment is computed.
 
-    The assignment is unchanged for as long as these objects are identical (see `is_same`).
+    If two calls return the same objects (see `is_same`), the assignment has not changed in between.
     """
     snapshot = view.snapshot
     tasks = snapshot.tasks.by_node.get(node, NO_TASKS)
@@ -247,7 +256,10 @@ def patch(old: Assignment, difference: AssignmentChanges) -> Assignment:
 
 
 def full_pages(sequence: int, assignment: Assignment) -> Iterator[FullAssignment]:
-    """Yield the messages, at least one, that carry a full assignment at Raft index `sequence`."""
+    """Split a node's complete task assignment into messages, and yield at least one.
+
+    `sequence` is the Raft log index of the cluster state from which the assignment was computed.
+    """
     pages = list(_pages(assignment)) or [Assignment()]
     for number, page in enumerate(pages, 1):
         yield FullAssignment(sequence, page, is_last=number == len(pages))
@@ -269,7 +281,7 @@ def diff_pages(base: int, sequence: int, difference: AssignmentChanges) -> Itera
 
 
 def join_pages(left: Assignment, right: Assignment) -> Assignment:
-    """Merge two pages of an assignment."""
+    """Merge two parts of a node's task assignment that arrived in separate messages."""
     return patch(left, AssignmentChanges(right, Removed()))
 
 

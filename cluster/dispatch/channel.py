@@ -23,8 +23,8 @@ _REASON_BYTES_MAX = 120
 USER_TIMEOUT_MS = 10_000
 """Time after which the kernel closes a connection with unacknowledged data (TCP_USER_TIMEOUT).
 
-With keepalive probes, this also covers idle connections. It is meant for connections without
-heartbeats of their own, and is well above a retransmission timeout.
+It detects dead peers on connections that have no application-level heartbeats. TCP keepalive probes
+extend it to idle connections. The value is well above a retransmission timeout.
 """
 KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_COUNT = 5, 2, 3
 
@@ -38,13 +38,17 @@ class CloseCode(IntEnum):
     SUPERSEDED = 4001
     """The node has opened a newer session."""
     REFUSED = 4003
-    """The node's certificate has expired, its release is unsupported, or its ticket is invalid."""
+    """The manager rejected the node's connection.
+
+    The node's certificate has expired, its version is unsupported, or it presented an invalid
+    one-time ticket for a reverse tunnel.
+    """
     REMOVED = 4004
     """The node was removed from the cluster."""
     SILENT = 4008
     """The node missed too many heartbeats."""
     BEHIND = 4009
-    """This manager's state is older than the node's current assignment."""
+    """The manager's copy of the cluster state is older than the state the node already received."""
 
 
 class ChannelClosedError(Exception):

@@ -49,22 +49,32 @@ class ClientTiming:
     backoff_s_min: float = 0.1
     backoff_s_max: float = 8.0
     settled_s: float = 2.0
-    """A session that lasts this long after its first assignment resets the backoff."""
+    """How long a connection to a manager must last to reset the reconnection backoff.
+
+    The time counts from the first task assignment that the node receives on that connection.
+    """
 
 
 class SessionAgent(Protocol):
-    """The node-side consumer of the data that arrives in a session."""
+    """The callbacks through which a node handles updates and requests from its manager."""
 
     async def informed(self, info: ClusterInfo) -> None:
-        """Apply new cluster info, and persist its list of managers."""
+        """Apply the cluster's node list, keys and settings, and save the managers' addresses."""
         ...
 
     async def assigned(self, assignment: Assignment) -> None:
-        """Apply the node's complete assignment. `informed` is always called first."""
+        """Apply the complete set of tasks that the managers have assigned to this node.
+
+        `informed` is always called before the first call to this method.
+        """
         ...
 
     async def dial_back(self, ticket: str) -> None:
-        """Serve a reverse tunnel to this node's API until it closes. Never raises."""
+        """Connect back to the manager, and relay its requests to this node's Engine API.
+
+        `ticket` is the one-time token from the manager's request. This returns when the connection
+        closes, and never raises.
+        """
         ...
 
 
@@ -155,9 +165,10 @@ class SessionClient:
         self._outbox.put(statuses)
 
     def report_conditions(self, conditions: frozenset[Condition]) -> None:
-        """Send the node's conditions in the current session, if there is one.
+        """Send this node's current resource shortages, such as disk pressure, to its manager.
 
-        A new session takes its conditions from the registration instead.
+        This does nothing while no manager is connected. The next connection reports them in its
+        handshake.
         """
         if self._current is not None:
             self._current.report_conditions(conditions)
@@ -240,7 +251,8 @@ class SessionClient:
         if last.behind and last.behind == len(last.tried):
             # A restored cluster restarts at an earlier Raft index, so no manager would catch up.
             logger.warning(
-                "all managers have older state than this node, accepting their assignment"
+                "every manager has older cluster state than this node last received, "
+                "probably after a restore from backup; accepting the older state"
             )
             self._inbox.forget_sequence()
         timing = self._timing

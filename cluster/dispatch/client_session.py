@@ -76,7 +76,7 @@ class SessionContext:
     registration: Registration
     informed: Callable[[ClusterInfo], None]
     assigned: Callable[[], None]
-    """Called when `inbox` has a new assignment."""
+    """Called when a complete, updated task assignment from the manager is available in `inbox`."""
     dial_back: Callable[[DialBack], None]
     restarting: asyncio.Event
     """Set when the daemon is about to stop."""
@@ -120,7 +120,10 @@ class ClientSession:
         return lost
 
     def report_conditions(self, conditions: frozenset[Condition]) -> None:
-        """Set the conditions that heartbeats carry. A change is sent at once."""
+        """Set the resource shortages, such as disk pressure, that this node reports in heartbeats.
+
+        If they have changed, a heartbeat is sent immediately.
+        """
         if conditions != self._conditions:
             self._conditions = conditions
             self._beat_now.set()
@@ -133,7 +136,9 @@ class ClientSession:
         async with asyncio.timeout(self._timing.welcome_s):
             welcome = decode_from_manager_untrusted(await self._channel.receive())
         if not isinstance(welcome, Welcome):
-            raise MalformedMessageError("invalid first message: expected Welcome")
+            raise MalformedMessageError(
+                "protocol error: the manager's first message must be Welcome"
+            )
         self._period_s = welcome.heartbeat_period_s
 
     async def _listen(self) -> None:
@@ -160,14 +165,17 @@ class ClientSession:
             case HeartbeatAck() | LogCredit() | LogStop():
                 pass
             case Welcome():
-                raise MalformedMessageError("unexpected second Welcome message")
+                raise MalformedMessageError(
+                    "protocol error: the manager sent a second Welcome message"
+                )
             case _:
                 assert_never(message)
 
     def _patched(self, difference: ClusterInfoDiff) -> ClusterInfo:
         if self._info is None:
             raise MalformedMessageError(
-                "received a cluster info update before the full cluster info"
+                "protocol error: the manager sent an incremental cluster update before the "
+                "initial full state"
             )
         return patch(self._info, difference)
 

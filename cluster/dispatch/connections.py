@@ -30,18 +30,34 @@ from gossip.connections import ConnectionLimit
 API_CONNECTIONS_MAX = 10
 """Maximum concurrent Engine API requests, including event streams, from a worker to a manager."""
 NODE_DIAL_BACKS_MAX = 32
-"""Maximum reverse tunnels from one manager to one node."""
+"""Maximum concurrent tunnels from one manager to one node's Engine API, such as for exec."""
 DIAL_BACKS_MAX = 256
-"""Maximum reverse tunnels from one manager to all nodes. As many may go through other managers."""
+"""Maximum concurrent tunnels from one manager to the Engine APIs of all its connected nodes.
+
+The manager may open the same number again through other managers.
+"""
 WORKER_CONNECTIONS_MAX = 4 + API_CONNECTIONS_MAX + NODE_DIAL_BACKS_MAX
-"""The constant covers the session, a previous session that is closing, and a certificate renewal.
+"""Maximum concurrent connections from one worker to a manager's control port.
+
+Besides API requests and tunnels, it allows 4 connections for the worker's session, a previous
+session that is still closing, and a certificate renewal.
 """
 MANAGER_CONNECTIONS_MAX = 160 + NODE_DIAL_BACKS_MAX + DIAL_BACKS_MAX
-"""The constant covers the session, liveness reports, and log queries from managers of 0.2.0."""
+"""Maximum concurrent connections from another manager to the control port, excluding Raft.
+
+Besides tunnels, it allows 160 connections for that manager's session, its liveness reports, and log
+queries if it runs version 0.2.0.
+"""
 RAFT_CONNECTIONS_MAX = 4
-"""A manager opens one connection to each peer, and another when it considers the first lost."""
+"""Maximum concurrent Raft connections from one other manager.
+
+A manager normally needs one, but it opens a new one when it considers the old one lost.
+"""
 UNAUTHENTICATED_TIMEOUT_S = 30.0
-"""Maximum lifetime of an unauthenticated connection, and of a member's that sends no request."""
+"""Time after which a connection from a client that is not a cluster member is closed.
+
+A member's connection is closed after the same time if it has sent no request.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +65,10 @@ class PortLimits:
     """Sizes of the control port's connection pools."""
 
     handshakes: int = 128
-    """Size of each of the two handshake pools. A handshake holds about 200 KB of memory."""
+    """Maximum concurrent TLS handshakes. Each holds about 200 KB of memory.
+
+    The limit applies separately to cluster members' IP addresses and to all other addresses.
+    """
     unauthenticated: int = 128
     workers: int = 8192
     managers: int = 512
@@ -117,7 +136,7 @@ class ConnectionSlots:
                 limit.take()[1].end()
 
     def begin(self, connection: Connection, host: str) -> None:
-        """Add a new connection from IP address `host` to a handshake pool."""
+        """Count a new connection from IP address `host` against the limit on TLS handshakes."""
         nodes = self._replica.snapshot().nodes
         if nodes is not self._nodes:
             self._nodes, self._hosts = nodes, frozenset(n.address for n in nodes.values())
@@ -126,11 +145,15 @@ class ConnectionSlots:
         connection.acquire_slot(limit, host)
 
     def assign_raft(self, connection: Connection, manager: NodeId) -> None:
-        """Move a connection from the given manager to the Raft pool."""
+        """Count a connection from `manager` against the limit on Raft connections."""
         connection.acquire_slot(self._raft, manager)
 
     def assign(self, connection: Connection, host: str) -> None:
-        """Move an HTTP connection from IP address `host` to the pool for its peer's role."""
+        """Count an established HTTP connection against the limit for its client's role.
+
+        The client is a manager, a worker, or unauthenticated. Unauthenticated clients are counted
+        by their IP address, `host`.
+        """
         node = self.member(connection)
         if node is None:
             connection.acquire_slot(self._unauthenticated, host)

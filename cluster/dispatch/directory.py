@@ -1,7 +1,8 @@
 """Maintains the directory of each network's services, and splits it into messages (pure).
 
-All sessions share one table per network. A table is replaced only when one of its entries changes,
-so a session recognizes an unchanged network by identity, whatever its number of services.
+The directory has one table per network, with the DNS names and VIP of each service. The updates for
+all nodes share these tables. A table object is replaced only when one of its entries changes, so an
+`is` comparison detects an unchanged network, however many services it has.
 """
 
 from __future__ import annotations
@@ -24,13 +25,16 @@ def updated(
     new: Mapping[ServiceId, Service],
     service_ids: Iterable[ServiceId],
 ) -> Directory:
-    """Return the directory after a change of services; the same object if no entry changed.
+    """Return the per-network tables of service DNS names and VIPs, after some services changed.
 
     Args:
-        directory: The directory of `old`.
+        directory: The tables that were computed from `old`.
         old: All services before the change.
         new: All services after the change.
         service_ids: The services that were created, updated or removed.
+
+    Returns:
+        The updated tables, or `directory` itself if no entry changed.
     """
     changed: Directory = {}
     removed: list[EntryKey] = []
@@ -45,7 +49,11 @@ def updated(
 
 
 def difference(old: Directory, new: Directory) -> tuple[Directory, tuple[EntryKey, ...]]:
-    """Return the directory entries that were added or changed, and the keys of the removed ones."""
+    """Compare two versions of the per-network tables of service DNS names and VIPs.
+
+    Returns:
+        The entries that were added or changed, and the keys of the entries that were removed.
+    """
     changed: Directory = {}
     removed: list[EntryKey] = []
     if old == new:
@@ -60,10 +68,10 @@ def difference(old: Directory, new: Directory) -> tuple[Directory, tuple[EntryKe
 
 
 def patch(old: Directory, changed: Directory, removed: tuple[EntryKey, ...]) -> Directory:
-    """Return a directory with a difference applied. Unchanged tables are shared with `old`.
+    """Return the per-network tables of service DNS names and VIPs, with changes applied.
 
     Args:
-        old: The directory to update.
+        old: The tables to start from. Unchanged ones are shared with the result.
         changed: The entries to add or replace.
         removed: The keys of the entries to delete. Tables that become empty are dropped.
     """
@@ -77,7 +85,7 @@ def patch(old: Directory, changed: Directory, removed: tuple[EntryKey, ...]) -> 
 
 
 def pages(directory: Directory, entries_max: int) -> Iterator[Directory]:
-    """Yield the directory in parts of at most `entries_max` entries."""
+    """Split the tables of service DNS names and VIPs into parts of up to `entries_max` entries."""
     keys = ((network, service) for network, table in directory.items() for service in table)
     while part := list(islice(keys, entries_max)):
         page: Directory = {}

@@ -120,13 +120,20 @@ class Handlers:
     has_caught_up: Callable[[], bool]
     """Returns whether this manager has caught up with the Raft log since it started.
 
-    Until then, it may have been removed itself, and would send outdated state to nodes.
+    Until then, it must not serve nodes. Its state may be outdated, and it may even have been
+    removed from the cluster while it was down.
     """
     clock: Callable[[], float]
     propose: Callable[[Sequence[Change]], Awaitable[int]]
-    """Commits changes, or raises a ClusterError."""
+    """Commits changes to the cluster state through Raft, and returns their log index.
+
+    Raises ClusterError if they cannot be committed.
+    """
     validate_container: Callable[[CreateContainer], None]
-    """The Engine API's own validation; raises a ClusterError."""
+    """Checks a node's request to create a standalone container; raises ClusterError if invalid.
+
+    The node's Engine API checks the request first, but the manager does not trust nodes.
+    """
     api: web.Application
     """The parts of the Engine API that workers may read."""
 
@@ -252,7 +259,10 @@ class Handlers:
         if request.path.startswith(f"{API_PATH}/"):
             node = self._identity(request).node
             if not self._has_engine_socket(node):
-                raise ForbiddenError(f"no task of node {node} mounts the engine's socket")
+                raise ForbiddenError(
+                    f"Engine API access denied: no service task on node {node} mounts the "
+                    "engine's socket"
+                )
         return await handler(request)
 
     def _has_engine_socket(self, node: NodeId) -> bool:

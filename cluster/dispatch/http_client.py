@@ -77,11 +77,12 @@ async def call(
         address: The manager's `host:port`.
         path: The request path.
         context: The TLS client context.
-        node: The node ID that the server must prove. If empty, `context` alone decides.
+        node: The node ID that the server's certificate must have. If empty, any certificate that
+            `context` trusts is accepted.
         body: The body of a POST request, or None to send a GET request.
         timeout_s: Timeout for the whole request.
-        keep: Whether to keep the connection open. It retains its original client certificate, so
-            the caller must let it close periodically.
+        keep: Whether to keep the connection open for reuse. An open connection never picks up a
+            renewed client certificate, so the caller must pass False from time to time.
 
     Raises:
         ClusterError: If the manager is unreachable or returns an error.

@@ -1,7 +1,10 @@
 """Reassembles a node's assignment from the pages that a manager sends (pure).
 
-Invariants: a partly received assignment is never visible. A difference applies only to the exact
-assignment that it was computed from. The sequence number never decreases, except through
+An assignment is the node's tasks and the objects that they need. A manager sends it in full or as
+an incremental update, split into messages (pages). Its sequence number is a Raft log index.
+
+Invariants: a partly received assignment is never visible. An incremental update applies only to the
+exact assignment that it was computed from. The sequence number never decreases, except through
 `forget_sequence`.
 """
 
@@ -17,7 +20,7 @@ class SequenceError(Exception):
 
 
 class AssignmentInbox:
-    """Holds the latest complete assignment, and the pages of the next one."""
+    """Holds a node's latest complete task assignment, and the parts received so far of the next."""
 
     def __init__(self) -> None:
         self.sequence = 0
@@ -28,19 +31,29 @@ class AssignmentInbox:
         """The required base of the next difference, or None until a full assignment arrives."""
 
     def begin_session(self) -> None:
-        """Discard partly received pages, and require a full assignment next."""
+        """Prepare for a new connection to a manager, by discarding any partly received assignment.
+
+        The next assignment must be complete instead of an incremental update.
+        """
         self._pages = Assignment()
         self._base = None
 
     def forget_sequence(self) -> None:
-        """Allow the next assignment to be older, as after the cluster is restored from a backup."""
+        """Accept the next task assignment even if its Raft index is lower than the current one's.
+
+        This is necessary after the cluster is restored from a backup.
+        """
         self.sequence = 0
 
     def receive(self, page: FullAssignment | AssignmentDiff) -> Assignment | None:
-        """Add a page, and return the new assignment if it was the last page, or else None.
+        """Add one message of a task assignment, which a manager may split across several messages.
+
+        Returns:
+            The complete assignment if this was its last message, or else None.
 
         Raises:
-            SequenceError: If the page is outdated or is based on another assignment.
+            SequenceError: If the message is outdated, or updates an assignment other than the
+                current one.
         """
         match page:
             case FullAssignment():
@@ -51,7 +64,8 @@ class AssignmentInbox:
     def _receive_full(self, page: FullAssignment) -> Assignment | None:
         if page.sequence < self.sequence:
             raise SequenceError(
-                f"assignment {page.sequence} is older than the current one, {self.sequence}"
+                f"the manager sent an outdated task list: its version is {page.sequence}, but "
+                f"this node already has version {self.sequence}"
             )
         self._pages = join_pages(self._pages, page.page)
         return self._finish(self._pages, page.sequence) if page.is_last else None
@@ -59,7 +73,9 @@ class AssignmentInbox:
     def _receive_diff(self, page: AssignmentDiff) -> Assignment | None:
         if self.assignment is None or self._base != page.base:
             raise SequenceError(
-                f"assignment update is based on sequence {page.base}, expected {self._base}"
+                "failed to apply the manager's update to this node's task list: it applies "
+                f"to version {page.base}, but the last version received on this connection is "
+                f"{self._base}; reconnecting to get the full list"
             )
         self._pages = join_pages(self._pages, page.changed)
         if not page.is_last:

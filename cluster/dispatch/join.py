@@ -161,6 +161,8 @@ def _checked(
             f"the certificate issued by {address} is invalid: {error}"
         ) from error
     if not is_ours:
-        raise InvalidArgumentError(f"the certificate issued by {address} is not for this node")
+        raise InvalidArgumentError(
+            f"failed to join: the certificate issued by manager {address} is not for this node"
+        )
     ca = canonical_pem_untrusted(response.ca)
     return JoinResult(Credentials(ca, response.certificate, request.key), identity, response)

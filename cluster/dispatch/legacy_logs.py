@@ -23,17 +23,22 @@ QUERY_TIMEOUT_S = 10.0
 async def reject_log_request(
     request: LogRequest, send: Callable[[LogData | LogEnd], Awaitable[None]]
 ) -> None:
-    """Respond to a `LogRequest` in a node's session with the notice, and end the log."""
+    """Reply to a version 0.2.0 manager's request for task logs that the logs are unavailable.
+
+    The reply is a single log line that advises using an upgraded manager, followed by the end
+    marker.
+    """
     await send(LogData(request.request, (_notice(request.task),)))
     await send(LogEnd(request.request, NOTICE))
 
 
 async def reject_log_query(channel: Channel, is_reached_here: Callable[[TaskId], bool]) -> None:
-    """Respond to another manager's `LogQuery`, and close the channel.
+    """Reply to a version 0.2.0 manager's log query that the logs are unavailable, and disconnect.
 
     Args:
         channel: The WebSocket on which the query arrives.
-        is_reached_here: Returns whether a task's node has its session with this manager.
+        is_reached_here: Returns whether a task's node is connected to this manager. Only such tasks
+            get a reply.
     """
     try:
         async with asyncio.timeout(QUERY_TIMEOUT_S):

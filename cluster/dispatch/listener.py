@@ -40,7 +40,9 @@ ACCEPT_PAUSE_S = 0.1
 KEEPALIVE_S = 15.0
 """Idle timeout of an HTTP connection. Must be well above `http_client.KEEPALIVE_S`."""
 SHUTDOWN_S = 0.1
-"""Time that requests in flight get when the port closes. Reverse tunnels never finish on their own.
+"""How long running requests may continue after the control port starts to close.
+
+It is short because tunnels to nodes stay open indefinitely, so waiting for them is pointless.
 """
 TLS_SHUTDOWN_S = 1.0
 
@@ -137,7 +139,7 @@ class ControlPort:
             RuntimeError: If `open` was not called.
         """
         if self._queue is None:
-            raise RuntimeError("the port is not open")
+            raise RuntimeError("the control port is not open: call open() before run()")
         async with TaskGroup() as group:
             while True:
                 try:

@@ -57,7 +57,9 @@ from cluster.model.ids import NodeId
 _Response = TypeVar("_Response", bound=Body)
 LIVENESS_TIMEOUT_S = 2.0
 REPORTS_PER_CONNECTION = 100
-"""Liveness reports that share a connection. A TLS handshake for each would dominate idle CPU use.
+"""Number of node liveness reports that a manager sends to the leader over one TLS connection.
+
+A new TLS handshake for every report would account for most of an idle manager's CPU use.
 """
 RAFT_JOIN_S = 30.0
 """Timeout for joining the Raft group, which includes replicating the log to the new manager."""
@@ -139,10 +141,10 @@ class ManagerClient:
             )
 
     async def connect_through(self, manager: ManagerAddress, node: NodeId) -> Channel:
-        """Open a channel to a node's API through the manager that holds the node's session.
+        """Open a channel to a node's Engine API through the manager that it is connected to.
 
         Raises:
-            ClusterError: If the manager is unreachable, or `TunnelBroker.connect` fails there.
+            ClusterError: If the manager is unreachable, or cannot open a tunnel to the node.
         """
         return await self._connect(manager, f"{NODE_API_PATH}?node={node}", MESSAGE_BYTES_MAX)
 

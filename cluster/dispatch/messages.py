@@ -31,7 +31,7 @@ STATUSES_MAX = 100
 NAME_LENGTH_MAX = 253
 LABELS_MAX = 100
 MACHINE_FACTS_MAX = 64
-"""Maximum number of networks, of addresses and of listening ports in a node's description."""
+"""Maximum length of each host list that a node reports: networks, addresses, listening ports."""
 PORT_MAX = 65535
 TUNNEL_KEY_BYTES = 32
 DIGEST_BYTES = 32
@@ -49,7 +49,7 @@ class ManagerAddress:
 
     node: NodeId
     address: str
-    """`host:port`."""
+    """The address of the manager's control port, as `host:port`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,19 +86,26 @@ class Hello:
 
     registration: Registration
     sequence: int = 0
-    """Raft index of the node's current assignment. The manager must not send an older one."""
+    """The Raft log index of the last task assignment that the node received.
+
+    The manager must not send an assignment with a lower index.
+    """
     can_dial_back: bool = False
-    """Always sent as true. Managers of 0.2.0 open no reverse tunnel to the node otherwise."""
+    """Whether the node can open a reverse tunnel to its API when a manager requests one.
+
+    This version always sends true. The field remains because version 0.2.0 managers check it.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """A node's periodic liveness message, with its current conditions."""
+    """A node's periodic liveness message, with its resource shortages, such as disk pressure."""
 
     number: int
     is_restarting: bool = False
-    """Whether the daemon is about to stop and leave its tasks running. Applies to the whole
-    session.
+    """Whether the node's daemon is about to restart, leaving its tasks running.
+
+    Once sent, this stays in effect until the node's connection to the manager closes.
     """
     conditions: frozenset[Condition] = frozenset()
 
@@ -161,12 +168,15 @@ class ClusterInfoDiff:
     """The nodes that were added or modified."""
     removed: tuple[NodeId, ...]
     rest: ClusterInfo | None
-    """All fields other than the node list, or None if they are unchanged."""
+    """The cluster's keys and settings, without the node list. None if they are unchanged."""
 
 
 @dataclass(frozen=True, slots=True)
 class FullAssignment:
-    """One page of a complete assignment, which takes effect when its last page arrives."""
+    """One part of the complete list of a node's tasks and the objects that they need.
+
+    The node applies the list once the last part has arrived.
+    """
 
     sequence: int
     """Raft index of the state from which the assignment was computed."""
@@ -187,7 +197,10 @@ class Removed:
 
 @dataclass(frozen=True, slots=True)
 class AssignmentDiff:
-    """One page of an update to the assignment whose sequence number is `base`."""
+    """One part of an incremental update to a node's task assignment.
+
+    The update applies only to the assignment that was computed at Raft log index `base`.
+    """
 
     base: int
     sequence: int
@@ -240,12 +253,18 @@ ManagerMessage = (
     | LogRequest | LogCredit | LogStop | ClusterInfoDiff | DialBack
 )  # fmt: skip
 NODE_MESSAGES: tuple[type[NodeMessage], ...] = (Hello, Heartbeat, StatusBatch, LogData, LogEnd)
-"""The position of each type is its wire tag, so new types must be appended."""
+"""The message types that a node can send to a manager.
+
+A type's position in this tuple identifies it on the wire, so new types must be appended.
+"""
 MANAGER_MESSAGES: tuple[type[ManagerMessage], ...] = (
     Welcome, HeartbeatAck, ClusterInfo, FullAssignment, AssignmentDiff, StatusAck,
     LogRequest, LogCredit, LogStop, ClusterInfoDiff, DialBack,
 )  # fmt: skip
-"""The position of each type is its wire tag, so new types must be appended."""
+"""The message types that a manager can send to a node.
+
+A type's position in this tuple identifies it on the wire, so new types must be appended.
+"""
 
 _TAGS: dict[type, int] = {
     kind: tag for kinds in (NODE_MESSAGES, MANAGER_MESSAGES) for tag, kind in enumerate(kinds)
@@ -306,10 +325,11 @@ def decode_from_manager_untrusted(data: bytes) -> ManagerMessage:
 
 
 def validated_registration(registration: Registration) -> Registration:
-    """Validate a node's registration, and return a copy that is safe to store.
+    """Validate the description and addresses that a node reports, and return a sanitized copy.
 
-    Control characters are replaced instead of rejected, because any process on a healthy node can
-    put them into its own name.
+    The description includes the names of programs that listen on the host. Any process can put
+    control characters into its own name. They are therefore replaced, because rejecting them would
+    let such a process lock a healthy node out of the cluster.
 
     Raises:
         MalformedMessageError: If a field is too long or out of range.
@@ -322,7 +342,8 @@ def validated_registration(registration: Registration) -> Registration:
         for address in filter(None, (registration.address, registration.data_address)):
             if ip_address(address).is_multicast or "%" in address:
                 raise MalformedMessageError(
-                    "invalid address: expected a unicast address without a zone"
+                    "invalid address: expected a unicast IP address without an IPv6 zone "
+                    "such as %eth0"
                 )
         for address in registration.description.addresses:
             IPv4Address(address)
@@ -353,7 +374,9 @@ def _check_description(description: NodeDescription) -> None:
             "invalid node description: too many networks, addresses or listening ports"
         )
     if any(len(listening.program) > NAME_LENGTH_MAX for listening in description.listening):
-        raise MalformedMessageError("invalid node description: a program name is too long")
+        raise MalformedMessageError(
+            "invalid node description: the name of a program that listens on the host is too long"
+        )
     ports = description.listening
     if not all(p.protocol in ("tcp", "udp") and 0 <= p.port <= PORT_MAX for p in ports):
         raise MalformedMessageError("invalid listening port: expected a TCP or UDP port")
@@ -380,12 +403,14 @@ def _open(data: bytes, bytes_max: int, kinds: int) -> tuple[int, msgspec.Raw]:
     except DECODE_ERRORS as error:
         raise MalformedMessageError(str(error)) from error
     if not 0 <= tag < kinds:
-        raise MalformedMessageError(f"unknown message tag {tag}")
+        raise MalformedMessageError(
+            f"unknown message type {tag} on the connection between node and manager"
+        )
     return tag, body
 
 
 def is_reportable(status: TaskStatus) -> bool:
-    """Return whether a node may report a task status. The other states are set only by managers."""
+    """Return whether a node may report this task status. Only managers may set some states."""
     return TaskState.ACCEPTED <= status.state <= TaskState.REJECTED
 
 
@@ -403,6 +428,6 @@ def _validated_report(report: StatusReport) -> StatusReport:
     # Only the message and error may differ: nodes of earlier releases send control characters.
     if replace(safe, message=status.message, error=status.error) != status:
         raise MalformedMessageError(
-            "invalid status: timestamp, PID, restarts or exit code out of range"
+            "invalid task status: the timestamp, PID, restart count or exit code is out of range"
         )
     return StatusReport(report.task, safe)

@@ -27,10 +27,11 @@ class StatusOutbox:
         return len(self._waiting)
 
     def put(self, statuses: Mapping[TaskId, TaskStatus]) -> None:
-        """Queue statuses for sending, replacing any queued status of the same task.
+        """Queue task statuses for a manager, replacing any queued status of the same task.
 
-        States that only managers can set, such as ORPHANED, are dropped. A restarted agent can hold
-        such a state, and sending it would make the manager close every session.
+        Statuses with a state that only managers may set, such as ORPHANED, are dropped. A restarted
+        agent can load such a status from disk. A manager would treat it as a protocol error and
+        disconnect, and the node would then resend it on every new connection.
         """
         self._waiting |= {
             task: sanitized_status(s) for task, s in statuses.items() if is_reportable(s)

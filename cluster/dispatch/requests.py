@@ -24,7 +24,10 @@ from cluster.model.node import Availability, Role
 
 CONTENT_TYPE = "application/msgpack"
 ERROR_HEADER = "Hivewire-Error"
-"""Carries `<kind> <percent-encoded message>`, so that a rejected WebSocket client can read it."""
+"""The HTTP response header that repeats an error as `<kind> <percent-encoded message>`.
+
+It exists because a client cannot read the response body when its WebSocket upgrade is rejected.
+"""
 CA_PATH = "/v1/ca"
 JOIN_PATH = "/v1/join"
 RENEW_PATH = "/v1/renew"
@@ -35,9 +38,15 @@ LOGS_PATH = "/v1/logs"
 CONTAINERS_PATH = "/v1/containers"
 VOLUME_REMOVAL_PATH = "/v1/volume-removal"
 DIAL_BACK_PATH = "/v1/dial-back"
-"""A node opens a reverse tunnel to its API here. Takes the query parameter `ticket`."""
+"""The URL path at which a node connects to a manager to open a reverse tunnel to its own API.
+
+The query parameter `ticket` holds the one-time token from the manager's request.
+"""
 NODE_API_PATH = "/v1/node-api"
-"""A manager reaches a node's API through another manager here. Takes the query parameter `node`."""
+"""The URL path at which a manager asks another manager to relay a connection to a node's API.
+
+The query parameter `node` holds the node's ID.
+"""
 API_PATH = "/v1/api"
 """Prefix of the Engine API endpoints that workers may read."""
 REQUEST_BYTES_MAX = 64 * 1024
@@ -187,7 +196,8 @@ def decode_untrusted(data: bytes, kind: type[_B]) -> _B:
         for entry in body.entries:
             if not 0.0 <= entry.age_s < float("inf"):
                 raise MalformedMessageError(
-                    f"invalid age in liveness report: {entry.age_s} seconds"
+                    "invalid liveness report from another manager: the time since a node's "
+                    f"last message is out of range ({entry.age_s} seconds)"
                 )
     return body
 

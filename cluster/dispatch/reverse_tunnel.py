@@ -27,9 +27,16 @@ from cluster.model.errors import FailedPreconditionError, NotFoundError, Unavail
 from cluster.model.ids import NodeId
 
 DIAL_S = 3.0
-"""Timeout for a node to open a tunnel. Must be below the timeout of `http_client.connect`."""
+"""How long a manager waits for a node to open the reverse tunnel that it requested.
+
+Another manager may be waiting for this tunnel in `http_client.connect`, so this must be shorter
+than that function's timeout.
+"""
 SEARCH_S, SEARCH_AGAIN_S = 3.0, 0.25
-"""Timeout and retry interval for locating a node, which may be between two sessions."""
+"""Timeout and retry interval for finding the manager that a node is connected to.
+
+The search is retried because the node may be switching from one manager to another.
+"""
 
 
 class TunnelBroker:

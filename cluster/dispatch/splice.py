@@ -1,10 +1,11 @@
 """Forwards the bytes of a Unix stream socket over a channel, in both directions.
 
 A message is a type byte followed by its payload: DATA, END (the sender has shut down its
-direction), or CREDIT (one DATA message was delivered). Each side may have `WINDOW` undelivered DATA
-messages, as in SSH (RFC 4254, section 5.2). TCP flow control is not enough: a side that stops
-reading would not notice a disconnect, and the kernel closes stalled connections
-(`channel.USER_TIMEOUT_MS`).
+direction), or CREDIT (one DATA message was delivered).
+
+Each side may have `WINDOW` undelivered DATA messages, as in SSH (RFC 4254, section 5.2). Relying on
+TCP flow control instead would require a slow receiver to stop reading the channel. It would then
+miss a disconnect, and the kernel would close the stalled connection (`channel.USER_TIMEOUT_MS`).
 
 Invariant: the client's side closes the channel, so a response is never truncated.
 """
@@ -81,7 +82,9 @@ class _Copier:
                 else:
                     raise MalformedMessageError(f"invalid tunnel message of type {message[:1]!r}")
             except (ValueError, asyncio.QueueFull):
-                raise MalformedMessageError("the peer exceeded the flow control window") from None
+                raise MalformedMessageError(
+                    "the other end of the tunnel sent more data than the flow control window allows"
+                ) from None
 
     async def deliver(self) -> None:
         while data := await self._received.get():

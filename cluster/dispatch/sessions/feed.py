@@ -19,7 +19,7 @@ from cluster.store.replica import Replica
 
 
 class SharedView:
-    """The view of the latest snapshot, computed once for all sessions."""
+    """Caches the data derived from the latest cluster state, for use by all nodes' sessions."""
 
     def __init__(self, replica: Replica, on_change: Callable[[NodeId], None]) -> None:
         """Create the view. `refresh` calls `on_change` for each node that a change may affect."""
@@ -31,7 +31,7 @@ class SharedView:
         self._cached_diff: tuple[ClusterInfo, ClusterInfo, ClusterInfoDiff] | None = None
 
     def refresh(self) -> SnapshotView:
-        """Update the view to the replica's latest snapshot, and return it."""
+        """Recompute the cached data from this manager's latest cluster state, and return it."""
         snapshot = self._replica.snapshot()
         if snapshot is not self.view.snapshot:
             before, self.view = self.view, assignments.view_of(snapshot, self.view)
@@ -40,11 +40,14 @@ class SharedView:
         return self.view
 
     def assignment(self, view: SnapshotView, node: NodeId) -> Assignment:
-        """Return the assignment of `node` in `view`."""
+        """Return a node's tasks and the objects that they need, from the cluster state `view`."""
         return assignments.assignment_of(view, node, self._issuer, self._barrier)
 
     def info_diff(self, old: ClusterInfo, new: ClusterInfo) -> ClusterInfoDiff:
-        """Return the difference from `old` to `new`. It is cached, as most sessions need it."""
+        """Return the changes to the cluster's node list and settings between `old` and `new`.
+
+        The result is cached, because most nodes need the same update.
+        """
         cached = self._cached_diff
         if cached is None or cached[0] is not old or cached[1] is not new:
             cached = self._cached_diff = (old, new, cluster_info.difference(old, new))
@@ -64,7 +67,7 @@ class NodeFeed:
 
     @property
     def has_started(self) -> bool:
-        """Whether the feed has produced its first message."""
+        """Whether the first cluster state update for this node's session has been produced."""
         return self._info is not None
 
     def info_update(self, view: SnapshotView) -> ClusterInfo | ClusterInfoDiff | None:

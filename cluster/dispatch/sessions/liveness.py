@@ -16,11 +16,14 @@ from cluster.dispatch.requests import LivenessEntry
 from cluster.model.ids import NodeId
 
 DISCONNECTED_RETENTION_S = 60.0
-"""Time after its last message for which a disconnected node stays in the reports."""
+"""How long a manager keeps including a disconnected node in its liveness reports to the leader.
+
+The time counts from the node's last message.
+"""
 REPORT_INTERVAL_S = 1.0
 """Interval between reports to the leader while no session opens or closes."""
 REPORT_RETENTION_S = 60.0
-"""Time for which a manager's last report remains valid."""
+"""How long the leader keeps using another manager's last report on which nodes are alive."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +63,10 @@ class LivenessTable:
         )
 
     def report(self, now: float) -> tuple[LivenessEntry, ...]:
-        """Return this manager's entries for the leader, with ages as of monotonic time `now`."""
+        """Return the liveness of this manager's nodes, to be reported to the leader.
+
+        Each entry has the seconds from the node's last message until monotonic time `now`.
+        """
         self._own = {
             node: seen
             for node, seen in self._own.items()
@@ -89,9 +95,10 @@ class LivenessTable:
         return {manager for manager, (at, _) in self._reports.items() if at >= since}
 
     def merged(self, now: float, nodes: Collection[NodeId]) -> dict[NodeId, LastSeen]:
-        """Return the latest contact of any manager with each of `nodes`, at monotonic time `now`.
+        """Return when each of `nodes` last contacted any manager, as of monotonic time `now`.
 
-        A node counts as connected if it has a session with any manager. Unseen nodes are omitted.
+        A node counts as connected if it has a session with any manager. A node is omitted if no
+        manager has a record of it.
         """
         self._reports = {
             manager: report

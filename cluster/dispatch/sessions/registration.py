@@ -23,7 +23,7 @@ DESCRIPTIONS_BURST, DESCRIPTIONS_PER_S = 3, 0.1
 
 
 class RegistrationSync:
-    """Stores the registration of one session's node, and stores it again when it changes."""
+    """Writes the description and addresses that a connected node reports to the cluster state."""
 
     def __init__(
         self,
@@ -54,23 +54,25 @@ class RegistrationSync:
         self._is_outdated = asyncio.Event()
 
     async def run(self) -> None:
-        """Keep the stored description up to date until canceled."""
+        """Write the node's description to the cluster state whenever it changes, until canceled."""
         while True:
             await self._store()
             await self._is_outdated.wait()
             self._is_outdated.clear()
 
     def set_conditions(self, conditions: frozenset[Condition]) -> None:
-        """Record the conditions from a heartbeat, and store them if they have changed."""
+        """Store a node's reported resource shortages, such as disk pressure, if they changed."""
         if conditions != self._registration.description.conditions:
             description = replace(self._registration.description, conditions=conditions)
             self._registration = replace(self._registration, description=description)
             self._is_outdated.set()
 
     def repair_status(self) -> None:
-        """Store the conditions and the shutdown and reboot flags again if they were overwritten.
+        """Write the node's reported status to the cluster state again if it was overwritten.
 
-        They do not change the node's version, so a concurrent `node update` can reset them.
+        The status consists of its resource shortages and its shutdown and reboot flags. Writing it
+        does not increment the node object's version. A concurrent `node update` therefore passes
+        its version check, and can write the old status back.
         """
         node = self._replica.snapshot().nodes.get(self._node)
         reported = self._registration.description

@@ -15,11 +15,13 @@ logger = logging.getLogger(__name__)
 
 REPORT_INTERVAL_S_MIN = 0.1
 ISOLATION_TIMEOUT_S = 5.0
-"""Time without a successful report after which a manager closes its sessions.
+"""How long a manager may fail to reach the leader before it disconnects its nodes.
 
-An isolated manager has no updates for its nodes and cannot report that they are alive, so they need
-another manager. The timeout is well above an election. Together with the time to reconnect, it is
-well below the three heartbeat periods after which the leader marks a node DOWN.
+Such a manager receives no updates for its nodes, and cannot report to the leader that they are
+alive. Disconnecting them makes them switch to another manager.
+
+The timeout is much longer than a leader election. It is also short enough for the nodes to
+reconnect well before the leader marks them DOWN, which happens after three heartbeat periods.
 """
 
 SendReport = Callable[[LivenessReport], Awaitable[None]]

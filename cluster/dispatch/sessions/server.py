@@ -1,10 +1,11 @@
 """Serves node sessions on any manager, whether or not it is the leader.
 
-Each session is fed from the local snapshot (see `feed`). A node that has already seen a later Raft
-index than this manager is disconnected, so that its assignment never goes back in time.
+A session is a node's persistent connection to a manager. Its updates come from this manager's copy
+of the cluster state (see `feed`). If the node has already seen a later Raft index than this manager
+has, it is disconnected, so that it never receives outdated tasks.
 
-Invariants: a node has at most one session with this manager, the newest. A session outlives neither
-its node's membership nor its certificate.
+Invariants: a node has at most one session with this manager, the newest. A session is closed when
+its node is removed from the cluster or its certificate expires.
 """
 
 from __future__ import annotations
@@ -258,7 +259,7 @@ class SessionServer:
         async with asyncio.timeout(HELLO_S):
             hello = self._decode(await channel.receive())
         if not isinstance(hello, Hello):
-            raise MalformedMessageError("invalid first message: expected Hello")
+            raise MalformedMessageError("protocol error: the node's first message must be Hello")
         try:
             check_release(hello.registration.description)
         except FailedPreconditionError as error:
@@ -384,7 +385,7 @@ class SessionServer:
             case LogData() | LogEnd():
                 pass  # only managers of 0.2.0 request these
             case Hello():
-                raise MalformedMessageError("unexpected second Hello message")
+                raise MalformedMessageError("protocol error: the node sent a second Hello message")
             case _:
                 assert_never(message)
 

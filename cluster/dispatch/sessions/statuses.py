@@ -129,7 +129,10 @@ class StatusBatcher:
                 await asyncio.sleep(RETRY_S)
             except ClusterError:
                 # Applying a status merges or ignores it but never fails, so a retry would not help.
-                logger.exception("task statuses were rejected: count=%d", len(changes))
+                logger.exception(
+                    "failed to commit task statuses to cluster state, discarding them: count=%d",
+                    len(changes),
+                )
                 break
             else:
                 break

@@ -12,7 +12,10 @@ from gossip.timers import TokenBuckets
 BURST_BYTES = 2 * NODE_MESSAGE_BYTES_MAX
 BYTES_PER_S = 64 * 1024
 WRITE_BYTES_MIN = 4096
-"""Minimum charge, because even a small write costs every manager an fsync."""
+"""The minimum size that each Raft write counts as toward a node's rate limit.
+
+Even a small write costs every manager an fsync.
+"""
 _RETRY_S = 0.1
 
 
@@ -24,7 +27,10 @@ class WriteBudget:
         self._locks = WeakValueDictionary[NodeId, asyncio.Lock]()
 
     def lock(self, node: NodeId) -> asyncio.Lock:
-        """Return the lock that serializes a node's writes that are checked against a quota."""
+        """Return the lock to hold from checking a node's quota until its write is committed.
+
+        Without it, concurrent requests could all pass a check such as the node's container limit.
+        """
         return self._locks.setdefault(node, asyncio.Lock())
 
     async def spend(self, node: NodeId, size_bytes: int) -> None:

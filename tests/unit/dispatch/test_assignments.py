@@ -403,7 +403,7 @@ def test_inbox_rejects_out_of_sequence_pages() -> None:
     inbox.begin_session()
     with pytest.raises(SequenceError):
         inbox.receive(AssignmentDiff(5, 6, Assignment(), Removed(), is_last=True))
-    with pytest.raises(SequenceError, match="assignment 4 is older than the current one, 5"):
+    with pytest.raises(SequenceError, match="is 4, but this node already has version 5"):
         inbox.receive(FullAssignment(4, Assignment(), is_last=True))
     inbox.forget_sequence()
     assert inbox.receive(FullAssignment(4, Assignment(), is_last=True)) == Assignment()
