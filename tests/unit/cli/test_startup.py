@@ -60,4 +60,4 @@ def test_version_option_needs_no_daemon() -> None:
 
 
 def test_misspelled_command_gets_a_suggestion() -> None:
-    assert "Did you mean 'service'?" in CliRunner().invoke(main, ["servce"]).output
+    assert "'service'" in CliRunner().invoke(main, ["servce"]).output

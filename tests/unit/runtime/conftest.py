@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from cluster.runtime.base import RunSpec, Runtime, ignore
@@ -34,7 +35,7 @@ class _ContainerRuntime(SupervisedRuntime):
 
 def _contained(run_spec: RunSpec) -> RunSpec:
     image = "tools" if run_spec.image == "host" else run_spec.image
-    options = replace(run_spec.options, has_init=run_spec.command[:1] == ("sh",))
+    options = msgspec.structs.replace(run_spec.options, has_init=run_spec.command[:1] == ("sh",))
     return replace(run_spec, image=image, options=options)
 
 
