@@ -27,7 +27,7 @@ Modules:
     migration: Converts a Docker Swarm's objects into files that recreate them, for `hivewire
         import`.
     model: Immutable values that describe the objects of a cluster, named as in SwarmKit (pure).
-    node: The daemon's composition root, which wires together all components of a node.
+    node: The daemon's top-level package, which creates and connects all components of a node.
     runtime: Runs tasks as containers or host processes, in a network namespace that the caller
         provides.
     state: The replicated state: snapshots of all objects, and the changes that transform them

@@ -236,7 +236,8 @@ class NodePlan:
     proxy_ports: frozenset[tuple[Protocol, int]] = frozenset()
     """The ports on which other nodes may connect to this node's HTTPS proxy.
 
-    They connect to this node's address on the ingress network, where all other ports are blocked.
+    These ports are open on this node's address in the ingress network. All others are blocked
+    there.
     """
     avoided: frozenset[Address] = frozenset()
     """IP addresses of replicas that get no new connections because their node may be down.

@@ -64,7 +64,9 @@ def decode_applied_untrusted(data: bytes) -> frozenset[bytes]:
     wire = unpack_untrusted(data, _decoder)
     if wire.kind != _KIND or len(wire.hashes) % TASK_HASH_BYTES:
         raise MalformedRecordError(
-            f"invalid drain acknowledgment: kind {wire.kind}, {len(wire.hashes)} bytes of hashes"
+            f"invalid drain acknowledgment: expected record type {_KIND} and a list of "
+            f"{TASK_HASH_BYTES}-byte task hashes, got type {wire.kind} and {len(wire.hashes)} "
+            "bytes"
         )
     starts = range(0, len(wire.hashes), TASK_HASH_BYTES)
     return frozenset(wire.hashes[start : start + TASK_HASH_BYTES] for start in starts)

@@ -14,5 +14,5 @@ Modules:
     tls: Creates TLS 1.3 contexts, and reads a peer's identity from its certificate.
     tokens: Join tokens in Swarm's format: `SWMTKN-1-<digest of the root CA>-<secret>`.
     unlock_keys: Unlock keys: `SWMKEY-1-<key>`, in Swarm's format.
-    users: Creates the TLS server context of the API's TCP port.
+    users: Creates the TLS server context for the TCP port on which users reach the API.
 """

@@ -56,10 +56,14 @@ class IncrementalBatch:
         """Unix time of the previous pass, used to detect that the clock was set back."""
 
     def decide(self, snapshot: Snapshot, now: float) -> list[Change]:
-        """Return the next changes to commit, given the state and the Unix time in seconds.
+        """Run the control loops, and return their changes to tasks, addresses and placement.
 
-        Call this again after the changes are committed, or when the delay from `next_wakeup` has
-        passed.
+        Commit the changes as one transaction. Call this again afterwards, or when the delay from
+        `next_wakeup` has passed.
+
+        Args:
+            snapshot: The cluster state.
+            now: Unix time in seconds.
         """
         if snapshot is not self._seen:
             self._changed |= changed_services(self._seen, snapshot)

@@ -57,10 +57,11 @@ class Restriction:
 
 
 def adopt(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> list[Change]:
-    """Return the changes that record which nodes store the volumes of already scheduled tasks.
+    """Return the changes that create the missing volume bindings of already scheduled tasks.
 
-    The scheduler normally writes this record (a volume binding) when it assigns a task. It is
-    missing if an earlier release scheduled the task, or if a service label has changed since.
+    A volume binding records which node stores a replica's volume. The scheduler normally creates it
+    when it assigns the task. It is missing if an earlier release scheduled the task, or if the
+    service was exempt at that time because of the label `hivewire.node-bound=false`.
 
     Args:
         snapshot: The cluster state.

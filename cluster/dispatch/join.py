@@ -41,7 +41,7 @@ PORT_MAX = 65_535
 
 @dataclass(frozen=True, slots=True)
 class JoinResult:
-    """The verified credentials and the manager's response after a successful join."""
+    """The result of a successful join: this node's new credentials, and the manager's response."""
 
     credentials: Credentials
     identity: PeerIdentity

@@ -292,7 +292,7 @@ class SupervisedRuntime:
         """
         directory = self._task_directory(task_id)
         if not (directory / shim.ALIVE).exists():
-            raise TaskRuntimeError(f"task {task_id} was not started")
+            raise TaskRuntimeError(f"task {task_id} has never been started on this node")
         while (pidfd := _open_shim(directory)) is not None:
             await wait_for_exit(pidfd)
         with contextlib.suppress(FileNotFoundError):

@@ -50,9 +50,8 @@ handshakes in progress.
 ADDRESS_HANDSHAKES_MAX = HANDSHAKES_MAX // 2
 """Maximum number of TLS handshakes in progress from one client IP address.
 
-It keeps a single address from locking out all others. It is still enough for many users behind one
-NAT address: at 0.1 s per handshake it allows 20,000 new connections per second, while a CPU core
-can complete only about 1,000.
+It keeps a single address from locking out all others. Many users behind one NAT address are not
+affected: 2,048 concurrent handshakes are more than a CPU core can complete in a second.
 """
 HELLO_S_MAX = HANDSHAKE_S_MAX = 5.0
 _ALERT = b"\x15\x03\x01\x00\x02\x02"

@@ -372,7 +372,7 @@ async def test_failed_start_leaves_no_state(tmp_path: Path, runtime: SupervisedR
     await runtime.prepare(task)
     with pytest.raises(TaskRuntimeError, match="no such file"):
         await runtime.start(task, tmp_path / "nowhere")
-    with pytest.raises(TaskRuntimeError, match="was not started"):
+    with pytest.raises(TaskRuntimeError, match="has never been started"):
         await runtime.wait(task.task_id)
     assert await runtime.start(task, None) > 0
 

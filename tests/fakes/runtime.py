@@ -132,7 +132,7 @@ class MemoryRuntime:
         """See `Runtime.wait`."""
         task = self._tasks.get(task_id)
         if task is None or not task.is_started:
-            raise TaskRuntimeError(f"task {task_id} was not started")
+            raise TaskRuntimeError(f"task {task_id} has never been started on this node")
         await task.ended.wait()
         return task.exit
 

@@ -103,7 +103,7 @@ class LocalTask:
 
 
 class TaskNetwork(Protocol):
-    """The data plane queries that a task runner needs. `PlanLoop` implements them."""
+    """The interface through which a task runner reads the state of its task's networking."""
 
     def sandbox(self, task: TaskId) -> Path | None:
         """Return the path of a task's network namespace, or None if it is not ready."""

@@ -54,8 +54,11 @@ TAIL_LINES = 20
 Totals = dict[tuple[str, str, str], float]
 """Cumulative counters, each of which only increases until it is reset.
 
-The key has three parts: the quantity (such as `sent` or `connections`), where it was counted (such
-as a task ID, or "" for the node), and the network, address or peer that it refers to.
+The key has three parts:
+
+1. The quantity, such as `sent` or `connections`.
+2. The owner of the counter, such as a task ID, or "" for the node.
+3. The network, address or peer that the traffic belongs to.
 """
 
 

@@ -57,8 +57,9 @@ def check_tls_node_remains(before: Snapshot, after: Snapshot) -> None:
     )
     if _sites(after) and can_run_tasks and _has_tls_node(before) and not _has_tls_node(after):
         raise FailedPreconditionError(
-            "no node would be left to terminate TLS: first make another node meet the constraints "
-            "of `hivewire swarm update --tls-constraint`"
+            "no node would be left to terminate TLS: label another node so that it matches "
+            "the cluster's TLS constraints, or change them with `hivewire swarm update "
+            "--tls-constraint`"
         )
 
 

@@ -217,7 +217,8 @@ def release(*, name: str, node: str, force: bool) -> None:
     if len(nodes) > 1:
         choices = ", ".join(f"{hostname} ({node_id})" for node_id, hostname in nodes.items())
         raise CliError(
-            f"volume {name} is bound to several nodes: {choices}. Choose one with --node"
+            f"several nodes store a volume named {name}: {choices}. Choose one with --node to "
+            "release its volume"
         )
     [(node_id, hostname)] = nodes.items()
     if not force:

@@ -94,7 +94,9 @@ class ShutdownCoordinator:
             self.has_begun = True
             await agent.client.disconnect()  # the description is sent when a session begins
         if not await self._wait(self._is_announced, MANAGER_TIMEOUT_S):
-            logger.warning("failed to announce the shutdown: no manager confirmed it")
+            logger.warning(
+                "no manager confirmed that this host is shutting down, continuing anyway"
+            )
         if not await self._wait(lambda: not self._awaits_move(), move_timeout_s):
             logger.warning(
                 (

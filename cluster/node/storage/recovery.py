@@ -66,7 +66,7 @@ def force_new_cluster(keystore: KeyStore, record: MembershipRecord, now: float) 
             f"failed to force a new cluster: {failure}; try another manager"
         ) from failure
     logger.warning(
-        "forced a new cluster with this node as the only manager: index=%d", remains.index
+        "forced a new cluster with this node as the only manager: raft_index=%d", remains.index
     )
 
 

@@ -184,4 +184,6 @@ def _enter_directory(path: str) -> None:
     try:
         os.chdir(path)
     except OSError as error:
-        raise StartError(f'working directory "{path}": {(error.strerror or "").lower()}') from error
+        raise StartError(
+            f'failed to enter working directory "{path}": {(error.strerror or "").lower()}'
+        ) from error

@@ -25,7 +25,7 @@ class StartError(Exception):
 
 
 def is_kernel_path(path: str) -> bool:
-    """Return whether `path` is in `KERNEL_DIRECTORIES`, without following symlinks."""
+    """Return whether `path` is one of `KERNEL_DIRECTORIES` or below one. Symlinks are not followed."""
     top = os.path.normpath(f"/{path.lstrip('/')}").split("/")[1]
     return f"/{top}" in KERNEL_DIRECTORIES
 
@@ -107,7 +107,7 @@ def check_directory(root: str, path: str) -> None:
         StartError: If it is not a directory.
     """
     if not os.path.isdir(resolve(root, path)):
-        raise StartError(f'working directory "{path}": no such directory')
+        raise StartError(f'invalid working directory "{path}": no such directory')
 
 
 def _check_program(root: str, path: str, command: str) -> str:

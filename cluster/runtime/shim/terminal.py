@@ -1,7 +1,8 @@
 """Creates pseudoterminals in a task's own /dev/pts, where its programs can find them by name.
 
-The command opens its terminal after it has entered the task's root, and sends the master end to the
-process that started it. For containers, crun does the same.
+A task or exec process opens the pseudoterminal after entering the task's root file system. It then
+sends the master end to its parent, which relays input and output. For containers, crun does the
+same.
 """
 
 from __future__ import annotations

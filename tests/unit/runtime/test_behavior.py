@@ -70,7 +70,7 @@ async def test_start_and_wait_fail_when_task_is_not_prepared_or_started(runtime:
     with pytest.raises(TaskRuntimeError, match="was not prepared"):
         await runtime.start(task, None)
     await runtime.prepare(task)
-    with pytest.raises(TaskRuntimeError, match="was not started"):
+    with pytest.raises(TaskRuntimeError, match="has never been started"):
         await runtime.wait(task.task_id)
     await runtime.stop(task.task_id, signal="SIGTERM", grace_s=1)
     assert await output(runtime, task.task_id) == []
