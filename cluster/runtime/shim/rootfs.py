@@ -25,7 +25,7 @@ class StartError(Exception):
 
 
 def is_kernel_path(path: str) -> bool:
-    """Return whether `path` is one of `KERNEL_DIRECTORIES` or below one. Symlinks are not followed."""
+    """Return whether `path` is at or below one of `KERNEL_DIRECTORIES`, ignoring symlinks."""
     top = os.path.normpath(f"/{path.lstrip('/')}").split("/")[1]
     return f"/{top}" in KERNEL_DIRECTORIES
 
