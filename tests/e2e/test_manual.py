@@ -80,7 +80,7 @@ def test_tutorial_works_from_start_to_end(registry: Registry, tmp_path: Path) ->
         assert counts == ["version 1", "version 2"]
         reader.run("rebalance")
 
-        assert reader.run("service ps").count("w1") == 2
+        assert reader.run("service ps").split().count("w1") == 2
         reader.run("local kill")
         wait_until("w1 is down", reader.poll("node ls"))
         assert reader.run("curl").count("version 2") == 4
@@ -88,7 +88,8 @@ def test_tutorial_works_from_start_to_end(registry: Registry, tmp_path: Path) ->
 
         def is_recovered() -> bool:
             output = list_tasks()
-            return "w1" not in output and len(re.findall("Running +Running", output)) == 6
+            words = output.split()  # a random task ID can contain "w1"
+            return "w1" not in words and len(re.findall("Running +Running", output)) == 6
 
         wait_until("the tasks of w1 are replaced", is_recovered)
         reader.run("local start")
