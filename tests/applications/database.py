@@ -57,7 +57,7 @@ class Database:
     Attributes:
         committed: IDs of the rows whose commit a server has acknowledged, in order of arrival.
         overlaps: A description of each moment at which several servers ran.
-        servers: Node and PID of every server that was seen.
+        servers: Node, PID and start time of every server that was seen.
     """
 
     lab: Lab
@@ -138,12 +138,15 @@ def _count_servers(database: Database, stop: threading.Event) -> None:
 
 
 def _running_servers(lab: Lab) -> set[str]:
-    """Return the node and PID of each server."""
+    """Return the node, PID and start time of each server. PIDs repeat after a reboot."""
     servers: set[str] = set()
     for node in lab.nodes:
         with suppress(OSError):  # the node has no power
             processes = node.path("/proc").glob("[0-9]*")
-            servers.update(f"{node.name}:{it.name}" for it in processes if _is_server(it))
+            for process in filter(_is_server, processes):
+                with suppress(OSError):  # the process has exited
+                    start_ticks = (process / "stat").read_text().split()[21]  # see proc(5)
+                    servers.add(f"{node.name}:{process.name}:{start_ticks}")
     return servers
 
 
