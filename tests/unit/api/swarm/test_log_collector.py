@@ -23,6 +23,7 @@ from cluster.api.swarm.log_collector import (
     LINES_MAX,
     NODE_READS_MAX,
     NODE_STREAMS_MAX,
+    READ_TIMEOUT_S,
     LogCollector,
     LogSlots,
 )
@@ -291,6 +292,8 @@ async def test_slow_client_pauses_the_node_and_releases_its_slot(
         await wait_until(lambda: cluster.open_logs == 0)
         assert cluster.lines_read < count
         assert cluster.tunnels[0].fileno() < 0
+        # The resumed read skips thousands of repeated lines, which needs the default timeout.
+        monkeypatch.setattr(log_collector, "READ_TIMEOUT_S", READ_TIMEOUT_S)
         await client.read()
     assert client.lines[task.id] == numbered(*range(count))
 
