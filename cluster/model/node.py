@@ -163,13 +163,18 @@ def with_status(description: NodeDescription, source: NodeDescription) -> NodeDe
     )
 
 
+def runs_release(description: NodeDescription, release: str) -> bool:
+    """Return whether a node runs any patch version of a release, such as "0.2"."""
+    return description.engine_version.startswith(f"{release}.")
+
+
 def check_release(description: NodeDescription) -> None:
     """Check that a node runs a release that can share a cluster with this one.
 
     Raises:
         FailedPreconditionError: If the node runs 0.1 (see `docs/reference/formats.md`).
     """
-    if description.engine_version.startswith("0.1."):
+    if runs_release(description, "0.1"):
         raise FailedPreconditionError(
             f"node {description.hostname} runs unsupported release {description.engine_version}: "
             "upgrade it to 0.2 first"

@@ -31,7 +31,7 @@ from cluster.api.swarm.node_logs import (
 from cluster.model.errors import ClusterError, NotFoundError, UnavailableError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.logs import LogOptions
-from cluster.model.node import NodeState
+from cluster.model.node import NodeState, runs_release
 from cluster.model.task import Task, is_ended
 from cluster.runtime.base import LogLine
 
@@ -173,7 +173,7 @@ class LogCollector:
             reader = self._readers.get(task.node)
             if reader is None or not reader.cursors:
                 node = nodes.get(task.node)
-                is_legacy = node is not None and node.description.engine_version.startswith("0.2.")
+                is_legacy = node is not None and runs_release(node.description, "0.2")
                 reader = _NodeReader(self._backend, task.node, self._lines, is_legacy=is_legacy)
                 if not is_legacy:  # a legacy reader handles only one task
                     self._readers[task.node] = reader

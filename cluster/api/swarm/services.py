@@ -53,6 +53,7 @@ from cluster.model.errors import (
 from cluster.model.ids import ServiceId, is_same_name, new_id
 from cluster.model.labels import DURATION_LABELS, HTTPS_LABEL
 from cluster.model.meta import Meta
+from cluster.model.node import runs_release
 from cluster.model.service import Service, ServiceSpec, UpdateState, UpdateStatus
 from cluster.state.changes import ABSENT, DeleteService, PutService
 from cluster.state.snapshot import Snapshot
@@ -297,7 +298,7 @@ def _check_labels_during_upgrade(spec: ServiceSpec, snapshot: Snapshot) -> None:
 
     Workers count too, because they can be promoted.
     """
-    if not any(it.description.engine_version.startswith("0.2.") for it in snapshot.nodes.values()):
+    if not any(runs_release(it.description, "0.2") for it in snapshot.nodes.values()):
         return
     if f"{HTTPS_LABEL}.backend-protocol" in spec.labels:
         raise FailedPreconditionError(
