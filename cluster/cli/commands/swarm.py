@@ -22,6 +22,30 @@ _ROLES = click.Choice(["worker", "manager"])
 _AVAILABILITY = click.Choice(["active", "pause", "drain"])
 
 
+def _address_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options that choose this node's addresses when it creates or joins a swarm."""
+    for option in (
+        click.option(
+            "--data-path-addr",
+            default="",
+            help="Address or interface to use for overlay network traffic.",
+        ),
+        click.option(
+            "--listen-addr",
+            default=_LISTEN,
+            show_default=True,
+            help="Listen address for cluster management traffic.",
+        ),
+        click.option(
+            "--advertise-addr",
+            default="",
+            help="Address advertised to other nodes (IP address or interface name).",
+        ),
+    ):
+        command = option(command)
+    return command
+
+
 def _acme_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options that configure the ACME server for HTTPS hostnames."""
     for option in (
@@ -79,20 +103,7 @@ def swarm() -> None:
 
 
 @swarm.command()
-@click.option(
-    "--advertise-addr",
-    default="",
-    help="Address advertised to other nodes (IP address or interface name).",
-)
-@click.option(
-    "--listen-addr",
-    default=_LISTEN,
-    show_default=True,
-    help="Listen address for cluster management traffic.",
-)
-@click.option(
-    "--data-path-addr", default="", help="Address or interface to use for overlay network traffic."
-)
+@_address_options
 @click.option(
     "--data-path-port",
     type=int,
@@ -232,20 +243,7 @@ def init(
     show_envvar=True,
     help="Join token from `hivewire swarm join-token`, or - to read it from standard input.",
 )
-@click.option(
-    "--advertise-addr",
-    default="",
-    help="Address advertised to other nodes (IP address or interface name).",
-)
-@click.option(
-    "--listen-addr",
-    default=_LISTEN,
-    show_default=True,
-    help="Listen address for cluster management traffic.",
-)
-@click.option(
-    "--data-path-addr", default="", help="Address or interface to use for overlay network traffic."
-)
+@_address_options
 @click.option(
     "--availability",
     type=_AVAILABILITY,
