@@ -16,7 +16,6 @@ import msgspec
 from cluster.local.layout import command_for
 from cluster.model.errors import ClusterError, UnavailableError
 
-ANSWER_BYTES_MAX = 1 << 20
 TIMEOUT_S = 120.0
 STOP_TIMEOUT_S = 5.0
 """Time to wait for a local cluster's supervisor process to answer `stop`, before it is killed."""
