@@ -15,14 +15,10 @@ from tests.sim.gossip_network import SEEDS, Node, SimNetwork, size
 LOCAL = GossipConfig.local()
 
 
-def _all_report(net: SimNetwork, name: str, state: MemberState) -> bool:
-    return all(net.states(node.name).get(name) is state for node in net.up if node.name != name)
-
-
 def _detection_s(net: SimNetwork, name: str) -> float:
     started = net.now
     net.kill(name)
-    assert net.run(60, lambda: _all_report(net, name, MemberState.DEAD), every_s=0.02)
+    assert net.run(60, lambda: net.all_report(name, MemberState.DEAD), every_s=0.02)
     return net.now - started
 
 
@@ -165,7 +161,7 @@ def test_paused_node_recovers_without_declaring_others_dead(seed: int) -> None:
     net.run(5)
     net.pause("n2")
     net.run(30)
-    assert _all_report(net, "n2", MemberState.DEAD)
+    assert net.all_report("n2", MemberState.DEAD)
     net.resume("n2")
 
     assert net.run(20, net.all_alive)
@@ -224,10 +220,10 @@ def test_departed_node_is_marked_left_and_can_rejoin(seed: int) -> None:
     net = SimNetwork(5, seed=seed)
     net.run(5)
     net.do("n2", lambda m: m.leave(now=net.now))
-    assert net.run(1, lambda: _all_report(net, "n2", MemberState.LEFT))
+    assert net.run(1, lambda: net.all_report("n2", MemberState.LEFT))
     net.kill("n2")
     net.run(20)
-    assert _all_report(net, "n2", MemberState.LEFT)
+    assert net.all_report("n2", MemberState.LEFT)
     net.restart("n2")
 
     assert net.run(5, net.all_alive)
@@ -268,7 +264,7 @@ def test_dead_node_rejoins_despite_clock_skew(seed: int) -> None:
     net.run(5)
     net.kill("n2")
     net.run(30)
-    assert _all_report(net, "n2", MemberState.DEAD)
+    assert net.all_report("n2", MemberState.DEAD)
     net.restart("n2", clock_s=-3600.0)
 
     assert net.run(10, net.all_alive)
