@@ -243,12 +243,14 @@ def read_identity_untrusted(certificate: bytes) -> PeerIdentity:
 
 def _identity(parsed: x509.Certificate) -> PeerIdentity:
     try:
-        subject = parsed.subject
+        # The library only warns about an attribute of invalid length.
+        with warnings.catch_warnings(action="error", category=UserWarning):
+            subject = parsed.subject
         unit = _only_value(subject, NameOID.ORGANIZATIONAL_UNIT_NAME)
         node = _only_value(subject, NameOID.COMMON_NAME)
         cluster = _only_value(subject, NameOID.ORGANIZATION_NAME)
         start, end = parsed.not_valid_before_utc, parsed.not_valid_after_utc
-    except _PARSE_ERRORS as error:
+    except (*_PARSE_ERRORS, UserWarning) as error:
         raise CertificateError(f"failed to parse the certificate: {error}") from error
     if unit not in _ROLES:
         raise CertificateError(f"invalid certificate subject OU={unit!r}: expected a node role")

@@ -145,6 +145,7 @@ CERTIFICATE_DER = x509.load_pem_x509_certificate(certificate()).public_bytes(
 @settings(max_examples=200)
 @given(st.integers(0, len(CERTIFICATE_DER) - 1), st.integers(0, 255))
 @example(15, 128)  # a negative serial number
+@example(CERTIFICATE_DER.rindex(b"\x55\x04\x03") + 2, 6)  # the subject's CN becomes a country
 def test_mutated_certificates_raise_only_certificate_error(at: int, value: int) -> None:
     data = bytearray(CERTIFICATE_DER)
     data[at] = value
