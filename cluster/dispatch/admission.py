@@ -29,6 +29,7 @@ from cluster.model.ids import NodeId
 from cluster.model.meta import Meta
 from cluster.model.node import Feature, Node, NodeSpec, Role, check_release
 from cluster.state.changes import ABSENT, Change, DescribeNode, PutNode
+from cluster.state.features import check_node_supports
 from cluster.state.snapshot import Snapshot
 from cluster.store.replica import Replica
 from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, conflicting_network
@@ -226,6 +227,7 @@ class Admission:
         role = authority.role_of_token_untrusted(request.token)
         node_id = node_id_of_request_untrusted(request.csr)
         check_release(request.registration.description)
+        check_node_supports(self._replica.snapshot(), request.registration.description)
         check_networks(cluster.gateway_pool, request.registration.description.networks)
         check_ingress(self._replica.snapshot(), request.registration.description.features)
         async with self._join_lock:

@@ -7,6 +7,7 @@ Modules:
     changes: The changes that can be applied to the replicated state (pure).
     codec: Encodes transactions and snapshots as MessagePack, and decodes them with type checks
         (pure).
+    features: Keeps features of this release and nodes of release 0.2 apart (pure).
     https: Checks a service's HTTPS settings against the secrets and services of the cluster (pure).
     ports: Detects conflicts between published ports, and lists the ports of the cluster itself
         (pure).

@@ -41,6 +41,7 @@ from cluster.model.network import ENCRYPTED_OPTION, Network, NetworkSpec
 from cluster.model.node import ENCRYPTION_NEEDS, Feature, NodeState
 from cluster.model.task import Task, TaskState, is_standalone
 from cluster.state.changes import ABSENT, DeleteNetwork, PutNetwork
+from cluster.state.features import network_features, require_upgraded
 from cluster.state.snapshot import Snapshot
 
 STOPPING_TASKS_TIMEOUT_S = 20.0
@@ -124,6 +125,7 @@ class NetworkRoutes:
             raise ForbiddenError(str(error)) from None  # Docker responds with 403 here
         snapshot = await fresh_snapshot(self._backend)
         spec = _with_required_encryption(read_network_spec(body), snapshot)
+        require_upgraded(snapshot, network_features(spec))
         _check_network(spec, snapshot)
         if query_flag(request, DRY_RUN):
             return json_response({"Warning": network_warning(spec)})

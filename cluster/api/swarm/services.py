@@ -51,11 +51,10 @@ from cluster.model.errors import (
     UnimplementedError,
 )
 from cluster.model.ids import ServiceId, is_same_name, new_id
-from cluster.model.labels import DURATION_LABELS, HTTPS_LABEL
 from cluster.model.meta import Meta
-from cluster.model.node import runs_release
 from cluster.model.service import Service, ServiceSpec, UpdateState, UpdateStatus
 from cluster.state.changes import ABSENT, DeleteService, PutService
+from cluster.state.features import require_upgraded, service_features
 from cluster.state.snapshot import Snapshot
 
 _FILTERS = frozenset({"id", "label", "mode", "name", "runtime"})
@@ -284,34 +283,13 @@ def _check(
                 "rpc error: code = AlreadyExists desc = name conflicts with an existing object: "
                 f"service {other.spec.name} already exists"
             )
-    _check_labels_during_upgrade(spec, snapshot)
+    require_upgraded(snapshot, service_features(spec))
     check_ingress(spec, snapshot)
     try:
         check_ports(spec, snapshot, service_id)
     except FailedPreconditionError as error:
         raise InvalidArgumentError(f"rpc error: code = InvalidArgument desc = {error}") from None
     check_hostnames(spec, service_id, snapshot, now, is_dry_run=is_dry_run)
-
-
-def _check_labels_during_upgrade(spec: ServiceSpec, snapshot: Snapshot) -> None:
-    """Reject labels that release 0.2 cannot parse, while any node runs that release.
-
-    Workers count too, because they can be promoted.
-    """
-    if not any(runs_release(it.description, "0.2") for it in snapshot.nodes.values()):
-        return
-    if f"{HTTPS_LABEL}.backend-protocol" in spec.labels:
-        raise FailedPreconditionError(
-            f"invalid label {HTTPS_LABEL}.backend-protocol: nodes that run release 0.2 do not "
-            f"support it; use {HTTPS_LABEL}.speaks (or `--publish speaks=`), or finish the "
-            "upgrade first"
-        )
-    for label in DURATION_LABELS:
-        if not {"d", "w"}.isdisjoint(text := spec.labels.get(label, "")):
-            raise FailedPreconditionError(
-                f"invalid label {label} {text!r}: nodes that run release 0.2 do not support the "
-                "units d and w; use hours, or finish the upgrade first"
-            )
 
 
 def _check_unchangeable(old: ServiceSpec, new: ServiceSpec) -> None:

@@ -55,6 +55,7 @@ from cluster.model.errors import FailedPreconditionError, NotFoundError
 from cluster.model.ids import NodeId, new_id
 from cluster.model.node import check_release
 from cluster.model.text import loggable
+from cluster.state.features import check_node_supports
 from cluster.state.tasks import NO_TASKS
 from cluster.store.replica import Replica
 from gossip.timers import TokenBuckets
@@ -262,6 +263,7 @@ class SessionServer:
             raise MalformedMessageError("protocol error: the node's first message must be Hello")
         try:
             check_release(hello.registration.description)
+            check_node_supports(self._replica.snapshot(), hello.registration.description)
         except FailedPreconditionError as error:
             raise SessionClosedError(CloseCode.REFUSED, str(error)) from error
         return hello

@@ -1,0 +1,78 @@
+"""Keeps features of this release and nodes of release 0.2 apart (pure).
+
+A 0.2 node ignores fields that it does not know. It would publish a restricted port to everyone, for
+example, and as a manager it would drop the restriction from the replicated state.
+
+Invariant: a cluster never has both a 0.2 node and an object that uses a feature listed here. The
+API rejects such objects during an upgrade, and managers reject 0.2 nodes afterward.
+
+Each feature is named by a noun phrase for error messages, such as `label hivewire.allow`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from cluster.model.errors import FailedPreconditionError
+from cluster.model.labels import DURATION_LABELS, HTTPS_LABEL
+from cluster.model.network import NetworkSpec
+from cluster.model.node import NodeDescription, node_name, runs_release
+from cluster.model.service import ServiceSpec
+from cluster.state.snapshot import Snapshot
+
+PREVIOUS_RELEASE = "0.2"
+
+
+def service_features(spec: ServiceSpec) -> Iterator[str]:
+    """Yield the features of a service that the previous release does not support."""
+    if f"{HTTPS_LABEL}.backend-protocol" in spec.labels:
+        yield f"label {HTTPS_LABEL}.backend-protocol (the old name is {HTTPS_LABEL}.speaks)"
+    for label in DURATION_LABELS:
+        if not {"d", "w"}.isdisjoint(spec.labels.get(label, "")):
+            yield f"the units d and w in label {label}"
+
+
+def network_features(spec: NetworkSpec) -> Iterator[str]:
+    """Yield the features of a network that the previous release does not support."""
+    del spec
+    yield from ()
+
+
+def features_in_use(snapshot: Snapshot) -> Iterator[str]:
+    """Yield the features in the cluster state that the previous release does not support."""
+    for service in snapshot.services.values():
+        yield from service_features(service.spec)
+    for network in snapshot.networks.values():
+        yield from network_features(network.spec)
+
+
+def require_upgraded(snapshot: Snapshot, features: Iterable[str]) -> None:
+    """Check that all nodes support `features`. Workers count too, because they can be promoted.
+
+    Raises:
+        FailedPreconditionError: If there is a feature, and a node runs the previous release.
+    """
+    feature = next(iter(features), None)
+    if feature is None:
+        return
+    for node in snapshot.nodes.values():
+        if runs_release(node.description, PREVIOUS_RELEASE):
+            raise FailedPreconditionError(
+                f"node {node_name(node)} runs release {PREVIOUS_RELEASE}, which does not support "
+                f"{feature}: finish the upgrade first"
+            )
+
+
+def check_node_supports(snapshot: Snapshot, description: NodeDescription) -> None:
+    """Check that a node that joins or connects supports all features that the cluster uses.
+
+    Raises:
+        FailedPreconditionError: If it does not.
+    """
+    if runs_release(description, PREVIOUS_RELEASE):
+        feature = next(features_in_use(snapshot), None)
+        if feature is not None:
+            raise FailedPreconditionError(
+                f"node {description.hostname} runs release {description.engine_version}, which "
+                f"does not support {feature}: upgrade the node first"
+            )
