@@ -26,6 +26,7 @@ from cluster.model.errors import (
     InvalidArgumentError,
     UnavailableError,
 )
+from cluster.model.host_port import host_port
 
 _JOINER_S = 5.0
 """Timeout for connecting to a joining manager."""
@@ -91,7 +92,7 @@ class Membership:
                 return self._committed_index()
             raise InvalidArgumentError(
                 f"node {member.node_id} is already a Raft member at "
-                f"{known.host}:{known.port}; to change its address, restart it with the new "
+                f"{host_port(*known.address)}; to change its address, restart it with the new "
                 "address"
             )
         self._mesh.add_candidate(member)
@@ -119,7 +120,7 @@ class Membership:
         except TimeoutError:
             raise FailedPreconditionError(
                 f"failed to connect to joining manager {member.node_id} at "
-                f"{member.host}:{member.port}; check that the leader can reach this address"
+                f"{host_port(*member.address)}; check that the leader can reach this address"
             ) from None
         finally:
             self._session_waiters.discard(changed)

@@ -25,6 +25,7 @@ from cluster.model.errors import (
     ForbiddenError,
     UnavailableError,
 )
+from cluster.model.host_port import host_port
 from cluster.model.ids import NodeId
 from cluster.model.meta import Meta
 from cluster.model.node import Feature, Node, NodeSpec, Role, check_release
@@ -363,11 +364,6 @@ class Admission:
                         await changed.wait()
             except TimeoutError:
                 logger.debug("joined node is not in the local state yet: node=%s", node_id)
-
-
-def host_port(host: str, port: int) -> str:
-    """Return `host:port`, with brackets around an IPv6 address."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def _manager_address(role: Role, address: str, registration: Registration) -> str:

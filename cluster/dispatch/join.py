@@ -9,6 +9,7 @@ obtain the token or impersonate the cluster.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from cluster.ca.certificates import (
@@ -33,10 +34,10 @@ from cluster.dispatch.requests import (
     decode_untrusted,
 )
 from cluster.model.errors import InvalidArgumentError, UnavailableError
+from cluster.model.host_port import host_port, split_host_port
 from cluster.model.node import Availability
 
 DEFAULT_PORT = 2377
-PORT_MAX = 65_535
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,16 +93,11 @@ def with_port(address: str) -> str:
     Raises:
         InvalidArgumentError: If the host is missing or the port is invalid.
     """
-    text = address.strip()
-    if text.count(":") > 1 and not text.startswith("["):
-        text = f"[{text}]"
-    has_port = text.rpartition("]")[2].startswith(":") if "]" in text else ":" in text
-    host, _, port = (text if has_port else f"{text}:{DEFAULT_PORT}").rpartition(":")
-    if not host or not port.isascii() or not port.isdecimal() or not 0 < int(port) <= PORT_MAX:
-        raise InvalidArgumentError(
-            f"invalid manager address {address!r}: expected HOST or HOST:PORT"
-        )
-    return f"{host}:{port}"
+    with suppress(ValueError):
+        host, port = split_host_port(address.strip(), DEFAULT_PORT)
+        if host:
+            return host_port(host, port)
+    raise InvalidArgumentError(f"invalid manager address {address!r}: expected HOST or HOST:PORT")
 
 
 async def _join_at(

@@ -19,6 +19,7 @@ Modules:
     errors: The errors with which the cluster rejects a request (pure).
     finding: Results of the host and connectivity checks of `hivewire doctor` (pure).
     health: The health status of a task, as determined by its health check (pure).
+    host_port: Joins and splits `host:port` strings, in which an IPv6 address has brackets (pure).
     https: Parses a service's HTTPS settings from its `hivewire.https` labels (pure).
     ids: Object IDs: 25 base36 characters as in Docker Swarm, so that prefix matching works (pure).
     labels: The catalog of `hivewire.*` labels, and the parsers of the duration labels (pure).

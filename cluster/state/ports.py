@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from cluster.model.host_port import split_host_port
 from cluster.model.ids import ServiceId
 from cluster.model.node import GOSSIP_PORT, Role
 from cluster.model.service import PortSpec, PublishMode, Service
@@ -79,7 +80,7 @@ def cluster_ports(snapshot: Snapshot, *, trusts_workers: bool = True) -> set[tup
         if trusts_workers or node.spec.role is Role.MANAGER or node.gossip_port == GOSSIP_PORT:
             held |= {("udp", node.gossip_port), ("tcp", node.gossip_port)}
         if node.manager_address:
-            held.add(("tcp", int(node.manager_address.rpartition(":")[2])))
+            held.add(("tcp", split_host_port(node.manager_address)[1]))
     return held
 
 

@@ -17,6 +17,7 @@ from cluster.api.docker_json.formats import timestamp
 from cluster.api.http.errors import NOT_PART_OF_SWARM, NodeRoleError
 from cluster.api.http.request import Route, json_response
 from cluster.model.errors import NotFoundError, UnavailableError
+from cluster.model.host_port import host_port
 
 if TYPE_CHECKING:
     from gossip.peer import LogView, MemberView, StoredView
@@ -91,7 +92,7 @@ def _member(view: MemberView, local: LocalGossip) -> Json:
         "From": source,
         "FromName": local.names.get(source, ""),
         "SuspicionEnds": None if ends_at is None else timestamp(local.peer.unix_s(ends_at)),
-        "Address": f"{view.address}:{view.port}",
+        "Address": host_port(view.address, view.port),
         "DataAddress": view.data_address,
         "Life": f"{view.incarnation:016x}",
         "RoundTripSeconds": view.round_trip_s,

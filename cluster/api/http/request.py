@@ -31,6 +31,7 @@ from cluster.model.errors import (
     OutOfSequenceError,
     UnavailableError,
 )
+from cluster.model.host_port import split_host_port
 from cluster.model.meta import Meta
 from cluster.state.snapshot import Snapshot
 
@@ -185,7 +186,7 @@ def require_manager(membership: Membership) -> None:
 
 
 def _not_a_manager(membership: Membership) -> str:
-    managers = ", ".join(manager.address.rpartition(":")[0] for manager in membership.managers)
+    managers = ", ".join(split_host_port(it.address)[0] for it in membership.managers)
     return f"{NOT_A_MANAGER} Managers: {managers}." if managers else NOT_A_MANAGER
 
 

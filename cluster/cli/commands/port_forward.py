@@ -16,6 +16,7 @@ from cluster.cli.terminal.target import container_path
 from cluster.cli.terminal.values import PORT_MAX
 from cluster.client.api import Client
 from cluster.client.errors import ApiError, CliError
+from cluster.model.host_port import host_port
 
 CONNECTIONS_MAX = 24
 """Maximum number of connections that `port-forward` forwards at once. Additional ones wait.
@@ -67,7 +68,8 @@ def port_forward(*, name: str, ports: tuple[tuple[int, int], ...], address: str)
         for local, remote in ports:
             remotes[stack.enter_context(_listen(address, local))] = remote
         for listener, remote in remotes.items():
-            echo(f"Forwarding from {address}:{listener.getsockname()[1]} to {name}:{remote}")
+            source = host_port(address, listener.getsockname()[1])
+            echo(f"Forwarding from {source} to {name}:{remote}")
         slots = threading.Semaphore(CONNECTIONS_MAX)
         while True:
             for listener in select.select(list(remotes), [], [])[0]:

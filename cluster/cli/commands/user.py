@@ -14,6 +14,7 @@ from cluster.client.api import segment
 from cluster.client.endpoint import CA_FILE, CERTIFICATE_FILE, KEY_FILE, TLS_PORT
 from cluster.client.errors import CliError, for_each
 from cluster.linux.atomic_file import write_private
+from cluster.model.host_port import host_port
 from cluster.model.user import UserRole
 
 _PATH = "/hivewire/users"
@@ -76,7 +77,7 @@ def add(*, name: str, role: str, expiry: int, output: Path | None) -> None:
     host, port = engine.text("APIListen.Host"), engine.number("APIListen.Port")
     if host in ("", "0.0.0.0", "::"):  # noqa: S104
         host = engine.text("Swarm.NodeAddr")
-    url = f"tcp://{f'[{host}]' if ':' in host else host}:{port or TLS_PORT}"
+    url = f"tcp://{host_port(host, port or TLS_PORT)}"
     files = f"ca={CA_FILE},cert={CERTIFICATE_FILE},key={KEY_FILE}"
     echo(
         f"Added user {name} with role {role}. The certificate expires at "

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import TypeVar
 
 import click
 
+from cluster.model.host_port import split_host_port
 from cluster.model.units import parse_duration_ns, parse_nano_cpus, parse_size_bytes
 
 PORT_MAX = 65535
@@ -41,14 +43,13 @@ def host_and_port(text: str) -> tuple[str, int]:
     Raises:
         click.BadParameter: If the text is malformed or the port is out of range.
     """
-    host, _, port = text.rpartition(":")
-    host = host.removeprefix("[").removesuffix("]") if host.startswith("[") else host
-    is_port = port.isascii() and port.isdecimal() and 0 < int(port[:6]) <= PORT_MAX
-    if not host or not is_port or (":" in host) is not text.startswith("["):
-        raise click.BadParameter(
-            f"invalid address {text!r}: expected HOST:PORT, such as 127.0.0.1:9323 or [::1]:9323"
-        )
-    return host, int(port)
+    with suppress(ValueError):
+        host, port = split_host_port(text)
+        if host:
+            return host, port
+    raise click.BadParameter(
+        f"invalid address {text!r}: expected HOST:PORT, such as 127.0.0.1:9323 or [::1]:9323"
+    )
 
 
 def key_values(texts: Iterable[str]) -> dict[str, str]:

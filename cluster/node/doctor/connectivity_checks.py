@@ -21,6 +21,7 @@ from cluster.dispatch.messages import ManagerAddress
 from cluster.model.assignment import NodeInfo
 from cluster.model.errors import ClusterError
 from cluster.model.finding import Finding, Severity
+from cluster.model.host_port import split_host_port
 from cluster.model.ids import NodeId
 from cluster.node.member.agent import Agent
 from cluster.node.member.cluster_member import ClusterMember
@@ -250,7 +251,7 @@ async def _check_managers(
                 await agent.managers.fetch_time(ManagerAddress(node.id, node.manager_address)) + 0.5
             )
         except ClusterError as error:
-            port = int(node.manager_address.rpartition(":")[2])
+            _, port = split_host_port(node.manager_address)
             text = (
                 f"{error}. On that host, start `hivewire daemon` and {_firewall_hint('tcp', port)}"
             )

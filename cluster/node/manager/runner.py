@@ -22,7 +22,7 @@ from cluster.consensus.config import RaftConfig
 from cluster.consensus.node import NodeStats, RaftNode
 from cluster.consensus.storage.reserve import ReservedDirectory
 from cluster.control.liveness import LivenessInputs
-from cluster.dispatch.admission import INDEX_MAX, Admission, host_port
+from cluster.dispatch.admission import INDEX_MAX, Admission
 from cluster.dispatch.handlers import Handlers
 from cluster.dispatch.listener import ControlPort, PortStats
 from cluster.dispatch.manager_client import ManagerClient
@@ -31,6 +31,7 @@ from cluster.dispatch.requests import LivenessReport
 from cluster.dispatch.reverse_tunnel import NodeConnector, TunnelBroker
 from cluster.dispatch.sessions.server import ServerStats, SessionServer
 from cluster.model.errors import ClusterError, UnavailableError
+from cluster.model.host_port import host_port, split_host_port
 from cluster.model.ids import NodeId
 from cluster.node.manager.acme_certificates import AcmeCertificates
 from cluster.node.manager.leader import Leader
@@ -213,8 +214,7 @@ class Manager:
             StorageError: If the disk fails. The manager must stop so that another can lead.
             OSError: If the control port cannot be opened.
         """
-        host, _, port = self._record.listen.rpartition(":")
-        await self._port.open(host.strip("[]"), int(port))
+        await self._port.open(*split_host_port(self._record.listen))
         try:
             async with TaskGroup() as group:
                 group.create_task(self._port.run())
@@ -282,7 +282,9 @@ class Manager:
             return None
         if load_bootstrap(self._data_root):
             return Bootstrap()
-        return Join({str(node): _split(address) for node, address in self._record.managers})
+        return Join(
+            {str(node): split_host_port(address) for node, address in self._record.managers}
+        )
 
     async def _become_member(self) -> None:
         """Join Raft as a voter and catch up, then commit a new cluster's first objects."""
@@ -341,7 +343,7 @@ class Manager:
         raise UnavailableError("; ".join(refusals) or "no other manager is known")
 
     async def _add_voter(self, identity: PeerIdentity, address: str) -> tuple[ManagerAddress, ...]:
-        await self.raft.add_member(identity.node, _split(address))
+        await self.raft.add_member(identity.node, split_host_port(address))
         return tuple(
             ManagerAddress(NodeId(node), host_port(*where))
             for node, where in self.raft.members().items()
@@ -408,8 +410,3 @@ class Manager:
         is_recovering = asyncio.get_running_loop().time() < self._recovering_until
         unseen = self.replica.snapshot().nodes if is_recovering else self._unseen()
         return LivenessInputs(started_at, self.sessions.liveness(), self._dead(), unseen)
-
-
-def _split(address: str) -> tuple[str, int]:
-    host, _, port = address.rpartition(":")
-    return host.strip("[]"), int(port)

@@ -16,11 +16,10 @@ from itertools import chain
 
 from cluster.api.backend.membership import InitRequest
 from cluster.model.errors import ConflictError, InvalidArgumentError
+from cluster.model.host_port import host_port, split_host_port
 from cluster.node.storage.config import CONTROL_PORT
 from cluster.node.storage.state_file import MembershipRecord
 from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, GATEWAY_POOLS, conflicting_network
-
-_PORT_MAX = 65535
 
 Interfaces = Mapping[str, tuple[str, ...]]
 """Maps each interface, including loopback, to its IPv4 addresses, primary address first."""
@@ -41,11 +40,10 @@ def split_address(
         InvalidArgumentError: If the port is invalid, or the host part is not a local address,
             0.0.0.0 or an interface with an address.
     """
-    host, colon, digits = text.rpartition(":")
-    if not colon:
-        host, digits = text, str(CONTROL_PORT)
-    if not digits.isdigit() or not 0 < int(digits) <= _PORT_MAX:
-        raise InvalidArgumentError(f"invalid {label} {text!r}: {digits!r} is not a port")
+    try:
+        host, port = split_host_port(text, CONTROL_PORT)
+    except ValueError as error:
+        raise InvalidArgumentError(f"invalid {label} {text!r}: {error}") from error
     host = interfaces.get(host, (host,))[0]
     try:
         address = ipaddress.IPv4Address(host)
@@ -56,7 +54,7 @@ def split_address(
     is_own = str(address) in chain(*interfaces.values())
     if not (is_own or address.is_unspecified or address.is_loopback or allow_nat):
         raise InvalidArgumentError(f"{label} {address} is not on any interface of this host")
-    return str(address), int(digits)
+    return str(address), port
 
 
 def choose_advertised(
@@ -164,7 +162,7 @@ def device_of(address: str, interfaces: Interfaces) -> str:
 def is_dns_name(address: str) -> bool:
     """Return whether the host part of `host:port` is a DNS name rather than an IP address."""
     try:
-        ipaddress.ip_address(address.rpartition(":")[0].strip("[]"))
+        ipaddress.ip_address(split_host_port(address)[0])
     except ValueError:
         return True
     return False
@@ -187,10 +185,10 @@ def follow(record: MembershipRecord, interfaces: Interfaces) -> MembershipRecord
     """
     address, device = _follow(record.address, record.device, interfaces)
     data_address, data_device = _follow(record.data_address, record.data_device, interfaces)
-    host, _, port = record.listen.rpartition(":")
+    host, port = split_host_port(record.listen)
     return replace(
         record,
-        listen=f"{address if host == record.address else host}:{port}",
+        listen=host_port(address if host == record.address else host, port),
         address=address,
         device=device,
         data_address=data_address,
@@ -228,8 +226,7 @@ def move(
     Raises:
         InvalidArgumentError: If a requested address is invalid for this host.
     """
-    host, _, digits = record.listen.rpartition(":")
-    listen = host, int(digits)
+    listen = split_host_port(record.listen)
     if request.listen_address != InitRequest().listen_address:
         listen = split_address(request.listen_address, interfaces, label="listen address")
     address, control_port = record.address, record.control_port
@@ -241,13 +238,13 @@ def move(
         data_address = choose_data_path(request.data_path_address, address, interfaces)
     return replace(
         record,
-        listen=f"{address if listen[0] == record.address else listen[0]}:{listen[1]}",
+        listen=host_port(address if listen[0] == record.address else listen[0], listen[1]),
         address=address,
         control_port=control_port,
         data_address=data_address,
         device=device_of(address, interfaces),
         data_device=device_of(data_address, interfaces),
-        managers=((record.node, f"{address}:{control_port}"),),
+        managers=((record.node, host_port(address, control_port)),),
     )
 
 

@@ -20,6 +20,7 @@ from cluster.consensus.errors import StorageError
 from cluster.dispatch.join import join, with_port
 from cluster.dispatch.messages import Registration
 from cluster.model.errors import FailedPreconditionError, ForbiddenError, InvalidArgumentError
+from cluster.model.host_port import host_port, split_host_port
 from cluster.model.ids import NodeId
 from cluster.model.node import ENCRYPTION_NEEDS, Feature, NodeDescription, Role
 from cluster.node.member import addresses
@@ -101,13 +102,13 @@ class Enrollment:
             MembershipRecord(
                 cluster=made.cluster.id,
                 node=made.node.id,
-                listen=f"{listen[0]}:{listen[1]}",
+                listen=host_port(*listen),
                 address=address,
                 control_port=port,
                 data_address=data_address,
                 device=addresses.device_of(address, interfaces),
                 data_device=addresses.device_of(data_address, interfaces),
-                managers=((made.node.id, f"{address}:{port}"),),
+                managers=((made.node.id, host_port(address, port)),),
             ),
         )
         return made.node.id
@@ -175,7 +176,7 @@ class Enrollment:
             MembershipRecord(
                 cluster=response.cluster,
                 node=response.node,
-                listen=f"{listen[0]}:{listen[1]}",
+                listen=host_port(*listen),
                 address=response.address,
                 control_port=port,
                 data_address=data_address or response.address,
@@ -205,8 +206,7 @@ class Enrollment:
             advertise, _ = addresses.choose_advertised("", listen, interfaces)
         init_request = InitRequest(advertise_address=advertise)
         record = addresses.move(record, init_request, interfaces)
-        host, _, port = record.listen.rpartition(":")
-        addresses.check_port_free(host, int(port), protocol="tcp")
+        addresses.check_port_free(*split_host_port(record.listen), protocol="tcp")
         self._check_gossip_port()
         self.clear_leftovers()
         data_root = self._config.data_root

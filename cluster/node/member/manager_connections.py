@@ -16,7 +16,6 @@ from random import Random
 
 from cluster.control.standalone import ContainerRequest
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
-from cluster.dispatch.admission import host_port
 from cluster.dispatch.assignments import managers_in
 from cluster.dispatch.channel import Channel
 from cluster.dispatch.http_client import StreamedResponse
@@ -24,6 +23,7 @@ from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import ManagerAddress
 from cluster.model.assignment import ClusterInfo
 from cluster.model.errors import ClusterError, UnavailableError
+from cluster.model.host_port import host_port, split_host_port
 from cluster.model.ids import NodeId
 from cluster.node.storage.state_file import MembershipRecord
 
@@ -66,7 +66,7 @@ class ManagerConnections:
         given to `swarm join`, or else "".
         """
         return self._gossip_address(manager) or (
-            self._rng.choice(self._join_names).rpartition(":")[0] if self._join_names else ""
+            split_host_port(self._rng.choice(self._join_names))[0] if self._join_names else ""
         )
 
     async def open_session(self, manager: ManagerAddress) -> Channel:
@@ -75,7 +75,7 @@ class ManagerConnections:
         Raises:
             UnavailableError: If the manager is unreachable at both.
         """
-        known, _, port = manager.address.rpartition(":")
+        known, port = split_host_port(manager.address)
         first = self._gossip_address(manager.node) or known
         second = self.locate(manager.node) or known
         try:
@@ -113,6 +113,6 @@ class ManagerConnections:
         """Request a manager's permission to delete one of this node's volumes."""
         return await self._client.request_removal(self._managers, removal)
 
-    async def _open_session_at(self, manager: NodeId, host: str, port: str) -> Channel:
-        self._session_manager = ManagerAddress(manager, host_port(host.strip("[]"), int(port)))
+    async def _open_session_at(self, manager: NodeId, host: str, port: int) -> Channel:
+        self._session_manager = ManagerAddress(manager, host_port(host, port))
         return await self._client.open_session(self._session_manager)

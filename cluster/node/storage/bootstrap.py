@@ -16,6 +16,7 @@ from cluster.ca.files import Credentials
 from cluster.ca.unlock_keys import KEY_BYTES
 from cluster.linux.atomic_file import sync_directory, write_private
 from cluster.model.cluster import BACKUP_KEY_BYTES, Cluster
+from cluster.model.host_port import host_port
 from cluster.model.ids import ClusterId, NetworkId, new_id
 from cluster.model.meta import Meta
 from cluster.model.network import ENCRYPTED_OPTION, INGRESS_NETWORK_NAME, Network, NetworkSpec
@@ -96,7 +97,7 @@ def new_cluster(
         address=address,
         gossip_port=gossip_port,
         data_address=data_address,
-        manager_address=f"{address}:{control_port}",
+        manager_address=host_port(address, control_port),
         state=NodeState.READY,
         meta=meta,
     )
