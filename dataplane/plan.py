@@ -219,6 +219,8 @@ class PublishedPort:
     port: int
     backends: tuple[IngressBackend, ...]
     """Replicas in sorted order. If there are none, connections are refused."""
+    is_dual_stack: bool = False
+    """Whether every replica listens on IPv6, so that IPv6 clients are forwarded by DNAT as well."""
 
 
 @dataclass(frozen=True, slots=True)

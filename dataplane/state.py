@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from ipaddress import IPv4Network
+from ipaddress import IPv4Network, IPv6Network
 
 from dataplane.addressing import (
     INGRESS_VNI,
@@ -20,6 +20,7 @@ from dataplane.addressing import (
     ingress_address,
     wireguard_address,
 )
+from dataplane.dual_stack import SubnetPair
 from dataplane.plan import (
     OVERLAY_MTU,
     WIREGUARD_OVERHEAD_BYTES,
@@ -114,6 +115,13 @@ class Base:
     """The cluster-wide address range for the interfaces that connect tasks to their hosts."""
     is_encrypted: bool = False
     """Whether the ingress network is encrypted."""
+    pool6: IPv6Network | None = None
+    """The IPv6 counterpart of `pool`, or None if the node routes no IPv6."""
+
+    @property
+    def pools(self) -> SubnetPair | None:
+        """The gateway pool in both address families, or None if the node routes no IPv6."""
+        return None if self.pool6 is None else SubnetPair(self.pool, self.pool6)
 
     @property
     def tunnel(self) -> Address:
@@ -182,6 +190,7 @@ class IngressRules:
     link_local_clients: frozenset[Address] = frozenset()
     """Source addresses of this node's tasks that may connect to 169.254.0.0/16 (cloud metadata)."""
     host_forwarding: HostForwarding = _NO_FORWARDING
+    host_forwarding6: HostForwarding = _NO_FORWARDING
 
 
 @dataclass(frozen=True, slots=True)

@@ -123,7 +123,7 @@ def interface_name(number: int) -> str:
 
 def vip_chain(vip: str) -> str:
     """Return the name of the nftables chain that load-balances a VIP."""
-    return "vip_" + vip.replace(".", "_")
+    return "vip_" + vip.replace(".", "_").replace(":", "_")
 
 
 def port_chain(protocol: str, port: int | str) -> str:

@@ -20,10 +20,12 @@ Source: nft(8); RFC 3927 (link-local addresses); RFC 3704 (source address valida
 from __future__ import annotations
 
 import re
+from ipaddress import IPv4Network, IPv6Network
 
-from dataplane.addressing import gateway_subnet
+from dataplane.addressing import gateway_subnet, ingress_address
 from dataplane.kernel.names import GATEWAY_DEVICE, INGRESS_DEVICE, INSIDE_GROUP, MARK, MARK_MASK
 from dataplane.kernel.rules import nft
+from dataplane.kernel.rules.family import Family
 from dataplane.state import Base, IngressRules
 
 IS_MARKED = f"& {MARK_MASK:#x} == {MARK:#x}"
@@ -35,83 +37,124 @@ TO_INSIDE = f"oifgroup {INSIDE_GROUP}"
 TO_OUTSIDE = f"oifgroup != {INSIDE_GROUP}"
 TO_SANDBOX = f"{TO_INSIDE} oifname != {TUNNEL}"
 
-SETS = {
-    "ingress_targets": ("set", "type ipv4_addr . inet_proto . inet_service"),
-    "link_local_clients": ("set", "type ipv4_addr"),
-}
-"""The nftables sets that the node's packet filter uses: name -> (keyword, type declaration)."""
-
 _BRIDGES_MAX = 65_535
 # Reset connections to a sandbox that no longer exists, so that they do not hang.
 _REFUSE_UNASSIGNED = f'oifname "{GATEWAY_DEVICE}" goto refuse'
-_METADATA = "169.254.0.0/16, 100.100.100.200, 168.63.129.16, 192.0.0.192"
-"""Link-local addresses, and the metadata services of Alibaba Cloud, Azure and Oracle Cloud."""
-# Refused rather than dropped: cloud SDKs probe the metadata service at startup.
-_REFUSE_LINK_LOCAL = (
-    f"{FROM_SANDBOX} ct original ip daddr {{ {_METADATA} }} "
-    "ip saddr != @link_local_clients goto refuse"
-)
-_REFUSE = ["meta l4proto tcp reject with tcp reset", "reject with icmp type port-unreachable"]
-_INPUT = [
-    "ct state established,untracked accept",
-    f"{FROM_INSIDE} icmp type redirect drop",
-    "ct state new,invalid goto input_new",
-]
-_OUTPUT = [
-    # Hairpin traffic on the node must not cause ICMP redirects to be sent to a sandbox.
-    f"{TO_INSIDE} icmp type redirect drop",
-    _REFUSE_UNASSIGNED,
-]
+_METADATA = {
+    4: "169.254.0.0/16, 100.100.100.200, 168.63.129.16, 192.0.0.192",
+    6: "fe80::/10, fd00:ec2::/32, fd20:ce::254, fd00:c1::/32, fd00:a9fe:a9fe::1, fd00:42::42, "
+    "64:ff9b::a9fe:0/112, 64:ff9b::6464:64c8, 64:ff9b::a83f:8110, 64:ff9b::c000:c0",
+}
+"""Link-local addresses and the metadata services of clouds, by IP version.
+
+IPv4 lists Alibaba Cloud, Azure and Oracle Cloud. IPv6 lists AWS, Google Cloud, Oracle Cloud, Akamai
+and Scaleway, followed by the IPv4 entries behind the NAT64 prefix (RFC 6052).
+"""
 
 
-def elements(rules: IngressRules) -> dict[str, frozenset[str]]:
+def sets(family: Family) -> dict[str, tuple[str, str]]:
+    """Return the nftables sets that the packet filter uses: name -> (keyword, type declaration)."""
+    return {
+        "ingress_targets": ("set", f"type {family.address_type} . inet_proto . inet_service"),
+        "link_local_clients": ("set", f"type {family.address_type}"),
+    }
+
+
+def elements(rules: IngressRules, family: Family) -> dict[str, frozenset[str]]:
     """Return the contents of the packet filter's nftables sets in nft syntax, by set name.
 
     The sets list the task ports that other nodes may forward connections to, and the tasks that may
     reach link-local addresses.
     """
+    proxy = ingress_address(rules.base.index, rules.base.pool)
     return {
-        "ingress_targets": frozenset(" . ".join(map(str, t)) for t in rules.ingress_targets),
-        "link_local_clients": frozenset(map(str, rules.link_local_clients)),
+        "ingress_targets": frozenset(
+            f"{family.pooled(address)} . {protocol} . {port}"
+            for address, protocol, port in rules.ingress_targets
+            if not (family.is_ipv6 and address == proxy)  # proxies call each other over IPv4
+        ),
+        "link_local_clients": frozenset(str(family.pooled(a)) for a in rules.link_local_clients),
     }
 
 
-def drop_forged_sources(base: Base) -> list[str]:
+def own_subnet(base: Base, family: Family) -> IPv4Network | IPv6Network:
+    """Return the node's gateway subnet in the given family."""
+    return family.pooled_subnet(gateway_subnet(base.index, base.pool))
+
+
+DROP_FORGED_BY_SANDBOX = f"{FROM_SANDBOX} fib saddr . iif oif missing drop"
+"""A prerouting rule that drops a task's packets unless they have its own source address."""
+
+
+def drop_forged_sources(base: Base, family: Family) -> list[str]:
     """Return the nftables rules that drop packets with spoofed source addresses.
 
     The rules use reverse path lookups. Put them in a prerouting chain, because older kernels
     support such lookups only there.
     """
+    pool = family.pooled_subnet(base.pool)
     return [
         # An uplink's strict `rp_filter` has no effect if `conf.all.rp_filter` is 2.
-        f"{FROM_SANDBOX} fib saddr . iif oif missing drop",
+        DROP_FORGED_BY_SANDBOX,
         # Only the subnets of nodes: real clients (Tailscale, CGNAT) may use the rest of the pool.
-        f"{FROM_OUTSIDE} ip saddr {base.pool} fib saddr oifname {TUNNEL} drop",
+        f"{FROM_OUTSIDE} {family.ip} saddr {pool} fib saddr oifname {TUNNEL} drop",
     ]
 
 
-def blocks(rules: IngressRules) -> list[str]:
+def blocks(rules: IngressRules, family: Family) -> list[str]:
     """Return the lines of nftables text that define the chains of the node's packet filter.
 
-    The chains refer to the sets in `SETS` and to the load balancer's sets, so the caller must put
+    The chains refer to the sets in `sets` and to the load balancer's sets, so the caller must put
     those definitions earlier in the table.
     """
+    base = rules.base
     pairs = f"type iface_index . iface_index; flags dynamic; size {_BRIDGES_MAX}"
     return [
         *nft.set_block("bridges", pairs, ()),
-        *nft.chain_block("refuse", _REFUSE),
-        *nft.chain_block("transit", transit(rules)),
-        *nft.chain_block("from_tunnel", _from_tunnel(rules.base)),
-        *nft.chain_block("input_new", _input_new(rules.base)),
+        *nft.chain_block("refuse", _refuse(family)),
+        *nft.chain_block("transit", transit(rules, family)),
+        *nft.chain_block("from_tunnel", _from_tunnel(base, family)),
+        *nft.chain_block("input_new", _input_new(base, family)),
         *nft.chain_block(
-            "forward", _forward(rules.base), "type filter hook forward priority 0; policy drop"
+            "forward", _forward(base, family), "type filter hook forward priority 0; policy drop"
         ),
-        *nft.chain_block("input", _INPUT, "type filter hook input priority 0"),
-        *nft.chain_block("output", _OUTPUT, "type filter hook output priority 0"),
+        *nft.chain_block("input", _input(family), "type filter hook input priority 0"),
+        *nft.chain_block("output", _output(family), "type filter hook output priority 0"),
     ]
 
 
-def _forward(base: Base) -> list[str]:
+def _refuse(family: Family) -> list[str]:
+    return [
+        "meta l4proto tcp reject with tcp reset",
+        f"reject with {family.icmp} type port-unreachable",
+    ]
+
+
+def _refuse_link_local(family: Family) -> str:
+    # Refused rather than dropped: cloud SDKs probe the metadata service at startup.
+    return (
+        f"{FROM_SANDBOX} ct original {family.ip} daddr {{ {_METADATA[family.version]} }} "
+        f"{family.ip} saddr != @link_local_clients goto refuse"
+    )
+
+
+def _input(family: Family) -> list[str]:
+    return [
+        "ct state established,untracked accept",
+        f"{FROM_INSIDE} {family.redirect} drop",
+        "ct state new,invalid goto input_new",
+    ]
+
+
+def _output(family: Family) -> list[str]:
+    return [
+        # Hairpin traffic on the node must not cause ICMP redirects to be sent to a sandbox.
+        f"{TO_INSIDE} {family.redirect} drop",
+        _REFUSE_UNASSIGNED,
+    ]
+
+
+def _forward(base: Base, family: Family) -> list[str]:
     return [
         f"oifname {TUNNEL} tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu",
         _REFUSE_UNASSIGNED,
@@ -120,30 +163,30 @@ def _forward(base: Base) -> list[str]:
         "ct state invalid,untracked drop",
         f"iifname {TUNNEL} goto from_tunnel",
         # The reply to a forged gateway address would reach any port of the task that has it.
-        f"{FROM_OUTSIDE} ip saddr {gateway_subnet(base.index, base.pool)} drop",
+        f"{FROM_OUTSIDE} {family.ip} saddr {own_subnet(base, family)} drop",
         f"{TO_INSIDE} ct status dnat accept",
-        _REFUSE_LINK_LOCAL,
+        _refuse_link_local(family),
         f"{FROM_SANDBOX} {TO_OUTSIDE} accept",
     ]
 
 
-def _from_tunnel(base: Base) -> list[str]:
+def _from_tunnel(base: Base, family: Family) -> list[str]:
     # Replies must return through the tunnel. They would not without the mark of a known node, or
     # if the source is forged to be a local task.
     return [
-        f"ip saddr {gateway_subnet(base.index, base.pool)} drop",
-        f"ct mark {IS_MARKED} ip daddr . meta l4proto . th dport @ingress_targets accept",
+        f"{family.ip} saddr {own_subnet(base, family)} drop",
+        f"ct mark {IS_MARKED} {family.ip} daddr . meta l4proto . th dport @ingress_targets accept",
         "drop",
     ]
 
 
-def transit(rules: IngressRules) -> list[str]:
+def transit(rules: IngressRules, family: Family) -> list[str]:
     """Return the rules of the `transit` chain, for traffic between the host's own interfaces."""
-    host, base = rules.host_forwarding, rules.base
+    host = rules.host_forwarding6 if family.is_ipv6 else rules.host_forwarding
     default, exception = ("accept", "drop") if host.is_enabled else ("drop", "accept")
     return [
         # Such a packet would be masqueraded, and so leave with the node's address.
-        f"ip saddr {gateway_subnet(base.index, base.pool)} drop",
+        f"{family.ip} saddr {own_subnet(rules.base, family)} drop",
         # With br_netfilter, frames that a bridge switches pass this hook although they are not
         # routed. nftables can only test that `iif` equals `oif` through a set.
         'meta iifkind "bridge" add @bridges { iif . iif } iif . oif @bridges accept',
@@ -157,15 +200,15 @@ def _quoted(interface: str) -> str:
     return '"' + re.sub(r'["\\*].*', "*", interface) + '"'
 
 
-def _input_new(base: Base) -> list[str]:
-    subnet = gateway_subnet(base.index, base.pool)
+def _input_new(base: Base, family: Family) -> list[str]:
+    subnet = own_subnet(base, family)
     unserved = "meta l4proto . th dport @rejected fib daddr type local"
     return [
-        f"iifname {TUNNEL} icmp type echo-request accept",  # path MTU probes
+        f"iifname {TUNNEL} {family.icmp} type echo-request accept",  # path MTU probes
         f"iifname {TUNNEL} goto from_tunnel",  # see `NodePlan.proxy_ports`
-        f'{FROM_OUTSIDE} iifname != "lo" ip saddr {subnet} drop',
-        f'{FROM_OUTSIDE} iifname != "lo" ip daddr {subnet} drop',
-        _REFUSE_LINK_LOCAL,
+        f'{FROM_OUTSIDE} iifname != "lo" {family.ip} saddr {subnet} drop',
+        f'{FROM_OUTSIDE} iifname != "lo" {family.ip} daddr {subnet} drop',
+        _refuse_link_local(family),
         f"{unserved} add @{nft.REFUSED} {{ meta l4proto . th dport counter }}",
         f"{unserved} goto refuse",
     ]

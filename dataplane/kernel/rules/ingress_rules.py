@@ -26,21 +26,27 @@ node's address. `filter_rules` decides which connections are forwarded.
 A short conntrack timeout for unanswered SYNs (the kernel's default is 120 s) lets a retransmitted
 SYN be load-balanced again, instead of staying bound to an unresponsive backend.
 
+In a cluster with a dual-stack network, the same code also renders an `ip6` table (see `family`).
+
 Source: nft(8); linux/Documentation/networking/tproxy.rst.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 
 from dataplane.addressing import (
     INGRESS_VNI,
     NODE_INDEX_MAX,
+    Address,
+    gateway_address,
     gateway_subnet,
     ingress_address,
     ingress_mac,
 )
+from dataplane.dual_stack import node_hop
 from dataplane.kernel.names import (
     MARK,
     PROXY_MARK,
@@ -49,6 +55,7 @@ from dataplane.kernel.names import (
     port_chain,
 )
 from dataplane.kernel.rules import filter_rules, nft
+from dataplane.kernel.rules.family import IPV4, Family, node_families
 from dataplane.kernel.rules.filter_rules import (
     FROM_INSIDE,
     FROM_OUTSIDE,
@@ -62,25 +69,15 @@ from dataplane.kernel.rules.filter_rules import (
 from dataplane.plan import Peer, Protocol
 from dataplane.state import Base, IngressRules
 
-TABLE_NAME = f"ip {TABLE}"
 EGRESS_TABLE_NAME = f"netdev {TABLE}"
-_BALANCER = nft.Balancer(TABLE_NAME, "ports", "inet_proto . inet_service", "rejected")
 _ZONE = 0x4000
 """Base of the conntrack zone IDs. The entry node's index is added to it."""
 _VNI = "@th,96,24"
 """Expression for the VNI, which follows the 8-byte UDP header and 4 bytes of flags (RFC 7348)."""
 _BALANCE = "fib daddr type local meta l4proto . th dport vmap @ports"
 
-_HOPS = "hops"
-_SETS = {
-    "nodes": ("set", "type ipv4_addr . ipv4_addr; flags interval"),
-    "senders": ("set", "type ipv4_addr"),
-    "zones": ("map", "typeof ether saddr : ct original zone"),
-    "marks": ("map", "type ether_addr : mark"),
-    _HOPS: ("map", "type mark : ipv4_addr"),
-    **filter_rules.SETS,
-}
-"""The sets that describe other nodes and local tasks. `hops` is in the egress hook's table."""
+_Elements = Mapping[str, frozenset[str]]
+"""The elements of nftables sets and maps in nft syntax, by name."""
 
 _TIMEOUT = "unanswered"
 _SYN_SENT_S = 2
@@ -89,11 +86,11 @@ _SYN_SENT_S = 2
 """
 
 
-def _timeout_block(others: Sequence[tuple[str, int]] = ()) -> list[str]:
+def _timeout_block(others: Sequence[tuple[str, int]], family: Family) -> list[str]:
     """Return the conntrack timeout policy's definition. `others` is `KernelFeatures.timeouts_s`."""
     policy = {**dict(others), "syn_sent": _SYN_SENT_S}
     values = ", ".join(f"{state} : {seconds}" for state, seconds in policy.items())
-    head = [f" ct timeout {_TIMEOUT} {{", "  protocol tcp", "  l3proto ip"]
+    head = [f" ct timeout {_TIMEOUT} {{", "  protocol tcp", f"  l3proto {family.ip}"]
     return [*head, f"  policy = {{ {values} }}", " }"]
 
 
@@ -114,7 +111,7 @@ def timeouts_probe(others: Sequence[tuple[str, int]] = ()) -> str:
     Args:
         others: The (TCP state, seconds) pairs to include in the policy.
     """
-    return "\n".join(["table ip hivewire_probe {", *_timeout_block(others), "}\n"])
+    return "\n".join(["table ip hivewire_probe {", *_timeout_block(others, IPV4), "}\n"])
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,28 +143,40 @@ class Rendered:
 
     rules: IngressRules
     kernel: KernelFeatures
-    targets: tuple[nft.Target, ...]
+    targets: Mapping[Family, tuple[nft.Target, ...]]
+    """The published ports of each family that has a table."""
     digest: str
+    """Hash of the contents of all tables. Each `ip` and `ip6` table is labeled with it."""
 
 
 def render(rules: IngressRules, kernel: KernelFeatures) -> Rendered:
     """Compute the load-balancing targets and the content digest of the node's nftables tables."""
+    targets = {family: _targets(rules, kernel, family) for family in node_families(rules.base)}
+    some_peer = frozenset({Peer(NODE_INDEX_MAX, rules.base.address)})
+    examples = dict.fromkeys(targets, (nft.EXAMPLE,))
+    example = _tables(replace(rules, peers=some_peer), kernel, examples, (), 0)
+    peers = sorted(f"{peer.index} {peer.address}" for peer in rules.peers)
+    digest = nft.digest(example, (*peers, *nft.describe(chain(*targets.values()))))
+    return Rendered(rules, kernel, targets, digest)
+
+
+def _targets(rules: IngressRules, kernel: KernelFeatures, family: Family) -> tuple[nft.Target, ...]:
     limits = {Protocol.TCP: f"ct timeout set {_TIMEOUT} "} if kernel.has_timeouts else {}
-    targets = tuple(
+    return tuple(
         nft.Target(
             chain=port_chain(port.protocol, port.port),
             key=f"{port.protocol} . {port.port}",
             match=f"meta l4proto {port.protocol} {limits.get(port.protocol, '')}",
-            backends=tuple(f"{b.address} . {b.port}" for b in port.backends),
+            backends=tuple(f"{family.pooled(b.address)} . {b.port}" for b in port.backends),
             may_be_datagrams=port.protocol is Protocol.UDP,
         )
         for port in rules.ports
+        if port.is_dual_stack or not family.is_ipv6
     )
-    some_peer = frozenset({Peer(NODE_INDEX_MAX, rules.base.address)})
-    example = _tables(replace(rules, peers=some_peer), kernel, (nft.EXAMPLE,), (), 0)
-    peers = sorted(f"{peer.index} {peer.address}" for peer in rules.peers)
-    digest = nft.digest(example, (*peers, *nft.describe(targets)))
-    return Rendered(rules, kernel, targets, digest)
+
+
+def _balancer(family: Family) -> nft.Balancer:
+    return nft.Balancer(family.table, "ports", "inet_proto . inet_service", "rejected")
 
 
 def full(rendered: Rendered, rotation: int, *, is_new: bool = False) -> str:
@@ -194,38 +203,54 @@ def build(rendered: Rendered, rotation: int, *, is_new: bool) -> tuple[str, ...]
         rotation: Offset of the backend at which each round robin starts.
         is_new: Whether the node has never load-balanced traffic, so it has no UDP flows to flush.
     """
-    if len(rendered.targets) <= nft.TARGETS_MAX:
+    if sum(map(len, rendered.targets.values())) <= nft.TARGETS_MAX:
         return (full(rendered, rotation, is_new=is_new),)
     first = nft.datagrams_block(is_new=is_new)
-    empty = _tables(rendered.rules, rendered.kernel, (), first, rotation)
-    generation = f"add chain {TABLE_NAME} {nft.generation_chain(rendered.digest)}"
-    parts = nft.additions(_BALANCER, rendered.targets, rotation)
-    return nft.transactions([empty], parts, [generation], parts_max=1)
+    no_targets = dict.fromkeys(rendered.targets, ())
+    empty = _tables(rendered.rules, rendered.kernel, no_targets, first, rotation)
+    parts = [
+        part
+        for family, targets in rendered.targets.items()
+        for part in nft.additions(_balancer(family), targets, rotation)
+    ]
+    return nft.transactions([empty], parts, _generation("add", rendered), parts_max=1)
+
+
+def _generation(verb: str, rendered: Rendered) -> list[str]:
+    name = nft.generation_chain(rendered.digest)
+    return [f"{verb} chain {family.table} {name}" for family in rendered.targets]
 
 
 def _tables(
     rules: IngressRules,
     kernel: KernelFeatures,
-    targets: Sequence[nft.Target],
+    targets: Mapping[Family, Sequence[nft.Target]],
     first: Sequence[str],
     rotation: int,
 ) -> str:
     has_hook = kernel.has_egress_hook
-    table = nft.replace_table(
-        TABLE_NAME,
-        [
-            *first,
-            *_timeouts(kernel),
-            *(line for name in _SETS if name != _HOPS for line in _set(name, rules)),
-            *nft.balancer_blocks(_BALANCER, targets, rotation),
-            *_hooks(rules, has_egress_hook=has_hook),
-        ],
+    tables = "".join(
+        nft.replace_table(
+            family.table,
+            [
+                *first,
+                *(_timeout_block(kernel.timeouts_s, family) if kernel.has_timeouts else ()),
+                *_set_blocks(_sets(family), _elements(rules, family)),
+                *nft.balancer_blocks(_balancer(family), targets[family], rotation),
+                *_hooks(rules, family, has_egress_hook=has_hook),
+            ],
+        )
+        for family in targets
     )
     if not has_hook:
-        return table
+        return tables
     hook = f"type filter hook egress device {TUNNEL} priority 0"
-    egress = [*_set(_HOPS, rules), *nft.chain_block("egress_mac", _EGRESS, hook)]
-    return table + nft.replace_table(EGRESS_TABLE_NAME, egress)
+    kinds = {_hops(family): ("map", f"type mark : {family.address_type}") for family in targets}
+    egress = [
+        *_set_blocks(kinds, _hop_elements(rules)),
+        *nft.chain_block("egress_mac", _egress(targets), hook),
+    ]
+    return tables + nft.replace_table(EGRESS_TABLE_NAME, egress)
 
 
 def delta(before: Rendered, after: Rendered, rotation: int) -> tuple[str, ...]:
@@ -237,62 +262,65 @@ def delta(before: Rendered, after: Rendered, rotation: int) -> tuple[str, ...]:
             MTU, must be the same as in `before`.
         rotation: Offset of the backend at which each rewritten round robin starts.
     """
-    commands = [f"delete chain {TABLE_NAME} {nft.generation_chain(before.digest)}"]
-    if before.rules.vnis != after.rules.vnis:
-        commands.extend(_rewritten("prerouting_raw", _raw(after.rules)))
-    if before.rules.host_forwarding != after.rules.host_forwarding:
-        commands.extend(_rewritten("transit", filter_rules.transit(after.rules)))
-    if before.rules.peers != after.rules.peers:
-        commands.extend(_changed_sets(_peer_elements, before.rules, after))
-    commands.extend(_changed_sets(filter_rules.elements, before.rules, after))
-    return nft.transactions(
-        commands,
-        nft.changes(_BALANCER, before.targets, after.targets, rotation),
-        [f"add chain {TABLE_NAME} {nft.generation_chain(after.digest)}"],
-        parts_max=nft.TARGETS_MAX,
-    )
+    old, new = before.rules, after.rules
+    commands = _generation("delete", before)
+    changes: list[list[str]] = []
+    for family, targets in after.targets.items():
+        for name, rules_of in (("prerouting_raw", _raw), ("transit", filter_rules.transit)):
+            if (wanted := rules_of(new, family)) != rules_of(old, family):
+                commands.extend(_rewritten(family, name, wanted))
+        if old.peers != new.peers:
+            was, will_be = _peer_elements(old, family), _peer_elements(new, family)
+            commands.extend(_changed_sets(family.table, was, will_be))
+        was, will_be = filter_rules.elements(old, family), filter_rules.elements(new, family)
+        commands.extend(_changed_sets(family.table, was, will_be))
+        changes += nft.changes(_balancer(family), before.targets[family], targets, rotation)
+    if old.peers != new.peers and after.kernel.has_egress_hook:
+        commands.extend(_changed_sets(EGRESS_TABLE_NAME, _hop_elements(old), _hop_elements(new)))
+    return nft.transactions(commands, changes, _generation("add", after), parts_max=nft.TARGETS_MAX)
 
 
 def remove() -> str:
     """Return nftables commands that delete the node's `ip` and `netdev` tables, if they exist."""
-    return nft.delete_table(TABLE_NAME) + nft.delete_table(EGRESS_TABLE_NAME)
+    return nft.delete_table(IPV4.table) + nft.delete_table(EGRESS_TABLE_NAME)
 
 
-def _timeouts(kernel: KernelFeatures) -> list[str]:
-    return _timeout_block(kernel.timeouts_s) if kernel.has_timeouts else []
-
-
-def _hooks(rules: IngressRules, *, has_egress_hook: bool) -> list[str]:
+def _hooks(rules: IngressRules, family: Family, *, has_egress_hook: bool) -> list[str]:
+    # The HTTPS proxy and the VXLAN devices use only IPv4.
+    from_proxy, to_proxy = ((), ()) if family.is_ipv6 else ((_FROM_A_CLIENT,), (_TO_PROXY,))
+    untracked = [f"udp dport {rules.base.port} notrack"]
+    output_raw = nft.chain_block("output_raw", untracked, "type filter hook output priority -300")
     blocks = [
         *nft.chain_block(
-            "prerouting_raw", _raw(rules), "type filter hook prerouting priority -300"
+            "prerouting_raw", _raw(rules, family), "type filter hook prerouting priority -300"
         ),
+        *(() if family.is_ipv6 else output_raw),
         *nft.chain_block(
-            "output_raw",
-            [f"udp dport {rules.base.port} notrack"],
-            "type filter hook output priority -300",
+            "prerouting_mark", [*_MARKING, *to_proxy], "type filter hook prerouting priority -150"
         ),
-        *nft.chain_block("prerouting_mark", _MARKING, "type filter hook prerouting priority -150"),
         # Resets and ICMP errors that the node sends for a sandbox also return via the entry node.
         *nft.chain_block(
             "output_mark",
-            [f"ct mark {IS_MARKED} meta mark set ct mark", _FROM_A_CLIENT],
+            [f"ct mark {IS_MARKED} meta mark set ct mark", *from_proxy],
             "type route hook output priority -150",
         ),
         # A NAT chain sees only the first packet of a connection, which keeps the check cheap.
         *nft.chain_block(
             "prerouting_nat",
-            [*filter_rules.drop_forged_sources(rules.base), _BALANCE],
+            [*filter_rules.drop_forged_sources(rules.base, family), *_balance(family)],
             "type nat hook prerouting priority -100",
         ),
-        *nft.chain_block("output_nat", [_BALANCE], "type nat hook output priority -100"),
-        *filter_rules.blocks(rules),
+        *nft.chain_block("output_nat", _balance(family), "type nat hook output priority -100"),
+        *filter_rules.blocks(rules, family),
         *nft.chain_block(
             "postrouting_nat",
-            [*_COUNTING, *_sources(rules.base)],
+            [*_COUNTING, *_sources(rules.base, family)],
             "type nat hook postrouting priority 100",
         ),
     ]
+    if family.is_ipv6:
+        hook = "type filter hook input priority -150"
+        blocks.extend(nft.chain_block("input_return", [_RETURN_TO_OWN_CLIENT], hook))
     if not has_egress_hook:
         # Clear the mark before encapsulation, or the outer VXLAN packet would be routed in a loop.
         rule = f"oifname {TUNNEL} meta mark {IS_MARKED} meta mark set 0"
@@ -301,21 +329,23 @@ def _hooks(rules: IngressRules, *, has_egress_hook: bool) -> list[str]:
     return blocks
 
 
+def _balance(family: Family) -> list[str]:
+    # Loopback and link-local IPv6 addresses cannot be routed, so the proxy serves those clients.
+    unroutable = [f"ip6 {side} {{ ::1, fe80::/10 }} return" for side in ("saddr", "daddr")]
+    return [*(unroutable if family.is_ipv6 else ()), _BALANCE]
+
+
 _FROM_A_CLIENT = f"{TO_INSIDE} ct state new fib saddr type != local ct mark set {PROXY_MARK:#x}"
+_TO_PROXY = f"{FROM_INSIDE} ct direction reply ct mark {PROXY_MARK:#x} meta mark set ct mark"
 _MARKING = [
     f"iifname {TUNNEL} ct state new ct mark set ether saddr map @marks",
     f"{FROM_INSIDE} ct mark {IS_MARKED} meta mark set ct mark",
-    f"{FROM_INSIDE} ct direction reply ct mark {PROXY_MARK:#x} meta mark set ct mark",
 ]
-# Use `meta oif`. A device name would be stored as an index, which is stale once the device is
-# re-created (Linux 6.16).
-_TO_ENTRY_NODE = "fwd ip to meta mark map @hops device meta oif"
-_EGRESS = [
-    f"ether daddr {RETURN_MAC} meta mark {IS_MARKED} {_TO_ENTRY_NODE}",
-    # The forwarded packet passes this hook again with the entry node's MAC. Clear its mark, so that
-    # the mark does not affect the routing of the outer VXLAN packet.
-    f"meta mark {IS_MARKED} meta mark set 0",
-]
+# The entry node does not know the IPv6 addresses of other nodes, so it cannot translate a client
+# that is the backend's own node. Routing delivers the reply locally, and this rule sends it back.
+_RETURN_TO_OWN_CLIENT = (
+    f"{FROM_SANDBOX} ct direction reply ct mark {IS_MARKED} dup to ct mark map @entry_nodes drop"
+)
 # nft can infer the type of `proto-dst` only after a match on a single protocol.
 _COUNTING = [
     f"meta l4proto {protocol} ct status dnat {TO_INSIDE} "
@@ -324,62 +354,124 @@ _COUNTING = [
 ]
 
 
-def _sources(base: Base) -> list[str]:
-    own, subnet = base.address, gateway_subnet(base.index, base.pool)
+def _egress(families: Iterable[Family]) -> list[str]:
     return [
-        f"ct status & dnat != 0 ip saddr 127.0.0.0/8 {TO_INSIDE} snat to {own}",
-        f"ct status & dnat != 0 oifname {TUNNEL} ip saddr . ip daddr @nodes snat to {own}",
-        f"ct status & dnat != 0 {FROM_SANDBOX} {TO_SANDBOX} snat to {own}",
-        f"ct status & dnat == 0 ip saddr {subnet} {TO_OUTSIDE} masquerade",
+        # Use `meta oif`. A device name would be stored as an index, which is stale once the device
+        # is re-created (Linux 6.16). `fwd` skips packets of the other family.
+        *(
+            f"ether daddr {RETURN_MAC} meta mark {IS_MARKED} "
+            f"fwd {family.ip} to meta mark map @{_hops(family)} device meta oif"
+            for family in families
+        ),
+        # The forwarded packet passes this hook again with the entry node's MAC. Clear its mark, so
+        # that the mark does not affect the routing of the outer VXLAN packet.
+        f"meta mark {IS_MARKED} meta mark set 0",
     ]
 
 
-def _raw(rules: IngressRules) -> list[str]:
-    port, vnis = rules.base.port, ", ".join(map(str, sorted({INGRESS_VNI, *rules.vnis})))
+def _sources(base: Base, family: Family) -> list[str]:
+    subnet = filter_rules.own_subnet(base, family)
+    own = family.pooled(gateway_address(base.index, base.pool)) if family.is_ipv6 else base.address
+    hairpin = f"ct status & dnat != 0 {FROM_SANDBOX} {TO_SANDBOX} snat to {own}"
+    egress = f"ct status & dnat == 0 {family.ip} saddr {subnet} {TO_OUTSIDE}"
+    if family.is_ipv6:
+        return [hairpin, f'{egress} oifname != "lo" masquerade']
     return [
-        f"{FROM_INSIDE} ip daddr 127.0.0.0/8 drop",
-        f"{FROM_SANDBOX} udp dport {port} drop",
+        f"ct status & dnat != 0 ip saddr {family.loopback} {TO_INSIDE} snat to {own}",
+        f"ct status & dnat != 0 oifname {TUNNEL} ip saddr . ip daddr @nodes snat to {own}",
+        hairpin,
+        f"{egress} masquerade",
+    ]
+
+
+def _raw(rules: IngressRules, family: Family) -> list[str]:
+    port, vnis = rules.base.port, ", ".join(map(str, sorted({INGRESS_VNI, *rules.vnis})))
+    vxlan = [
         # Match only hivewire's VNIs, because Docker or Calico may use the same UDP port.
         f"{FROM_OUTSIDE} udp dport {port} {_VNI} {{ {vnis} }} ip saddr != @senders drop",
         f"{FROM_OUTSIDE} udp dport {port} notrack",
+    ]
+    forged = [
+        filter_rules.DROP_FORGED_BY_SANDBOX,  # IPv6 has no `rp_filter`
+        # A dual-stack socket would take such a sender for an IPv4 client.
+        'iifname != "lo" ip6 saddr ::ffff:0:0/96 drop',
+    ]
+    return [
+        f"{FROM_INSIDE} {family.ip} daddr {family.loopback} drop",
+        f"{FROM_SANDBOX} udp dport {port} drop",
+        *(forged if family.is_ipv6 else vxlan),
         f"iifname {TUNNEL} ct original zone set ether saddr map @zones",
     ]
 
 
-def _rewritten(chain: str, rules: Sequence[str]) -> Iterator[str]:
-    yield f"flush chain {TABLE_NAME} {chain}"
-    yield from (f"add rule {TABLE_NAME} {chain} {rule}" for rule in rules)
+def _rewritten(family: Family, name: str, rules: Sequence[str]) -> Iterator[str]:
+    yield f"flush chain {family.table} {name}"
+    yield from (f"add rule {family.table} {name} {rule}" for rule in rules)
 
 
-def _changed_sets(
-    elements_of: Callable[[IngressRules], dict[str, frozenset[str]]],
-    before: IngressRules,
-    rendered: Rendered,
-) -> Iterator[str]:
-    was, will_be = elements_of(before), elements_of(rendered.rules)
-    for name in was:
-        if name == _HOPS and not rendered.kernel.has_egress_hook:
-            continue
-        table = EGRESS_TABLE_NAME if name == _HOPS else TABLE_NAME
-        old, new = was[name], will_be[name]
+def _changed_sets(table: str, was: _Elements, will_be: _Elements) -> Iterator[str]:
+    for name, old in was.items():
+        new = will_be[name]
         for verb, elements in (("delete", old - new), ("add", new - old)):
             if elements:
                 yield f"{verb} element {table} {name} {{ {', '.join(sorted(elements))} }}"
 
 
-def _set(name: str, rules: IngressRules) -> list[str]:
-    keyword, kind = _SETS[name]
-    elements_of = filter_rules.elements if name in filter_rules.SETS else _peer_elements
-    return nft.set_block(name, kind, sorted(elements_of(rules)[name]), keyword)
+def _set_blocks(kinds: Mapping[str, tuple[str, str]], elements: _Elements) -> Iterator[str]:
+    for name, (keyword, kind) in kinds.items():
+        yield from nft.set_block(name, kind, sorted(elements[name]), keyword)
 
 
-def _peer_elements(rules: IngressRules) -> dict[str, frozenset[str]]:
+def _sets(family: Family) -> dict[str, tuple[str, str]]:
+    """Return the sets that describe other nodes and local tasks: name -> (keyword, declaration)."""
+    underlay = {
+        "nodes": ("set", "type ipv4_addr . ipv4_addr; flags interval"),
+        "senders": ("set", "type ipv4_addr"),
+    }
+    return {
+        **({"entry_nodes": ("map", "type mark : ipv6_addr")} if family.is_ipv6 else underlay),
+        "zones": ("map", "typeof ether saddr : ct original zone"),
+        "marks": ("map", "type ether_addr : mark"),
+        **filter_rules.sets(family),
+    }
+
+
+def _elements(rules: IngressRules, family: Family) -> _Elements:
+    return {**_peer_elements(rules, family), **filter_rules.elements(rules, family)}
+
+
+def _peer_elements(rules: IngressRules, family: Family) -> _Elements:
     """Return the elements of the sets that describe other nodes."""
     pool, peers = rules.base.pool, rules.peers
+    if family.is_ipv6:
+        entries = (
+            f"{MARK + p.index:#x} : {family.pooled(ingress_address(p.index, pool))}" for p in peers
+        )
+        found = {"entry_nodes": frozenset(entries)}
+    else:
+        found = {
+            "nodes": frozenset(f"{p.address} . {gateway_subnet(p.index, pool)}" for p in peers),
+            "senders": frozenset(str(p.address) for p in peers),
+        }
     return {
-        "nodes": frozenset(f"{p.address} . {gateway_subnet(p.index, pool)}" for p in peers),
-        "senders": frozenset(str(p.address) for p in peers),
+        **found,
         "zones": frozenset(f"{ingress_mac(p.index)} : {_ZONE + p.index}" for p in peers),
         "marks": frozenset(f"{ingress_mac(p.index)} : {MARK + p.index:#x}" for p in peers),
-        _HOPS: frozenset(f"{MARK + p.index:#x} : {ingress_address(p.index, pool)}" for p in peers),
+    }
+
+
+def _hops(family: Family) -> str:
+    """Return the name of the egress hook's map from a connection mark to the entry node."""
+    return "hops6" if family.is_ipv6 else "hops"
+
+
+def _hop_elements(rules: IngressRules) -> _Elements:
+    def hop(family: Family, index: int) -> Address:
+        return node_hop(index) if family.is_ipv6 else ingress_address(index, rules.base.pool)
+
+    return {
+        _hops(family): frozenset(
+            f"{MARK + p.index:#x} : {hop(family, p.index)}" for p in rules.peers
+        )
+        for family in node_families(rules.base)
     }

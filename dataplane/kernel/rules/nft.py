@@ -85,7 +85,15 @@ class Target:
         if count > 1:
             entries = ", ".join(f"{number} : {backend}" for number, backend in enumerate(rotated))
             rules.append(f"{self.match}dnat to numgen inc mod {count} map {{ {entries} }}")
-        return [*rules, f"{self.match}dnat to {rotated[0].replace(' . ', ':')}"]
+        return [*rules, f"{self.match}dnat to {_destination(rotated[0])}"]
+
+
+def _destination(backend: str) -> str:
+    """Convert a map value, `ADDRESS` or `ADDRESS . PORT`, to the operand of `dnat to`."""
+    address, _, port = backend.partition(" . ")
+    if not port:
+        return address
+    return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
 
 
 @dataclass(frozen=True, slots=True)

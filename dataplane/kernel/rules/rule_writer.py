@@ -18,6 +18,7 @@ from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netns import run_in_each
 from dataplane.kernel.rules import ingress_rules, vip_rules
+from dataplane.kernel.rules.family import IPV4
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import Nft, NftError, release_memory
 from dataplane.plan import VirtualService
@@ -91,7 +92,7 @@ class RuleWriter:
             difference,
             () if difference else ingress_rules.build(after, rotation, is_new=operation.is_new),
             lambda: ingress_rules.full(after, rotation),
-            is_large=len(after.targets) >= _LARGE_TARGETS,
+            is_large=len(after.targets[IPV4]) >= _LARGE_TARGETS,
         )
         self._write(update)
         if update.is_large:
@@ -107,7 +108,7 @@ class RuleWriter:
             chains = dumps.read_chains(channel.dump(dumps.list_chains()), TABLE)
         for _, name in chains:
             if name.startswith(GENERATION):
-                self._nft.run(f"delete chain {ingress_rules.TABLE_NAME} {name}\n")
+                self._nft.run(f"delete chain {IPV4.table} {name}\n")
 
     def _write(self, update: _TableUpdate) -> None:
         if update.difference:
@@ -135,7 +136,7 @@ class RuleWriter:
             difference,
             () if difference else vip_rules.build(after, rotation, is_new=operation.is_new),
             lambda: vip_rules.full(after, rotation),
-            is_large=len(after.targets) >= _LARGE_TARGETS,
+            is_large=len(after.targets[IPV4]) >= _LARGE_TARGETS,
         )
 
     def _rendered(self, services: tuple[VirtualService, ...]) -> vip_rules.Rendered:

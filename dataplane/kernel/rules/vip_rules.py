@@ -10,60 +10,79 @@ queries to the resolver's port, as in Docker. Every sandbox thus has a table, ev
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 
-from dataplane.kernel.names import REJECT_ADDRESS, RESOLVER, RESOLVER_LISTENER, TABLE, vip_chain
+from dataplane.kernel.names import REJECT_ADDRESS, RESOLVER, RESOLVER_LISTENER, vip_chain
 from dataplane.kernel.rules import nft
+from dataplane.kernel.rules.family import IPV4, IPV6, Family
 from dataplane.plan import VirtualService
 
-TABLE_NAME = f"ip {TABLE}"
-_BALANCER = nft.Balancer(TABLE_NAME, "vips", "ipv4_addr", "rejected")
 _LISTENER = f"{RESOLVER_LISTENER[0]}:{RESOLVER_LISTENER[1]}"
 _TO_RESOLVER = [
     f"ip daddr {RESOLVER[0]} {protocol} dport {RESOLVER[1]} dnat to {_LISTENER}"
     for protocol in ("udp", "tcp")
 ]
-_COUNTED = "{ ct original ip daddr counter }"
-_HOOKS = [
-    *nft.chain_block(
-        "output_nat",
-        [*_TO_RESOLVER, "ip daddr vmap @vips", f"ip daddr @rejected dnat to {REJECT_ADDRESS}"],
-        "type nat hook output priority -100",
-    ),
-    *nft.chain_block(
-        "postrouting_nat",
-        [
-            f"ct status dnat ip daddr != 127.0.0.0/8 add @{nft.BALANCED} {_COUNTED}",
-            f"ip daddr {REJECT_ADDRESS} add @{nft.REFUSED} {_COUNTED}",
-        ],
-        "type nat hook postrouting priority 100",
-    ),
-    *nft.chain_block(
-        "input",
-        [
-            f"ip daddr {REJECT_ADDRESS} meta l4proto tcp reject with tcp reset",
-            f"ip daddr {REJECT_ADDRESS} reject with icmp type port-unreachable",
-        ],
-        "type filter hook input priority 0",
-    ),
-]
+
+
+def _balancer(family: Family) -> nft.Balancer:
+    return nft.Balancer(family.table, "vips", family.address_type, "rejected")
+
+
+def _hooks(family: Family) -> list[str]:
+    ip, counted = family.ip, f"{{ ct original {family.ip} daddr counter }}"
+    resolver, sink, is_unserved = _TO_RESOLVER, str(REJECT_ADDRESS), f"ip daddr {REJECT_ADDRESS}"
+    if family.is_ipv6:  # it has only one loopback address
+        resolver, sink = [], family.loopback
+        is_unserved = f"ip6 daddr {sink} ct direction original ct original ip6 daddr @rejected"
+    return [
+        *nft.chain_block(
+            "output_nat",
+            [*resolver, f"{ip} daddr vmap @vips", f"{ip} daddr @rejected dnat to {sink}"],
+            "type nat hook output priority -100",
+        ),
+        *nft.chain_block(
+            "postrouting_nat",
+            [
+                f"ct status dnat {ip} daddr != {family.loopback} add @{nft.BALANCED} {counted}",
+                f"{is_unserved} add @{nft.REFUSED} {counted}",
+            ],
+            "type nat hook postrouting priority 100",
+        ),
+        *nft.chain_block(
+            "input",
+            [
+                f"{is_unserved} meta l4proto tcp reject with tcp reset",
+                f"{is_unserved} reject with {family.icmp} type port-unreachable",
+            ],
+            "type filter hook input priority 0",
+        ),
+    ]
 
 
 @dataclass(frozen=True, slots=True)
 class Rendered:
-    """The input for one task's nftables table: its VIPs with their backends, and a content hash."""
+    """The input for one task's nftables tables: its VIPs with their backends, and a digest."""
 
     services: tuple[VirtualService, ...]
-    targets: tuple[nft.Target, ...]
+    targets: Mapping[Family, tuple[nft.Target, ...]]
+    """The VIPs of each family that has a table. IPv6 has one only if there is an IPv6 VIP."""
     digest: str
-    """Hash of the nftables table's contents, used to check whether the installed table is current.
-    """
+    """Hash of the contents of all tables, used to check whether the installed ones are current."""
 
 
 def render(services: tuple[VirtualService, ...]) -> Rendered:
-    """Compute the load-balancing targets and the content digest of a sandbox's nftables table."""
-    targets = tuple(
+    """Compute the load-balancing targets and the content digest of a sandbox's nftables tables."""
+    targets = {IPV4: _targets(services, IPV4)}
+    if ipv6 := _targets(services, IPV6):
+        targets[IPV6] = ipv6
+    example = _tables(dict.fromkeys(targets, (nft.EXAMPLE,)), (), 0)
+    return Rendered(services, targets, nft.digest(example, nft.describe(chain(*targets.values()))))
+
+
+def _targets(services: tuple[VirtualService, ...], family: Family) -> tuple[nft.Target, ...]:
+    return tuple(
         nft.Target(
             chain=vip_chain(str(service.vip)),
             key=str(service.vip),
@@ -72,9 +91,8 @@ def render(services: tuple[VirtualService, ...]) -> Rendered:
             may_be_datagrams=True,
         )
         for service in services
+        if service.vip.version == family.version
     )
-    example = _table((nft.EXAMPLE,), (), 0)
-    return Rendered(services, targets, nft.digest(example, nft.describe(targets)))
 
 
 def full(rendered: Rendered, rotation: int, *, is_new: bool = False) -> str:
@@ -88,7 +106,7 @@ def full(rendered: Rendered, rotation: int, *, is_new: bool = False) -> str:
     """
     generation = nft.chain_block(nft.generation_chain(rendered.digest), [])
     first = [*generation, *nft.datagrams_block(is_new=is_new)]
-    return _table(rendered.targets, first, rotation)
+    return _tables(rendered.targets, first, rotation)
 
 
 def build(rendered: Rendered, rotation: int, *, is_new: bool) -> tuple[str, ...]:
@@ -102,17 +120,33 @@ def build(rendered: Rendered, rotation: int, *, is_new: bool) -> tuple[str, ...]
         is_new: Whether the sandbox has never load-balanced traffic, so it has no UDP flows to
             flush.
     """
-    if len(rendered.targets) <= nft.TARGETS_MAX:
+    if sum(map(len, rendered.targets.values())) <= nft.TARGETS_MAX:
         return (full(rendered, rotation, is_new=is_new),)
-    empty = _table((), nft.datagrams_block(is_new=is_new), rotation)
-    generation = f"add chain {TABLE_NAME} {nft.generation_chain(rendered.digest)}"
-    parts = nft.additions(_BALANCER, rendered.targets, rotation)
-    return nft.transactions([empty], parts, [generation], parts_max=1)
+    no_targets = dict.fromkeys(rendered.targets, ())
+    empty = _tables(no_targets, nft.datagrams_block(is_new=is_new), rotation)
+    parts = [
+        part
+        for family, targets in rendered.targets.items()
+        for part in nft.additions(_balancer(family), targets, rotation)
+    ]
+    return nft.transactions([empty], parts, _generation("add", rendered), parts_max=1)
 
 
-def _table(targets: Sequence[nft.Target], first: Sequence[str], rotation: int) -> str:
-    blocks = nft.balancer_blocks(_BALANCER, targets, rotation)
-    return nft.replace_table(TABLE_NAME, [*first, *blocks, *_HOOKS])
+def _generation(verb: str, rendered: Rendered) -> list[str]:
+    name = nft.generation_chain(rendered.digest)
+    return [f"{verb} chain {family.table} {name}" for family in rendered.targets]
+
+
+def _tables(
+    targets: Mapping[Family, Sequence[nft.Target]], first: Sequence[str], rotation: int
+) -> str:
+    return "".join(
+        nft.replace_table(
+            family.table,
+            [*first, *nft.balancer_blocks(_balancer(family), vips, rotation), *_hooks(family)],
+        )
+        for family, vips in targets.items()
+    )
 
 
 def delta(before: Rendered, after: Rendered, rotation: int) -> tuple[str, ...]:
@@ -122,10 +156,16 @@ def delta(before: Rendered, after: Rendered, rotation: int) -> tuple[str, ...]:
         before: The installed contents.
         after: The desired contents.
         rotation: Offset of the backend at which each rewritten round robin starts.
+
+    Returns:
+        The transactions, or none if a table appears or disappears. Use `full` in that case.
     """
-    return nft.transactions(
-        [f"delete chain {TABLE_NAME} {nft.generation_chain(before.digest)}"],
-        nft.changes(_BALANCER, before.targets, after.targets, rotation),
-        [f"add chain {TABLE_NAME} {nft.generation_chain(after.digest)}"],
-        parts_max=nft.TARGETS_MAX,
-    )
+    if before.targets.keys() != after.targets.keys():
+        return ()
+    changes = [
+        change
+        for family, targets in after.targets.items()
+        for change in nft.changes(_balancer(family), before.targets[family], targets, rotation)
+    ]
+    first, last = _generation("delete", before), _generation("add", after)
+    return nft.transactions(first, changes, last, parts_max=nft.TARGETS_MAX)

@@ -15,6 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dataplane.kernel.rules import ingress_rules, nft, vip_rules
+from dataplane.kernel.rules.family import IPV4
 from dataplane.kernel.rules.ingress_rules import MINIMAL_FEATURES, KernelFeatures
 from dataplane.state import desired_state
 from tests.netns.world import VIP, Replica, World
@@ -75,7 +76,7 @@ def test_node_delta_matches_golden_file() -> None:
 
 
 def test_rotation_changes_the_first_backend() -> None:
-    (target,) = services(WORLD).targets
+    (target,) = services(WORLD).targets[IPV4]
 
     assert [re.findall(r"0 : (\S+),", target.rules(turn)[-2])[0] for turn in range(4)] == [
         "198.19.0.11",
