@@ -135,6 +135,14 @@ class VirtualService:
 
 
 @dataclass(frozen=True, slots=True)
+class Subnet:
+    """One IPv4 subnet of an overlay network."""
+
+    prefix: IPv4Network
+    gateway: Address
+
+
+@dataclass(frozen=True, slots=True)
 class Network:
     """An overlay network to which at least one sandbox on this node is attached."""
 
@@ -162,6 +170,17 @@ class Network:
 
     If true, `NodePlan.encryption` must be set.
     """
+    other_subnets: tuple[Subnet, ...] = ()
+    """The subnets besides `subnet`. All share one link, so no router connects them."""
+
+    @property
+    def subnets(self) -> tuple[Subnet, ...]:
+        """All IPv4 subnets of the network."""
+        return (Subnet(self.subnet, self.gateway), *self.other_subnets)
+
+    def subnet_of(self, address: Address) -> Subnet | None:
+        """Return the subnet that contains `address`, or None if it is outside the network."""
+        return next((it for it in self.subnets if address in it.prefix), None)
 
 
 @dataclass(frozen=True, slots=True)

@@ -76,6 +76,8 @@ class Port:
     prefix_length: int
     mac: str
     mtu: int
+    routes: frozenset[IPv4Network] = frozenset()
+    """The network's other subnets, which are on the same link."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -357,9 +359,14 @@ def _interfaces(
     found: dict[int, Port | Uplink] = {}
     for number, interface in enumerate(sandbox.interfaces):
         network = networks[interface.network]
-        prefix_length = network.subnet.prefixlen
+        own = (network.subnet_of(interface.address) or network.subnets[0]).prefix
         found[number] = Port(
-            network.id, interface.address, prefix_length, interface.mac, _network_mtu(network, base)
+            network.id,
+            interface.address,
+            own.prefixlen,
+            interface.mac,
+            _network_mtu(network, base),
+            routes=frozenset(subnet.prefix for subnet in network.subnets) - {own},
         )
     if sandbox.gateway_address is not None:
         gateway = gateway_address(base.index, base.pool)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network
 
@@ -25,6 +25,7 @@ from dataplane.plan import (
     Network,
     Pointer,
     RemoteEndpoint,
+    Subnet,
     VirtualService,
 )
 
@@ -43,28 +44,29 @@ def plan_network(
         stranded: Its endpoints on nodes whose daemon is dead but whose host responds.
         tunnels: The VXLAN destination address of each other node.
     """
-    subnet, gateway = IPv4Network(network.subnet), IPv4Address(network.gateway)
-    endpoints = {a: e for a, e in resolved.at.items() if a in subnet and a != gateway}
+    subnets = [Subnet(IPv4Network(it.subnet), IPv4Address(it.gateway)) for it in network.subnets]
+    endpoints = {a: e for a, e in resolved.at.items() if _is_assignable(a, subnets)}
     backends = {a: e.record for a, e in endpoints.items() if e.is_backend}
     name = network.spec.name
     stranded_endpoints = {
         address: endpoint
         for endpoint in stranded
-        if (address := endpoint.record.address) is not None and address in subnet
+        if (address := endpoint.record.address) is not None and _is_assignable(address, subnets)
     }
     names = _names(resolved, endpoints)
     return Network(
         id=network.id,
         name=name,
         vni=network.vni,
-        subnet=subnet,
-        gateway=gateway,
+        subnet=subnets[0].prefix,
+        gateway=subnets[0].gateway,
+        other_subnets=tuple(subnets[1:]),
         remotes=tuple(
             RemoteEndpoint(a, endpoint_mac(a), tunnels[e.owner])
             for a, e in sorted({**stranded_endpoints, **endpoints}.items())
             if e.owner in tunnels
         ),
-        services=_services(resolved, (e.record for e in endpoints.values()), backends, subnet),
+        services=_services(resolved, (e.record for e in endpoints.values()), backends, subnets),
         names=tuple(names[n] for n in sorted(names)),
         pointers=_pointers(resolved, {a: e.record for a, e in endpoints.items()}, names, name),
         mtu=_mtu(network),
@@ -73,16 +75,21 @@ def plan_network(
     )
 
 
+def _is_assignable(address: Address, subnets: Sequence[Subnet]) -> bool:
+    return any(address in it.prefix and address != it.gateway for it in subnets)
+
+
 def _services(
     resolved: ResolvedEndpoints,
     records: Iterable[EndpointRecord],
     serving: Mapping[Address, EndpointRecord],
-    subnet: IPv4Network,
+    subnets: Sequence[Subnet],
 ) -> tuple[VirtualService, ...]:
     # Keep the VIP while its last endpoint drains, so that clients are refused instead of timing
     # out.
-    vips = {vip for r in records if (vip := resolved.vip_of(r)) is not None and vip in subnet}
-    vips |= {it.vip for it in resolved.reserved if it.vip is not None and it.vip in subnet}
+    vips = {vip for r in records if (vip := resolved.vip_of(r)) is not None}
+    vips |= {it.vip for it in resolved.reserved if it.vip is not None}
+    vips = {vip for vip in vips if _is_assignable(vip, subnets)}
     backends: dict[Address, list[Address]] = {vip: [] for vip in sorted(vips)}
     for address, record in serving.items():
         vip = resolved.vip_of(record)

@@ -52,7 +52,7 @@ TRANSLATED: Mapping[str, str] = {
     "networks.*": "attachable driver driver_opts enable_ipv6 external internal ipam labels name",
     "networks.*.external": "name",
     "networks.*.ipam": "config driver",
-    "networks.*.ipam.config": "gateway ip_range subnet",
+    "networks.*.ipam.config": "aux_addresses gateway ip_range subnet",
     "volumes.*": "driver driver_opts external labels name",
     "volumes.*.external": "name",
     "secrets.*": "driver environment external file labels name template_driver",

@@ -25,6 +25,7 @@ def read_network(name: str, node: YamlNode, stack: str) -> Json:
             Subnet=item.at("subnet").text(),
             Gateway=item.at("gateway").text(),
             IPRange=item.at("ip_range").text(),
+            AuxiliaryAddresses={k: v.text() for k, v in item.at("aux_addresses").entries().items()},
         )
         for item in ipam.at("config").items()
     ]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from ipaddress import IPv4Address, IPv4Network
 
-from cluster.control.ipam.addresses import first_host, parse_subnet
+from cluster.control.ipam.addresses import capacity, parse_subnet
 from cluster.model.errors import ConflictError, FailedPreconditionError, InvalidArgumentError
 from cluster.model.ids import ServiceId
 from cluster.model.network import NetworkSpec, SubnetSpec
@@ -21,6 +21,10 @@ PREFIX_LENGTH_MAX = 29
 
 Docker Swarm has the same limit.
 """
+SUBNETS_MAX = 16
+"""Limit on the subnets of one network. Each task has a route to every one of them."""
+AUX_ADDRESSES_MAX = 256
+"""Limit on the auxiliary addresses of one subnet. An IP range can exclude more."""
 UNUSABLE = tuple(
     IPv4Network(text) for text in ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3")
 )
@@ -28,18 +32,22 @@ UNUSABLE = tuple(
 
 
 def validate_network(spec: NetworkSpec, snapshot: Snapshot) -> None:
-    """Validate the subnet, IP range and gateway of a new network.
+    """Validate the subnets of a new network, with their IP ranges and reserved addresses.
 
     Raises:
         InvalidArgumentError: If one of them is malformed or unusable.
-        ConflictError: If the subnet overlaps another network or contains a node's address.
+        ConflictError: If a subnet overlaps another network or contains a node's address.
     """
-    if len(spec.subnets) > 1:
-        raise InvalidArgumentError(f"network {spec.name}: at most one subnet is supported")
+    if len(spec.subnets) > SUBNETS_MAX:
+        raise InvalidArgumentError(f"network {spec.name} has more than {SUBNETS_MAX} subnets")
+    earlier: list[IPv4Network] = []
     for config in spec.subnets:
         subnet = _subnet(config.subnet)
+        if other := next(filter(subnet.overlaps, earlier), None):
+            raise InvalidArgumentError(f"subnet {subnet} overlaps subnet {other}")
+        earlier.append(subnet)
         _check_range(config, subnet)
-        _check_gateway(config, subnet)
+        _check_reserved_addresses(config, subnet)
         _check_reserved(subnet, snapshot)
         _check_overlap(subnet, snapshot)
 
@@ -146,39 +154,46 @@ def _check_range(config: SubnetSpec, subnet: IPv4Network) -> None:
         ) from None
     if not within.subnet_of(subnet):
         raise InvalidArgumentError(f"IP range {config.ip_range} is not inside subnet {subnet}")
-    hosts = [a for a in (within[0], within[-1]) if _is_host(a, subnet)]
-    gateway = config.gateway or str(first_host(subnet))
-    if not [a for a in hosts if str(a) != gateway]:
+
+
+def _check_reserved_addresses(config: SubnetSpec, subnet: IPv4Network) -> None:
+    """Check the gateway and the auxiliary addresses, and that they leave room for tasks."""
+    if len(config.aux_addresses) > AUX_ADDRESSES_MAX:
         raise InvalidArgumentError(
-            f"IP range {config.ip_range} leaves no address for tasks: choose a larger range"
+            f"subnet {subnet} has more than {AUX_ADDRESSES_MAX} auxiliary addresses: exclude them "
+            "with an IP range instead"
         )
+    gateway = config.with_gateway().gateway
+    _check_host("gateway", gateway, subnet)
+    for address in config.aux_addresses.values():
+        _check_host("auxiliary address", address, subnet)
+        if address == gateway:
+            raise InvalidArgumentError(
+                f"invalid auxiliary address '{address}': it is the gateway of subnet {subnet}"
+            )
+    if not capacity(config):
+        what = f"IP range {config.ip_range}" if config.ip_range else f"subnet {subnet}"
+        raise InvalidArgumentError(f"{what} leaves no address for tasks: choose a larger range")
 
 
-def _check_gateway(config: SubnetSpec, subnet: IPv4Network) -> None:
-    if not config.gateway:
-        return
+def _check_host(what: str, text: str, subnet: IPv4Network) -> None:
     try:
-        gateway = IPv4Address(config.gateway)
+        address = IPv4Address(text)
     except ValueError:
+        raise InvalidArgumentError(f"invalid {what} '{text}': expected an IPv4 address") from None
+    if not subnet.network_address < address < subnet.broadcast_address:
         raise InvalidArgumentError(
-            f"invalid gateway '{config.gateway}': expected an IPv4 address"
-        ) from None
-    if not _is_host(gateway, subnet):
-        raise InvalidArgumentError(
-            f"invalid gateway '{config.gateway}': expected a host address in subnet {subnet}"
+            f"invalid {what} '{text}': expected a host address in subnet {subnet}"
         )
-
-
-def _is_host(address: IPv4Address, subnet: IPv4Network) -> bool:
-    return subnet.network_address < address < subnet.broadcast_address
 
 
 def _check_overlap(subnet: IPv4Network, snapshot: Snapshot) -> None:
     for network in snapshot.networks.values():
-        requested = network.spec.subnets[0].subnet if network.spec.subnets else ""
-        other = network.subnet or requested
-        if other and subnet.overlaps(IPv4Network(other)):
-            raise ConflictError(f"subnet {subnet} overlaps network {network.spec.name} ({other})")
+        for other in network.subnets or network.spec.subnets:
+            if subnet.overlaps(IPv4Network(other.subnet)):
+                raise ConflictError(
+                    f"subnet {subnet} overlaps network {network.spec.name} ({other.subnet})"
+                )
     for node in snapshot.nodes.values():
         for text in {node.address, node.data_address}:
             address = parse_subnet(text)

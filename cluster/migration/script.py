@@ -130,6 +130,7 @@ def _create_network(network: Fields) -> str:
     for config in network.fields("IPAM").items("Config"):
         for option, key in options.items():
             words += [option, config.text(key)] if config.text(key) else []
+        words += repeated("--aux-address", config.text_map("AuxiliaryAddresses"))
     words += repeated("--opt", network.text_map("Options"))
     words += repeated("--label", network.text_map("Labels"))
     return f"hivewire network create {shlex.join([*words, '--', network.text('Name')])}"

@@ -101,8 +101,9 @@ def supported(network: Fields) -> Fields:
         options[ENCRYPTED_OPTION] = ""
     subnets = [
         {key: config.text(key) for key in ("Subnet", "Gateway", "IPRange")}
+        | non_empty(AuxiliaryAddresses=config.text_map("AuxiliaryAddresses"))
         for config in network.fields("IPAM").items("Config")
         if ":" not in config.text("Subnet")
     ]
-    ipam = {"Driver": network.fields("IPAM").text("Driver") and "default", "Config": subnets[:1]}
+    ipam = {"Driver": network.fields("IPAM").text("Driver") and "default", "Config": subnets}
     return Fields({**network.raw(), "EnableIPv6": False, "Options": options, "IPAM": ipam})

@@ -98,7 +98,10 @@ class StackFile:
         if stack_label(network) != self._name or not is_overlay(network):
             return self._declare("networks", network.text("Name"), None)
         network = supported(network)
-        subnets = [renamed(c, subnet="Subnet") for c in network.fields("IPAM").items("Config")]
+        subnets = [
+            renamed(config, subnet="Subnet", aux_addresses="AuxiliaryAddresses")
+            for config in network.fields("IPAM").items("Config")
+        ]
         definition = non_empty(
             **renamed(network, attachable="Attachable", internal="Internal", driver_opts="Options"),
             ipam=non_empty(config=subnets),

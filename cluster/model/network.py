@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from ipaddress import IPv4Address, IPv4Network
 
 from cluster.model.ids import NetworkId
 from cluster.model.meta import Meta
@@ -23,6 +24,12 @@ class SubnetSpec:
     gateway: str = ""
     ip_range: str = ""
     """The CIDR from which addresses are allocated. Empty means the whole subnet."""
+    aux_addresses: dict[str, str] = field(default_factory=dict[str, str])
+    """Addresses that are never allocated, by the name that the user gave them."""
+
+    def with_gateway(self) -> SubnetSpec:
+        """Return the subnet with its gateway, which defaults to the first host address."""
+        return self if self.gateway else replace(self, gateway=str(IPv4Network(self.subnet)[1]))
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +44,7 @@ class NetworkSpec:
     internal: bool = False
     ingress: bool = False
     subnets: tuple[SubnetSpec, ...] = ()
-    """At most one subnet. If empty, a subnet is allocated from the cluster's address pool."""
+    """The IPv4 subnets. If empty, one subnet is allocated from the cluster's address pool."""
     docker: str = "{}"
     """The creation request as the Docker client sent it, in JSON."""
 
@@ -59,6 +66,22 @@ class Network:
     vni: int = 0
     """The VXLAN network identifier (4097 to 2^24-1), or 0 until it is allocated."""
     subnet: str = ""
-    """The subnet in CIDR notation. Empty until it is allocated."""
+    """The first subnet in CIDR notation. Empty until it is allocated."""
     gateway: str = ""
     meta: Meta = Meta()
+
+    @property
+    def subnets(self) -> tuple[SubnetSpec, ...]:
+        """All IPv4 subnets, each with its gateway. Empty until the network is allocated."""
+        if not self.subnet:
+            return ()
+        first, *others = self.spec.subnets or (SubnetSpec(""),)
+        return (
+            replace(first, subnet=self.subnet, gateway=self.gateway),
+            *(replace(it.with_gateway(), subnet=str(IPv4Network(it.subnet))) for it in others),
+        )
+
+    def subnet_of(self, address: str) -> SubnetSpec:
+        """Return the subnet that contains an address of this network, which must be allocated."""
+        first, *others = self.subnets
+        return next((it for it in others if IPv4Address(address) in IPv4Network(it.subnet)), first)

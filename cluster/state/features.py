@@ -34,8 +34,10 @@ def service_features(spec: ServiceSpec) -> Iterator[str]:
 
 def network_features(spec: NetworkSpec) -> Iterator[str]:
     """Yield the features of a network that the previous release does not support."""
-    del spec
-    yield from ()
+    if len(spec.subnets) > 1:
+        yield "several subnets in one network"
+    if any(subnet.aux_addresses for subnet in spec.subnets):
+        yield "auxiliary addresses"
 
 
 def features_in_use(snapshot: Snapshot) -> Iterator[str]:

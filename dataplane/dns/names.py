@@ -46,4 +46,5 @@ def names_in(network: Network) -> NetworkNames:
         standalone=frozenset(name.name for name in network.names if name.is_standalone),
         starting={name.name: name.starting for name in network.names if name.starting},
         subnet=network.subnet,
+        other_subnets=tuple(subnet.prefix for subnet in network.other_subnets),
     )

@@ -79,6 +79,7 @@ class NetworkNames:
     replicas can thus find each other before other clients are sent to them.
     """
     subnet: IPv4Network | IPv6Network | None = None
+    other_subnets: tuple[IPv4Network | IPv6Network, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +171,7 @@ class Zone:
             if address in names.pointers:
                 ttl_s = VIP_TTL_S if address in names.vips else TASK_TTL_S
                 return Reply(Rcode.NOERROR, AnswerRecords((names.pointers[address],), ttl_s))
-            if names.subnet is not None and address in names.subnet:
+            if any(address in it for it in (names.subnet, *names.other_subnets) if it is not None):
                 return Reply(Rcode.NXDOMAIN)
         return self._unknown(query)
 

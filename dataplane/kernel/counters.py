@@ -94,7 +94,7 @@ def _read_backends(
 def _read_sandbox(networks: Sequence[Network]) -> NamespaceCounters:
     def target_of(key: bytes) -> str:
         vip = IPv4Address(key)
-        return next((vip_target(n.id, str(vip)) for n in networks if vip in n.subnet), "")
+        return next((vip_target(n.id, str(vip)) for n in networks if n.subnet_of(vip)), "")
 
     devices = _read_devices()
     transfers = {

@@ -325,8 +325,20 @@ def _sandbox(
         number = device.removeprefix("eth")
         if device != number and number.isdecimal():
             far = names.port_name(name, int(number))
-            interfaces[int(number)] = _interface(view, link, far, views)
+            expected = None if desired is None else desired.interfaces.get(int(number))
+            found = _interface(view, link, far, views)
+            interfaces[int(number)] = _with_routes(found, expected, view, link)
     return SandboxState(interfaces, _services(view, desired, digests))
+
+
+def _with_routes(
+    found: Port | Uplink, expected: Port | Uplink | None, view: _View, link: dumps.Link
+) -> Port | Uplink:
+    """Add the expected routes that exist. A task with NET_ADMIN may have added others itself."""
+    if not isinstance(found, Port) or not isinstance(expected, Port):
+        return found
+    present = {route.destination for route in view.routes if route.index == link.index}
+    return replace(found, routes=expected.routes & present)
 
 
 def _services(

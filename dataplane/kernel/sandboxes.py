@@ -137,7 +137,8 @@ def _configure(name: str, interface: Port | Uplink) -> None:
     with Channel() as channel:
         if isinstance(interface, Port):
             address = rt.set_address(index, interface.address, interface.prefix_length)
-            channel.request(address, rt.set_link(index))
+            routes = (rt.set_route(subnet, index=index) for subnet in interface.routes)
+            channel.request(address, rt.set_link(index), *routes)
             return
         gateway = interface.gateway
         channel.request(

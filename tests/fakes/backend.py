@@ -38,7 +38,7 @@ from cluster.model.health import HealthReport
 from cluster.model.ids import ClusterId, NetworkId, NodeId, TaskId, new_id
 from cluster.model.logs import LogStream
 from cluster.model.meta import Meta
-from cluster.model.network import Network, NetworkSpec
+from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.model.service import Endpoint, EndpointMode, Service, ServiceMode, VirtualAddress
 from cluster.model.task import Attachment, Task, TaskState, TaskStatus, is_standalone
@@ -321,9 +321,10 @@ class MemoryBackend:
         changes: list[Change] = []
         for number, network in enumerate(state.networks.values()):
             if not network.vni:
-                subnet = f"10.0.{number}."
+                subnets = network.spec.subnets or (SubnetSpec(f"10.0.{number}.0/24"),)
+                first = subnets[0].with_gateway()
                 changes.append(
-                    AllocateNetwork(network.id, 4096 + number, f"{subnet}0/24", f"{subnet}1")
+                    AllocateNetwork(network.id, 4096 + number, first.subnet, first.gateway)
                 )
         for service in state.services.values():
             changes += self._reconcile_service(service, state)

@@ -12,7 +12,6 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from ipaddress import IPv4Network
 
 from cluster.api.dashboard.rows import (
     EventRow,
@@ -24,6 +23,7 @@ from cluster.api.dashboard.rows import (
     Update,
 )
 from cluster.api.dashboard.timeline import failures, has_failed, replica_name
+from cluster.control.ipam.addresses import capacity
 from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import SlotKey, slot_key
 from cluster.model.acme_certificate import certificate_key
@@ -41,8 +41,6 @@ RECENT_S = 120.0
 
 Without it, a task that crashes repeatedly would look healthy between its crashes.
 """
-_RESERVED_ADDRESSES = 3
-"""The network, gateway and broadcast addresses of a subnet."""
 _FAILED = ("failed", "rejected")
 _UPDATES: Mapping[UpdateState, Level] = {
     UpdateState.UPDATING: "warning",
@@ -92,10 +90,9 @@ def node_row(node: Node, leader: NodeId | None, gossip_state: str) -> NodeRow:
 def network_row(network: Network) -> NetworkRow:
     """Return a network's row, including its address capacity."""
     spec = network.spec
-    ranges = [subnet.ip_range for subnet in spec.subnets if subnet.ip_range]
-    size = IPv4Network(network.subnet).num_addresses - _RESERVED_ADDRESSES if network.subnet else 0
-    capacity = min([size, *(IPv4Network(each, strict=False).num_addresses for each in ranges)])
-    return NetworkRow(spec.name, network.subnet, capacity, network.vni, spec.is_encrypted)
+    subnets = ", ".join(it.subnet for it in network.subnets)
+    size = sum(map(capacity, network.subnets))
+    return NetworkRow(spec.name, subnets, size, network.vni, spec.is_encrypted)
 
 
 def task_rows(tasks: Collection[Task], lost: Collection[str], now: float) -> dict[str, TaskRow]:

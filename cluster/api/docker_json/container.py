@@ -259,8 +259,9 @@ def _networks(container: Container) -> dict[str, Json]:
         network = assignment.networks.get(attachment.network)
         if network is None or not network.subnet:
             continue
+        subnet = network.subnet_of(attachment.address)
         found[network.spec.name] = {
-            **_endpoint(container, network.id, attachment.address, network.gateway, network.subnet),
+            **_endpoint(container, network.id, attachment.address, subnet.gateway, subnet.subnet),
             "IPAMConfig": {"IPv4Address": attachment.address},
             "Aliases": [*attachment.aliases],
             "DNSNames": [task_name(task), hostname(task)],

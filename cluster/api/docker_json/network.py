@@ -111,14 +111,17 @@ def _subnets(ipam: Fields) -> tuple[SubnetSpec, ...]:
         raise UnimplementedError(f"{ipam.path('Options')} is not supported")
     subnets: list[SubnetSpec] = []
     for config in ipam.items("Config"):
-        if config.text_map("AuxiliaryAddresses"):
-            raise UnimplementedError(f"{config.path('AuxiliaryAddresses')} is not supported yet")
-        subnet = SubnetSpec(config.text("Subnet"), config.text("Gateway"), config.text("IPRange"))
+        subnet = SubnetSpec(
+            config.text("Subnet"),
+            config.text("Gateway"),
+            config.text("IPRange"),
+            config.text_map("AuxiliaryAddresses"),
+        )
         if subnet.subnet:
             subnets.append(subnet)
-        elif subnet.gateway or subnet.ip_range:
+        elif subnet != SubnetSpec(""):
             raise InvalidArgumentError(
-                "invalid IPAM config: a gateway or IP range requires a subnet"
+                "invalid IPAM config: a gateway, IP range or auxiliary address requires a subnet"
             )
     return tuple(subnets)
 
@@ -172,12 +175,15 @@ def network_view(
 
 
 def _ipam(network: Network) -> list[Json]:
-    if not network.subnet:
-        return []
-    config: Json = {"Subnet": network.subnet}
-    if network.spec.subnets and network.spec.subnets[0].ip_range:
-        config["IPRange"] = network.spec.subnets[0].ip_range
-    return [{**config, "Gateway": network.gateway}]
+    return [
+        {
+            "Subnet": it.subnet,
+            **({"IPRange": it.ip_range} if it.ip_range else {}),
+            "Gateway": it.gateway,
+            **({"AuxiliaryAddresses": it.aux_addresses} if it.aux_addresses else {}),
+        }
+        for it in network.subnets
+    ]
 
 
 def _endpoints(network_id: NetworkId, snapshot: Snapshot) -> list[tuple[Task, Attachment]]:

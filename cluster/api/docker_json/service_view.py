@@ -249,7 +249,7 @@ def with_prefix(address: str, network_id: NetworkId, snapshot: Snapshot) -> str:
     network = snapshot.networks.get(network_id)
     if network is None or not network.subnet:
         return address
-    return f"{address}/{network.subnet.partition('/')[2]}"
+    return f"{address}/{network.subnet_of(address).subnet.partition('/')[2]}"
 
 
 def service_statuses(snapshot: Snapshot) -> dict[ServiceId, Json]:

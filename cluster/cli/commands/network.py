@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import click
 
+from cluster.cli.terminal.ipam import ipam_config
 from cluster.cli.terminal.options import client, format_option, list_options
 from cluster.cli.terminal.output import Table, echo, short, show, show_objects
 from cluster.cli.terminal.values import filters as parse_filters
-from cluster.cli.terminal.values import key_values, only_one
+from cluster.cli.terminal.values import key_values
 from cluster.client.api import segment
 from cluster.client.errors import ApiError, for_each
 from cluster.client.json_object import JsonObject
@@ -52,16 +53,33 @@ def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
 @click.option(
     "-d", "--driver", default="overlay", show_default=True, help="Driver to manage the network."
 )
-@only_one(
+@click.option(
     "--subnet",
+    "subnets",
+    multiple=True,
     metavar="CIDR",
     help="Subnet in CIDR format. Defaults to one from the cluster's address pool.",
 )
-@only_one(
-    "--gateway", metavar="IP", help="Gateway address. Defaults to the first address of the subnet."
+@click.option(
+    "--gateway",
+    "gateways",
+    multiple=True,
+    metavar="IP",
+    help="Gateway address of a subnet. Defaults to the subnet's first address.",
 )
-@only_one(
-    "--ip-range", metavar="CIDR", help="Allocate addresses only from this part of the subnet."
+@click.option(
+    "--ip-range",
+    "ip_ranges",
+    multiple=True,
+    metavar="CIDR",
+    help="Allocate addresses only from this part of a subnet.",
+)
+@click.option(
+    "--aux-address",
+    "aux_addresses",
+    multiple=True,
+    metavar="NAME=IP",
+    help="Reserve an address of a subnet, so that no task or service gets it.",
 )
 @click.option(
     "--label", "labels", multiple=True, metavar="KEY=VALUE", help="Set metadata on the network."
@@ -91,9 +109,10 @@ def create(
     *,
     name: str,
     driver: str,
-    subnet: str,
-    gateway: str,
-    ip_range: str,
+    subnets: tuple[str, ...],
+    gateways: tuple[str, ...],
+    ip_ranges: tuple[str, ...],
+    aux_addresses: tuple[str, ...],
     labels: tuple[str, ...],
     options: tuple[str, ...],
     attachable: bool,
@@ -101,10 +120,7 @@ def create(
     ingress: bool,
 ) -> None:
     """Create a network and print its ID."""
-    address = {"Subnet": subnet, "Gateway": gateway, "IPRange": ip_range}
-    config = (
-        [{key: value for key, value in address.items() if value}] if any(address.values()) else []
-    )
+    config = ipam_config(subnets, gateways, ip_ranges, key_values(aux_addresses))
     response = client().post("/networks/create", body={
         "Name": name,
         "Driver": driver,

@@ -4,6 +4,7 @@ Modules:
     console: Draws tables, progress bars and full-screen views on a terminal, with rich.
     hostnames: Converts between HTTPS hostnames in `hivewire service` options and service labels
         (pure).
+    ipam: Groups the address options of `network create` by subnet, as Docker's CLI does (pure).
     logs: Decodes the Engine API's multiplexed log stream and prints it line by line.
     options: Options and the API client that several commands share.
     output: Prints lists and objects as tables, JSON, templates or bare IDs.

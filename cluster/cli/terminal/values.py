@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 import click
 
@@ -12,7 +11,6 @@ from cluster.model.host_port import split_host_port
 from cluster.model.units import parse_duration_ns, parse_nano_cpus, parse_size_bytes
 
 PORT_MAX = 65535
-_F = TypeVar("_F", bound=Callable[..., object])
 
 
 def duration_ns(text: str) -> int:
@@ -206,24 +204,3 @@ def networks(texts: Iterable[str]) -> list[dict[str, object]]:
             raise click.UsageError(f"invalid network {text!r}: expected NAME or name=…,alias=…")
         attachments.append({"Target": names[0], "Aliases": aliases})
     return attachments
-
-
-def only_one(name: str, *, metavar: str, help: str) -> Callable[[_F], _F]:  # noqa: A002  (click's)
-    """Declare a click option that is repeatable in Docker, but is accepted only once here.
-
-    A second value is a usage error, whereas click would silently use the last one.
-
-    Args:
-        name: Option name, such as `--subnet`.
-        metavar: Placeholder for the value in the help.
-        help: Help text.
-    """
-
-    def check(_: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> str:
-        if len(values) > 1:
-            raise click.BadParameter(
-                "can be given only once, because a network has one subnet", param=parameter
-            )
-        return "".join(values)
-
-    return click.option(name, multiple=True, metavar=metavar, help=help, callback=check)

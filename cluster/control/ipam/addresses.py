@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from ipaddress import AddressValueError, IPv4Address, IPv4Network, NetmaskValueError
+from itertools import chain
 
 from cluster.model.network import SubnetSpec
-from dataplane.addressing import Address
 
 
 def parse_subnet(text: str) -> IPv4Network | None:
@@ -57,50 +57,65 @@ def _first_gap(pool: IPv4Network, size: int, blocks: Sequence[tuple[int, int]]) 
     return start if start + size - 1 <= int(pool.broadcast_address) else None
 
 
-def first_host(subnet: IPv4Network) -> Address:
-    """Return the first host address of a subnet, which is its default gateway."""
-    return subnet.network_address + 1
+def allocatable(spec: SubnetSpec) -> range:
+    """Return the host addresses of a valid subnet that are in its IP range, as integers."""
+    subnet = IPv4Network(spec.subnet)
+    span = IPv4Network(spec.ip_range or spec.subnet)
+    return range(max(int(span[0]), int(subnet[0]) + 1), min(int(span[-1]) + 1, int(subnet[-1])))
+
+
+def reserved_addresses(spec: SubnetSpec) -> set[int]:
+    """Return the gateway and the auxiliary addresses of a valid subnet, as integers."""
+    return {address_to_int(it) for it in (spec.gateway, *spec.aux_addresses.values()) if it}
+
+
+def capacity(spec: SubnetSpec) -> int:
+    """Return the number of addresses that a valid subnet has for tasks and VIPs."""
+    span = allocatable(spec)
+    return len(span) - sum(it in span for it in reserved_addresses(spec.with_gateway()))
 
 
 class AddressPool:
-    """Allocates the free addresses of one subnet during one allocator pass.
+    """Allocates the free addresses of one network during one allocator pass.
 
-    Addresses are allocated round-robin. A released address is therefore not reused immediately, so
-    peers with a stale entry for it do not reach the wrong task.
+    Addresses are allocated round-robin, through one subnet after the other. A released address is
+    therefore not reused immediately, so peers with a stale entry for it do not reach the wrong
+    task.
     """
 
-    def __init__(
-        self, subnet: IPv4Network, spec: SubnetSpec | None, held: set[int], recent: int
-    ) -> None:
+    def __init__(self, subnets: Sequence[SubnetSpec], held: set[int], recent: int) -> None:
         """Create the pool.
 
         Args:
-            subnet: The network's subnet.
-            spec: The user's subnet settings, if any. Their `ip_range` restricts the pool.
+            subnets: The network's subnets. Gateways and auxiliary addresses are never allocated.
             held: The addresses in use, as integers. The pool modifies this set.
             recent: The most recently allocated address. Allocation continues after it.
         """
-        within = parse_subnet(spec.ip_range) if spec and spec.ip_range else None
-        span = within or subnet
-        self._first = max(int(span.network_address), int(subnet.network_address) + 1)
-        self._last = min(int(span.broadcast_address), int(subnet.broadcast_address) - 1)
+        self._spans = [allocatable(subnet) for subnet in subnets]
         self._held = held
-        self._next = recent + 1
+        self._held.update(*map(reserved_addresses, subnets))
+        self._recent = recent
         self._is_exhausted = False
 
     def take(self) -> str | None:
         """Allocate and return the next free address, or return None if the pool is exhausted."""
         if self._is_exhausted:
             return None
-        start = min(max(self._next, self._first), self._last + 1)
-        for span in (range(start, self._last + 1), range(self._first, start)):
-            for number in span:
-                if number not in self._held:
-                    self._held.add(number)
-                    self._next = number + 1
-                    return str(IPv4Address(number))
+        for number in chain(*self._search_order()):
+            if number not in self._held:
+                self._held.add(number)
+                self._recent = number
+                return str(IPv4Address(number))
         self._is_exhausted = True
         return None
+
+    def _search_order(self) -> list[range]:
+        spans, after = self._spans, self._recent + 1
+        for at, span in enumerate(spans):
+            if self._recent in span:
+                others = (*spans[at + 1 :], *spans[:at])
+                return [range(after, span.stop), *others, range(span.start, after)]
+        return spans
 
     def release(self, address: str) -> None:
         """Mark an address as free again after `take` has allocated it."""

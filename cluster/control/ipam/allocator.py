@@ -10,7 +10,8 @@ A failed allocation is retried in every pass, and the waiting tasks report the r
 status.
 
 Invariants:
-- An address has at most one owner: the gateway, a service (as its VIP) or an unfinished task.
+- An address has at most one owner: a gateway, the user (as an auxiliary address), a service (as its
+  VIP) or an unfinished task.
 - A service keeps its VIPs and ports across updates, as long as the new spec still needs them.
 - The ingress network is routed, so no task or service has an address in it.
 """
@@ -19,14 +20,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Network
 
 from cluster.control.ipam.address_usage import UsageIndex
-from cluster.control.ipam.addresses import AddressPool, find_free_subnet, first_host, parse_subnet
+from cluster.control.ipam.addresses import AddressPool, find_free_subnet, parse_subnet
 from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.cluster import Cluster
 from cluster.model.ids import NetworkId, ServiceId, TaskId
-from cluster.model.network import Network
+from cluster.model.network import Network, SubnetSpec
 from cluster.model.service import (
     Endpoint,
     EndpointMode,
@@ -208,32 +209,33 @@ def _allocate_networks(snapshot: Snapshot, cluster: Cluster) -> list[Network]:
         return []
     vnis = {n.vni for n in snapshot.networks.values()}
     vnis.update(*(tasks.derive(_reserved_vnis) for tasks in snapshot.tasks.by_node.values()))
-    allocated = [s for n in snapshot.networks.values() if n.vni and (s := parse_subnet(n.subnet))]
-    chosen = [s for n in waiting if (s := _chosen_subnet(n))]
+    allocated = [IPv4Network(s.subnet) for n in snapshot.networks.values() for s in n.subnets]
+    chosen = [s for n in waiting for s in _chosen_subnets(n)]
     reserved = IPv4Network(cluster.gateway_pool)
     avoided = [reserved, *allocated, *chosen, *_node_addresses(snapshot)]
     in_use = _host_networks(snapshot)
     pools = [p for p in map(parse_subnet, cluster.address_pool) if p]
     made: list[Network] = []
     for network in sorted(waiting, key=lambda n: not n.spec.subnets):
-        subnet = _chosen_subnet(network)
-        if subnet is None:
+        subnets = _chosen_subnets(network)
+        if any(new.overlaps(old) for new in subnets for old in (reserved, *allocated)):
+            continue  # lost a race with another request; wait until that network is removed
+        if not subnets:
             size = cluster.subnet_size
             # As a last resort, overlap a host's network. That only hides the host's network from
             # the tasks of this one.
-            subnet = find_free_subnet(pools, size, (*avoided, *in_use)) or find_free_subnet(
+            free = find_free_subnet(pools, size, (*avoided, *in_use)) or find_free_subnet(
                 pools, size, avoided
             )
-        elif any(subnet.overlaps(s) for s in (reserved, *allocated)):
-            continue  # lost a race with another request; wait until that network is removed
-        if subnet is None:
-            continue
+            if free is None:
+                continue
+            subnets = [free]
         vni = INGRESS_VNI if network.spec.ingress else _lowest_free(vnis)
-        allocated.append(subnet)
-        avoided.append(subnet)
+        allocated += subnets
+        avoided += subnets
         vnis.add(vni)
-        gateway = _chosen_gateway(network) or str(first_host(subnet))
-        made.append(replace(network, vni=vni, subnet=str(subnet), gateway=gateway))
+        first = next(iter(network.spec.subnets), SubnetSpec(str(subnets[0]))).with_gateway()
+        made.append(replace(network, vni=vni, subnet=str(subnets[0]), gateway=first.gateway))
     return made
 
 
@@ -242,13 +244,9 @@ def _reserved_vnis(tasks: Group) -> set[int]:
     return {vni for t in tasks.values() for vni in t.reserved_vnis if not is_ended(t.status.state)}
 
 
-def _chosen_subnet(network: Network) -> IPv4Network | None:
-    """Return the user-specified subnet of a network, if any."""
-    return parse_subnet(network.spec.subnets[0].subnet) if network.spec.subnets else None
-
-
-def _chosen_gateway(network: Network) -> str:
-    return network.spec.subnets[0].gateway if network.spec.subnets else ""
+def _chosen_subnets(network: Network) -> list[IPv4Network]:
+    """Return the user-specified subnets of a network."""
+    return [subnet for it in network.spec.subnets if (subnet := parse_subnet(it.subnet))]
 
 
 def _node_addresses(snapshot: Snapshot) -> Iterable[IPv4Network]:
@@ -383,8 +381,9 @@ class _Addresses:
             return AllocationFailure(_why_unallocated(network))
         address = self._pool(network).take()
         if address is None:
+            subnets = ", ".join(it.subnet for it in network.subnets)
             return AllocationFailure(
-                f"no available IPv4 addresses on network {network.spec.name} ({network.subnet})"
+                f"no available IPv4 addresses on network {network.spec.name} ({subnets})"
             )
         return address
 
@@ -396,9 +395,7 @@ class _Addresses:
         pool = self._pools.get(network.id)
         if pool is None:
             usage = self._index.usage(self._snapshot, network.id)
-            usage.held.add(int(IPv4Address(network.gateway)))
-            spec = network.spec.subnets[0] if network.spec.subnets else None
-            pool = AddressPool(IPv4Network(network.subnet), spec, usage.held, usage.recent[1])
+            pool = AddressPool(network.subnets, usage.held, usage.recent[1])
             self._pools[network.id] = pool
         return pool
 

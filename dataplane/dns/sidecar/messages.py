@@ -152,6 +152,7 @@ def _plain(names: NetworkNames) -> dict[str, object]:
         "standalone": sorted(names.standalone),
         "starting": {name: [int(a) for a in found] for name, found in names.starting.items()},
         "subnet": None if names.subnet is None else str(names.subnet),
+        "other_subnets": list(map(str, names.other_subnets)),
     }
 
 
@@ -164,4 +165,5 @@ def _network(plain: Any) -> NetworkNames:  # noqa: ANN401  (JSON from `_plain`)
         standalone=frozenset(plain["standalone"]),
         starting={name: tuple(map(ip_address, a)) for name, a in plain["starting"].items()},
         subnet=None if plain["subnet"] is None else ip_network(plain["subnet"]),
+        other_subnets=tuple(map(ip_network, plain.get("other_subnets", ()))),
     )

@@ -254,9 +254,15 @@ async def test_network_commands_create_list_remove_and_prune(shell: Shell) -> No
         "network", "create", "--subnet", "10.5.0.0/24", "--gateway", "10.5.0.9", "--label", "a=b",
         "--internal", "shop",
     )  # fmt: skip
-    await shell.run(
-        "network", "create", "--subnet", "10.6.0.0/24", "--subnet", "10.7.0.0/24", "two", code=2
-    )
+    two = ("network", "create", "--subnet", "10.6.0.0/24", "--subnet", "10.7.0.0/24", "two")
+    assert "no --subnet contains it" in await shell.run(*two, "--gateway", "10.8.0.1", code=2)
+    await shell.run(*two, "--gateway", "10.7.0.9", "--aux-address", "nas=10.6.0.5")
+    shown = await shell.run("network", "inspect", "two", "--format", "{{json .IPAM.Config}}")
+    assert json.loads(shown) == [
+        {"Subnet": "10.6.0.0/24", "Gateway": "10.6.0.1", "AuxiliaryAddresses": {"nas": "10.6.0.5"}},
+        {"Subnet": "10.7.0.0/24", "Gateway": "10.7.0.9"},
+    ]
+    await shell.run("network", "rm", "two")
     text = await shell.run("network", "ls", "--filter", "label=a")
     assert text.splitlines()[1].split()[1:4] == ["shop", "overlay", "swarm"]
     assert '"Internal": true' in await shell.run("network", "inspect", "shop")

@@ -91,7 +91,7 @@ networks:
     labels: {a: b}
     ipam:
       driver: default
-      config: [{subnet: 10.9.0.0/16, ip_range: 10.9.1.0/24, gateway: 10.9.0.9}]
+      config: [{subnet: 10.9.0.0/16, ip_range: 10.9.1.0/24, aux_addresses: {nas: 10.9.1.200}, gateway: 10.9.0.9}]
   outer: &outer {external: {name: shared}}
 volumes:
   first: {name: renamed, driver: local, driver_opts: {type: tmpfs, device: tmpfs}, labels: {a: b}}

@@ -16,6 +16,11 @@ from cluster.state.changes import PutCluster, PutNetwork, PutNode, PutService
 from cluster.state.snapshot import Snapshot
 
 
+def reserving(*addresses: str) -> NetworkSpec:
+    subnet = SubnetSpec("10.3.0.0/29", aux_addresses={it: it for it in addresses})
+    return NetworkSpec("app", subnets=(subnet,))
+
+
 def spec(subnet: str, gateway: str = "", ip_range: str = "", name: str = "app") -> NetworkSpec:
     return NetworkSpec(name, subnets=(SubnetSpec(subnet, gateway, ip_range),))
 
@@ -65,7 +70,12 @@ def test_valid_network_is_accepted(requested: NetworkSpec) -> None:
         (spec("10.3.0.0/24", ip_range="x"), "IP range 'x': expected CIDR"),
         (spec("10.3.0.0/24", ip_range="10.3.0.1/32"), "leaves no address"),
         (spec("10.3.0.0/24", ip_range="10.3.0.255/32"), "leaves no address"),
-        (NetworkSpec("app", subnets=(SubnetSpec("10.3.0.0/24"),) * 2), "at most one subnet"),
+        (NetworkSpec("app", subnets=(SubnetSpec("10.3.0.0/24"),) * 2), "overlaps subnet"),
+        (NetworkSpec("app", subnets=(SubnetSpec("10.3.0.0/24"),) * 17), "more than 16 subnets"),
+        (reserving("10.4.0.5"), "auxiliary address '10.4.0.5': expected a host address"),
+        (reserving("x"), "auxiliary address 'x': expected an IPv4 address"),
+        (reserving("10.3.0.1"), "it is the gateway"),
+        (reserving(*(f"10.3.0.{host}" for host in range(2, 7))), "leaves no address"),
     ],
 )
 def test_invalid_network_is_rejected(requested: NetworkSpec, complaint: str) -> None:

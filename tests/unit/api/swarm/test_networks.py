@@ -41,6 +41,16 @@ async def test_create_accepts_docker_cli_request(api: Caller) -> None:
     assert (await api.get("/networks/net2"))["IPAM"]["Config"][0]["Gateway"] == "10.0.2.1"
 
 
+async def test_network_has_several_subnets(api: Caller) -> None:
+    first = {"Subnet": "10.50.0.0/29", "AuxiliaryAddresses": {"nas": "10.50.0.2"}}
+    second = {"Subnet": "10.0.1.0/25", "Gateway": "10.0.1.100"}
+    await create(api, "wide", IPAM={"Config": [first, second]})
+    found = (await api.get("/networks/wide"))["IPAM"]["Config"]
+    assert found == [{**first, "Gateway": "10.50.0.1"}, second]
+    clash = {"Name": "n", "IPAM": {"Config": [{"Subnet": "10.0.1.64/26"}]}}
+    assert "overlaps network wide" in await api.refused("POST", "/networks/create", 409, clash)
+
+
 async def test_unknown_field_produces_warning(api: Caller) -> None:
     body = {"Name": "n", "Labels": {"a": "b"}, "IPAM": {"Subnets": "10.9.0.0/24"}}
     answer = await api.post("/networks/create", body, 201)

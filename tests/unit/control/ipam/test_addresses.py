@@ -42,16 +42,24 @@ def all_of(pool: AddressPool) -> list[str]:
 def test_addresses_are_allocated_round_robin() -> None:
     subnet = IPv4Network("10.0.0.0/29")
     held = {int(subnet[1]), int(subnet[3])}
-    pool = AddressPool(subnet, None, held, int(subnet[4]))
+    pool = AddressPool([SubnetSpec(str(subnet))], held, int(subnet[4]))
     assert all_of(pool) == ["10.0.0.5", "10.0.0.6", "10.0.0.2", "10.0.0.4"]
     pool.release("10.0.0.2")
     assert all_of(pool) == ["10.0.0.2"]
 
 
+def test_allocation_continues_in_the_next_subnet_and_skips_reserved_addresses() -> None:
+    subnets = [
+        SubnetSpec("10.9.0.0/29", "10.9.0.1", aux_addresses={"nas": "10.9.0.6"}),
+        SubnetSpec("10.2.0.0/24", "10.2.0.2", "10.2.0.0/30"),
+    ]
+    pool = AddressPool(subnets, set(), int(IPv4Address("10.9.0.3")))
+    assert all_of(pool) == ["10.9.0.4", "10.9.0.5", "10.2.0.1", "10.2.0.3", "10.9.0.2", "10.9.0.3"]
+
+
 def test_addresses_stay_within_the_ip_range() -> None:
-    subnet = IPv4Network("10.0.0.0/24")
     requested = SubnetSpec("10.0.0.0/24", ip_range="10.0.0.252/30")
-    assert all_of(AddressPool(subnet, requested, set(), 0)) == [
+    assert all_of(AddressPool([requested], set(), 0)) == [
         "10.0.0.252",
         "10.0.0.253",
         "10.0.0.254",
@@ -65,7 +73,8 @@ def test_every_free_address_is_allocated_exactly_once(
 ) -> None:
     subnet = IPv4Network(f"10.0.0.0/{length}")
     base = int(subnet[0])
-    given_out = all_of(AddressPool(subnet, None, {base + h for h in held}, base + recent))
+    pool = AddressPool([SubnetSpec(str(subnet))], {base + h for h in held}, base + recent)
+    given_out = all_of(pool)
     free = {str(host) for host in subnet.hosts() if int(host) - base not in held}
     assert len(given_out) == len(set(given_out))
     assert set(given_out) == free

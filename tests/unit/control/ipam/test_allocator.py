@@ -1,0 +1,28 @@
+"""Tests of the allocator on networks with several subnets."""
+
+from __future__ import annotations
+
+from cluster.control.ipam import allocator
+from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
+from cluster.model.ids import ClusterId, NetworkId
+from cluster.model.network import Network, NetworkSpec, SubnetSpec
+from cluster.state.apply import apply
+from cluster.state.changes import PutCluster, PutNetwork
+from cluster.state.snapshot import Snapshot
+
+CLUSTER = Cluster(ClusterId("c"), ClusterSpec(), b"", b"", JoinTokens("", ""), ("10.0.0.0/16",))
+
+
+def with_network(snapshot: Snapshot, name: str, *subnets: str) -> Snapshot:
+    spec = NetworkSpec(name, subnets=tuple(map(SubnetSpec, subnets)))
+    created = apply(snapshot, [PutNetwork(Network(NetworkId(name), spec))], snapshot.index + 1)
+    return apply(created, allocator.decide(created, 0.0), created.index + 1)
+
+
+def test_no_other_network_gets_a_secondary_subnet() -> None:
+    snapshot = apply(Snapshot(), [PutCluster(CLUSTER)], 1)
+    snapshot = with_network(snapshot, "wide", "10.9.0.0/24", "10.0.0.0/24")
+    snapshot = with_network(snapshot, "next")
+    snapshot = with_network(snapshot, "late", "10.8.0.0/24", "10.0.0.128/25")
+    found = [[it.gateway for it in network.subnets] for network in snapshot.networks.values()]
+    assert found == [["10.9.0.1", "10.0.0.1"], ["10.0.1.1"], []]
