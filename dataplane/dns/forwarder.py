@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from random import Random
 
 from dataplane.dns.codec import HEADER_BYTES, Rcode, rcode_of_untrusted
-from dataplane.dns.upstreams import Upstream, UpstreamOrder, Upstreams
+from dataplane.dns.upstreams import Upstream, UpstreamOrder, Upstreams, socket_address
 
 TIMEOUT_S = 2.0
 """Total time until a query fails with SERVFAIL. It is below the C library's 5 s retry timeout."""
@@ -231,7 +231,7 @@ class _Exchange:
                 made.setsockopt(socket.IPPROTO_IPV6, _IPV6_RECVERR, 1)
             else:
                 made.setsockopt(socket.IPPROTO_IP, _IP_RECVERR, 1)
-            made.connect(upstream)
+            made.connect(socket_address(upstream))
             made.send(id_ + self._query[2:])
         except OSError:
             if made is not None:
@@ -290,9 +290,16 @@ class _Exchange:
 
 
 async def _query_over_tcp(upstream: Upstream, query: bytes) -> bytes:
-    address, port = upstream
-    # As for UDP, an IPv6 zone is ignored: asyncio would need a thread, which seccomp denies.
-    reader, writer = await asyncio.open_connection(address.partition("%")[0], port)
+    # `open_connection` would resolve an IPv6 zone in a thread, which seccomp denies.
+    family = socket.AF_INET6 if ":" in upstream[0] else socket.AF_INET
+    made = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+    try:
+        made.setblocking(False)
+        await asyncio.get_running_loop().sock_connect(made, socket_address(upstream))
+        reader, writer = await asyncio.open_connection(sock=made)
+    except BaseException:
+        made.close()
+        raise
     try:
         writer.write(len(query).to_bytes(2) + query)
         response = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))

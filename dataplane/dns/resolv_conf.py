@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import socket
+from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -31,7 +33,7 @@ class ResolvConf:
             version = (found.st_ino, found.st_mtime_ns, found.st_size)
             if version != self._version:
                 addresses = parse_upstreams(self._path.read_text(errors="replace"))
-                self._upstreams = tuple((address, PORT) for address in addresses)
+                self._upstreams = tuple((_with_index(address), PORT) for address in addresses)
                 self._version = version
         except OSError:
             self._version, self._upstreams = None, ()
@@ -49,6 +51,14 @@ def parse_upstreams(text: str) -> tuple[str, ...]:
         if len(words) > 1 and words[0] == "nameserver" and _is_address(words[1]):
             found.append(words[1])
     return tuple(dict.fromkeys(found))[:UPSTREAMS_MAX]
+
+
+def _with_index(address: str) -> str:
+    """Replace the interface name in `fe80::1%eth0` with its index, which the sidecar cannot do."""
+    host, _, zone = address.partition("%")
+    with suppress(OSError, ValueError):
+        return f"{host}%{socket.if_nametoindex(zone)}" if zone else host
+    return address
 
 
 def _is_address(text: str) -> bool:

@@ -14,7 +14,16 @@ DOWN_S = 5.0
 """Time for which a failed upstream stays marked down. It equals the C library's query timeout."""
 
 Upstream = tuple[str, int]
-"""IP address and port of an upstream resolver."""
+"""IP address and port of an upstream resolver. A link-local address ends in `%INTERFACE_INDEX`."""
+_INDEX_DIGITS_MAX = 9
+
+
+def socket_address(upstream: Upstream) -> tuple[str, int] | tuple[str, int, int, int]:
+    """Return the argument of `socket.connect`. A zone that is not an interface index is ignored."""
+    address, port = upstream
+    host, _, zone = address.partition("%")
+    is_index = zone.isdecimal() and len(zone) <= _INDEX_DIGITS_MAX
+    return (host, port, 0, int(zone)) if is_index else (host, port)
 
 
 @dataclass(frozen=True, slots=True)
