@@ -32,7 +32,7 @@ _PROGRAMS = (
     "pasta",
     "mmdebstrap",
 )
-_VIRTUAL_MACHINES = Prerequisite(
+VIRTUAL_MACHINES = Prerequisite(
     "Debian's kernel packages",
     "run `apt-get update`",
     kernels.releases,
@@ -57,8 +57,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         "installed_system": lambda: list(systems.PYTHONS),
     }
     for fixture in choices.keys() & set(metafunc.fixturenames):
-        if not _VIRTUAL_MACHINES.is_met:
-            skipped = pytest.param("", marks=requires(_VIRTUAL_MACHINES), id="no kernel")
+        if not VIRTUAL_MACHINES.is_met:
+            skipped = pytest.param("", marks=requires(VIRTUAL_MACHINES), id="no kernel")
             metafunc.parametrize(fixture, [skipped], indirect=True, scope="module")
             continue
         available = choices[fixture]()
