@@ -20,6 +20,8 @@ OVERLAY_MTU = 1450
 """Default overlay MTU in bytes: Ethernet's 1500 minus 50 for VXLAN over IPv4 (RFC 7348)."""
 WIREGUARD_OVERHEAD_BYTES = 60
 """Size that WireGuard over IPv4 adds to each packet: 20 for IP, 8 for UDP and 32 of its own."""
+IPV6_EXTRA_BYTES = 20
+"""Size by which the outermost IP header is larger if the nodes have IPv6 addresses."""
 
 
 class Protocol(StrEnum):

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from ipaddress import IPv4Network, IPv6Network
+from ipaddress import IPv4Network, IPv6Address, IPv6Network
 
 from dataplane.addressing import (
     INGRESS_VNI,
@@ -112,7 +112,7 @@ class Base:
     """The node's data-path address."""
     port: int
     mtu: int
-    """MTU of an unencrypted VXLAN device, in bytes."""
+    """MTU of an unencrypted VXLAN device, in bytes. It allows for an IPv6 data-path address."""
     pool: IPv4Network
     """The cluster-wide address range for the interfaces that connect tasks to their hosts."""
     is_encrypted: bool = False
@@ -129,6 +129,12 @@ class Base:
     def tunnel(self) -> Address:
         """Source address of the ingress VXLAN device's outer packets."""
         return wireguard_address(self.index) if self.is_encrypted else self.address
+
+    @property
+    def ipv4_source(self) -> Address:
+        """The IPv4 address that this node substitutes for a client's where it needs SNAT."""
+        is_ipv6 = isinstance(self.address, IPv6Address)
+        return gateway_address(self.index, self.pool) if is_ipv6 else self.address
 
     @property
     def ingress_mtu(self) -> int:
@@ -157,6 +163,8 @@ class EncryptionState:
     Each entry is the tunnel address of another node, and the VXLAN ID (VNI) of a network on which
     that node may send.
     """
+    is_over_ipv6: bool = False
+    """Whether the nodes have IPv6 addresses. The traffic inside the tunnels is IPv4 either way."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -308,6 +316,7 @@ def _encryption(plan: NodePlan, base: Base) -> EncryptionState | None:
         vxlan_port=base.port,
         peers=frozenset(plan.encryption.peers),
         members=frozenset(members),
+        is_over_ipv6=isinstance(base.address, IPv6Address),
     )
 
 

@@ -50,6 +50,8 @@ _FRAME_BYTES_MAX = 4 << 20
 _STREAM_BYTES_MAX = 20 << 20
 _PORT_TRIES = 32
 _ACCEPT_PAUSE_S = 0.1
+_IP_FREEBIND = 15
+"""Socket option that allows binding an address that is not usable yet (see ip(7))."""
 
 
 class Sockets:
@@ -359,6 +361,8 @@ def _open(host: str, port: int, kind: socket.SocketKind) -> socket.socket:
             opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         else:
             opened.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
+        if family is socket.AF_INET6:  # duplicate address detection may still be in progress
+            opened.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
         opened.bind((host, port))
     except OSError:
         opened.close()

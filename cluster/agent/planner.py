@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from ipaddress import AddressValueError, IPv4Address, IPv4Network, ip_address
+from ipaddress import IPv4Address, IPv4Network, ip_address
 
 from cluster.agent.conflicts import ResolvedEndpoints, resolve_conflicts, supersede
 from cluster.agent.endpoints import endpoint_records
@@ -270,13 +270,16 @@ def _tunnels(
     def tunnel_to(node: NodeId, gossiped: str) -> Address | None:
         registered = nodes[node].data_address if node in nodes else ""
         # The address from gossip is more recent than the one that the managers store.
-        return _address(gossiped) or _address(registered)
+        found = filter(None, (_address(gossiped), _address(registered)))
+        # Nodes report their own addresses. One of the other family would break this node's rules.
+        return next((it for it in found if type(it) is type(own_address)), None)
 
+    own_address = _address(nodes[own].data_address)
     tunnels: dict[NodeId, Address] = {}
     for node, gossiped in live.items():
         if node != own and (tunnel := tunnel_to(node, gossiped)) is not None:
             tunnels[node] = tunnel
-    taken = {*tunnels.values(), _address(nodes[own].data_address)}
+    taken = {*tunnels.values(), own_address}
     for node, gossiped in lost.items():
         tunnel = tunnel_to(node, gossiped)
         # The host may have rejoined under another node ID.
@@ -287,8 +290,8 @@ def _tunnels(
 
 def _address(text: str) -> Address | None:
     try:
-        return IPv4Address(text)
-    except AddressValueError:
+        return ip_address(text)
+    except ValueError:
         return None
 
 

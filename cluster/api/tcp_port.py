@@ -68,7 +68,8 @@ class TcpPort:
         """
         self._backend = backend
         self._api = api
-        self._names = (*names, address[0], backend.engine_info().hostname, "localhost", "127.0.0.1")
+        loopback = ("localhost", "127.0.0.1", "::1")
+        self._names = (*names, address[0], backend.engine_info().hostname, *loopback)
         family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
         listener = socket.create_server(address, family=family)
         listener.setblocking(False)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from ipaddress import IPv4Network
+from ipaddress import IPv4Network, IPv6Address, ip_address
 from random import Random
 
 from cluster.ca.authority import CertificateAuthority, authority_of, node_id_of_request_untrusted
@@ -28,9 +28,9 @@ from cluster.model.errors import (
 from cluster.model.host_port import host_port
 from cluster.model.ids import NodeId
 from cluster.model.meta import Meta
-from cluster.model.node import Feature, Node, NodeSpec, Role, check_release
+from cluster.model.node import ROOTLESS_IPV6, Feature, Node, NodeSpec, Role, check_release
 from cluster.state.changes import ABSENT, Change, DescribeNode, PutNode
-from cluster.state.features import check_node_supports
+from cluster.state.features import check_node_supports, has_ipv6_nodes
 from cluster.state.snapshot import Snapshot
 from cluster.store.replica import Replica
 from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, conflicting_network
@@ -138,6 +138,31 @@ def check_ingress(snapshot: Snapshot, features: Collection[Feature]) -> None:
         )
 
 
+def check_addresses(snapshot: Snapshot, registration: Registration, seen_address: str) -> None:
+    """Check that the other nodes can use the addresses of a joining node.
+
+    Raises:
+        FailedPreconditionError: If an address is not of the cluster's family, or is an IPv6 address
+            that is link-local or belongs to a rootless node.
+    """
+    advertised = registration.address or seen_address
+    used = 6 if has_ipv6_nodes(snapshot) else 4
+    for address in map(ip_address, filter(None, (advertised, registration.data_address))):
+        if address.version != used:
+            raise FailedPreconditionError(
+                f"node address {address} is IPv{address.version}, but the nodes of this cluster "
+                f"use IPv{used}: join with an IPv{used} address in --advertise-addr and "
+                "--data-path-addr"
+            )
+        if isinstance(address, IPv6Address) and address.is_link_local:
+            raise FailedPreconditionError(
+                f"node address {address} is link-local: join with a global or unique local address "
+                "in --advertise-addr"
+            )
+    if has_ipv6_nodes(snapshot) and Feature.CLEAR_NETWORKS not in registration.description.features:
+        raise FailedPreconditionError(ROOTLESS_IPV6)
+
+
 def describe_change(
     node: Node, registration: Registration, seen_address: str
 ) -> DescribeNode | None:
@@ -231,6 +256,7 @@ class Admission:
         check_node_supports(self._replica.snapshot(), request.registration.description)
         check_networks(cluster.gateway_pool, request.registration.description.networks)
         check_ingress(self._replica.snapshot(), request.registration.description.features)
+        check_addresses(self._replica.snapshot(), request.registration, seen_address)
         async with self._join_lock:
             node = await self._put(request, node_id, role, seen_address)
         certificate = authority.issue_untrusted(

@@ -67,6 +67,7 @@ ENCRYPTION_NEEDS = (
     "/dev/net/tun for the daemon's user"
 )
 """The host requirements of `Feature.ENCRYPTION`, for use in error messages."""
+ROOTLESS_IPV6 = "a rootless node cannot have an IPv6 node address: run the daemon as root"
 
 
 def go_architecture(machine: str) -> str:

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.labels import DURATION_LABELS, HTTPS_LABEL
 from cluster.model.network import NetworkSpec
-from cluster.model.node import NodeDescription, node_name, runs_release
+from cluster.model.node import NodeDescription, Role, node_name, runs_release
 from cluster.model.service import ServiceSpec
 from cluster.state.snapshot import Snapshot
 
@@ -40,8 +40,16 @@ def network_features(spec: NetworkSpec) -> Iterator[str]:
         yield "auxiliary addresses"
 
 
+def has_ipv6_nodes(snapshot: Snapshot) -> bool:
+    """Return whether the nodes have IPv6 addresses. Only managers count: workers can lie."""
+    managers = [node for node in snapshot.nodes.values() if node.spec.role is Role.MANAGER]
+    return bool(managers) and all(":" in node.address for node in managers)
+
+
 def features_in_use(snapshot: Snapshot) -> Iterator[str]:
     """Yield the features in the cluster state that the previous release does not support."""
+    if has_ipv6_nodes(snapshot):
+        yield "IPv6 node addresses"
     for service in snapshot.services.values():
         yield from service_features(service.spec)
     for network in snapshot.networks.values():

@@ -22,6 +22,7 @@ from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from ipaddress import IPv6Address
 from pathlib import Path
 
 from dataplane.addressing import Address, is_wireguard_address
@@ -47,12 +48,11 @@ from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import find_nft
 from dataplane.kernel.uplink import device_mtu
 from dataplane.kernel.watch import Drift, DriftWatcher
-from dataplane.plan import OVERLAY_MTU, NodePlan
-from dataplane.state import NodeState, Port, desired_state
+from dataplane.plan import IPV6_EXTRA_BYTES, OVERLAY_MTU, NodePlan
+from dataplane.state import VXLAN_BYTES, NodeState, Port, desired_state
 
 logger = logging.getLogger(__name__)
 
-_VXLAN_OVERHEAD_BYTES = 50
 _ERRORS_SHOWN_MAX = 3
 SETTLE_S = 0.2
 """Delay between detecting an external change and repairing it. Such changes usually come in bursts.
@@ -235,7 +235,7 @@ class KernelDriver:
         plan = self._plan
         if plan is None or plan.underlay is None:
             return None
-        desired = _vxlan_mtu(plan.underlay.address) + _VXLAN_OVERHEAD_BYTES
+        desired = _vxlan_mtu(plan.underlay.address) + _vxlan_bytes(plan.underlay.address)
         try:
             longest = await asyncio.to_thread(pmtu.measure, plan.underlay, plan.peers, desired)
         except OSError as error:
@@ -471,9 +471,14 @@ class _HostThread:
 
 
 def _vxlan_mtu(address: Address) -> int:
-    """Return the VXLAN MTU for the interface that has `address`, capped at `OVERLAY_MTU`."""
-    mtu = device_mtu(address)
-    return OVERLAY_MTU if mtu is None else min(OVERLAY_MTU, mtu - _VXLAN_OVERHEAD_BYTES)
+    """Return the VXLAN MTU for the interface that has `address`, at most that over Ethernet."""
+    ethernet = OVERLAY_MTU + VXLAN_BYTES
+    return min(ethernet, device_mtu(address) or ethernet) - _vxlan_bytes(address)
+
+
+def _vxlan_bytes(address: Address) -> int:
+    """Return the size that VXLAN adds to a packet, given the node's data-path address."""
+    return VXLAN_BYTES + (IPV6_EXTRA_BYTES if isinstance(address, IPv6Address) else 0)
 
 
 def _apply_result(failures: OperationFailures, desired: NodeState) -> ApplyResult:

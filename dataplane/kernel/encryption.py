@@ -24,7 +24,8 @@ import struct
 import tempfile
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv4Network
+from functools import partial
+from ipaddress import IPv4Network
 from pathlib import Path
 
 from dataplane.addressing import wireguard_address
@@ -126,15 +127,17 @@ def _can_create_tun() -> bool:
     return True
 
 
-def open_udp_socket(port: int) -> socket.socket:
-    """Return a UDP socket bound to `port` on all addresses, for use by the WireGuard sidecar.
+def open_udp_socket(port: int, *, is_ipv6: bool = False) -> socket.socket:
+    """Return a UDP socket bound to `port` on all addresses of one family, for the sidecar.
 
     Raises:
         OSError: If the port cannot be bound.
     """
-    udp_socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    udp_socket = socket.socket(socket.AF_INET6 if is_ipv6 else socket.AF_INET, socket.SOCK_DGRAM)
     try:
-        udp_socket.bind(("0.0.0.0", port))  # noqa: S104 - peers are authenticated by key
+        if is_ipv6:
+            udp_socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        udp_socket.bind(("", port))  # peers are authenticated by key
     except OSError:
         udp_socket.close()
         raise
@@ -269,7 +272,7 @@ def _create_device(directory: Path, state: EncryptionState, underlay_config: Und
     except NetlinkError as error:
         if error.errno not in _UNKNOWN_KIND:
             raise
-        _start_sidecar(directory, state, open_udp_socket)
+        _start_sidecar(directory, state, partial(open_udp_socket, is_ipv6=state.is_over_ipv6))
         return "tun"
     finally:
         os.close(namespace)
@@ -339,7 +342,6 @@ def _configure_sidecar(directory: Path, state: EncryptionState, keepalive_s: int
                     peer.key, wireguard_address(peer.index), (peer.address, state.port), keepalive_s
                 )
                 for peer in sorted(state.peers, key=lambda peer: peer.index)
-                if isinstance(peer.address, IPv4Address)
             ]
         )
     finally:

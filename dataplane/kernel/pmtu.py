@@ -10,7 +10,8 @@ pings to the peer's host.
 
 `measure` blocks for at most two rounds of `_ROUND_S` per `PEERS_MAX` peers.
 
-Source: RFC 7348 (VXLAN), RFC 792 (ICMP echo), RFC 4821 (packetization layer path MTU discovery).
+Source: RFC 7348 (VXLAN), RFC 792 and RFC 4443 (ICMP echo), RFC 4821 (packetization layer path MTU
+discovery).
 """
 
 from __future__ import annotations
@@ -20,20 +21,19 @@ import select
 import socket
 import struct
 import time
-from collections.abc import Mapping, Sequence
-from ipaddress import IPv4Address
+from collections.abc import Sequence
+from dataclasses import dataclass
+from ipaddress import IPv4Address, ip_address
 
-from dataplane.addressing import INGRESS_VNI, ingress_address, ingress_mac
+from dataplane.addressing import INGRESS_VNI, Address, ingress_address, ingress_mac
 from dataplane.plan import Peer, Underlay
 
 SIZES = (1500, 1492, 1480, 1460, 1450, 1440, 1420, 1400, 1380, 1340, 1280, 1200, 1000, 576, 128)
 """Probe sizes in bytes, including the IP header: common MTUs of links, tunnels and cloud networks.
 """
 _ROUND_S = 1.0
-_IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE = 10, 3
-"""Socket option and value from linux/in.h that set Don't Fragment and ignore the cached path MTU.
-"""
-_ECHO_REQUEST, _ECHO_REPLY = 8, 0
+_IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER, _IP_PMTUDISC_PROBE = 10, 23, 3
+"""Socket options and the value that sets Don't Fragment and ignores the cached path MTU (ip(7))."""
 _ECHO = struct.Struct("!BBHHH")
 """ICMP echo header: type, code, checksum, identifier and sequence number. The sequence number
 carries the probe's size.
@@ -46,6 +46,42 @@ _OUTER_BYTES = 20 + 8 + _VXLAN.size
 _HEADERS_BYTES = _OUTER_BYTES + _IP.size + _ECHO.size
 
 
+@dataclass(frozen=True, slots=True)
+class _Icmp:
+    """The constants that differ between ICMP and ICMPv6 echoes."""
+
+    family: socket.AddressFamily
+    protocol: int
+    request: int
+    reply: int
+    header_bytes: int
+    """Size of the IP header."""
+    no_fragments: tuple[tuple[int, int, int], ...]
+    """The socket options that prevent fragmentation, as (level, option, value)."""
+
+
+_ICMP = {
+    4: _Icmp(
+        socket.AF_INET,
+        socket.IPPROTO_ICMP,
+        request=8,
+        reply=0,
+        header_bytes=20,
+        no_fragments=((socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE),),
+    ),
+    6: _Icmp(
+        socket.AF_INET6,
+        socket.IPPROTO_ICMPV6,
+        request=128,
+        reply=129,
+        header_bytes=40,
+        no_fragments=(
+            (socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, _IP_PMTUDISC_PROBE),
+            (socket.IPPROTO_IPV6, socket.IPV6_DONTFRAG, 1),
+        ),
+    ),
+}
+"""By IP version."""
 PEERS_MAX = 100
 """Maximum number of nodes whose path MTU is probed at the same time.
 
@@ -73,46 +109,65 @@ def measure(underlay: Underlay, peers: Sequence[Peer], size_max: int) -> dict[in
     for start in range(0, len(peers), PEERS_MAX):
         batch = peers[start : start + PEERS_MAX]
         if underlay.is_ingress_encrypted:
-            found |= {index: size for index, size in _ping(batch, size_max).items() if size}
+            sizes = ping([peer.address for peer in batch], size_max)
+            found |= {peer.index: sizes[peer.address] for peer in batch if sizes[peer.address]}
         else:
             found |= _measure(underlay, batch, size_max)
     return found
 
 
-def _ping(peers: Sequence[Peer], size_max: int) -> dict[int, int]:
-    """Ping the peers' hosts directly, and return the largest answered size by node index."""
-    targets = {str(peer.address): peer for peer in peers}
-    longest = dict.fromkeys((peer.index for peer in peers), 0)
-    identifier = os.getpid() & 0xFFFF
-    with _open_icmp_socket() as echoes:
-        echoes.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE)
-        if echoes.type is socket.SOCK_DGRAM:  # the kernel overwrites the identifier
-            identifier = echoes.getsockname()[1]
-        for sizes in ((size_max,), (size_max, *(size for size in SIZES if size < size_max))):
-            for address, peer in targets.items():
-                if longest[peer.index] < size_max:
-                    for size in sizes:
-                        request = _echo(identifier, size, _IP.size + _ECHO.size)
-                        _send(echoes, request, (address, 0))
-            _collect(echoes, identifier, targets, longest, size_max)
+def ping(addresses: Sequence[Address], size_max: int) -> dict[Address, int]:
+    """Ping hosts without fragmentation, from the calling thread's network namespace.
+
+    Args:
+        addresses: The hosts, of either family.
+        size_max: Size in bytes of the largest probe, including the IP header.
+
+    Returns:
+        The size of the largest answered probe by address, or 0 if none was answered.
+
+    Raises:
+        OSError: If the process may not open ICMP sockets.
+    """
+    longest: dict[Address, int] = {}
+    for version, icmp in _ICMP.items():
+        if targets := [address for address in addresses if address.version == version]:
+            longest |= _ping(icmp, targets, size_max)
     return longest
 
 
-def _open_icmp_socket() -> socket.socket:
+def _ping(icmp: _Icmp, addresses: Sequence[Address], size_max: int) -> dict[Address, int]:
+    longest = dict.fromkeys(addresses, 0)
+    identifier = os.getpid() & 0xFFFF
+    with _open_icmp_socket(icmp) as echoes:
+        for option in icmp.no_fragments:
+            echoes.setsockopt(*option)
+        if echoes.type is socket.SOCK_DGRAM:  # the kernel overwrites the identifier
+            identifier = echoes.getsockname()[1]
+        for sizes in ((size_max,), (size_max, *(size for size in SIZES if size < size_max))):
+            for address in [it for it in addresses if longest[it] < size_max]:
+                for size in sizes:
+                    request = _echo(identifier, size, icmp.header_bytes + _ECHO.size, icmp.request)
+                    _send(echoes, request, (str(address), 0))
+            _collect(echoes, icmp, identifier, longest, size_max)
+    return longest
+
+
+def _open_icmp_socket(icmp: _Icmp) -> socket.socket:
     """Open an unprivileged ICMP socket if permitted, or else a raw socket, which requires root."""
     try:
-        sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM, socket.IPPROTO_ICMP)
+        sock = socket.socket(icmp.family, socket.SOCK_DGRAM, icmp.protocol)
     except PermissionError:  # sysctl net.ipv4.ping_group_range
-        return socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP)
-    sock.bind(("0.0.0.0", 0))  # noqa: S104 - assigns the echo identifier
+        return socket.socket(icmp.family, socket.SOCK_RAW, icmp.protocol)
+    sock.bind(("", 0))  # assigns the echo identifier
     return sock
 
 
 def _measure(underlay: Underlay, peers: Sequence[Peer], size_max: int) -> dict[int, int]:
     identifier = os.getpid() & 0xFFFF
     own = ingress_address(underlay.index, underlay.pool)
-    targets = {str(ingress_address(peer.index, underlay.pool)): peer for peer in peers}
-    longest = dict.fromkeys((peer.index for peer in peers), 0)
+    targets = {ingress_address(peer.index, underlay.pool): peer for peer in peers}
+    longest: dict[Address, int] = dict.fromkeys(targets, 0)
     with (
         socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as echoes,
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp_socket,
@@ -121,22 +176,22 @@ def _measure(underlay: Underlay, peers: Sequence[Peer], size_max: int) -> dict[i
         udp_socket.bind((str(underlay.address), 0))
         udp_socket.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE)
         for address in targets:
-            _send(echoes, _echo(identifier, _HEADERS_BYTES), (address, 0))
+            _send(echoes, _echo(identifier, _HEADERS_BYTES), (str(address), 0))
         for sizes in ((size_max,), (size_max, *(size for size in SIZES if size < size_max))):
-            missing = [peer for peer in peers if longest[peer.index] < size_max]
+            missing = [peer for address, peer in targets.items() if longest[address] < size_max]
             for peer in missing:
                 for size in sizes:
                     datagram = _encapsulate(underlay, peer.index, _echo(identifier, size))
                     _send(udp_socket, datagram, (str(peer.address), underlay.vxlan_port))
-            _collect(echoes, identifier, targets, longest, size_max)
-    return longest
+            _collect(echoes, _ICMP[4], identifier, longest, size_max)
+    return {peer.index: longest[address] for address, peer in targets.items()}
 
 
 def _collect(
     echoes: socket.socket,
+    icmp: _Icmp,
     identifier: int,
-    targets: Mapping[str, Peer],
-    longest: dict[int, int],
+    longest: dict[Address, int],
     size_max: int,
 ) -> None:
     """Record echo replies in `longest` until every peer answers `size_max` or the round ends."""
@@ -145,14 +200,14 @@ def _collect(
         readable, _, _ = select.select([echoes], [], [], max(0.0, until - time.monotonic()))
         if not readable:
             return
-        packet, (source, _) = echoes.recvfrom(1 << 16)
-        offset = 0 if echoes.type is socket.SOCK_DGRAM else (packet[0] & 15) * 4
-        if len(packet) < offset + _ECHO.size or source not in targets:
+        packet, (host, *_) = echoes.recvfrom(1 << 16)
+        has_header = echoes.type is socket.SOCK_RAW and icmp.family is socket.AF_INET
+        offset, source = (packet[0] & 15) * 4 if has_header else 0, ip_address(host)
+        if len(packet) < offset + _ECHO.size or source not in longest:
             continue
         kind, _, _, answered, size = _ECHO.unpack_from(packet, offset)
-        if (kind, answered) == (_ECHO_REPLY, identifier):
-            index = targets[source].index
-            longest[index] = max(longest[index], size)
+        if (kind, answered) == (icmp.reply, identifier):
+            longest[source] = max(longest[source], size)
 
 
 def _send(through: socket.socket, data: bytes, address: tuple[str, int]) -> None:
@@ -163,11 +218,16 @@ def _send(through: socket.socket, data: bytes, address: tuple[str, int]) -> None
         return
 
 
-def _echo(identifier: int, size: int, headers_bytes: int = _HEADERS_BYTES) -> bytes:
-    """Build an ICMP echo request, padded so that the packet with its headers has `size` bytes."""
+def _echo(
+    identifier: int, size: int, headers_bytes: int = _HEADERS_BYTES, kind: int = _ICMP[4].request
+) -> bytes:
+    """Build an ICMP echo request, padded so that the packet with its headers has `size` bytes.
+
+    For ICMPv6, the kernel replaces the checksum.
+    """
     data = bytes(size - headers_bytes)
-    unchecked = _ECHO.pack(_ECHO_REQUEST, 0, 0, identifier, size)
-    return _ECHO.pack(_ECHO_REQUEST, 0, _checksum(unchecked), identifier, size) + data
+    unchecked = _ECHO.pack(kind, 0, 0, identifier, size)
+    return _ECHO.pack(kind, 0, _checksum(unchecked), identifier, size) + data
 
 
 def _encapsulate(underlay: Underlay, index: int, message: bytes) -> bytes:

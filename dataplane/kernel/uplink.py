@@ -7,7 +7,8 @@ import errno
 import socket
 from collections import defaultdict
 from collections.abc import AsyncGenerator
-from ipaddress import IPv4Network, collapse_addresses
+from ipaddress import IPv4Network, IPv6Address, collapse_addresses
+from pathlib import Path
 
 from dataplane.addressing import Address
 from dataplane.kernel.names import GATEWAY_DEVICE, INGRESS_DEVICE, is_port_name
@@ -15,8 +16,10 @@ from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import NETLINK_ROUTE, Channel
 
-_RTMGRP_IPV4_IFADDR = 0x10
-"""Netlink multicast group for IPv4 address changes (see rtnetlink(7))."""
+_RTMGRP_IPV4_IFADDR, _RTMGRP_IPV6_IFADDR = 0x10, 0x100
+"""Netlink multicast groups for address changes (see rtnetlink(7))."""
+_IPV6_ADDRESSES = Path("/proc/thread-self/net/if_inet6")
+_IFA_F_TEMPORARY, _IFA_F_DADFAILED, _IFA_F_DEPRECATED, _IFA_F_PERMANENT = 0x01, 0x08, 0x20, 0x80
 _NOTIFICATION_BYTES_MAX = 1 << 16
 _LOOPBACK = "lo"
 _PREFIX_LENGTH_MIN = 8
@@ -37,6 +40,45 @@ def own_addresses() -> dict[str, tuple[str, ...]]:
     for held in addresses:
         found[names.get(held.index, "")].append(str(held.address))
     return {name: tuple(texts) for name, texts in found.items() if name not in _OWN_DEVICES}
+
+
+def node_addresses() -> dict[str, tuple[str, ...]]:
+    """Return the addresses that a node can use by interface name: IPv4 first, then IPv6.
+
+    Raises:
+        OSError: If the netlink query fails.
+    """
+    ipv4, ipv6 = own_addresses(), _own_ipv6_addresses()
+    return {name: (*ipv4.get(name, ()), *ipv6.get(name, ())) for name in ipv4 | ipv6}
+
+
+def _own_ipv6_addresses() -> dict[str, tuple[str, ...]]:
+    try:
+        return stable_ipv6_addresses(_IPV6_ADDRESSES.read_text(errors="replace"))
+    except FileNotFoundError:  # the kernel has no IPv6
+        return {}
+
+
+def stable_ipv6_addresses(table: str) -> dict[str, tuple[str, ...]]:
+    """Return the IPv6 addresses that can identify a host by interface name, the best one first.
+
+    Preferred addresses come before deprecated ones, and static ones before autoconfigured ones.
+    Omitted are link-local, temporary (RFC 8981) and duplicate addresses, those of hivewire's
+    devices, and deprecated /128s, which is how floating addresses are assigned.
+
+    Args:
+        table: The contents of /proc/net/if_inet6.
+    """
+    ranked: defaultdict[str, list[tuple[bool, bool, IPv6Address]]] = defaultdict(list)
+    for line in table.splitlines():
+        digits, _, length, _, flag_digits, name = line.split(maxsplit=5)
+        address, flags = IPv6Address(int(digits, 16)), int(flag_digits, 16)
+        is_deprecated = bool(flags & _IFA_F_DEPRECATED)
+        is_floating = is_deprecated and int(length, 16) == address.max_prefixlen
+        is_unstable = flags & (_IFA_F_TEMPORARY | _IFA_F_DADFAILED) or address.is_link_local
+        if not (is_floating or is_unstable or name in _OWN_DEVICES or is_port_name(name)):
+            ranked[name].append((is_deprecated, not flags & _IFA_F_PERMANENT, address))
+    return {name: tuple(str(it[-1]) for it in sorted(found)) for name, found in ranked.items()}
 
 
 def own_networks() -> tuple[IPv4Network, ...]:
@@ -62,14 +104,14 @@ def own_networks() -> tuple[IPv4Network, ...]:
 
 
 async def address_changes() -> AsyncGenerator[None]:
-    """Yield once immediately, and then whenever an interface gains or loses an IPv4 address.
+    """Yield once immediately, and then whenever an interface gains or loses an IP address.
 
     Raises:
         OSError: If the netlink subscription fails.
     """
     kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
     with socket.socket(socket.AF_NETLINK, kind, NETLINK_ROUTE) as notifications:
-        notifications.bind((0, _RTMGRP_IPV4_IFADDR))
+        notifications.bind((0, _RTMGRP_IPV4_IFADDR | _RTMGRP_IPV6_IFADDR))
         loop = asyncio.get_running_loop()
         while True:
             yield
@@ -83,8 +125,8 @@ async def address_changes() -> AsyncGenerator[None]:
 def device_mtu(address: Address) -> int | None:
     """Return the MTU of the host interface that has `address`.
 
-    If no interface has it, as behind NAT, return the smallest MTU of all interfaces with an IPv4
-    address, or None if there are none.
+    If no interface has it, as behind NAT, return the smallest MTU of all interfaces with an
+    address of the same family, or None if there are none.
 
     Raises:
         OSError: If the netlink query fails.
@@ -92,6 +134,10 @@ def device_mtu(address: Address) -> int | None:
     links, addresses = _read()
     mtus = {link.index: link.mtu for link in links if link.name not in (_LOOPBACK, *_OWN_DEVICES)}
     held = {holder.address: mtus[holder.index] for holder in addresses if holder.index in mtus}
+    if isinstance(address, IPv6Address):
+        ipv6 = _own_ipv6_addresses()
+        usable = (link for link in links if link.index in mtus)
+        held = {IPv6Address(it): link.mtu for link in usable for it in ipv6.get(link.name, ())}
     return held.get(address, min(held.values(), default=None))
 
 

@@ -10,13 +10,13 @@ import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any
 
 from dataplane.sidecar import replies
 
 _KEY_BYTES = 32
-Endpoint = tuple[IPv4Address, int]
+Endpoint = tuple[IPv4Address | IPv6Address, int]
 """A peer's outer IP address and UDP port."""
 
 
@@ -159,4 +159,4 @@ def _plain(endpoint: Endpoint | None) -> tuple[str, int] | None:
 
 
 def _endpoint(plain: Any) -> Endpoint | None:  # noqa: ANN401  (JSON from `_plain`)
-    return None if plain is None else (IPv4Address(plain[0]), replies.integer(plain[1]))
+    return None if plain is None else (ip_address(plain[0]), replies.integer(plain[1]))

@@ -26,7 +26,8 @@ BUFFER_BYTES = 4 * 1024 * 1024
 
 _SOL_UDP, _UDP_SEGMENT, _UDP_GRO = 17, 103, 104
 _IP_MTU_DISCOVER, _IP_PMTUDISC_DONT = 10, 0
-"""Constants from linux/in.h."""
+_IPV6_MTU_DISCOVER = 23
+"""Constants from linux/in.h and linux/in6.h."""
 _BUFFERS = ((socket.SO_SNDBUF, 32), (socket.SO_RCVBUF, 33))
 """Buffer size options, each with its FORCE variant, which ignores the system's limit but needs
 CAP_NET_ADMIN.
@@ -58,7 +59,10 @@ class UdpSocket:
         bound.setblocking(True)  # sends block for backpressure; receives use MSG_DONTWAIT
         bound.setsockopt(_SOL_UDP, _UDP_GRO, 1)
         # Fragment datagrams that exceed the path MTU, as kernel WireGuard does.
-        bound.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_DONT)
+        if bound.family is socket.AF_INET6:
+            bound.setsockopt(socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, _IP_PMTUDISC_DONT)
+        else:
+            bound.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_DONT)
         for option, forced in _BUFFERS:
             bound.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
             with contextlib.suppress(PermissionError):
@@ -81,7 +85,7 @@ class UdpSocket:
         except OSError:  # no data, or a bad checksum
             return None
         (each,) = _RECEIVED_SIZE.unpack(ancillary[0][2]) if ancillary else (size,)
-        return ReceivedBatch(self._buffer[:size], each, source) if size else None
+        return ReceivedBatch(self._buffer[:size], each, source[:2]) if size else None
 
     def send(self, datagrams: Sequence[bytes], address: Address) -> None:
         """Send datagrams in order. Those that fail are dropped and counted in `failed`."""

@@ -25,6 +25,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cluster.linux import syscalls
+from cluster.model.host_port import host_port
 from cluster.runtime.cgroups import Cgroups
 from deploy.demo.api import Api
 from deploy.demo.registry.server import Registry, running_registry, write_registries_conf
@@ -34,6 +35,9 @@ from tests.e2e.lab import short_directory, wait_until
 SUBNET = "192.168.77"
 GATEWAY = f"{SUBNET}.1"
 """Address of the registry and of the test's own clients."""
+IPV6_PREFIX = "2001:db8:77::"
+IPV6_GATEWAY = f"{IPV6_PREFIX}1"
+"""The same host on an IPv6-only LAN. The registry is not reachable there."""
 COMMAND_TIMEOUT_S = 240.0
 CONVERGENCE_TIMEOUT_S = 120.0
 DISK_BYTES = 16 << 30
@@ -66,12 +70,21 @@ class TaskRow:
 class Node:
     """One simulated host of a lab."""
 
-    def __init__(self, directory: Path, name: str, host_number: int, disk_bytes: int) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        name: str,
+        host_number: int,
+        disk_bytes: int,
+        *,
+        is_ipv6: bool = False,
+    ) -> None:
         self.name = name
-        self.address = f"{SUBNET}.{host_number}"
+        self.address = f"{IPV6_PREFIX if is_ipv6 else f'{SUBNET}.'}{host_number}"
         self.log = directory / f"{name}.log"
         self.socket = directory / f"{name}.sock"
         self.api = Api(self.socket)
+        self.daemon_options: Sequence[str] = ()
         self._mac = f"02:00:00:00:77:{host_number:02x}"
         self._disk = directory / f"{name}.disk"
         self.data_root = Path(f"{self._disk}.mount/hivewire")
@@ -159,8 +172,9 @@ class Node:
         self.socket.symlink_to(self.path("/run/hivewire/hivewire.sock"))
         _ip(f"link add {self.name} up type veth peer eth0 address {self._mac} netns {self.pid}")
         self.reconnect()
-        self.run(f"ip address add {self.address}/24 dev eth0; ip link set eth0 up")
-        self.run(f"ip route add default via {GATEWAY}")
+        suffix, gateway = ("/64 nodad", IPV6_GATEWAY) if ":" in self.address else ("/24", GATEWAY)
+        self.run(f"ip address add {self.address}{suffix} dev eth0; ip link set eth0 up")
+        self.run(f"ip route add default via {gateway}")
         self.start_daemon()
 
     def power_off(self) -> None:
@@ -204,6 +218,7 @@ class Node:
             "--config=/dev/null",
             "--data-root",
             str(self.data_root),
+            *self.daemon_options,
             *options,
         ]
         env = {
@@ -268,7 +283,12 @@ class Lab:
 
 @contextmanager
 def running_lab(
-    *images: Image, managers: int = 1, workers: int = 2, disk_bytes: int = DISK_BYTES
+    *images: Image,
+    managers: int = 1,
+    workers: int = 2,
+    disk_bytes: int = DISK_BYTES,
+    is_ipv6: bool = False,
+    daemon_options: Sequence[str] = (),
 ) -> Generator[Lab]:
     """Run a cluster during the block. At its end, print the daemons' logs.
 
@@ -277,6 +297,8 @@ def running_lab(
         managers: Number of nodes named m1, m2, ...
         workers: Number of nodes named w1, w2, ...
         disk_bytes: Size of each node's sparse disk.
+        is_ipv6: Give the nodes only IPv6 addresses, and encrypt the cluster.
+        daemon_options: Additional arguments for every daemon.
     """
     packed = {f"library/{image.name}:latest": image.build() for image in images}
     names = [f"m{n + 1}" for n in range(managers)] + [f"w{n + 1}" for n in range(workers)]
@@ -287,17 +309,26 @@ def running_lab(
         stack.enter_context(_private_lan())
         registry = stack.enter_context(running_registry(images=packed, host=GATEWAY))
         write_registries_conf(directory / "registries.conf", registry.address)
-        nodes = [Node(directory, name, 11 + n, disk_bytes) for n, name in enumerate(names)]
+        if is_ipv6:
+            _ip(f"address add {IPV6_GATEWAY}/64 dev lan nodad")
+        nodes = [
+            Node(directory, name, 11 + n, disk_bytes, is_ipv6=is_ipv6)
+            for n, name in enumerate(names)
+        ]
         for node in nodes:
             stack.callback(_print_log, node)
             stack.callback(node.power_off)
+            node.daemon_options = daemon_options
             node.power_on()
         first, *others = nodes
-        first.docker(f"swarm init --advertise-addr {first.address}")
+        if is_ipv6:
+            first.hivewire(f"swarm init --encrypt --advertise-addr {first.address}")
+        else:
+            first.docker(f"swarm init --advertise-addr {first.address}")
         for node in others:
             role = "manager" if node.name.startswith("m") else "worker"
             token = first.docker(f"swarm join-token --quiet {role}")
-            node.docker(f"swarm join --token {token} {first.address}:2377")
+            node.docker(f"swarm join --token {token} {host_port(first.address, 2377)}")
         wait_until("nodes are ready", lambda: first.docker("node ls").count("Ready") == len(nodes))
         yield Lab(nodes, registry)
 

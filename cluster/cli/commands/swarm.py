@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 import time
 from collections.abc import Callable
@@ -513,4 +514,4 @@ def _print_join_command(daemon: Client, role: str) -> None:
     address = daemon.get(f"/nodes/{segment(node_id)}").text("ManagerStatus.Addr")
     echo(f"To add a {role} to this swarm, run the following command:\n")
     # Pass the token on stdin, because other users of the host can read arguments with ps(1).
-    echo(f"    echo {token} | hivewire swarm join --token - {address}\n")
+    echo(f"    echo {token} | hivewire swarm join --token - {shlex.quote(address)}\n")

@@ -77,7 +77,7 @@ def add(*, name: str, role: str, expiry: int, output: Path | None) -> None:
     host, port = engine.text("APIListen.Host"), engine.number("APIListen.Port")
     if host in ("", "0.0.0.0", "::"):  # noqa: S104
         host = engine.text("Swarm.NodeAddr")
-    url = f"tcp://{host_port(host, port or TLS_PORT)}"
+    url = shlex.quote(f"tcp://{host_port(host, port or TLS_PORT)}")
     files = f"ca={CA_FILE},cert={CERTIFICATE_FILE},key={KEY_FILE}"
     echo(
         f"Added user {name} with role {role}. The certificate expires at "

@@ -141,7 +141,7 @@ def diagnose_clock(ahead_s: float) -> CheckResult:
 
 def diagnose_member(node: NodeInfo, view: MemberView | None) -> CheckResult:
     """Return the check result for a node's gossip state; `view` is None if it was never seen."""
-    hint = _firewall_hint("udp", node.gossip_port)
+    hint = _firewall_hint(node, "udp", node.gossip_port)
     if view is None or view.state in (MemberState.DEAD, MemberState.LEFT):
         text = (
             "does not respond to gossip. Start that host or its daemon (`hivewire daemon`), and "
@@ -164,7 +164,7 @@ def diagnose_stream(node: NodeInfo, *, is_open: bool) -> list[CheckResult]:
         return []
     text = (
         "gossip port does not accept TCP connections. On that host, "
-        f"{_firewall_hint('tcp', node.gossip_port)}"
+        f"{_firewall_hint(node, 'tcp', node.gossip_port)}"
     )
     return [("gossip", Severity.ERROR, text)]
 
@@ -196,7 +196,7 @@ def diagnose_path(
         text = (
             "no reply through the VXLAN tunnel, so overlay networks and published ports "
             "cannot reach this node. "
-            f"On both hosts, {_firewall_hint('udp', port)}, and allow ICMP echo. "
+            f"On both hosts, {_firewall_hint(node, 'udp', port)}, and allow ICMP echo. "
             "`hivewire doctor` on that host may identify the rule that drops the packets"
         )
     return [("data", Severity.ERROR, text)]
@@ -218,14 +218,15 @@ def diagnose_tunnel(node: NodeInfo, tunnels: LocalTunnels | None, port: int) -> 
     problem = "never succeeded" if state is TunnelState.SILENT else "has expired"
     text = (
         f"WireGuard handshake with node {node.hostname} {problem}, so encrypted networks "
-        f"cannot reach it. On both hosts, {_firewall_hint('udp', port)}"
+        f"cannot reach it. On both hosts, {_firewall_hint(node, 'udp', port)}"
     )
     return [("encryption", Severity.ERROR, text)]
 
 
-def _firewall_hint(protocol: str, port: int) -> str:
-    """Return advice on opening a port in the firewall."""
-    command = f"iptables -I INPUT -p {protocol} --dport {port} -j ACCEPT"
+def _firewall_hint(node: NodeInfo, protocol: str, port: int) -> str:
+    """Return advice on opening a port in the firewall, for the address family of `node`."""
+    program = "ip6tables" if ":" in node.address else "iptables"
+    command = f"{program} -I INPUT -p {protocol} --dport {port} -j ACCEPT"
     name = f"{port}/{protocol}"
     return f"allow {name} in the firewall, for example with `{command}` or `ufw allow {name}`"
 
@@ -252,9 +253,8 @@ async def _check_managers(
             )
         except ClusterError as error:
             _, port = split_host_port(node.manager_address)
-            text = (
-                f"{error}. On that host, start `hivewire daemon` and {_firewall_hint('tcp', port)}"
-            )
+            hint = _firewall_hint(node, "tcp", port)
+            text = f"{error}. On that host, start `hivewire daemon` and {hint}"
             return [("managers", Severity.ERROR, text)]
         return [diagnose_clock(theirs - now())]
 

@@ -27,7 +27,7 @@ from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import NodeDescription
 from cluster.model.task import TaskStatus
-from cluster.node.member.addresses import is_behind_nat
+from cluster.node.member.addresses import gossip_host, is_behind_nat
 from cluster.node.member.conditions import ConditionMonitor, ConditionStats
 from cluster.node.member.gossip_peer import create_peer, probe_host
 from cluster.node.member.https_proxy import HttpsProxy, ProxyStats
@@ -52,7 +52,7 @@ from dataplane.ingress.client import proxy_ports
 from dataplane.kernel.counters import KernelMeter
 from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.names import RESOLVER_LISTENER
-from dataplane.kernel.uplink import own_addresses
+from dataplane.kernel.uplink import node_addresses
 from dataplane.plan import NodePlan
 from gossip.peer import MemberState, Peer, PeerStats
 
@@ -157,7 +157,7 @@ class Agent:
         self.driver = KernelDriver(
             config.run_root,
             node=config.node_namespace,
-            keepalive_s=KEEPALIVE_S if is_behind_nat(record.address, own_addresses()) else 0,
+            keepalive_s=KEEPALIVE_S if is_behind_nat(record.address, node_addresses()) else 0,
             on_new_key=self._needs_registration.set,
         )
         self._gossip_keys = gossip_keys.load(keystore)
@@ -223,7 +223,7 @@ class Agent:
                 await _wait_until_published(worker)
             group.create_task(
                 peer.run(
-                    ("0.0.0.0", self._config.gossip_port),  # noqa: S104 - peers authenticate by key
+                    (gossip_host(self._record.address), self._config.gossip_port),
                     (self._record.address, self._config.gossip_port),
                 )
             )

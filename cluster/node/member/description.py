@@ -15,7 +15,7 @@ from cluster.node.member.addresses import is_behind_nat
 from cluster.node.storage.config import NodeConfig
 from dataplane.ingress.client import proxy_ports
 from dataplane.kernel.listeners import listening_programs
-from dataplane.kernel.uplink import own_addresses, own_networks
+from dataplane.kernel.uplink import node_addresses, own_addresses, own_networks
 
 _EPHEMERAL_PORT_MIN = 32768
 """Start of Linux's default ephemeral port range (`ip_local_port_range`)."""
@@ -58,7 +58,7 @@ def describe_node(engine: EngineInfo, run_root: Path, address: str = "") -> Node
     """
     interfaces = own_addresses()
     features = engine.features
-    if address and is_behind_nat(address, interfaces):
+    if address and is_behind_nat(address, node_addresses()):
         features -= {Feature.CLEAR_NETWORKS}
     widest = sorted(own_networks(), key=lambda network: network.prefixlen)[:MACHINE_FACTS_MAX]
     return NodeDescription(

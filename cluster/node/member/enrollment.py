@@ -22,7 +22,7 @@ from cluster.dispatch.messages import Registration
 from cluster.model.errors import FailedPreconditionError, ForbiddenError, InvalidArgumentError
 from cluster.model.host_port import host_port, split_host_port
 from cluster.model.ids import NodeId
-from cluster.model.node import ENCRYPTION_NEEDS, Feature, NodeDescription, Role
+from cluster.model.node import ENCRYPTION_NEEDS, ROOTLESS_IPV6, Feature, NodeDescription, Role
 from cluster.node.member import addresses
 from cluster.node.member import description as facts
 from cluster.node.storage import bootstrap, gossip_keys, recovery, state_file
@@ -30,7 +30,7 @@ from cluster.node.storage.backup import open_untrusted
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import GOSSIP_SECRET, KeyStore
 from cluster.node.storage.state_file import MembershipRecord
-from dataplane.kernel.uplink import own_addresses, own_networks
+from dataplane.kernel.uplink import node_addresses, own_networks
 
 
 class Enrollment:
@@ -69,13 +69,20 @@ class Enrollment:
             ConflictError: If a required port is in use.
             FailedPreconditionError: If encryption is required but this host does not support it.
         """
-        interfaces = own_addresses()
+        interfaces = node_addresses()
         listen = addresses.split_address(request.listen_address, interfaces, label="listen address")
         address, port = addresses.choose_advertised(request.advertise_address, listen, interfaces)
+        listen = addresses.listen_for(listen, address)
         data_address = addresses.choose_data_path(request.data_path_address, address, interfaces)
+        self._check_family(address)
+        if addresses.is_ipv6(address) and not request.encrypts_networks:
+            raise InvalidArgumentError(
+                f"advertise address {address} is IPv6, over which only encrypted networks are "
+                "supported: create the cluster with `hivewire swarm init --encrypt`"
+            )
         addresses.check_port_free(*listen, protocol="tcp")
-        self._check_gossip_port()
-        self._check_data_port(request.data_path_port, request.encrypted_path_port)
+        self._check_gossip_port(address)
+        self._check_data_port(address, request.data_path_port, request.encrypted_path_port)
         description = self._describe(address)
         if Feature.CLEAR_NETWORKS not in description.features:
             request = replace(request, encrypts_networks=True)
@@ -122,20 +129,24 @@ class Enrollment:
             ForbiddenError: If the node created by an earlier attempt has been removed.
             UnavailableError: If no manager responds.
         """
-        interfaces = own_addresses()
+        interfaces = node_addresses()
+        # Unless told otherwise, a node uses the family of the manager's address.
+        remotes = [split_host_port(with_port(it))[0] for it in request.remote_addresses]
+        if any(map(addresses.is_ipv6, remotes)):
+            interfaces = addresses.preferring(interfaces, "::")
         listen = addresses.split_address(request.listen_address, interfaces, label="listen address")
-        advertised = ""
-        port = listen[1]
+        advertised, port = "", listen[1]
         if request.advertise_address:
-            advertised, port = addresses.choose_advertised(
-                request.advertise_address, listen, interfaces
+            advertised, port = addresses.split_advertised(
+                request.advertise_address, port, interfaces
             )
+            listen = addresses.listen_for(listen, advertised)
         data_address = ""
         if request.data_path_address:
             data_address = addresses.choose_data_path(
                 request.data_path_address, advertised, interfaces
             )
-        self._check_gossip_port()
+        self._check_gossip_port(advertised)
         # Reuse the key until a join succeeds. The node ID derives from it, so a retry after a lost
         # response does not create a second node.
         csr = self._pending_request or new_request()
@@ -159,15 +170,16 @@ class Enrollment:
             self._pending_request = None
             raise
         response = joined.response
-        if not response.is_ingress_encrypted and addresses.is_behind_nat(
-            response.address, interfaces
-        ):
+        address = addresses.stable_address(response.address, interfaces)
+        listen = addresses.listen_for(listen, address)
+        if not response.is_ingress_encrypted and addresses.is_behind_nat(address, interfaces):
             raise InvalidArgumentError(
                 f"the managers see this host at {response.address}, which is not on any of "
                 "its interfaces: a node behind NAT supports only encrypted networks, so "
                 "create the cluster with `hivewire swarm init --encrypt`"
             )
-        self._check_data_port(response.data_path_port, response.encrypted_path_port)
+        self._check_gossip_port(address)
+        self._check_data_port(address, response.data_path_port, response.encrypted_path_port)
         self._pending_request = None
         self.clear_leftovers()
         self._certificates.save(joined.credentials)
@@ -177,11 +189,11 @@ class Enrollment:
                 cluster=response.cluster,
                 node=response.node,
                 listen=host_port(*listen),
-                address=response.address,
+                address=address,
                 control_port=port,
-                data_address=data_address or response.address,
-                device=addresses.device_of(response.address, interfaces),
-                data_device=addresses.device_of(data_address or response.address, interfaces),
+                data_address=data_address or address,
+                device=addresses.device_of(address, interfaces),
+                data_device=addresses.device_of(data_address or address, interfaces),
                 managers=tuple((m.node, m.address) for m in response.managers),
                 names=tuple(
                     filter(addresses.is_dns_name, map(with_port, request.remote_addresses))
@@ -199,15 +211,16 @@ class Enrollment:
             FailedPreconditionError: If the Raft state cannot be written.
         """
         backup = open_untrusted(request.data, request.key)
-        interfaces = own_addresses()
+        interfaces = node_addresses()
         record, advertise = backup.record, request.advertise_address
         if not advertise and addresses.is_behind_nat(record.address, interfaces):
-            listen = ("0.0.0.0", record.control_port)  # noqa: S104 - the default of `swarm init`
+            listen = addresses.listen_for(("::", record.control_port), record.address)
             advertise, _ = addresses.choose_advertised("", listen, interfaces)
         init_request = InitRequest(advertise_address=advertise)
         record = addresses.move(record, init_request, interfaces)
         addresses.check_port_free(*split_host_port(record.listen), protocol="tcp")
-        self._check_gossip_port()
+        self._check_family(record.address)
+        self._check_gossip_port(record.address)
         self.clear_leftovers()
         data_root = self._config.data_root
         try:
@@ -253,18 +266,23 @@ class Enrollment:
         described = facts.describe_node(self._engine, self._config.run_root, address)
         return replace(described, gossip_key=gossip_keys.load(self._keystore).public)
 
-    def _check_gossip_port(self) -> None:
-        anywhere = "0.0.0.0"  # noqa: S104 - gossip listens on all addresses
-        for protocol in ("udp", "tcp"):
-            addresses.check_port_free(anywhere, self._config.gossip_port, protocol=protocol)
+    def _check_family(self, address: str) -> None:
+        """Reject an IPv6 node address on a rootless node."""
+        if addresses.is_ipv6(address) and self._config.node_namespace is not None:
+            raise InvalidArgumentError(ROOTLESS_IPV6)
 
-    def _check_data_port(self, clear: int, encrypted: int) -> None:
+    def _check_gossip_port(self, advertised: str) -> None:
+        host = addresses.gossip_host(advertised)
+        for protocol in ("udp", "tcp"):
+            addresses.check_port_free(host, self._config.gossip_port, protocol=protocol)
+
+    def _check_data_port(self, advertised: str, clear: int, encrypted: int) -> None:
         """Verify that the UDP port of the data path is free; another VXLAN device may be using it.
 
-        A rootless node has its VXLAN devices in its own namespace, so only its WireGuard port is
-        checked.
+        A rootless node has its VXLAN devices in its own namespace, as does any node that uses IPv6,
+        so only their WireGuard port is checked.
         """
-        is_rootless = self._config.node_namespace is not None
-        port = encrypted if is_rootless else clear
-        option = f"`swarm init --{'encrypted' if is_rootless else 'data'}-path-port`"
-        addresses.check_port_free("0.0.0.0", port, protocol="udp", option=option)  # noqa: S104
+        is_encrypted = self._config.node_namespace is not None or addresses.is_ipv6(advertised)
+        anywhere = addresses.listen_for(("::", encrypted if is_encrypted else clear), advertised)
+        option = f"`swarm init --{'encrypted' if is_encrypted else 'data'}-path-port`"
+        addresses.check_port_free(*anywhere, protocol="udp", option=option)

@@ -34,7 +34,7 @@ from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.recovery import force_new_cluster
 from cluster.node.storage.state_file import MembershipRecord
-from dataplane.kernel.uplink import address_changes, own_addresses, own_networks
+from dataplane.kernel.uplink import address_changes, node_addresses, own_networks
 
 logger = logging.getLogger(__name__)
 
@@ -239,7 +239,7 @@ class MembershipLifecycle:
     async def _run_member(self, member: ClusterMember) -> None:
         """Run a member until it must stop or restart."""
         with contextlib.suppress(InvalidArgumentError):  # `_follow_addresses` reports it
-            member.update_record(addresses.follow(member.record, own_addresses()))
+            member.update_record(addresses.follow(member.record, node_addresses()))
         self.member, self._restarting = member, None
         self._absent.clear()
         self.present.set()
@@ -271,7 +271,7 @@ class MembershipLifecycle:
                 "--force` to remove a dead one"
             )
 
-        record = addresses.move(member.record, request, own_addresses())
+        record = addresses.move(member.record, request, node_addresses())
         await self._run_while_stopped(
             partial(force_new_cluster, self._keystore, record, self._clock())
         )
@@ -291,7 +291,7 @@ class MembershipLifecycle:
         async for _ in address_changes():
             await asyncio.sleep(ADDRESSES_SETTLE_S)
             try:
-                record = addresses.follow(member.record, own_addresses())
+                record = addresses.follow(member.record, node_addresses())
             except InvalidArgumentError as error:
                 await member.set_address_error(str(error), is_cut_off=True)
                 continue

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator
+from ipaddress import IPv6Address
 
-from dataplane.addressing import wireguard_address
+from dataplane.addressing import Address, wireguard_address
 from dataplane.driver import Tunnel
 from dataplane.kernel.netlink.codec import (
     Message,
@@ -37,7 +38,7 @@ _PEER_HANDSHAKE, _PEER_RECEIVED, _PEER_SENT, _PEER_ALLOWED = 6, 7, 8, 9
 _DEVICE_F_REPLACE_PEERS = 1
 _PEER_F_REMOVE, _PEER_F_REPLACE_ALLOWED = 1, 2
 _ALLOWED_FAMILY, _ALLOWED_ADDRESS, _ALLOWED_MASK = 1, 2, 3
-_AF_INET = 2
+_AF_INET, _AF_INET6 = 2, 10
 _HEADER = struct.Struct("=BBxx")
 _TIME = struct.Struct("=qq")
 """Layout of `__kernel_timespec`: seconds and nanoseconds."""
@@ -147,14 +148,20 @@ def _named(name: str) -> bytes:
     return attribute_text(_DEVICE_IFNAME, name)
 
 
+def _socket_address(address: Address, port: int) -> bytes:
+    """Return a `sockaddr_in` or a `sockaddr_in6` (see ip(7) and ipv6(7))."""
+    if isinstance(address, IPv6Address):
+        return struct.pack("=H", _AF_INET6) + struct.pack("!H4x16s4x", port, address.packed)
+    return struct.pack("=H", _AF_INET) + struct.pack("!H4s8x", port, address.packed)
+
+
 def _peer(peer: EncryptedPeer, port: int, keepalive_s: int) -> bytes:
-    endpoint = struct.pack("=H", _AF_INET) + struct.pack("!H4s8x", port, peer.address.packed)
     return nested(
         0,
         attribute(_PEER_PUBLIC_KEY, peer.key),
         attribute_u32(_PEER_FLAGS, _PEER_F_REPLACE_ALLOWED),
         attribute(_PEER_KEEPALIVE, struct.pack("=H", keepalive_s)),
-        attribute(_PEER_ENDPOINT, endpoint),
+        attribute(_PEER_ENDPOINT, _socket_address(peer.address, port)),
         nested(
             _PEER_ALLOWED,
             nested(

@@ -35,6 +35,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from ipaddress import IPv4Address
 from itertools import chain
 
 from dataplane.addressing import (
@@ -371,7 +372,11 @@ def _egress(families: Iterable[Family]) -> list[str]:
 
 def _sources(base: Base, family: Family) -> list[str]:
     subnet = filter_rules.own_subnet(base, family)
-    own = family.pooled(gateway_address(base.index, base.pool)) if family.is_ipv6 else base.address
+    own = (
+        family.pooled(gateway_address(base.index, base.pool))
+        if family.is_ipv6
+        else base.ipv4_source
+    )
     hairpin = f"ct status & dnat != 0 {FROM_SANDBOX} {TO_SANDBOX} snat to {own}"
     egress = f"ct status & dnat == 0 {family.ip} saddr {subnet} {TO_OUTSIDE}"
     if family.is_ipv6:
@@ -449,9 +454,10 @@ def _peer_elements(rules: IngressRules, family: Family) -> _Elements:
         )
         found = {"entry_nodes": frozenset(entries)}
     else:
+        ipv4 = [peer for peer in peers if isinstance(peer.address, IPv4Address)]
         found = {
-            "nodes": frozenset(f"{p.address} . {gateway_subnet(p.index, pool)}" for p in peers),
-            "senders": frozenset(str(p.address) for p in peers),
+            "nodes": frozenset(f"{p.address} . {gateway_subnet(p.index, pool)}" for p in ipv4),
+            "senders": frozenset(str(p.address) for p in ipv4),
         }
     return {
         **found,

@@ -287,6 +287,10 @@ def test_encrypted_network_uses_wireguard_addresses_for_peers() -> None:
     assert made.encryption == WireGuardConfig(7947, (EncryptedPeer(2, ip("192.0.2.2"), b"b"),))
 
 
+def test_peer_address_of_the_other_family_is_ignored() -> None:
+    assert planned(view(live={**LIVE, B: "2001:db8::2"})).peers == planned(view()).peers
+
+
 def test_no_tunnels_without_an_encrypted_network() -> None:
     assert planned(view()).encryption is None
 

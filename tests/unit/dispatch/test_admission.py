@@ -13,10 +13,10 @@ from cluster.dispatch.admission import (
     INDEX_MAX,
     JOINS_PER_ADDRESS,
     Admission,
+    check_addresses,
     check_ingress,
     check_networks,
     describe_change,
-    host_port,
     new_node,
 )
 from cluster.dispatch.join import with_port
@@ -29,6 +29,7 @@ from cluster.model.errors import (
     InvalidArgumentError,
     UnavailableError,
 )
+from cluster.model.host_port import host_port
 from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, Role
@@ -49,6 +50,26 @@ def node_with(index: int) -> Node:
 
 def snapshot_with(indexes: Sequence[int]) -> Snapshot:
     return Snapshot(nodes={n.id: n for n in map(node_with, indexes)})
+
+
+@pytest.mark.parametrize(
+    ("manager", "registration", "error"),
+    [
+        ("192.0.2.1", replace(REGISTRATION, address="2001:db8::2"), "cluster use IPv4"),
+        ("2001:db8::1", replace(REGISTRATION, address="192.0.2.2"), "cluster use IPv6"),
+        ("2001:db8::1", replace(REGISTRATION, address="", data_address="192.0.2.2"), "use IPv6"),
+        ("2001:db8::1", replace(REGISTRATION, address="fe80::2"), "link-local"),
+        ("2001:db8::1", Registration(NodeDescription("h", features=frozenset())), "rootless"),
+    ],
+)
+def test_node_needs_usable_addresses_of_the_managers_family(
+    manager: str, registration: Registration, error: str
+) -> None:
+    first = replace(node_with(1), spec=NodeSpec(Role.MANAGER), address=manager)
+    snapshot = Snapshot(nodes={it.id: it for it in (first, node_with(2))})
+    check_addresses(snapshot, Registration(NodeDescription("h")), manager)
+    with pytest.raises(FailedPreconditionError, match=error):
+        check_addresses(snapshot, registration, manager)
 
 
 def admit(snapshot: Snapshot, request: JoinRequest = JOIN, role: Role = Role.WORKER) -> Node:
