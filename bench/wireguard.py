@@ -21,8 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from bench.reporting.output import print_line, ratio
 from bench.support.lab import inside, ip_batch, tcp_gigabits
 from bench.support.peers import require_program, running
-from dataplane.plan import VXLAN_PORT
-from dataplane.state import VXLAN_BYTES
+from dataplane.plan import VXLAN_BYTES, VXLAN_PORT
 from tests.netns.encrypted import PORT, TUNNEL_MTU, WireGuardNode, two_wireguard_nodes
 from tests.netns.lab import ping
 

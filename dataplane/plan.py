@@ -16,6 +16,8 @@ from dataplane.addressing import GATEWAY_POOL, Address
 
 VXLAN_PORT = 4789
 """Default UDP port for VXLAN (RFC 7348)."""
+VXLAN_BYTES = 50
+"""Size that VXLAN over IPv4 adds to each frame's payload (RFC 7348)."""
 OVERLAY_MTU = 1450
 """Default overlay MTU in bytes: Ethernet's 1500 minus 50 for VXLAN over IPv4 (RFC 7348)."""
 WIREGUARD_OVERHEAD_BYTES = 60
@@ -53,6 +55,8 @@ class Underlay:
     """Whether ingress traffic between nodes uses the WireGuard tunnels. Requires
     `NodePlan.encryption`.
     """
+    ingress_mtu: int | None = None
+    """MTU in bytes of the ingress network and the sandboxes' uplinks, or None for the default."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,6 +23,7 @@ from dataplane.addressing import (
 from dataplane.dual_stack import SubnetPair
 from dataplane.plan import (
     OVERLAY_MTU,
+    VXLAN_BYTES,
     WIREGUARD_OVERHEAD_BYTES,
     EncryptedPeer,
     Network,
@@ -34,9 +35,6 @@ from dataplane.plan import (
     Sandbox,
     VirtualService,
 )
-
-VXLAN_BYTES = 50
-"""Size that VXLAN over IPv4 adds to each frame's payload (RFC 7348)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +115,8 @@ class Base:
     """The cluster-wide address range for the interfaces that connect tasks to their hosts."""
     is_encrypted: bool = False
     """Whether the ingress network is encrypted."""
+    requested_mtu: int | None = None
+    """The configured MTU of the ingress network (see `Underlay.ingress_mtu`)."""
     pool6: IPv6Network | None = None
     """The IPv6 counterpart of `pool`, or None if the node routes no IPv6."""
 
@@ -139,7 +139,18 @@ class Base:
     @property
     def ingress_mtu(self) -> int:
         """MTU of the ingress network and of the sandboxes' uplinks, in bytes."""
+        if self.requested_mtu is not None:
+            return self.fitting_mtu(self.requested_mtu, is_encrypted=self.is_encrypted)
         return self.mtu - WIREGUARD_OVERHEAD_BYTES if self.is_encrypted else self.mtu
+
+    def fitting_mtu(self, mtu: int, *, is_encrypted: bool) -> int:
+        """Return a network's MTU on this node, reduced if the underlay is smaller than Ethernet.
+
+        Both ends of a TCP connection announce their MSS, so the smaller MTU applies without any
+        coordination between nodes.
+        """
+        limit = self.mtu - WIREGUARD_OVERHEAD_BYTES if is_encrypted else self.mtu
+        return mtu if self.mtu >= OVERLAY_MTU else min(mtu, limit)
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,6 +270,7 @@ def desired_state(
         uplink_mtu,
         underlay.pool,
         underlay.is_ingress_encrypted,
+        underlay.ingress_mtu,
     )
     networks = {network.id: network for network in plan.networks}
     known = NodeState() if previous is None else previous
@@ -353,13 +365,7 @@ def _shared_remotes(network: Network, previous: NodeState) -> frozenset[RemoteEn
 
 
 def _network_mtu(network: Network, base: Base) -> int:
-    """Return the network's MTU on this node, reduced if this node's underlay has a smaller MTU.
-
-    Both ends of a TCP connection announce their MSS, so the smaller MTU applies without any
-    coordination between nodes.
-    """
-    limit = base.mtu - WIREGUARD_OVERHEAD_BYTES if network.is_encrypted else base.mtu
-    return network.mtu if base.mtu >= OVERLAY_MTU else min(network.mtu, limit)
+    return base.fitting_mtu(network.mtu, is_encrypted=network.is_encrypted)
 
 
 def _interfaces(

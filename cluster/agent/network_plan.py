@@ -19,8 +19,6 @@ from cluster.model.service import EndpointMode
 from cluster.model.task import short_id
 from dataplane.addressing import Address, endpoint_mac
 from dataplane.plan import (
-    OVERLAY_MTU,
-    WIREGUARD_OVERHEAD_BYTES,
     Name,
     Network,
     Pointer,
@@ -69,7 +67,7 @@ def plan_network(
         services=_services(resolved, (e.record for e in endpoints.values()), backends, subnets),
         names=tuple(names[n] for n in sorted(names)),
         pointers=_pointers(resolved, {a: e.record for a, e in endpoints.items()}, names, name),
-        mtu=_mtu(network),
+        mtu=network.spec.mtu,
         internal=network.spec.internal,
         is_encrypted=network.spec.is_encrypted,
     )
@@ -182,10 +180,3 @@ def _pointers(
         if service.vip is not None and service.name is not None:
             called.setdefault(service.vip, service.name)
     return tuple(Pointer(a, f"{called[a]}.{network}") for a in sorted(called, key=int))
-
-
-def _mtu(network: model.Network) -> int:
-    text = network.spec.options.get(model.MTU_OPTION, "")
-    if text.isdecimal():
-        return int(text)
-    return OVERLAY_MTU - WIREGUARD_OVERHEAD_BYTES if network.spec.is_encrypted else OVERLAY_MTU

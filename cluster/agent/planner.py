@@ -153,7 +153,12 @@ def plan(view: PlanInputs, cache: PlanCache | None = None) -> PlanResult | None:
     ports = _ports(node, pool, cache)
     made = NodePlan(
         underlay=Underlay(
-            own.index, address, view.info.data_path_port, pool, view.info.is_ingress_encrypted
+            own.index,
+            address,
+            view.info.data_path_port,
+            pool,
+            view.info.is_ingress_encrypted,
+            ingress_mtu=view.info.ingress_mtu,
         ),
         peers=tuple(peers),
         networks=tuple(_networks(node, sandboxes, cache)),

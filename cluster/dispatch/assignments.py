@@ -308,6 +308,7 @@ def cluster_info(snapshot: Snapshot) -> ClusterInfo:
         data_path_port=cluster.data_path_port,
         encrypted_path_port=cluster.encrypted_path_port if encrypted else 0,
         is_ingress_encrypted=any(spec.ingress for spec in encrypted),
+        ingress=next((n for n in snapshot.networks.values() if n.spec.ingress), None),
         https=(https := _https(snapshot)),
         web_balancers=balancers_of(it.spec.https for it in snapshot.services.values()),
         web_proofs=(proofs := _proofs(snapshot)),

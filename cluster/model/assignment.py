@@ -211,6 +211,14 @@ class ClusterInfo:
 
     A node whose certificate has a different issuer renews it.
     """
+    ingress: Network | None = None
+    """The ingress network. None if there is none, or if the manager runs release 0.2."""
+
+    @property
+    def ingress_mtu(self) -> int | None:
+        """The configured MTU of the ingress network in bytes, or None for the default."""
+        spec = None if self.ingress is None else self.ingress.spec
+        return spec.mtu if spec is not None and spec.has_ingress_mtu else None
 
     @property
     def restarting_nodes(self) -> frozenset[NodeId]:

@@ -7,10 +7,11 @@ from ipaddress import IPv4Address, IPv4Network
 
 from cluster.model.ids import NetworkId
 from cluster.model.meta import Meta
+from dataplane.plan import OVERLAY_MTU, VXLAN_BYTES, WIREGUARD_OVERHEAD_BYTES
 
 INGRESS_NETWORK_NAME = "ingress"
 MTU_OPTION = "com.docker.network.driver.mtu"
-"""The network option that sets the MTU, in bytes, of the network's interfaces on all nodes."""
+"""The network option that sets the MTU in bytes (see `NetworkSpec.with_link_mtu`)."""
 ENCRYPTED_OPTION = "encrypted"
 """The network option that encrypts and authenticates the network's traffic between nodes."""
 
@@ -40,6 +41,10 @@ class NetworkSpec:
     labels: dict[str, str] = field(default_factory=dict[str, str])
     driver: str = "overlay"
     options: dict[str, str] = field(default_factory=dict[str, str])
+    """The driver options. `MTU_OPTION` has the tasks' MTU, which is how release 0.2 reads it.
+
+    The value that the user gave is in `docker`.
+    """
     attachable: bool = False
     internal: bool = False
     ingress: bool = False
@@ -47,11 +52,31 @@ class NetworkSpec:
     """The IPv4 subnets. If empty, one subnet is allocated from the cluster's address pool."""
     docker: str = "{}"
     """The creation request as the Docker client sent it, in JSON."""
+    has_ingress_mtu: bool = False
+    """Whether `MTU_OPTION` applies to this ingress network. Release 0.2 ignored it there."""
 
     @property
     def is_encrypted(self) -> bool:
         """Whether the network's traffic between nodes is encrypted."""
         return self.options.get(ENCRYPTED_OPTION, "false") not in ("false", "0")
+
+    @property
+    def overhead_bytes(self) -> int:
+        """The size that encapsulation adds to each packet between nodes."""
+        return VXLAN_BYTES + (WIREGUARD_OVERHEAD_BYTES if self.is_encrypted else 0)
+
+    @property
+    def mtu(self) -> int:
+        """The MTU of the tasks' interfaces in bytes. A node with a smaller link reduces it."""
+        text = self.options.get(MTU_OPTION, "")
+        if text.isdecimal() and (self.has_ingress_mtu or not self.ingress):
+            return int(text)
+        return OVERLAY_MTU + VXLAN_BYTES - self.overhead_bytes
+
+    def with_link_mtu(self, link_mtu: int) -> NetworkSpec:
+        """Return the spec for links of `link_mtu` bytes, as Docker interprets the option."""
+        options = {**self.options, MTU_OPTION: str(link_mtu - self.overhead_bytes)}
+        return replace(self, options=options, has_ingress_mtu=self.ingress)
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,6 +38,8 @@ def network_features(spec: NetworkSpec) -> Iterator[str]:
         yield "several subnets in one network"
     if any(subnet.aux_addresses for subnet in spec.subnets):
         yield "auxiliary addresses"
+    if spec.has_ingress_mtu:
+        yield "the MTU option on the ingress network"
 
 
 def has_ipv6_nodes(snapshot: Snapshot) -> bool:

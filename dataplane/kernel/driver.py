@@ -48,8 +48,8 @@ from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import find_nft
 from dataplane.kernel.uplink import device_mtu
 from dataplane.kernel.watch import Drift, DriftWatcher
-from dataplane.plan import IPV6_EXTRA_BYTES, OVERLAY_MTU, NodePlan
-from dataplane.state import VXLAN_BYTES, NodeState, Port, desired_state
+from dataplane.plan import IPV6_EXTRA_BYTES, OVERLAY_MTU, VXLAN_BYTES, NodePlan
+from dataplane.state import NodeState, Port, desired_state
 
 logger = logging.getLogger(__name__)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import msgspec
 
 from cluster.api.backend.local_node import LocalTunnels
@@ -19,8 +21,9 @@ from cluster.model.task import Attachment, Task, TaskState, task_name
 from cluster.model.text import printable
 from cluster.state.snapshot import Snapshot
 
-MTUS = range(576, 65486)
-"""Valid MTUs: from the IPv4 minimum (RFC 1122) to the maximum minus 50 bytes of VXLAN overhead."""
+TASK_MTU_MIN = 576
+"""The smallest MTU that is left for tasks: the datagram size that IPv4 requires (RFC 1122)."""
+LINK_MTU_MAX = 65535
 ENCRYPTED_VALUES = ("", "true", "1", "false", "0")
 """Valid values of the `encrypted` option. Docker's clients send "" for `--opt encrypted`."""
 _VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
@@ -28,8 +31,12 @@ _PREDEFINED = frozenset({"bridge", "host", "none", "default", "container"})
 """Network names that have a special meaning to Docker's clients."""
 
 
-def read_network_spec(body: Json) -> NetworkSpec:
+def read_network_spec(body: Json, *, must_encrypt: bool = False) -> NetworkSpec:
     """Parse the body of `POST /networks/create`, without checking for overlapping subnets.
+
+    Args:
+        body: The request body.
+        must_encrypt: Whether the cluster encrypts every network.
 
     Raises:
         InvalidArgumentError: If the name, driver, scope or an option is invalid.
@@ -56,7 +63,34 @@ def read_network_spec(body: Json) -> NetworkSpec:
     if spec.ingress and (spec.attachable or spec.internal):
         kind = "attachable" if spec.attachable else "internal"
         raise InvalidArgumentError(f"the ingress network cannot be {kind}")
-    return spec
+    return _with_mtu(_encrypted(spec) if must_encrypt else spec)
+
+
+def _encrypted(spec: NetworkSpec) -> NetworkSpec:
+    if ENCRYPTED_OPTION in spec.options and not spec.is_encrypted:
+        raise InvalidArgumentError(
+            f"network {spec.name} cannot be unencrypted: this cluster encrypts every network "
+            "(`swarm init --encrypt`)"
+        )
+    return replace(spec, options={ENCRYPTED_OPTION: "true", **spec.options})
+
+
+def _with_mtu(spec: NetworkSpec) -> NetworkSpec:
+    text = spec.options.get(MTU_OPTION)
+    if text is None:
+        return spec
+    link_mtu, least = parse_bounded_int(text, LINK_MTU_MAX), TASK_MTU_MIN + spec.overhead_bytes
+    if link_mtu is None or link_mtu < least:
+        raise InvalidArgumentError(
+            f"invalid MTU {text!r}: expected {least} to {LINK_MTU_MAX} bytes"
+        )
+    return spec.with_link_mtu(link_mtu)
+
+
+def _options_view(spec: NetworkSpec) -> Json:
+    """Return the options with the MTU as it was given, which declarative clients compare."""
+    given = Fields(as_object(msgspec.json.decode(spec.docker)) or {}).text_map("Options")
+    return {**spec.options, **given}
 
 
 def network_warning(spec: NetworkSpec) -> str:
@@ -95,10 +129,6 @@ def _options(request: Fields) -> dict[str, str]:
             continue
         if option != MTU_OPTION:
             raise UnimplementedError(f"network option {option!r} is not supported")
-        if (parse_bounded_int(value, MTUS.stop) or 0) not in MTUS:
-            raise InvalidArgumentError(
-                f"invalid MTU {value!r}: expected {MTUS.start} to {MTUS.stop - 1} bytes"
-            )
     return options
 
 
@@ -160,7 +190,8 @@ def network_view(
         "ConfigFrom": {"Network": ""},
         "ConfigOnly": False,
         "Containers": {},
-        "Options": {**spec.options, **options},
+        "Options": {**_options_view(spec), **options},
+        "TaskMTU": spec.mtu,
         "Labels": spec.labels,
     }
     if detail:

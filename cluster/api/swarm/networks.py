@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Sequence
-from dataclasses import replace
 
 from aiohttp import web
 
@@ -31,13 +30,12 @@ from cluster.model.errors import (
     ConflictError,
     FailedPreconditionError,
     ForbiddenError,
-    InvalidArgumentError,
     NotFoundError,
     UnimplementedError,
 )
 from cluster.model.ids import NetworkId, is_same_name, new_id
 from cluster.model.meta import Meta
-from cluster.model.network import ENCRYPTED_OPTION, Network, NetworkSpec
+from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import ENCRYPTION_NEEDS, Feature, NodeState
 from cluster.model.task import Task, TaskState, is_standalone
 from cluster.state.changes import ABSENT, DeleteNetwork, PutNetwork
@@ -124,7 +122,8 @@ class NetworkRoutes:
         except NodeRoleError as error:
             raise ForbiddenError(str(error)) from None  # Docker responds with 403 here
         snapshot = await fresh_snapshot(self._backend)
-        spec = _with_required_encryption(read_network_spec(body), snapshot)
+        must_encrypt = snapshot.cluster is not None and snapshot.cluster.encrypts_networks
+        spec = read_network_spec(body, must_encrypt=must_encrypt)
         require_upgraded(snapshot, network_features(spec))
         _check_network(spec, snapshot)
         if query_flag(request, DRY_RUN):
@@ -202,18 +201,6 @@ class NetworkRoutes:
             "changing the networks of an existing container is not supported: use `docker "
             "run --network`"
         )
-
-
-def _with_required_encryption(spec: NetworkSpec, snapshot: Snapshot) -> NetworkSpec:
-    """Enable encryption in a network spec if the cluster requires it for all networks."""
-    if snapshot.cluster is None or not snapshot.cluster.encrypts_networks or spec.is_encrypted:
-        return spec
-    if ENCRYPTED_OPTION in spec.options:
-        raise InvalidArgumentError(
-            f"network {spec.name} cannot be unencrypted: this cluster encrypts every network "
-            "(`swarm init --encrypt`)"
-        )
-    return replace(spec, options={**spec.options, ENCRYPTED_OPTION: "true"})
 
 
 def _check_encryption(spec: NetworkSpec, snapshot: Snapshot) -> None:

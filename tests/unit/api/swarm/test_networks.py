@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
+import msgspec
 import pytest
 
 from cluster.api.backend.local_node import LocalTunnels
-from cluster.model.ids import NodeId
+from cluster.model.ids import NetworkId, NodeId
+from cluster.model.network import MTU_OPTION, NetworkSpec
 from cluster.model.node import NodeState, Role
 from cluster.model.task import TaskState, TaskStatus
 from cluster.state.changes import DeleteService, PutNode, ReportStatus
@@ -51,6 +53,23 @@ async def test_network_has_several_subnets(api: Caller) -> None:
     assert "overlaps network wide" in await api.refused("POST", "/networks/create", 409, clash)
 
 
+@pytest.mark.parametrize(("more", "task_mtu"), [({}, 1350), ({"encrypted": ""}, 1290)])
+async def test_mtu_option_names_the_link_mtu_and_is_stored_as_release_0_2_reads_it(
+    api: Caller, backend: MemoryBackend, more: dict[str, str], task_mtu: int
+) -> None:
+    network_id = await create(api, "n", Options={MTU_OPTION: "1400", **more})
+    shown = await api.get("/networks/n")
+    assert (shown["Options"][MTU_OPTION], shown["TaskMTU"]) == ("1400", task_mtu)
+    stored = backend.snapshot().networks[NetworkId(network_id)]
+    assert stored.spec.options[MTU_OPTION] == str(task_mtu)
+
+
+@pytest.mark.parametrize(("is_ingress", "task_mtu"), [(False, 1400), (True, 1450)])
+def test_network_of_release_0_2_keeps_its_mtu(*, is_ingress: bool, task_mtu: int) -> None:
+    stored = {"name": "n", "options": {MTU_OPTION: "1400"}, "ingress": is_ingress}
+    assert msgspec.convert(stored, NetworkSpec).mtu == task_mtu
+
+
 async def test_unknown_field_produces_warning(api: Caller) -> None:
     body = {"Name": "n", "Labels": {"a": "b"}, "IPAM": {"Subnets": "10.9.0.0/24"}}
     answer = await api.post("/networks/create", body, 201)
@@ -67,7 +86,7 @@ async def test_unknown_field_produces_warning(api: Caller) -> None:
         ({"Name": "n", "Driver": "bridge"}, 400, "--driver overlay"),
         ({"Name": "n", "Scope": "local"}, 400, "scope"),
         ({"Name": "n", "Options": {"encrypted": "maybe"}}, 400, "true or false"),
-        ({"Name": "n", "Options": {"com.docker.network.driver.mtu": "1"}}, 400, "576 to 65485"),
+        ({"Name": "n", "Options": {"com.docker.network.driver.mtu": "1"}}, 400, "626 to 65535"),
         ({"Name": "n", "Options": {"com.docker.network.driver.mtu": "x"}}, 400, "invalid MTU"),
         ({"Name": "n", "Options": {"com.docker.network.driver.mtu": "9" * 5000}}, 400, "MTU"),
         ({"Name": "n", "Options": {"other": "1"}}, 501, "'other' is not supported"),
@@ -101,6 +120,8 @@ async def test_network_is_encrypted_when_cluster_requires_it(outside: Caller) ->
     await create(outside, "safe")
     for name in ("ingress", "safe"):
         assert (await outside.get(f"/networks/{name}"))["Options"]["encrypted"] == "true"
+    await create(outside, "small", Options={MTU_OPTION: "1400"})
+    assert (await outside.get("/networks/small"))["TaskMTU"] == 1290
     clear = {"Name": "clear", "Options": {"encrypted": "false"}}
     refusal = await outside.refused("POST", "/networks/create", 400, clear)
     assert "encrypts every network" in refusal
