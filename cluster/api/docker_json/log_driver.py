@@ -34,7 +34,7 @@ def read_log_driver(task: Fields) -> LogDriver:
     if name not in ("", "default", *SUPPORTED_DRIVERS):
         raise UnimplementedError(
             f'logging driver "{name}" is not supported: use {" or ".join(SUPPORTED_DRIVERS)}, '
-            "and read the logs with `docker service logs`"
+            "and read the logs with `docker service logs` or `docker logs`"
         )
     for key in options:
         if key not in {"max-size", "max-file"} | _WITHOUT_EFFECT:

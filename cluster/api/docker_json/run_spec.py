@@ -18,6 +18,7 @@ from cluster.api.docker_json.canonical import canonical, unknown_key_warnings
 from cluster.api.docker_json.container_spec import read_container_spec
 from cluster.api.docker_json.fields import Fields, Json, as_list, as_object
 from cluster.api.docker_json.formats import check_dns_name
+from cluster.api.docker_json.log_driver import read_log_driver
 from cluster.api.docker_json.node_network import split_networks
 from cluster.api.docker_json.request_keys import CONTAINER_CREATE
 from cluster.api.docker_json.service_view import task_spec_view
@@ -74,6 +75,8 @@ def read_run(body: Json) -> TaskSpec:
         raise UnimplementedError(
             "--publish is not supported for containers: use `docker service create --publish`"
         )
+    # This rejects a driver that would send the logs elsewhere. The others get a warning.
+    read_log_driver(Fields({"LogDriver": {"Name": host.fields("LogConfig").text("Type")}}))
     return _task_spec(Fields(_container(config, host)), config, host)
 
 

@@ -9,6 +9,7 @@ import pytest
 from cluster.api.docker_json.canonical import unknown_key_warnings
 from cluster.api.docker_json.request_keys import NETWORK_CREATE, SECRET_CONFIG_SPEC, SERVICE_SPEC
 from cluster.api.docker_json.run_spec import read_run, run_warnings
+from cluster.model.errors import UnimplementedError
 from tests.unit.api.caller import Caller, container, service_spec
 from tests.unit.compose.record import RECORDED
 from tests.unit.migration.recorded import recorded
@@ -69,6 +70,11 @@ def test_container_settings_without_effect_produce_warnings() -> None:
     misplaced, log_config = run_warnings(body)
     assert misplaced == warning("HostConfig.Mounts.NoCopy")
     assert log_config.startswith("HostConfig.LogConfig has no effect")
+
+
+def test_container_with_an_unsupported_log_driver_is_rejected() -> None:
+    with pytest.raises(UnimplementedError, match='logging driver "syslog" is not supported'):
+        read_run({"Image": "nginx", "HostConfig": {"LogConfig": {"Type": "syslog"}}})
 
 
 def test_specs_recorded_from_docker_produce_no_warnings() -> None:
