@@ -85,9 +85,24 @@ class SwarmRoutes:
         if not parsed.is_forced:
             self._require_inactive()
         try:
-            return json_response(await self._backend.swarm_init(parsed))
+            node = await self._backend.swarm_init(parsed)
         except FailedPreconditionError as error:
             raise NodeRoleError(str(error)) from None
+        if parsed.is_forced and parsed.spec.autolock:
+            await self._enable_autolock()
+        return json_response(node)
+
+    async def _enable_autolock(self) -> None:
+        """Enable autolock in a recovered cluster, which otherwise keeps its settings."""
+        cluster = require_cluster(await self._backend.fresh_snapshot())
+        if not cluster.spec.autolock:
+            locked = replace(
+                cluster,
+                spec=replace(cluster.spec, autolock=True),
+                unlock_key=self._backend.rng.randbytes(KEY_BYTES),
+                meta=replace(cluster.meta, updated_at=self._backend.now()),
+            )
+            await self._backend.propose([PutCluster(locked, expect=cluster.meta.version)])
 
     async def join(self, request: web.Request) -> web.Response:
         """Handle `POST /swarm/join`: join an existing cluster.
