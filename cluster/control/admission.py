@@ -13,7 +13,8 @@ from cluster.model.errors import ConflictError, FailedPreconditionError, Invalid
 from cluster.model.ids import ServiceId
 from cluster.model.network import NetworkSpec, SubnetSpec
 from cluster.model.service import PortSpec, PublishMode, ServiceSpec
-from cluster.state.ports import clashing_port, cluster_ports
+from cluster.model.task import is_ended, task_name
+from cluster.state.ports import TASK_PORTS, clashing_port, cluster_ports
 from cluster.state.snapshot import Snapshot
 
 PREFIX_LENGTH_MAX = 29
@@ -85,6 +86,24 @@ def check_ports(spec: ServiceSpec, snapshot: Snapshot, service_id: ServiceId) ->
             f"port '{port.published_port}' is already in use by service "
             f"'{holder.spec.name}' ({holder.id}) as {_as_what(port, holder.spec.ports)} port"
         )
+    _check_task_ports(spec, snapshot, service_id)
+
+
+def _check_task_ports(spec: ServiceSpec, snapshot: Snapshot, service_id: ServiceId) -> None:
+    """Check that no ingress port is one that the scheduler chose for another service's task."""
+    ingress = (port for port in spec.ports if port.mode is PublishMode.INGRESS)
+    requested = {
+        (it.protocol, it.published_port) for it in ingress if it.published_port in TASK_PORTS
+    }
+    for task in snapshot.tasks.values() if requested else ():
+        if task.service == service_id or is_ended(task.status.state):
+            continue
+        for port in task.host_ports or ():
+            if (port.protocol, port.published_port) in requested:
+                raise FailedPreconditionError(
+                    f"port '{port.published_port}' is already in use by task "
+                    f"'{task_name(task)}' as a host-published port"
+                )
 
 
 def check_ingress(spec: ServiceSpec, snapshot: Snapshot) -> None:

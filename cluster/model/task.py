@@ -142,7 +142,8 @@ class Task:
     host_ports: tuple[PortSpec, ...] | None = None
     """The host-mode ports that the task publishes on its node, or None until they are allocated.
 
-    They do not change during the task's lifetime.
+    A published port of 0 gets its number when the task is assigned. The ports do not change after
+    that.
     """
     gateway_host: int = 0
     """Last octet (2 to 254) of the task's IP address in its node's local /24 gateway subnet."""

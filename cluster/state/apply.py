@@ -458,6 +458,7 @@ def _merged_task(
                 task,
                 node=change.node,
                 gateway_host=change.gateway_host,
+                host_ports=change.host_ports or task.host_ports,
                 status=assigned,
                 meta=meta,
             )

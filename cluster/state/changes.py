@@ -21,7 +21,7 @@ from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network
 from cluster.model.node import Absence, Node, NodeDescription, NodeState
 from cluster.model.secret_config import SecretOrConfig
-from cluster.model.service import Endpoint, Service, UpdateStatus
+from cluster.model.service import Endpoint, PortSpec, Service, UpdateStatus
 from cluster.model.task import Attachment, Task, TaskState, TaskStatus
 from cluster.model.volume import VolumeBinding, VolumeMove
 
@@ -179,6 +179,8 @@ class AssignTask:
     node: NodeId
     gateway_host: int
     timestamp: float
+    host_ports: tuple[PortSpec, ...] = ()
+    """The task's host-mode ports, if the scheduler chose a number for any of them."""
 
 
 @dataclass(frozen=True, slots=True)

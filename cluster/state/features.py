@@ -54,8 +54,15 @@ def features_in_use(snapshot: Snapshot) -> Iterator[str]:
         yield "IPv6 node addresses"
     for service in snapshot.services.values():
         yield from service_features(service.spec)
+        if service.endpoint and not all(port.published_port for port in service.endpoint.ports):
+            yield "host-mode ports that are chosen per task"
     for network in snapshot.networks.values():
         yield from network_features(network.spec)
+
+
+def is_upgraded(snapshot: Snapshot) -> bool:
+    """Return whether no node runs the previous release."""
+    return not any(runs_release(it.description, PREVIOUS_RELEASE) for it in snapshot.nodes.values())
 
 
 def require_upgraded(snapshot: Snapshot, features: Iterable[str]) -> None:

@@ -12,11 +12,20 @@ from cluster.state.secrets_configs import references
 from cluster.state.snapshot import Snapshot
 from dataplane.plan import VXLAN_PORT
 
+TASK_PORTS = range(61000, 65536)
+"""The range for host-mode ports that are chosen per task. It is above Linux's ephemeral ports."""
+
 
 def published_ports(service: Service) -> tuple[PortSpec, ...]:
     """Return a service's published ports: the allocated ones and those that its spec sets."""
     allocated = service.endpoint.ports if service.endpoint else ()
     return (*allocated, *(p for p in service.spec.ports if p.published_port))
+
+
+def used_ports(snapshot: Snapshot) -> set[tuple[str, int]]:
+    """Return the (protocol, port) pairs that services publish or the cluster itself uses."""
+    held = (port for service in snapshot.services.values() for port in published_ports(service))
+    return cluster_ports(snapshot) | {(port.protocol, port.published_port) for port in held}
 
 
 def clashing_port(

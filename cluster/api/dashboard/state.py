@@ -245,7 +245,7 @@ def _service_row(
         networks={a.target: vips.get(a.target, "") for a in spec.task.networks},
         aliases=sorted({alias for a in spec.task.networks for alias in a.aliases}),
         ports=[
-            f"{p.published_port}:{p.target_port}/{p.protocol}"
+            f"{p.published_port or '*'}:{p.target_port}/{p.protocol}"
             + (" (host)" if p.mode is PublishMode.HOST else "")
             for p in (endpoint.ports if endpoint else ())
         ],

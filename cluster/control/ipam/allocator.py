@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from functools import cached_property
 from ipaddress import IPv4Network
 
 from cluster.control.ipam.address_usage import UsageIndex
@@ -32,6 +33,7 @@ from cluster.model.service import (
     Endpoint,
     EndpointMode,
     PortSpec,
+    PublishMode,
     Service,
     ServiceSpec,
     VirtualAddress,
@@ -44,7 +46,8 @@ from cluster.state.changes import (
     Change,
     ReportStatus,
 )
-from cluster.state.ports import cluster_ports, published_ports
+from cluster.state.features import is_upgraded
+from cluster.state.ports import used_ports
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, Group
 from dataplane.addressing import INGRESS_VNI
@@ -276,6 +279,10 @@ class _Endpoints:
         self._addresses = addresses
         self._ports: set[tuple[str, int]] | None = None
 
+    @cached_property
+    def _is_upgraded(self) -> bool:
+        return is_upgraded(self._snapshot)
+
     def allocate(self, service: Service) -> Endpoint | AllocationFailure:
         """Return the endpoint that the service's spec requires, keeping its VIPs and ports."""
         ports = self._published(service)
@@ -314,7 +321,13 @@ class _Endpoints:
         spare = [p for p in held if (p.protocol, p.published_port) not in chosen]
         found: list[PortSpec] = []
         for port in service.spec.ports:
-            published = port.published_port or _kept(port, spare) or self._free_port(port)
+            published = port.published_port or _kept(port, spare)
+            if port.mode is PublishMode.HOST and not port.published_port and self._is_upgraded:
+                # The scheduler chooses a port for each task, unless release 0.2 has chosen one.
+                kept = published if published in DYNAMIC_PORTS else 0
+                found.append(replace(port, published_port=kept))
+                continue
+            published = published or self._free_port(port)
             if not published:
                 return AllocationFailure(
                     f"failed to allocate a published {port.protocol} port: all ports from "
@@ -326,10 +339,7 @@ class _Endpoints:
     def _free_port(self, port: PortSpec) -> int:
         """Allocate and return a port from the dynamic range, or return 0 if none is free."""
         if self._ports is None:
-            services = self._snapshot.services.values()
-            held = [p for service in services for p in published_ports(service)]
-            self._ports = cluster_ports(self._snapshot)
-            self._ports |= {(p.protocol, p.published_port) for p in held}
+            self._ports = used_ports(self._snapshot)
         for number in DYNAMIC_PORTS:
             if (port.protocol, number) not in self._ports:
                 self._ports.add((port.protocol, number))

@@ -26,5 +26,6 @@ Modules:
     candidates: Tracks the resources, host ports and gateway addresses in use on each node (pure).
     dry_run: Checks whether tasks would fit on a node, without assigning them (pure).
     filters: The conditions that a node must meet to receive a task (pure).
+    host_ports: Chooses the numbers of a task's host-mode ports that its service leaves open (pure).
     ranking: Ranks the nodes for a task and selects the best one that passes the filters (pure).
 """

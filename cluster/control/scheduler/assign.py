@@ -100,7 +100,11 @@ class _Scheduler:
         if chosen is None:
             return []
         bindings = self._stateful.assign(task, chosen.node)
-        return [*bindings, AssignTask(task.id, chosen.node.id, chosen.add(task), self._now)]
+        ports: tuple[PortSpec, ...] = ()
+        if not all(port.published_port for port in task.host_ports or ()):
+            ports = self._filters.host_ports.choose(task, chosen.load.host_ports) or ()
+            task = replace(task, host_ports=ports)
+        return [*bindings, AssignTask(task.id, chosen.node.id, chosen.add(task), self._now, ports)]
 
     def error_for(self, task: Task, profile: _Profile) -> str:
         """Return the "no suitable node" error of a task that could not be assigned."""

@@ -22,7 +22,7 @@ _NO_RESOURCES = Resources()
 
 def host_port_keys(task: Task) -> list[tuple[str, int]]:
     """Return the (protocol, port) pairs that the task occupies on its node."""
-    return [(port.protocol, port.published_port) for port in task.host_ports or ()]
+    return [(it.protocol, it.published_port) for it in task.host_ports or () if it.published_port]
 
 
 @dataclass(slots=True, eq=False)

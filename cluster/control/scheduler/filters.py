@@ -7,7 +7,8 @@ from functools import partial
 
 from cluster.control.constraints import meets, required_features
 from cluster.control.reboots import RebootShares
-from cluster.control.scheduler.candidates import Candidate, host_port_keys
+from cluster.control.scheduler.candidates import Candidate
+from cluster.control.scheduler.host_ports import HostPortChooser
 from cluster.control.slot_history import slot_nodes
 from cluster.control.stateful import is_bound_to, takes_bound_tasks, volume_nodes
 from cluster.model.conditions import Condition
@@ -32,6 +33,7 @@ class Filters:
         self._is_ingress_encrypted = any(network.spec.ingress for network in encrypted)
         self._snapshot = snapshot
         self._shares = RebootShares(snapshot)
+        self.host_ports = HostPortChooser(snapshot)
         self._full = frozenset(
             node.id
             for node in snapshot.nodes.values()
@@ -45,7 +47,7 @@ class Filters:
             (partial(_has_feature, Feature.USERS), "`--user` not supported on {nodes}"),
             (partial(_has_feature, Feature.IMAGES), "crun or skopeo not installed on {nodes}"),
             (self._has_networks, "networks not supported on {nodes}"),
-            (_has_host_ports, "host-mode port already in use on {nodes}"),
+            (self._has_host_ports, "host-mode port already in use on {nodes}"),
             (_has_replicas_left, "max replicas per node limit exceed"),
             (self._has_share_left, "{nodes} waiting for other nodes to reboot"),
             (_has_gateway_host, "task limit reached on {nodes}"),
@@ -81,16 +83,15 @@ class Filters:
         }
         return needed <= candidate.node.description.features
 
+    def _has_host_ports(self, task: Task, candidate: Candidate) -> bool:
+        return self.host_ports.choose(task, candidate.load.host_ports) is not None
+
     def _has_share_left(self, task: Task, candidate: Candidate) -> bool:
         return candidate.load.active[task.service] < self._shares.replicas_max(task, candidate.node)
 
 
 def _meets_constraints(task: Task, candidate: Candidate) -> bool:
     return meets(candidate.node, task.spec.placement.constraints)
-
-
-def _has_host_ports(task: Task, candidate: Candidate) -> bool:
-    return candidate.load.host_ports.isdisjoint(host_port_keys(task))
 
 
 def _is_available(snapshot: Snapshot, task: Task, candidate: Candidate) -> bool:

@@ -1,0 +1,74 @@
+"""Tests of host-mode ports whose service specifies no published number."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from cluster.control.admission import check_ports
+from cluster.control.scheduler.host_ports import HostPortChooser
+from cluster.model.errors import FailedPreconditionError
+from cluster.model.ids import NodeId, ServiceId
+from cluster.model.service import PortSpec
+from cluster.model.task import Task
+from cluster.state.apply import apply
+from cluster.state.changes import PutNode
+from cluster.state.features import features_in_use
+from cluster.state.ports import TASK_PORTS
+from tests.unit.control.world import World
+
+SERVICE = "service web replicas=3 ports=0:80/tcp/host\nrun"
+
+
+def one_node(release: str = "0.3.0") -> World:
+    world = World()
+    world.handle("cluster\nnode a")
+    node = world.snapshot.nodes[NodeId("a")]
+    node = replace(node, description=replace(node.description, engine_version=release))
+    world.snapshot = apply(world.snapshot, [PutNode(node)], world.snapshot.index + 1)
+    return world
+
+
+def assigned(world: World) -> list[Task]:
+    return [task for task in world.snapshot.tasks.values() if task.node]
+
+
+def numbers(world: World) -> list[int]:
+    return [port.published_port for task in assigned(world) for port in task.host_ports or ()]
+
+
+def test_each_task_on_a_node_gets_its_own_port() -> None:
+    world = one_node()
+    world.handle(SERVICE)
+    assert len(set(numbers(world))) == 3
+    assert set(numbers(world)) <= set(TASK_PORTS)
+    assert list(features_in_use(world.snapshot)) == ["host-mode ports that are chosen per task"]
+
+
+def test_port_is_chosen_per_service_while_a_node_runs_release_0_2_and_kept_afterward() -> None:
+    world = one_node("0.2.0")
+    world.handle(SERVICE)
+    assert numbers(world) == [30000]
+    assert not list(features_in_use(world.snapshot))
+    world.handle("node a\nrun")
+    assert numbers(world) == [30000]
+
+
+def test_port_of_a_task_cannot_become_an_ingress_port() -> None:
+    world = one_node()
+    world.handle(SERVICE)
+    (service,) = world.snapshot.services.values()
+    spec = replace(service.spec, ports=(PortSpec("tcp", 80, numbers(world)[0]),))
+    with pytest.raises(FailedPreconditionError, match=r"in use by task 'web\.\d"):
+        check_ports(spec, world.snapshot, ServiceId("other"))
+
+
+def test_ports_of_services_and_of_other_tasks_are_skipped() -> None:
+    world = one_node()
+    world.handle(f"service front replicas=0 ports=61001:80/tcp/ingress\n{SERVICE}")
+    web = world.snapshot.services[assigned(world)[0].service]
+    task = replace(assigned(world)[0], host_ports=web.spec.ports)
+    chooser, on_node = HostPortChooser(world.snapshot), {("tcp", it) for it in TASK_PORTS[2:]}
+    assert [it.published_port for it in chooser.choose(task, on_node) or ()] == [61000]
+    assert chooser.choose(task, {*on_node, ("tcp", 61000)}) is None
