@@ -16,6 +16,7 @@ Modules:
     libseccomp: The binding to libseccomp, which compiles system call rules into a BPF filter.
     memfd: Anonymous files in memory, for data that must not reach a disk.
     plan: The desired state of one node's data plane, as immutable values (pure).
+    policy: The desired state of access policies and anti-spoofing filters (pure).
     sidecar: Starts, confines and controls the sidecars: processes that keep running without the
         daemon.
     state: Derives the desired state of a node's devices and rules from its plan (pure).

@@ -3,7 +3,7 @@
 `operations(found, desired)` returns them in this order:
 
 1. Remove old objects that hold an address or VNI that a new object needs.
-2. Create missing objects.
+2. Create missing objects. Policies and source filters precede the interfaces that they cover.
 3. Update the load-balancing and firewall rules.
 4. Flush the conntrack entries of removed backends. The driver may defer `FlushRemovedBackends` and
    `FlushUnbalanced`.
@@ -22,6 +22,7 @@ from dataclasses import dataclass
 
 from dataplane.addressing import Address
 from dataplane.plan import Peer, Protocol, RemoteEndpoint, VirtualService
+from dataplane.policy import Policy, SourceFilter, revoked
 from dataplane.state import (
     Base,
     EncryptionState,
@@ -179,6 +180,26 @@ class SetServices:
 
 
 @dataclass(frozen=True, slots=True)
+class SetPolicy:
+    """Install, update or remove the access policy of one sandbox. None stands for no policy."""
+
+    sandbox: str
+    before: Policy | None
+    after: Policy | None
+    revoked: frozenset[Address] = frozenset()
+    """The callers whose open connections must be reset."""
+
+
+@dataclass(frozen=True, slots=True)
+class SetSourceFilter:
+    """Install, update or remove the anti-spoofing rules of one network. None stands for none."""
+
+    network: str
+    before: SourceFilter | None
+    after: SourceFilter | None
+
+
+@dataclass(frozen=True, slots=True)
 class SetRules:
     """Update the node's firewall rules and the load balancing of its published ports."""
 
@@ -261,6 +282,8 @@ Operation = (
     | Detach
     | RemoveSandboxes
     | SetServices
+    | SetPolicy
+    | SetSourceFilter
     | SetRules
     | FlushFlows
     | FlushRemovedBackends
@@ -273,6 +296,7 @@ def operations(found: NodeState, desired: NodeState) -> tuple[Operation, ...]:
     early, late = _removals(found, desired)
     return (
         *early,
+        *_policies(found, desired),
         *_encryption(found, desired),
         *_base(found, desired),
         *_networks(found, desired),
@@ -315,6 +339,8 @@ def _networks(found: NodeState, desired: NodeState) -> list[Operation]:
         if current is None:
             made.append(CreateNetwork(name))
             current = NetworkState(None)
+        if current.source_filter != network.source_filter:
+            made.append(SetSourceFilter(name, current.source_filter, network.source_filter))
         known = current.remotes
         if network.segment is not None and current.segment != network.segment:
             made.append(SetSegment(name, network.segment))
@@ -330,6 +356,8 @@ def _sandboxes(found: NodeState, desired: NodeState) -> list[Operation]:
         current = found.sandboxes.get(name)
         if current is None:
             made.append(CreateSandbox(name))
+            if sandbox.policy is not None:
+                made.append(SetPolicy(name, None, sandbox.policy))
             current = SandboxState()
         surplus = current.interfaces.keys() - sandbox.interfaces.keys()
         # Detach first, because an address or a default route can exist only once.
@@ -338,6 +366,15 @@ def _sandboxes(found: NodeState, desired: NodeState) -> list[Operation]:
             if current.interfaces.get(number) != interface:
                 made.append(Attach(name, number, interface))
     return made
+
+
+def _policies(found: NodeState, desired: NodeState) -> list[Operation]:
+    """Return the policy changes of existing sandboxes, which must precede any address reuse."""
+    return [
+        SetPolicy(name, current.policy, sandbox.policy, revoked(current.policy, sandbox.policy))
+        for name, sandbox in desired.sandboxes.items()
+        if (current := found.sandboxes.get(name)) is not None and current.policy != sandbox.policy
+    ]
 
 
 def _services(found: NodeState, desired: NodeState) -> list[Operation]:

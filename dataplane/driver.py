@@ -130,6 +130,16 @@ class NamespaceCounters:
 
 
 @dataclass(frozen=True, slots=True)
+class FilteredPackets:
+    """The packets that were filtered out. The counts restart when the rules are replaced."""
+
+    denied: Mapping[str, int] = field(default_factory=dict[str, int])
+    """Packets that an access policy refused or dropped, by the ID of the destination sandbox."""
+    spoofed: Mapping[str, int] = field(default_factory=dict[str, int])
+    """Frames that the anti-spoofing rules dropped, by network name."""
+
+
+@dataclass(frozen=True, slots=True)
 class Counters:
     """The traffic counters of one node and of each of its sandboxes."""
 
@@ -145,6 +155,10 @@ class Meter(Protocol):
 
     async def counters(self) -> Counters:
         """Return the current traffic counters."""
+        ...
+
+    async def filtered(self) -> FilteredPackets:
+        """Return the counters of the access policies and the anti-spoofing rules."""
         ...
 
     async def backends(self, targets: Collection[str]) -> Mapping[str, set[frozenset[str]]]:

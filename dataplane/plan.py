@@ -13,6 +13,7 @@ from enum import StrEnum
 from ipaddress import IPv4Network
 
 from dataplane.addressing import GATEWAY_POOL, Address
+from dataplane.policy import Policy, SourceCheck
 
 VXLAN_PORT = 4789
 """Default UDP port for VXLAN (RFC 7348)."""
@@ -197,6 +198,7 @@ class Interface:
     """ID of a `Network` in the same plan."""
     address: Address
     mac: str
+    source_check: SourceCheck = SourceCheck.IF_SUPPORTED
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,6 +225,8 @@ class Sandbox:
     """
     allows_link_local: bool = False
     """Whether the task may connect to 169.254.0.0/16, where clouds serve instance metadata."""
+    policy: Policy | None = None
+    """The inbound connections that the task accepts, or None if it accepts all."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,6 +35,7 @@ from dataplane.plan import (
     Sandbox,
     VirtualService,
 )
+from dataplane.policy import BridgePort, Policy, SourceCheck, SourceFilter
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +64,8 @@ class NetworkState:
     None if the network's namespace and bridge exist but the VXLAN device is missing.
     """
     remotes: frozenset[RemoteEndpoint] = frozenset()
+    source_filter: SourceFilter | None = None
+    """The bridge's anti-spoofing rules, or None if it has none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +102,7 @@ class SandboxState:
 
     None if the rules are missing, or if the rules found in the kernel are not the expected ones.
     """
+    policy: Policy | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,11 +288,14 @@ def desired_state(
             network.id: NetworkState(
                 _segment(network, base),
                 _shared_remotes(network, known),
+                _source_filter(network, plan.sandboxes),
             )
             for network in plan.networks
         },
         sandboxes={
-            sandbox.id: SandboxState(_interfaces(sandbox, networks, base), services.of(sandbox))
+            sandbox.id: SandboxState(
+                _interfaces(sandbox, networks, base), services.of(sandbox), sandbox.policy
+            )
             for sandbox in plan.sandboxes
         },
         rules=IngressRules(
@@ -356,6 +363,16 @@ class _ServicesByNetworks:
             is_equal = before is not None and before.services == services
             self._known[key] = (before.services or ()) if before and is_equal else services
         return self._known[key]
+
+
+def _source_filter(network: Network, sandboxes: Iterable[Sandbox]) -> SourceFilter | None:
+    ports = frozenset(
+        BridgePort(sandbox.id, number, it.mac, (it.address,), it.source_check)
+        for sandbox in sandboxes
+        for number, it in enumerate(sandbox.interfaces)
+        if it.network == network.id
+    )
+    return SourceFilter(ports) if any(it.check is not SourceCheck.OFF for it in ports) else None
 
 
 def _shared_remotes(network: Network, previous: NodeState) -> frozenset[RemoteEndpoint]:

@@ -4,6 +4,7 @@ The entry point is `worker.Worker`. A scope is a gossip topic: one overlay netwo
 scope for published ports. An allocation is the managers' signed permission to publish an endpoint.
 
 Modules:
+    access_plan: Plans the access policies and source checks of a node's sandboxes (pure).
     conflicts: Resolves conflicts between endpoints that claim the same name, address or port
         (pure).
     downtime: Measures the agent's downtime, to decide whether its saved assignment is still usable.
@@ -27,6 +28,8 @@ Modules:
     port_conflicts: Detects ports on which other programs on this host listen, so that services do
         not take them.
     publisher: Publishes and withdraws this node's gossip records to match the desired set.
+    start_gate: Delays a task's start until the access policies on its networks account for it
+        (pure).
     state_file: Persists the state that the agent needs to restart without a manager, in
         `worker/state`.
     tasks: Runs the tasks of one node: state machine, health checks and restarts.

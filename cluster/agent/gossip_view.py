@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
-from cluster.agent.drain_acks import APPLIED_KEY, decode_applied_untrusted
+from cluster.agent.drain_acks import APPLIED_KEY, KNOWN_KEY, decode_applied_untrusted
 from cluster.allocation.records import (
     EndpointRecord,
     MalformedRecordError,
@@ -112,6 +112,10 @@ class DecodedRecords:
     """The live nodes that are suspected and do not respond to this node's own probes."""
     restarting: frozenset[NodeId] = frozenset()
     """Nodes within the grace period of a planned daemon restart."""
+    known: Mapping[str, Mapping[NodeId, frozenset[bytes]]] = field(
+        default_factory=dict[str, Mapping[NodeId, frozenset[bytes]]]
+    )
+    """Like `applied`, for the starting tasks that each node's access policies account for."""
 
 
 def merge_cached(
@@ -362,7 +366,7 @@ class RecordReader:
         raw = pending.record
         key_path = (pending.scope, raw.owner, raw.key)
         try:
-            if raw.key == APPLIED_KEY:
+            if raw.key in (APPLIED_KEY, KNOWN_KEY):
                 hashes = decode_applied_untrusted(raw.value)
                 self._read[key_path] = _Read(raw.value, AppliedTasks(hashes))
             else:
@@ -378,6 +382,7 @@ class RecordReader:
         """
         endpoints: dict[str, tuple[Endpoint, ...]] = {}
         applied: dict[str, Mapping[NodeId, frozenset[bytes]]] = {}
+        starting: dict[str, dict[NodeId, frozenset[bytes]]] = {}
         kept: dict[tuple[str, NodeId, str], _Read] = {}
         refused: dict[RejectReason, Counter[NodeId]] = {r: Counter() for r in RejectReason}
         for scope in sorted(scopes):
@@ -391,6 +396,8 @@ class RecordReader:
                 match known.meaning:
                     case EndpointRecord() as record:
                         found.append(Endpoint(raw.owner, record))
+                    case AppliedTasks(hashes=hashes) if raw.key == KNOWN_KEY:
+                        starting.setdefault(scope, {})[raw.owner] = hashes
                     case AppliedTasks(hashes=hashes):
                         rows[raw.owner] = hashes
                     case RejectReason() as refusal:
@@ -407,6 +414,7 @@ class RecordReader:
             gossip_view.suspects,
             malformed=malformed,
             unsigned=unsigned,
+            known=starting,
         )
 
     def _verified(self, key_path: tuple[str, NodeId, str], value: bytes) -> _Read:

@@ -33,14 +33,14 @@ class PlanCache:
     def call(
         self, key: str, function: Callable[[*_Arguments], _Result], *arguments: *_Arguments
     ) -> _Result:
-        """Return `function(*arguments)`, reusing the last round's result for equal arguments.
+        """Return `function(*arguments)`, reusing the latest result for equal arguments.
 
         Args:
             key: Distinguishes calls of the same function within a round.
             function: A pure function.
             *arguments: Its arguments.
         """
-        known = self._previous.pop((key, function), None)
+        known = self._previous.pop((key, function), None) or self._current.get((key, function))
         result = known[1] if known is not None and known[0] == arguments else function(*arguments)
         self._current[key, function] = (arguments, result)
         return cast("_Result", result)

@@ -23,8 +23,9 @@ from pathlib import Path
 from typing import Protocol
 
 from cluster.agent import planner
+from cluster.agent.access_plan import restricted_networks
 from cluster.agent.drain import ScopeMember, unacknowledged
-from cluster.agent.drain_acks import APPLIED_KEY, encode_applied
+from cluster.agent.drain_acks import APPLIED_KEY, KNOWN_KEY, encode_applied
 from cluster.agent.endpoints import endpoint_values
 from cluster.agent.gossip_view import DecodedRecords, GossipView
 from cluster.agent.gossip_watcher import GossipWatcher
@@ -33,13 +34,14 @@ from cluster.agent.https_routes import HttpsRoutes, secrets_of
 from cluster.agent.plan_cache import PlanCache
 from cluster.agent.port_conflicts import HostPortMonitor, Port
 from cluster.agent.publisher import Gossip, Publication, Publisher
+from cluster.agent.start_gate import START_WAIT_S_MAX, unaware_nodes
 from cluster.agent.tasks.stack_start import StackStart
 from cluster.aio.reconcile import reconcile
 from cluster.aio.task_group import TaskGroup
 from cluster.allocation.records import INGRESS_SCOPE, Phase, RecordKey
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import FileId, NodeId, TaskId
-from cluster.model.task import Task
+from cluster.model.task import Task, TaskState
 from dataplane.driver import ApplyResult, Driver, DriverError
 from dataplane.ingress.routes import protocol_and_port
 from dataplane.plan import NodePlan
@@ -123,6 +125,10 @@ class PlanStats:
     """The number of addresses, names, VIPs and ports that several tasks or services claim."""
     live_nodes: int
     """The number of live nodes other than this one."""
+    restricted: int
+    """The number of sandboxes that have an access policy."""
+    start_timeouts: int
+    """The number of tasks that started before all access policies were known to include them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +145,8 @@ class _DesiredState:
     """Whether gossip has not synchronized since the start, so the kernel's state is at least as
     new.
     """
+    known: frozenset[tuple[str, TaskId]] = frozenset()
+    """The (network, task) pairs of the starting tasks that the plan's policies account for."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,6 +224,9 @@ class PlanLoop:
         self._plans = 0
         self._cache = PlanCache()
         self._stack_start = StackStart()
+        self._start_deadlines: dict[TaskId, float | None] = {}
+        """Monotonic time until which each task waits for access policies, or None after that."""
+        self._start_timeouts = 0
         self._conflicts = 0
         self._failures = 0
         self._error = ""
@@ -252,10 +263,37 @@ class PlanLoop:
         """Return whether a task can already resolve and reach the peers on its networks."""
         if self._stack_start.is_delayed(task.id, asyncio.get_running_loop().time()):
             return False
-        return all(
-            self._watcher.is_synced(attachment.network, before=self._planned_at)
-            for attachment in task.attachments
-        ) and (self._is_key_known() or not self._is_encrypted(task))
+        return (
+            all(
+                self._watcher.is_synced(attachment.network, before=self._planned_at)
+                for attachment in task.attachments
+            )
+            and (self._is_key_known() or not self._is_encrypted(task))
+            and self._is_announced(task)
+        )
+
+    def _is_announced(self, task: Task) -> bool:
+        """Return whether a starting task need not wait any longer for other nodes' policies."""
+        if self._local is None or self._local.phases.get(task.id) is not Phase.STARTING:
+            return True
+        unaware = unaware_nodes(task, self._watcher.reading)
+        if not unaware or task.desired_state is not TaskState.RUNNING:
+            return not unaware
+        loop = asyncio.get_running_loop()
+        if task.id not in self._start_deadlines:
+            self._start_deadlines[task.id] = loop.time() + START_WAIT_S_MAX
+            loop.call_later(START_WAIT_S_MAX + _TIMER_SLACK_S, self._on_change)
+        deadline = self._start_deadlines[task.id]
+        if deadline is not None and loop.time() >= deadline:
+            self._start_deadlines[task.id] = None
+            self._start_timeouts += 1
+            logger.warning(
+                "starting task that the access policies of other nodes may not include yet: "
+                "task=%s nodes=%s",
+                task.id,
+                ",".join(sorted(unaware)),
+            )
+        return self._start_deadlines[task.id] is None
 
     def _is_encrypted(self, task: Task) -> bool:
         if self._local is not None and self._local.info.is_ingress_encrypted:
@@ -295,6 +333,8 @@ class PlanLoop:
         loop = asyncio.get_running_loop()
         for ends_at in self._stack_start.update(local.assignment, loop.time()):
             loop.call_at(ends_at + _TIMER_SLACK_S, self._on_change)
+        waits = self._start_deadlines.items()
+        self._start_deadlines = {task: at for task, at in waits if task in local.phases}
         self._watcher.trust(local.info)
         self._publish()
         self._changed.set()
@@ -364,6 +404,8 @@ class PlanLoop:
             unsigned=sum(self._watcher.reading.unsigned.values()),
             conflicts=self._conflicts,
             live_nodes=len(self._watcher.reading.live),
+            restricted=sum(it.policy is not None for it in (self.plan or NodePlan()).sandboxes),
+            start_timeouts=self._start_timeouts,
         )
 
     def _list_host_ports(self) -> AbstractSet[Port]:
@@ -414,7 +456,7 @@ class PlanLoop:
         has_secrets = secrets_of(local.info.https_served_by(self._node)) <= local.files
         https_routes = planned.https_routes if has_secrets else None
         is_early = not self._watcher.is_up_to_date
-        return _DesiredState(planned.plan, planned.draining, https_routes, is_early)
+        return _DesiredState(planned.plan, planned.draining, https_routes, is_early, planned.known)
 
     def _decide(self, desired: _DesiredState | None) -> list[_DesiredState]:
         now = asyncio.get_running_loop().time()
@@ -498,7 +540,7 @@ def _task_of(key: RecordKey) -> str:
 def _publication(
     local: LocalState, applied: _DesiredState | None, *, has_predecessor: bool
 ) -> Publication:
-    """Return the records to publish: this node's endpoints and its drain acknowledgments.
+    """Return the records to publish: this node's endpoints and its acknowledgments.
 
     A previous daemon's plan is unknown, so it acknowledges no drains.
     """
@@ -514,4 +556,7 @@ def _publication(
     for scope in scopes if applied is not None or has_predecessor else ():
         tasks_out = (task for where, task in draining if where == scope)
         records[RecordKey(scope, APPLIED_KEY)] = encode_applied(tasks_out)
+    known = frozenset[tuple[str, TaskId]]() if applied is None else applied.known
+    for scope in restricted_networks(local.assignment, local.sandboxes):
+        records[RecordKey(scope, KNOWN_KEY)] = encode_applied(t for s, t in known if s == scope)
     return Publication(scopes, records)

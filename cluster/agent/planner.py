@@ -16,12 +16,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network, ip_address
 
+from cluster.agent import access_plan
 from cluster.agent.conflicts import ResolvedEndpoints, resolve_conflicts, supersede
 from cluster.agent.endpoints import endpoint_records
 from cluster.agent.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.https_routes import HttpsRoutes, plain_ports, plan_https_routes, proxy_ports
 from cluster.agent.network_plan import plan_network
 from cluster.agent.plan_cache import PlanCache
+from cluster.agent.start_gate import starting_tasks
 from cluster.agent.traffic import TrafficStatus, mark_avoided, traffic_status
 from cluster.allocation.build import gateway_address, ingress_ports, published_ports
 from cluster.allocation.records import (
@@ -33,7 +35,7 @@ from cluster.allocation.records import (
 from cluster.model.assignment import Assignment, ClusterInfo, DirectoryEntry, NodeInfo
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.service import PublishMode
-from cluster.model.task import Attachment
+from cluster.model.task import Attachment, Task
 from dataplane.addressing import Address, endpoint_mac, gateway_subnet, wireguard_address
 from dataplane.plan import (
     EncryptedPeer,
@@ -48,6 +50,7 @@ from dataplane.plan import (
     Underlay,
     WireGuardConfig,
 )
+from dataplane.policy import Policy
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +93,8 @@ class PlanResult:
     """The published ports that this node does not serve, because host programs use them."""
     https_routes: HttpsRoutes = HttpsRoutes()
     """The desired configuration of the HTTPS proxy."""
+    known: frozenset[tuple[str, TaskId]] = frozenset()
+    """The starting tasks that this node's access policies account for, each with its network."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +149,7 @@ def plan(view: PlanInputs, cache: PlanCache | None = None) -> PlanResult | None:
     pool = IPv4Network(view.info.gateway_pool)
     subnet = gateway_subnet(own.index, pool)
     node = _Node(view, own, subnet, nodes, tunnels, scopes)
-    sandboxes = tuple(_sandboxes(node))
+    sandboxes = tuple(_sandboxes(node, cache))
     peers = (
         Peer(nodes[peer].index, tunnel)
         for peer, tunnel in sorted(node.tunnels.items())
@@ -179,7 +184,12 @@ def plan(view: PlanInputs, cache: PlanCache | None = None) -> PlanResult | None:
     )
     conflicts = sum(scope.resolved.conflicts for scope in scopes.values())
     draining = frozenset((key, task) for key, scope in scopes.items() for task in scope.draining)
-    return PlanResult(made, draining, conflicts, yielded, served)
+    known = frozenset(
+        (key, task)
+        for key in access_plan.restricted_networks(view.assignment, view.sandboxes)
+        for task in starting_tasks(scopes.get(key, _Scope()).endpoints)
+    )
+    return PlanResult(made, draining, conflicts, yielded, served, known=known)
 
 
 def _avoided_addresses(scopes: Iterable[_Scope]) -> frozenset[Address]:
@@ -239,8 +249,9 @@ def _endpoints(
     return dict(found)
 
 
-def _sandboxes(node: _Node) -> Iterator[Sandbox]:
+def _sandboxes(node: _Node, cache: PlanCache) -> Iterator[Sandbox]:
     assignment = node.view.assignment
+    checks = access_plan.network_checks(assignment)
     for task_id in sorted(node.view.sandboxes):
         task = assignment.tasks.get(task_id)
         if task is None or not all(map(partial(_is_allocated, assignment), task.attachments)):
@@ -251,12 +262,33 @@ def _sandboxes(node: _Node) -> Iterator[Sandbox]:
         ports = () if service is None else ingress_ports(service)
         yield Sandbox(
             id=task.id,
-            interfaces=tuple(Interface(n, a, endpoint_mac(a)) for n, a in addresses),
+            interfaces=tuple(
+                Interface(n, a, endpoint_mac(a), access_plan.source_check(service, checks[n]))
+                for n, a in addresses
+            ),
             gateway_address=gateway_address(task, assignment.networks, node.subnet),
             resolvers=tuple(map(ip_address, task.spec.options.dns.servers)),
             ingress_ports=frozenset((port.protocol, port.target) for port in ports),
             allows_link_local=service is not None and service.allows_link_local,
+            policy=_policy(node, task, cache),
         )
+
+
+def _policy(node: _Node, task: Task, cache: PlanCache) -> Policy | None:
+    service = node.view.assignment.services.get(task.service)
+    if service is None or service.policy is None:
+        return None
+    callers = (
+        cache.call(
+            f"{key} {service.id}",
+            access_plan.plan_callers,
+            service.policy,
+            node.scopes.get(key, _Scope()).resolved,
+            node.view.reading.stranded_endpoints.get(key, ()),
+        )
+        for key in (attachment.network for attachment in task.attachments)
+    )
+    return Policy(tuple(callers), access_plan.published_targets(task, service))
 
 
 def _is_allocated(assignment: Assignment, attachment: Attachment) -> bool:

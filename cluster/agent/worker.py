@@ -21,6 +21,7 @@ from ipaddress import IPv4Network
 from pathlib import Path
 
 from cluster.agent import downtime
+from cluster.agent.access_plan import policies, with_retained_policies
 from cluster.agent.gossip_view import DecodedRecords
 from cluster.agent.host_probe import HostProbe
 from cluster.agent.https_routes import HttpsRoutes
@@ -234,6 +235,7 @@ class Worker:
         if self._is_leaving:
             return
         self._contents = assignment.files
+        assignment = with_retained_policies(assignment, self._received or self._saved.assignment)
         self._received = assignment = replace(assignment, files={})
         if self._group is not None and self._has_begun:
             self._take(assignment)
@@ -358,6 +360,8 @@ class Worker:
             self._begin(task)
         if any(not self._memory.holds(task) for task in assignment.tasks):
             self._awaited.set()
+        if policies(assignment) != policies(self._memory.saved):
+            self._awaited.set()  # a daemon that restarts without a manager applies the saved ones
         for task_id, status in self._tasks.ahead_of(assignment).items():
             self._report(task_id, status)
         if self._received is not None:

@@ -17,7 +17,7 @@ Invariant: `patch(old, difference(old, new))` equals `new`, apart from those two
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from hashlib import sha256
 from itertools import islice
@@ -28,6 +28,7 @@ from cluster.allocation.issue import Issuer
 from cluster.control.certificates.tls_nodes import terminates_tls
 from cluster.dispatch import directory
 from cluster.dispatch.messages import AssignmentDiff, FullAssignment, ManagerAddress, Removed
+from cluster.model.access import access_policy, anti_spoofing, service_names
 from cluster.model.acme_certificate import Challenge, ChallengeType, certificate_key
 from cluster.model.assignment import (
     Allocation,
@@ -42,7 +43,7 @@ from cluster.model.assignment import (
 from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.https import ACME_PROTOCOL, Https, balancers_of
 from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.labels import AT_MOST_ONE_LABEL, NODE_BOUND_LABEL, stop_delay_s
+from cluster.model.labels import ALLOW_LABEL, AT_MOST_ONE_LABEL, NODE_BOUND_LABEL, stop_delay_s
 from cluster.model.link_local import allows_link_local
 from cluster.model.meta import Meta
 from cluster.model.node import Feature, Node, Role, without_zone
@@ -124,8 +125,13 @@ def _service_infos(
     before: Mapping[ServiceId, ServiceInfo], snapshot: Snapshot, changed: Iterable[ServiceId]
 ) -> Mapping[ServiceId, ServiceInfo]:
     """Return `before` with the entries of the changed services updated or removed."""
-    services = snapshot.services
-    latest = {i: _service_info(services[i]) if i in services else None for i in changed}
+    services, changed = snapshot.services, list(changed)
+    if any((i in before) != (i in services) for i in changed):
+        # The meaning of a name in a policy depends on which services exist.
+        changed += (i for i, info in before.items() if info.policy is not None)
+    has_policy = any(ALLOW_LABEL in services[i].spec.labels for i in changed if i in services)
+    names = service_names(services.values() if has_policy else ())
+    latest = {i: _service_info(services[i], names) if i in services else None for i in changed}
     updates = {i: info for i, info in latest.items() if info != before.get(i)}
     if not updates:
         return before
@@ -473,7 +479,7 @@ def _node_info(node: Node, snapshot: Snapshot) -> NodeInfo:
     )
 
 
-def _service_info(service: Service) -> ServiceInfo:
+def _service_info(service: Service, names: Container[str]) -> ServiceInfo:
     return ServiceInfo(
         id=service.id,
         name=service.spec.name,
@@ -483,6 +489,8 @@ def _service_info(service: Service) -> ServiceInfo:
         allows_link_local=allows_link_local(service.spec.labels),
         restart_labels=_restart_labels(service),
         stop_delay_s=stop_delay_s(service.spec.labels),
+        policy=access_policy(service.spec, names),
+        anti_spoofing=anti_spoofing(service.spec.labels),
     )
 
 

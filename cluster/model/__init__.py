@@ -7,6 +7,7 @@ serialized directly; `dataplane` uses `ipaddress` objects.
 Field names and enum values are part of the wire and disk formats (see `docs/reference/formats.md`).
 
 Modules:
+    access: The service labels that restrict callers and control anti-spoofing (pure).
     acme_certificate: Certificates for HTTPS hostnames that the cluster obtains automatically
         through ACME (pure).
     assignment: The state that managers send to a node: its assignment and cluster-wide information

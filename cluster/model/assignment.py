@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from cluster.model.access import AccessPolicy
 from cluster.model.https import ACME_PROTOCOL
 from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network
@@ -39,6 +40,10 @@ class ServiceInfo:
     sent here because a task's own copy of the labels may be outdated. None forbids such restarts
     for all tasks of the service.
     """
+    policy: AccessPolicy | None = None
+    """The callers that the service admits, or None if it admits all."""
+    anti_spoofing: bool | None = None
+    """The value of the label `hivewire.anti-spoofing`, or None if it is not set."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +66,8 @@ class DirectoryEntry:
     """
     created_at: float = 0.0
     """Creation time of the service, in Unix seconds."""
+    is_restricted: bool = False
+    """Whether the service has an access policy, which requires anti-spoofing on all nodes."""
 
 
 Directory = dict[NetworkId, dict[ServiceId, DirectoryEntry]]

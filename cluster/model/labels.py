@@ -37,6 +37,10 @@ UNCHECKED_LABEL = "hivewire.unchecked"
 The command activates only nodes with this label, so a node that an operator paused stays paused.
 """
 HTTPS_LABEL = "hivewire.https"
+ALLOW_LABEL = "hivewire.allow"
+ANTI_SPOOFING_LABEL = "hivewire.anti-spoofing"
+STACK_LABEL = "com.docker.stack.namespace"
+"""Docker's label for the name of the stack that an object belongs to."""
 _PREFIX = "hivewire."
 _BOOLEAN = "`true`, `false`"
 
@@ -102,6 +106,20 @@ LABELS = (
         "None",
         "Lists the external load balancers, whose connections must start with a PROXY protocol "
         "header. The list applies to all hostnames, so all services that set it must agree.",
+    ),
+    LabelDefinition(
+        ALLOW_LABEL,
+        "Up to 100 names of services or attachments, separated by commas",
+        "Everything on the service's networks may connect",
+        "Admits only these callers, and the service's own replicas. In a stack, `api` means the "
+        "stack's service `api` if there is one. Published ports and HTTPS hostnames stay open.",
+    ),
+    LabelDefinition(
+        ANTI_SPOOFING_LABEL,
+        _BOOLEAN,
+        "`true`, except on networks from release 0.2 that have no access policy",
+        "Drops packets that the tasks send on overlay networks from addresses other than their "
+        "own. Set it to `false` for a task that routes for others.",
     ),
     LabelDefinition(
         LINK_LOCAL_LABEL,

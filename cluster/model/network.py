@@ -94,6 +94,11 @@ class Network:
     """The first subnet in CIDR notation. Empty until it is allocated."""
     gateway: str = ""
     meta: Meta = Meta()
+    has_anti_spoofing: bool = False
+    """Whether tasks may send only from their own addresses, even without an access policy.
+
+    False if the network was created while a node ran release 0.2, where tasks could route freely.
+    """
 
     @property
     def subnets(self) -> tuple[SubnetSpec, ...]:

@@ -290,7 +290,9 @@ class Node:
         member = self._member
         agent = None if member is None or member.agent is None else member.agent.stats()
         manager = None if member is None or member.manager is None else member.manager.stats()
-        return families(read_process(), agent, manager, await self.tunnels())
+        view = self.agent_view()
+        filtered = None if view is None else await view.meter.filtered()
+        return families(read_process(), agent, manager, await self.tunnels(), filtered)
 
     async def swarm_init(self, request: InitRequest) -> NodeId:
         """Create a cluster with this node as its manager, and return the node ID."""

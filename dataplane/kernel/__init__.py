@@ -11,6 +11,8 @@ Modules:
     executor: Executes the operations from `dataplane.diff` by dispatching each to the responsible
         module.
     features: Detects optional kernel features by submitting test rules to nftables as a dry run.
+    filters: Installs and recognizes the access policies of sandboxes and the source filters of
+        networks.
     firewalls: Detects host firewalls that drop forwarded packets, and suggests a command to allow
         them.
     forwarding: Enables IPv4 forwarding for tasks without turning the host into a router.

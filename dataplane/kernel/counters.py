@@ -17,8 +17,15 @@ from functools import partial
 from ipaddress import IPv4Address
 from pathlib import Path
 
-from dataplane.driver import Counters, NamespaceCounters, Transfer, port_target, vip_target
-from dataplane.kernel import names
+from dataplane.driver import (
+    Counters,
+    FilteredPackets,
+    NamespaceCounters,
+    Transfer,
+    port_target,
+    vip_target,
+)
+from dataplane.kernel import filters, names
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netns import run_in_namespace
@@ -44,6 +51,11 @@ class KernelMeter:
         """Return the current traffic counters of the node and of each sandbox."""
         read = partial(_read_counters, self.run_directory / names.NETNS_DIRECTORY, self.plan)
         return await asyncio.to_thread(run_in_namespace, self.node, read)
+
+    async def filtered(self) -> FilteredPackets:
+        """Return the counters of the access policies and the anti-spoofing rules."""
+        directory = self.run_directory / names.NETNS_DIRECTORY
+        return await asyncio.to_thread(_read_filtered, directory, self.plan)
 
     async def backends(self, targets: Collection[str]) -> dict[str, set[frozenset[str]]]:
         """Return the backend addresses installed in nftables for each VIP or published port.
@@ -72,6 +84,20 @@ def _read_counters(directory: Path, plan: NodePlan) -> Counters:
             devices = run_in_namespace(names.network_path(directory, network), _read_devices)
             tunnels[network] = devices.get(names.NETWORK_TUNNEL, Transfer())
     return Counters(NamespaceCounters(tunnels, *_read_sets(_port_of)), sandboxes)
+
+
+def _read_filtered(directory: Path, plan: NodePlan) -> FilteredPackets:
+    def read(paths: dict[str, Path]) -> dict[str, int]:
+        counts: dict[str, int] = {}
+        for key, path in paths.items():
+            with contextlib.suppress(OSError):
+                counts[key] = run_in_namespace(path, filters.dropped_packets)
+        return counts
+
+    return FilteredPackets(
+        read({it.id: names.sandbox_path(directory, it.id) for it in plan.sandboxes if it.policy}),
+        read({it.name: names.network_path(directory, it.id) for it in plan.networks}),
+    )
 
 
 def _read_backends(

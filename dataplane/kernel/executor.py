@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import assert_never
 
 from dataplane import diff
-from dataplane.kernel import encryption, names, networks, node, resets, sandboxes
+from dataplane.kernel import encryption, filters, names, networks, node, resets, sandboxes
 from dataplane.kernel.netlink import conntrack, dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netns import run_in_namespace
@@ -23,7 +23,12 @@ from dataplane.plan import Protocol
 
 _OnNode = diff.CreateBase | diff.RemoveBase | diff.AddPeers | diff.DropPeers | diff.SetRules
 _OnNetwork = (
-    diff.CreateNetwork | diff.SetSegment | diff.AddRemotes | diff.DropRemotes | diff.RemoveNetwork
+    diff.CreateNetwork
+    | diff.SetSegment
+    | diff.AddRemotes
+    | diff.DropRemotes
+    | diff.RemoveNetwork
+    | diff.SetSourceFilter
 )
 _OnSandbox = diff.CreateSandbox | diff.Attach | diff.Detach | diff.RemoveSandboxes
 _GONE = (errno.ENOENT,)
@@ -48,6 +53,8 @@ SUBJECTS: dict[type[diff.Operation], str] = {
     diff.Detach: "interface",
     diff.RemoveSandboxes: "obsolete sandboxes",
     diff.SetServices: "load-balancing rules",
+    diff.SetPolicy: "access policy",
+    diff.SetSourceFilter: "anti-spoofing rules",
     diff.SetRules: "node firewall rules",
     diff.FlushFlows: "conntrack entries",
     diff.FlushRemovedBackends: "conntrack entries",
@@ -90,6 +97,7 @@ class OperationFailures:
                 | diff.AddRemotes(network=network)
                 | diff.DropRemotes(network=network)
                 | diff.RemoveNetwork(network=network)
+                | diff.SetSourceFilter(network=network)
             ):
                 self.networks.setdefault(network, text)
             case (
@@ -97,6 +105,7 @@ class OperationFailures:
                 | diff.Attach(sandbox=str(sandbox))
                 | diff.Detach(sandbox=str(sandbox))
                 | diff.SetServices(sandbox=str(sandbox))
+                | diff.SetPolicy(sandbox=str(sandbox))
                 | diff.FlushFlows(sandbox=str(sandbox))
                 | diff.FlushRemovedBackends(sandbox=str(sandbox))
                 | diff.FlushUnbalanced(sandbox=str(sandbox))
@@ -147,11 +156,11 @@ class Executor:
         conflict must not stop all services on the node.
         """
         failures = OperationFailures()
-        for is_services, group in groupby(operations, _is_services):
+        for kind, group in groupby(operations, type):
             # A generator, so that each check sees the failures of the preceding operations.
             todo = (operation for operation in group if not failures.concerns(operation))
-            if is_services:
-                self._set_services(todo, failures)
+            if kind in (diff.SetServices, diff.SetPolicy):
+                self._set_concurrently(list(todo), failures)
                 continue
             for operation in todo:
                 try:
@@ -170,12 +179,21 @@ class Executor:
             # Nothing needs to be done if the namespace or its table no longer exists.
             with contextlib.suppress(OSError, NftError):
                 run_in_namespace(path, self._rules.clear_generation)
+            with contextlib.suppress(OSError, NftError):
+                run_in_namespace(path, lambda: filters.clear_generation(self.nft))
 
-    def _set_services(
-        self, operations: Iterable[diff.Operation], failures: OperationFailures
+    def _set_concurrently(
+        self, operations: list[diff.Operation], failures: OperationFailures
     ) -> None:
-        todo = {o.sandbox: o for o in operations if isinstance(o, diff.SetServices)}
-        for sandbox, error in self._rules.set_services(tuple(todo.values())).items():
+        """Update the load-balancing rules, or else the policies, of several sandboxes."""
+        services = [o for o in operations if isinstance(o, diff.SetServices)]
+        policies = [o for o in operations if isinstance(o, diff.SetPolicy)]
+        todo = {o.sandbox: o for o in (*services, *policies)}
+        if services:
+            errors = self._rules.set_services(services)
+        else:
+            errors = filters.set_policies(self._directory, self.nft, policies)
+        for sandbox, error in errors.items():
             if not isinstance(error, _EXPECTED_ERRORS):
                 raise error
             failures.add(todo[sandbox], error)
@@ -196,6 +214,7 @@ class Executor:
                 | diff.AddRemotes()
                 | diff.DropRemotes()
                 | diff.RemoveNetwork()
+                | diff.SetSourceFilter()
             ):
                 self._on_network(operation)
             case diff.SetEncryption():
@@ -211,9 +230,9 @@ class Executor:
                 self.flushed_flows += len(flows)
             case diff.FlushUnbalanced():
                 self._flush_unbalanced(operation)
-            case diff.SetServices():
+            case diff.SetServices() | diff.SetPolicy():
                 raise AssertionError(
-                    "internal error: a load-balancer update (SetServices) was executed on its own; "
+                    f"internal error: {type(operation).__name__} was executed on its own; "
                     "expected it to be grouped with the other updates"
                 )
             case _:
@@ -247,6 +266,10 @@ class Executor:
                 networks.drop_remotes(self._directory, operation)
             case diff.RemoveNetwork():
                 networks.remove_network(self._directory, operation.network)
+            case diff.SetSourceFilter():
+                filters.set_source_filter(
+                    self._directory, self.nft, operation, is_supported=self.kernel.has_bridge_filter
+                )
             case _:
                 assert_never(operation)
 
@@ -308,10 +331,6 @@ def _is_without_datagrams(channel: Channel) -> bool:
     """Return whether the rules in the channel's namespace have never load-balanced a UDP flow."""
     dump = channel.dump(dumps.list_elements(names.TABLE, nft.DATAGRAMS))
     return dumps.is_known_empty(dump)
-
-
-def _is_services(operation: diff.Operation) -> bool:
-    return isinstance(operation, diff.SetServices)
 
 
 def subject(operation: diff.Operation) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dataplane.kernel.rules import ingress_rules
+from dataplane.kernel.rules import ingress_rules, policy_rules
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import Nft, NftError
 
@@ -28,6 +28,8 @@ def detect_features(nft: Nft, usable: KernelFeatures = _ALL) -> KernelFeatures:
         has_egress_hook=usable.has_egress_hook
         and _is_supported(nft, ingress_rules.EGRESS_HOOK_PROBE),
         has_timeouts=has_timeouts,
+        has_bridge_filter=usable.has_bridge_filter
+        and _is_supported(nft, policy_rules.BRIDGE_PROBE),
         timeouts_s=timeouts_s if has_timeouts else (),
     )
 

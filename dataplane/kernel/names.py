@@ -14,6 +14,8 @@ from pathlib import Path
 
 TABLE = "hivewire"
 """Name of hivewire's nftables tables, in the node's namespace and in every sandbox."""
+FILTER_TABLE = "hivewire_filter"
+"""Name of the nftables table with a sandbox's access policy or a network's anti-spoofing rules."""
 NETNS_DIRECTORY = "netns"
 """Subdirectory of the run directory that holds the bind mounts of the network namespaces."""
 GENERATION = "generation_"

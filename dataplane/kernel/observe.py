@@ -25,7 +25,7 @@ from dataplane.addressing import (
     is_wireguard_address,
     return_address,
 )
-from dataplane.kernel import names
+from dataplane.kernel import filters, names
 from dataplane.kernel.encryption import SYSCTLS as WIREGUARD_SYSCTLS
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
@@ -74,6 +74,8 @@ class _View:
     located: frozenset[tuple[int, str]]
     """The (interface index, MAC address) pairs of the FDB entries."""
     chains: list[tuple[int, str]]
+    filter_chains: frozenset[str]
+    """The chains of the table with the access policy or the anti-spoofing rules."""
     corrected: list[str]
     """Names of the sysctls that had wrong values and were reset, which does not interrupt traffic.
     """
@@ -142,6 +144,7 @@ def observe(
         encryption=None if wireguard is None else _encryption(wireguard, desired.encryption),
         is_observed=True,
     )
+    state = _with_filters(state, views, desired, kernel)
     rules = desired.rules
     if rules is not None:
         digest = ingress_rules.render(rules, kernel).digest
@@ -153,6 +156,23 @@ def observe(
     all_views = (node, wireguard, *networks.values(), *sandboxes.values())
     corrected = [name for view in all_views if view is not None for name in view.corrected]
     return state, [*strays, *corrected], unreadable
+
+
+def _with_filters(
+    state: NodeState, views: _Views, desired: NodeState, kernel: KernelFeatures
+) -> NodeState:
+    """Return `state` with the source filters of its networks and the policies of its sandboxes."""
+    networks, sandboxes = dict(state.networks), dict(state.sandboxes)
+    for name in networks.keys() & desired.networks.keys():
+        view, found = views.networks[name], desired.networks[name].source_filter
+        if kernel.has_bridge_filter or (found is not None and found.is_required):
+            found = filters.observed_filter(view.filter_chains if view else (), found)
+        networks[name] = replace(networks[name], source_filter=found)
+    for name in sandboxes.keys() & desired.sandboxes.keys():
+        view, policy = views.sandboxes[name], desired.sandboxes[name].policy
+        policy = filters.observed_policy(view.filter_chains if view else (), policy)
+        sandboxes[name] = replace(sandboxes[name], policy=policy)
+    return replace(state, networks=networks, sandboxes=sandboxes)
 
 
 def _read_view(path: Path | None, sysctls: Sysctls) -> _View:
@@ -167,7 +187,7 @@ def _read_view(path: Path | None, sysctls: Sysctls) -> _View:
                 for family in (socket.AF_INET, socket.AF_BRIDGE)
             )
         with Channel(NETLINK_NETFILTER) as channel:
-            chains = dumps.read_chains(channel.dump(dumps.list_chains()), names.TABLE)
+            chains = channel.dump(dumps.list_chains())
         return _View(
             links={link.name: link for link in links},
             addresses=addresses,
@@ -181,7 +201,8 @@ def _read_view(path: Path | None, sysctls: Sysctls) -> _View:
             ),
             forwarding=forwarding,
             located=frozenset((entry.index, entry.mac) for entry in forwarding),
-            chains=chains,
+            chains=dumps.read_chains(chains, names.TABLE),
+            filter_chains=frozenset(it for _, it in dumps.read_chains(chains, names.FILTER_TABLE)),
             corrected=correct_sysctls(sysctls),
         )
 

@@ -77,6 +77,23 @@ def reset_subnets(subnets: Collection[IPv4Network]) -> None:
         _reset(channel, entries)
 
 
+def reset_inbound(sources: Collection[Address]) -> None:
+    """Reset the TCP connections that `sources` have opened to the current namespace.
+
+    The conntrack entries are kept. Without its entry, the server's next packet would make a
+    connection look outbound, and the caller's packets would be accepted as replies.
+
+    Raises:
+        OSError: If conntrack entries cannot be listed.
+    """
+    with Channel(NETLINK_NETFILTER) as channel, Channel(NETLINK_SOCK_DIAG) as sockets:
+        for it in map(conntrack.read_connection, channel.dump(conntrack.list_all())):
+            if it.is_open_tcp and it.source in sources:
+                ends = it.destination, it.destination_port, it.source, it.source_port
+                if not _abort_socket(sockets, Connection(*ends, it.source, is_open_tcp=True)):
+                    _send_tickle_ack(it)
+
+
 def tracked_backends(vips: Collection[Address]) -> set[Address]:
     """Return the backend addresses of the current namespace's tracked connections to `vips`.
 

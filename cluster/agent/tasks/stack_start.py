@@ -12,9 +12,9 @@ from dataclasses import dataclass
 
 from cluster.model.assignment import Assignment, Directory
 from cluster.model.ids import ServiceId, TaskId
+from cluster.model.labels import STACK_LABEL
 from cluster.model.task import Task, TaskState
 
-STACK_LABEL = "com.docker.stack.namespace"
 QUIET_S = 2.0
 """Time without a new service after which a `docker stack deploy` is assumed to have finished."""
 DELAY_S_MAX = 15.0

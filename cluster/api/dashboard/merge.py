@@ -73,6 +73,7 @@ def _total(parts: Iterable[Traffic]) -> Traffic:
         total.connections += part.connections
         total.requests += part.requests
         total.errors += part.errors
+        total.denied += part.denied
         total.received_bytes += part.received_bytes
         total.sent_bytes += part.sent_bytes
         for sums, rates in ((total.networks, part.networks), (total.calls, part.calls)):

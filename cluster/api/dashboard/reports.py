@@ -37,6 +37,8 @@ class Traffic(Struct, omit_defaults=True):
 
     It counts connections rejected because no replica was available, and HTTPS proxy failures.
     """
+    denied: Number = 0
+    """Packets per second that the service's access policy refuses or drops."""
     received_bytes: Number = 0
     sent_bytes: Number = 0
     networks: dict[str, Number] = {}

@@ -113,6 +113,10 @@ class ServiceRow(Struct, frozen=True):
     certificate: str
     update: Update | None
     can_roll_back: bool
+    allow: tuple[str, ...] | None = None
+    """The names in the label `hivewire.allow`, or None if the service admits all callers."""
+    anti_spoofing: bool | None = None
+    """The value of the label `hivewire.anti-spoofing`, or None if it is not set."""
 
 
 class NetworkRow(Struct, frozen=True):

@@ -132,6 +132,8 @@ def traffic_by_service(found: Totals, owners: CounterOwners) -> dict[str, Traffi
             row.networks[subject] = row.networks.get(subject, 0) + rate
             row.received_bytes += rate if kind == "received" else 0
             row.sent_bytes += rate if kind == "sent" else 0
+        elif own and kind == "denied":
+            traffic[own].denied += rate
         elif called and kind == "connections":
             traffic[called].connections += rate
             if own:
@@ -251,6 +253,7 @@ async def _totals(backend: LocalNode) -> Totals:
     totals = _cpu_times() | _flattened("", counters.node)
     for task, sandbox in counters.sandboxes.items():
         totals |= _flattened(task, sandbox)
+    totals |= {("denied", task, ""): n for task, n in (await agent.meter.filtered()).denied.items()}
     for route in await agent.routes():
         # On a rootless node, the HTTPS proxy also serves published ports, as routes with names such
         # as `:8080/tcp`.

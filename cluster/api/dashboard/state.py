@@ -26,6 +26,7 @@ from cluster.api.dashboard.timeline import failures, has_failed, replica_name
 from cluster.control.ipam.addresses import capacity
 from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import SlotKey, slot_key
+from cluster.model.access import allowed_names, anti_spoofing
 from cluster.model.acme_certificate import certificate_key
 from cluster.model.conditions import describe_conditions
 from cluster.model.ids import NodeId, ServiceId
@@ -253,6 +254,8 @@ def _service_row(
         certificate=certificate,
         update=update,
         can_roll_back=service.previous_spec is not None,
+        allow=allowed_names(spec.labels),
+        anti_spoofing=anti_spoofing(spec.labels),
     )
 
 

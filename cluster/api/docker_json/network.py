@@ -12,6 +12,7 @@ from cluster.api.docker_json.fields import Fields, Json, as_object
 from cluster.api.docker_json.formats import check_network_name, parse_bounded_int, timestamp
 from cluster.api.docker_json.request_keys import NETWORK_CREATE
 from cluster.api.docker_json.service_view import meta_view, with_prefix
+from cluster.model.access import has_anti_spoofing
 from cluster.model.errors import ForbiddenError, InvalidArgumentError, UnimplementedError
 from cluster.model.ids import NetworkId, NodeId
 from cluster.model.network import ENCRYPTED_OPTION, MTU_OPTION, Network, NetworkSpec, SubnetSpec
@@ -200,6 +201,7 @@ def network_view(
             task.id: _container(task, attachment, snapshot) for task, attachment in endpoints
         }
         view["Peers"] = _peers(network, endpoints, snapshot, tunnels)
+        view["AntiSpoofing"] = has_anti_spoofing(network, snapshot.services.values())
     if verbose:
         view["Services"] = _services(network.id, snapshot)
     return view

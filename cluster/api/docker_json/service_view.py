@@ -14,9 +14,11 @@ from cluster.api.docker_json.health import health_check_view
 from cluster.api.docker_json.mounts import mount_view
 from cluster.api.docker_json.node_network import dns_options_view
 from cluster.api.docker_json.updates import update_config_view, update_status_view
+from cluster.model.access import AccessPolicy, access_policy, service_names
 from cluster.model.acme_certificate import certificate_key
 from cluster.model.https import Https
 from cluster.model.ids import NetworkId, ServiceId
+from cluster.model.labels import ALLOW_LABEL
 from cluster.model.meta import Meta
 from cluster.model.node import NodeState
 from cluster.model.secret_config import FileKind
@@ -72,6 +74,8 @@ def service_view(
     https = service.spec.https
     if https is not None and (problem := missing_secret(https, secrets_by_name(snapshot))):
         view["HttpsError"] = problem
+    if ALLOW_LABEL in service.spec.labels:
+        view["AccessPolicy"] = _access_policy(service.spec, snapshot)
     if service.spec.mode.is_job:
         view["JobStatus"] = {
             "JobIteration": {"Index": service.spec_version},
@@ -82,6 +86,16 @@ def service_view(
     if status is not None:
         view["ServiceStatus"] = status
     return view
+
+
+def _access_policy(spec: ServiceSpec, snapshot: Snapshot) -> Json:
+    """Return what the names in a service's `hivewire.allow` label currently stand for."""
+    names = service_names(snapshot.services.values())
+    policy = access_policy(spec, names) or AccessPolicy()
+    return {
+        "Services": [name for name in policy.services if name in names],
+        "Attachments": list(policy.attachments),
+    }
 
 
 def _certificate(https: Https, snapshot: Snapshot) -> Json:

@@ -1,6 +1,7 @@
 """Engine API routes for swarm objects: services, tasks, nodes, networks, secrets and configs.
 
 Modules:
+    access_warnings: Warns about ways around a service's access policy (pure).
     capability_warnings: Warns about service settings that some nodes cannot apply.
     cluster: Handles `/swarm`: initializing, joining, leaving, updating and unlocking the cluster.
     hostnames: Validates a service's HTTPS settings against other services and the cluster state

@@ -39,7 +39,7 @@ from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import ENCRYPTION_NEEDS, Feature, NodeState
 from cluster.model.task import Task, TaskState, is_standalone
 from cluster.state.changes import ABSENT, DeleteNetwork, PutNetwork
-from cluster.state.features import network_features, require_upgraded
+from cluster.state.features import is_upgraded, network_features, require_upgraded
 from cluster.state.snapshot import Snapshot
 
 STOPPING_TASKS_TIMEOUT_S = 20.0
@@ -133,6 +133,8 @@ class NetworkRoutes:
             id=NetworkId(new_id(self._backend.rng)),
             spec=spec,
             meta=Meta(created_at=now, updated_at=now),
+            # The label that exempts a task cannot be set until the upgrade is complete.
+            has_anti_spoofing=is_upgraded(snapshot),
         )
         await self._backend.propose([PutNetwork(network, expect=ABSENT)])
         return json_response({"Id": network.id, "Warning": network_warning(spec)}, 201)

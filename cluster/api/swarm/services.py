@@ -30,6 +30,7 @@ from cluster.api.http.request import (
     read_body_untrusted,
     require_manager,
 )
+from cluster.api.swarm.access_warnings import access_warnings
 from cluster.api.swarm.capability_warnings import capability_warnings
 from cluster.api.swarm.hostnames import certificate_warnings, check_hostnames
 from cluster.api.swarm.https_commit import commit_service
@@ -44,6 +45,7 @@ from cluster.api.swarm.volume_bindings import (
 from cluster.control.admission import check_ingress, check_ports
 from cluster.control.constraints import parse_constraints
 from cluster.images.reference import is_same_registry
+from cluster.model.access import check_access_labels
 from cluster.model.errors import (
     ConflictError,
     FailedPreconditionError,
@@ -218,6 +220,7 @@ def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[
         *ignored_setting_warnings(spec),
         *update_order_warnings(spec),
         *traefik_warnings(spec),
+        *access_warnings(spec, snapshot),
         *shared_volume_warnings(spec),
         *second_writer_warnings(spec, snapshot),
         *capability_warnings(spec, snapshot, facts),
@@ -277,6 +280,7 @@ def _check(
 ) -> None:
     """Raise an error if a spec conflicts with the cluster state."""
     parse_constraints(spec.task.placement.constraints)
+    check_access_labels(spec)
     for other in snapshot.services.values():
         if is_same_name(other.spec.name, spec.name) and other.id != service_id:
             raise ConflictError(

@@ -7,7 +7,7 @@ from cluster.api.backend.exposition import Metric, MetricKind
 from cluster.dispatch.client import ClientStats
 from cluster.model.task import TaskState
 from dataplane.dns.server import DnsStats
-from dataplane.driver import DriverStats
+from dataplane.driver import DriverStats, FilteredPackets
 
 SESSION: tuple[Metric[ClientStats], ...] = (
     Metric(
@@ -128,6 +128,35 @@ WORKER: tuple[Metric[WorkerStats], ...] = (
         "hivewire_worker_live_nodes",
         "Other nodes that the data plane considers reachable.",
         lambda s: s.plan.live_nodes,
+    ),
+    Metric(
+        MetricKind.GAUGE,
+        "hivewire_policy_tasks",
+        "Tasks on this node that have an access policy.",
+        lambda s: s.plan.restricted,
+    ),
+    Metric(
+        MetricKind.COUNTER,
+        "hivewire_policy_start_timeouts_total",
+        "Tasks that started before all nodes had confirmed that their access policies know them.",
+        lambda s: s.plan.start_timeouts,
+    ),
+)
+
+FILTERS: tuple[Metric[FilteredPackets], ...] = (
+    Metric(
+        MetricKind.COUNTER,
+        "hivewire_policy_denied_packets_total",
+        "Packets that the access policy of a task on this node refused or dropped.",
+        lambda s: dict(s.denied),
+        ("task",),
+    ),
+    Metric(
+        MetricKind.COUNTER,
+        "hivewire_policy_spoofed_packets_total",
+        "Packets that were dropped because a task on this node sent them from another address.",
+        lambda s: dict(s.spoofed),
+        ("network",),
     ),
 )
 

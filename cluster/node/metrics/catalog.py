@@ -14,20 +14,21 @@ from cluster.api.backend.exposition import Metric, MetricFamily, collect
 from cluster.api.backend.local_node import LocalTunnels
 from cluster.node.manager.runner import ManagerStats
 from cluster.node.member.agent import AgentStats
-from cluster.node.metrics.agent import DNS, DRIVER, SESSION, WORKER
+from cluster.node.metrics.agent import DNS, DRIVER, FILTERS, SESSION, WORKER
 from cluster.node.metrics.conditions import CONDITIONS
 from cluster.node.metrics.gossip import GOSSIP
 from cluster.node.metrics.https_proxy import HTTPS_PROXY
 from cluster.node.metrics.manager import CLUSTER, PORT, RAFT, SESSIONS
 from cluster.node.metrics.process import PROCESS, ProcessStats
 from cluster.node.metrics.tunnels import TUNNELS
+from dataplane.driver import FilteredPackets
 
 CATALOG: tuple[tuple[str, Sequence[Metric[Any]]], ...] = (
     ("Process", PROCESS),
     ("Node conditions", CONDITIONS),
     ("Gossip", GOSSIP),
     ("Session with a manager", SESSION),
-    ("Tasks and data plane", (*WORKER, *DRIVER)),
+    ("Tasks and data plane", (*WORKER, *FILTERS, *DRIVER)),
     ("Tunnels of encrypted networks", TUNNELS),
     ("DNS", DNS),
     ("HTTPS proxy", HTTPS_PROXY),
@@ -57,6 +58,7 @@ def families(
     agent: AgentStats | None,
     manager: ManagerStats | None,
     tunnels: LocalTunnels | None = None,
+    filtered: FilteredPackets | None = None,
 ) -> list[MetricFamily]:
     """Return the metrics of all running components, followed by their deprecated aliases.
 
@@ -65,6 +67,7 @@ def families(
         agent: Statistics of the agent, or None outside a cluster.
         manager: Statistics of the manager, or None on a worker.
         tunnels: WireGuard tunnel state, or None if the node has no encrypted network.
+        filtered: Counters of the packet filters, or None outside a cluster.
     """
     found = collect(PROCESS, process)
     if agent is not None:
@@ -75,6 +78,8 @@ def families(
         found += collect(HTTPS_PROXY, agent.proxy)
         found += [] if agent.gossip is None else collect(GOSSIP, agent.gossip)
         found += [] if agent.worker is None else collect(WORKER, agent.worker)
+    if filtered is not None:
+        found += collect(FILTERS, filtered)
     if tunnels is not None:
         found += collect(TUNNELS, tunnels)
     if manager is not None:

@@ -298,6 +298,20 @@ def list_rules() -> Message:
     return Message(_NFT_GETRULE, 0, bytes(4))
 
 
+def list_table_rules(table: str) -> Message:
+    """Build a dump request for the rules of the nftables tables named `table`, in any family."""
+    return Message(_NFT_GETRULE, 0, bytes(4) + attribute_text(_NFTA_RULE_TABLE, table))
+
+
+def count_packets(dump: Iterable[Received]) -> int:
+    """Return the sum of the packet counters in a dump of nftables rules."""
+    return sum(
+        int.from_bytes(_inner(expression, _NFTA_EXPR_DATA, _NFTA_COUNTER_PACKETS))
+        for expression in _listed(dump, _NFTA_RULE_EXPRESSIONS)
+        if text(_inner(expression, _NFTA_EXPR_NAME)) == "counter"
+    )
+
+
 def tables_mentioning(
     dump: Iterable[Received], word: str, *, ignored_chain: str = ""
 ) -> set[tuple[int, str]]:

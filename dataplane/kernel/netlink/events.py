@@ -8,7 +8,14 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable
 
-from dataplane.kernel.names import GATEWAY_DEVICE, INGRESS_DEVICE, ROUTE_TABLE, TABLE, is_port_name
+from dataplane.kernel.names import (
+    FILTER_TABLE,
+    GATEWAY_DEVICE,
+    INGRESS_DEVICE,
+    ROUTE_TABLE,
+    TABLE,
+    is_port_name,
+)
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.codec import Received, number, text, unpack_attributes
@@ -27,11 +34,11 @@ DeviceNames = Callable[[int], str]
 
 
 def is_firewall_change(received: Received) -> bool:
-    """Return whether a notification reports any change to hivewire's nftables table."""
+    """Return whether a notification reports any change to hivewire's nftables tables."""
     if received.type >> 8 != _NFNL_SUBSYS_NFTABLES:
         return False
     attributes = unpack_attributes(received.body[_NFGENMSG_BYTES:])
-    return text(attributes.get(_NFTA_TABLE, b"")) == TABLE
+    return text(attributes.get(_NFTA_TABLE, b"")) in (TABLE, FILTER_TABLE)
 
 
 def is_routing_change(received: Received, names: DeviceNames | None) -> bool:

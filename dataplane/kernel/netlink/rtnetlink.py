@@ -43,6 +43,7 @@ IFLA_INFO_KIND, IFLA_INFO_DATA = 1, 2
 IFLA_GROUP = 27
 _IFLA_TXQLEN = 13
 _IFLA_BR_FORWARD_DELAY, _IFLA_BR_MCAST_SNOOPING = 1, 23
+_IFLA_BR_MULTI_BOOLOPT, _BR_NO_LL_LEARN = 46, 1
 IFLA_VXLAN_ID, IFLA_VXLAN_LOCAL, IFLA_VXLAN_PORT = 1, 4, 15
 _IFLA_VXLAN_LEARNING, _IFLA_VXLAN_PROXY = 7, 11
 _VETH_INFO_PEER = 1
@@ -92,6 +93,14 @@ def create_bridge(name: str, *, mtu: int | None = None, mac: str | None = None) 
         attribute_u8(_IFLA_BR_MCAST_SNOOPING, 0),
     )
     return _create_link(name, "bridge", data, mtu=mtu, mac=mac)
+
+
+def disable_link_local_learning(index: int) -> Message:
+    """Build a request that stops a bridge from learning addresses from link-local frames."""
+    option = attribute(_IFLA_BR_MULTI_BOOLOPT, struct.pack("=II", _BR_NO_LL_LEARN, _BR_NO_LL_LEARN))
+    kind = attribute_text(IFLA_INFO_KIND, "bridge")
+    info = nested(IFLA_LINKINFO, kind, nested(IFLA_INFO_DATA, option))
+    return Message(RTM_NEWLINK, 0, _ifinfo(index) + info)
 
 
 def create_vxlan(

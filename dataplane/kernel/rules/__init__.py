@@ -9,6 +9,7 @@ Modules:
         (pure).
     nft: Renders round-robin load balancing as nftables commands (pure).
     nftables: Runs nftables commands through libnftables or, if that is missing, the `nft` program.
+    policy_rules: Renders access policies and anti-spoofing filters as nftables tables (pure).
     rule_writer: Writes the nftables tables of the node and its sandboxes.
     vip_rules: Renders a sandbox's nftables table, which load-balances VIPs on the client side
         (pure).

@@ -126,6 +126,8 @@ class KernelFeatures:
     """Whether the netfilter egress hook is supported (CONFIG_NETFILTER_EGRESS, Linux 5.16)."""
     has_timeouts: bool = True
     """Whether conntrack timeout policies are supported (CONFIG_NF_CONNTRACK_TIMEOUT)."""
+    has_bridge_filter: bool = True
+    """Whether nftables can filter bridged frames (CONFIG_NF_TABLES_BRIDGE)."""
     timeouts_s: tuple[tuple[str, int], ...] = ()
     """The host's conntrack TCP timeouts from sysctl, as sorted (TCP state, seconds) pairs.
 
@@ -134,7 +136,9 @@ class KernelFeatures:
     """
 
 
-MINIMAL_FEATURES = KernelFeatures(has_egress_hook=False, has_timeouts=False)
+MINIMAL_FEATURES = KernelFeatures(
+    has_egress_hook=False, has_timeouts=False, has_bridge_filter=False
+)
 """The feature set of a kernel that meets only the minimum requirements."""
 
 

@@ -166,3 +166,32 @@ def test_lookups_of_unknown_names_fail_quickly(
     assert max(later) < NAMES_S_MAX, took
     logs = "".join(layout.log(node).read_text() for node in layout.nodes)
     assert "Traceback" not in logs
+
+
+def test_policy_admits_only_listed_services(layout: Layout) -> None:
+    api = Api(layout.socket(layout.nodes[0]))
+    lab.create_web(api, replicas=2, port=0, name="db", network="green")
+    found, _, _ = probe(layout, "before", ("green",), ["db", "tasks.db"], [])
+    targets = [*found["db"], *found["tasks.db"]]
+
+    def set_label(label: dict[str, str]) -> None:
+        service = json.loads(api.call("GET", "/services/db"))
+        path = f"/services/db/update?version={service['Version']['Index']}"
+        api.call("POST", path, {**service["Spec"], "Labels": label})
+        lab.wait_until("the nodes have applied the label", lambda: restricted() == 2 * len(label))
+
+    def restricted() -> float:
+        pages = (Api(layout.socket(node)).call("GET", "/metrics") for node in layout.nodes)
+        lines = (line for page in pages for line in page.splitlines())
+        return sum(float(it.split()[1]) for it in lines if it.startswith(b"hivewire_policy_tasks "))
+
+    set_label({"hivewire.allow": "api"})
+    # The probes try each address once, as soon as they start.
+    for caller, is_admitted in (("api", True), ("stranger", False)):
+        _, reached, _ = probe(layout, caller, ("green",), [], targets)
+        assert reached == dict.fromkeys(targets, is_admitted), caller
+    policy = json.loads(api.call("GET", "/services/db"))["AccessPolicy"]
+    assert policy == {"Services": ["api", "db"], "Attachments": []}
+    set_label({})
+    _, reached, _ = probe(layout, "after", ("green",), [], targets, wait_s=5)
+    assert all(reached.values())

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from dataplane import diff
 from dataplane.addressing import is_wireguard_address
 from dataplane.plan import NodePlan, Peer, Protocol, RemoteEndpoint, VirtualService
+from dataplane.policy import Callers, Policy, SourceFilter
 from dataplane.state import (
     Base,
     EncryptionState,
@@ -45,7 +46,11 @@ def worlds(draw: st.DrawFn) -> NodeState:
         keys=keys,
         is_ingress_encrypted=keys is not None and draw(st.booleans()),
     )
-    return desired_state(world.plan(1))
+    plan = world.plan(1)
+    addresses = st.frozensets(st.sampled_from([it.address for it in REPLICAS]))
+    policies = st.none() | st.builds(Policy, st.tuples(st.builds(Callers, addresses)))
+    sandboxes = tuple(replace(it, policy=draw(policies)) for it in plan.sandboxes)
+    return desired_state(replace(plan, sandboxes=sandboxes))
 
 
 def is_encrypted(segment: Segment | None) -> bool:
@@ -68,6 +73,9 @@ class ModelNode:
     )
     rules: IngressRules | None = None
     encryption: EncryptionState | None = None
+    policies: dict[str, Policy | None] = field(default_factory=dict[str, Policy | None])
+    filters: dict[str, SourceFilter | None] = field(default_factory=dict[str, SourceFilter | None])
+    desired: NodeState = field(default_factory=NodeState)
 
     def perform(self, operation: diff.Operation) -> None:
         match operation:
@@ -93,6 +101,8 @@ class ModelNode:
                 assert operation.sandbox is None or operation.sandbox in self.sandboxes
             case diff.CreateNetwork() | diff.SetSegment() | diff.RemoveNetwork():
                 self._on_network(operation)
+            case diff.SetPolicy() | diff.SetSourceFilter():
+                self._on_filter(operation)
             case diff.AddRemotes() | diff.DropRemotes():
                 self._on_remotes(operation)
             case _:
@@ -123,6 +133,7 @@ class ModelNode:
         match operation:
             case diff.CreateNetwork():
                 assert name not in self.segments
+                self.filters[name] = None
                 self.segments[name], self.remotes[name] = None, set()
             case diff.SetSegment():
                 used = [s for n, s in self.segments.items() if n != name and s is not None]
@@ -133,6 +144,14 @@ class ModelNode:
                 del self.segments[name], self.remotes[name]
             case _:
                 assert_never(operation)
+
+    def _on_filter(self, operation: diff.SetPolicy | diff.SetSourceFilter) -> None:
+        if isinstance(operation, diff.SetPolicy):
+            assert operation.before == self.policies[operation.sandbox]
+            self.policies[operation.sandbox] = operation.after
+        else:
+            assert operation.before == self.filters[operation.network]
+            self.filters[operation.network] = operation.after
 
     def _on_remotes(self, operation: diff.AddRemotes | diff.DropRemotes) -> None:
         known = self.remotes[operation.network]
@@ -158,11 +177,17 @@ class ModelNode:
     ) -> None:
         match operation:
             case diff.CreateSandbox():
+                self.policies[operation.sandbox] = None
                 self.sandboxes[operation.sandbox], self.services[operation.sandbox] = {}, None
             case diff.Attach():
                 interface = operation.interface
+                # A new interface may reuse an address that an outdated policy still allows.
+                for name in self.sandboxes.keys() & self.desired.sandboxes.keys():
+                    assert self.policies[name] == self.desired.sandboxes[name].policy
                 if isinstance(interface, Port):
                     assert interface.network in self.segments
+                    network = self.desired.networks[interface.network]
+                    assert self.filters[interface.network] == network.source_filter
                 else:
                     assert self.base is not None
                 self.sandboxes[operation.sandbox][operation.number] = interface
@@ -179,6 +204,7 @@ class ModelNode:
 
 
 def perform(node: ModelNode, found: NodeState, desired: NodeState) -> None:
+    node.desired = desired
     for operation in diff.operations(found, desired):
         node.perform(operation)
 
@@ -191,6 +217,8 @@ def check(node: ModelNode, desired: NodeState) -> None:
     assert node.sandboxes == {name: dict(s.interfaces) for name, s in desired.sandboxes.items()}
     assert node.services == {name: s.services for name, s in desired.sandboxes.items()}
     assert node.rules == desired.rules
+    assert all(node.policies[name] == it.policy for name, it in desired.sandboxes.items())
+    assert all(node.filters[name] == it.source_filter for name, it in desired.networks.items())
     assert node.encryption == desired.encryption
 
 

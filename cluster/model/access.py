@@ -1,0 +1,150 @@
+"""The service labels that restrict callers and control anti-spoofing (pure).
+
+`hivewire.allow` lists names, which need not exist yet. Each name stands for the first of these that
+exists, so that nothing can gain access by taking the name of a service:
+
+1. The service of that name in the same stack, such as `shop_api` for `api`.
+2. The service with exactly that name.
+3. The attachment with that name.
+
+Standalone containers never match, because their names are not unique in the cluster. Neither do
+aliases and hostnames.
+
+Source: decision 0038.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Container, Iterable, Mapping
+from dataclasses import dataclass
+
+from cluster.model.errors import InvalidArgumentError
+from cluster.model.labels import ALLOW_LABEL, ANTI_SPOOFING_LABEL, STACK_LABEL
+from cluster.model.network import Network
+from cluster.model.service import Service, ServiceSpec
+from cluster.model.task import Task, is_standalone
+
+ALLOWED_NAMES_MAX = 100
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
+
+
+@dataclass(frozen=True, slots=True)
+class AccessPolicy:
+    """The callers that a service admits, as sorted lowercase names."""
+
+    services: tuple[str, ...] = ()
+    """Full service names, including the service's own."""
+    attachments: tuple[str, ...] = ()
+
+    def admits(self, name: str, *, is_standalone: bool, is_guest: bool) -> bool:
+        """Return whether a task may connect.
+
+        Args:
+            name: The name of the task's service, container or attachment.
+            is_standalone: Whether the task belongs to no service.
+            is_guest: Whether the task is an attachment.
+        """
+        if is_standalone:
+            return is_guest and name.lower() in self.attachments
+        return name.lower() in self.services
+
+
+def allowed_names(labels: Mapping[str, str]) -> tuple[str, ...] | None:
+    """Return the lowercase names in `hivewire.allow`, or None if the label is not set.
+
+    Raises:
+        InvalidArgumentError: If the label is malformed.
+    """
+    text = labels.get(ALLOW_LABEL)
+    if text is None:
+        return None
+    names = [name.strip() for name in text.split(",")] if text.strip() else []
+    if len(names) > ALLOWED_NAMES_MAX or not all(map(_NAME.fullmatch, names)):
+        raise InvalidArgumentError(
+            f"invalid label {ALLOW_LABEL} {text!r}: expected up to {ALLOWED_NAMES_MAX} names of "
+            "services or attachments, separated by commas"
+        )
+    return tuple(sorted({name.lower() for name in names}))
+
+
+def anti_spoofing(labels: Mapping[str, str]) -> bool | None:
+    """Return the value of `hivewire.anti-spoofing`, or None if each network's default applies.
+
+    Raises:
+        InvalidArgumentError: If the value is neither `true` nor `false`.
+    """
+    value = labels.get(ANTI_SPOOFING_LABEL)
+    if value not in (None, "true", "false"):
+        raise InvalidArgumentError(
+            f"invalid label {ANTI_SPOOFING_LABEL} {value!r}: expected true or false"
+        )
+    return None if value is None else value == "true"
+
+
+def check_access_labels(spec: ServiceSpec) -> None:
+    """Validate a service's `hivewire.allow` and `hivewire.anti-spoofing` labels.
+
+    Raises:
+        InvalidArgumentError: If a label is malformed, or would have no effect.
+    """
+    allowed_names(spec.labels)
+    anti_spoofing(spec.labels)
+    for label in (ALLOW_LABEL, ANTI_SPOOFING_LABEL):
+        if label in spec.labels and not spec.task.networks:
+            raise InvalidArgumentError(
+                f"label {label} applies only to overlay networks: attach the service to one with "
+                "--network, or remove the label"
+            )
+
+
+def has_anti_spoofing(network: Network, services: Iterable[Service]) -> bool:
+    """Return whether anti-spoofing applies to a network's tasks unless their label disables it."""
+    return network.has_anti_spoofing or any(
+        attachment.target == network.id
+        for service in services
+        if ALLOW_LABEL in service.spec.labels
+        for attachment in service.spec.task.networks
+    )
+
+
+def service_names(services: Iterable[Service]) -> frozenset[str]:
+    """Return the lowercase names of `services`, as `access_policy` expects them."""
+    return frozenset(service.spec.name.lower() for service in services)
+
+
+def access_policy(spec: ServiceSpec, existing: Container[str]) -> AccessPolicy | None:
+    """Return the callers that a service admits, or None if it admits all.
+
+    Args:
+        spec: The service's validated spec.
+        existing: The lowercase names of all services in the cluster.
+    """
+    names = allowed_names(spec.labels)
+    if names is None:
+        return None
+    stack = spec.labels.get(STACK_LABEL, "").lower()
+    services, attachments = {spec.name.lower()}, list[str]()
+    for name in names:
+        sibling = f"{stack}_{name}" if stack else name
+        # Names of missing services are included, because their last tasks may still be stopping.
+        services.add(sibling)
+        if sibling not in existing:
+            services.add(name)
+            if name not in existing:
+                attachments.append(name)
+    return AccessPolicy(tuple(sorted(services)), tuple(attachments))
+
+
+def may_call(caller: Task, service: Service, services: Iterable[Service]) -> bool:
+    """Return whether a service's policy admits a task. They must also share a network.
+
+    Args:
+        caller: A replica, a standalone container or an attachment.
+        service: The destination.
+        services: All services in the cluster.
+    """
+    policy = access_policy(service.spec, service_names(services))
+    return policy is None or policy.admits(
+        caller.service_name, is_standalone=is_standalone(caller), is_guest=False
+    )

@@ -1,0 +1,110 @@
+"""The labels `hivewire.allow` and `hivewire.anti-spoofing`, and the meaning of a caller's name."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.api.swarm.access_warnings import access_warnings
+from cluster.dispatch.assignments import view_of
+from cluster.model.access import access_policy, allowed_names, check_access_labels, may_call
+from cluster.model.errors import InvalidArgumentError
+from cluster.model.ids import NetworkId, ServiceId, TaskId
+from cluster.model.labels import ALLOW_LABEL, ANTI_SPOOFING_LABEL, STACK_LABEL
+from cluster.model.service import NetworkAttachmentSpec, PortSpec, Service, ServiceSpec, TaskSpec
+from cluster.model.task import Task
+from cluster.state.features import service_features
+from cluster.state.snapshot import Snapshot
+
+TASK = TaskSpec("image", networks=(NetworkAttachmentSpec(NetworkId("net")),))
+
+
+def service(name: str, labels: dict[str, str] | None = None) -> Service:
+    return Service(ServiceId(name), ServiceSpec(name, TASK, labels or {}))
+
+
+def snapshot_of(*services: Service) -> Snapshot:
+    return Snapshot(services={it.id: it for it in services})
+
+
+DB = service("shop_db", {ALLOW_LABEL: "API, other_web", STACK_LABEL: "shop"})
+
+
+@given(st.text() | st.text("aZ9_-., \n"))
+def test_any_value_is_parsed_or_rejected(text: str) -> None:
+    with contextlib.suppress(InvalidArgumentError):
+        names = allowed_names({ALLOW_LABEL: text})
+        assert names is not None
+        assert allowed_names({ALLOW_LABEL: ",".join(names)}) == names
+
+
+@pytest.mark.parametrize(
+    "labels",
+    [
+        *({ALLOW_LABEL: it} for it in ("a,,b", "a b", "*", "10.0.0.0/8", ",".join("a" * 101))),
+        {ANTI_SPOOFING_LABEL: "no"},
+    ],
+)
+def test_malformed_label_is_rejected_by_name(labels: dict[str, str]) -> None:
+    with pytest.raises(InvalidArgumentError, match=next(iter(labels))):
+        check_access_labels(service("db", labels).spec)
+
+
+@pytest.mark.parametrize("label", [ALLOW_LABEL, ANTI_SPOOFING_LABEL])
+def test_label_needs_an_overlay_network_and_upgraded_nodes(label: str) -> None:
+    spec = ServiceSpec("db", TaskSpec("image"), {label: "true"})
+    assert list(service_features(spec)) == [f"label {label}"]
+    with pytest.raises(InvalidArgumentError, match="only to overlay networks"):
+        check_access_labels(spec)
+
+
+@pytest.mark.parametrize(
+    ("existing", "admitted"),
+    [
+        (set[str](), {"shop_api", "api", "attachment api"}),
+        ({"api"}, {"shop_api", "api"}),
+        ({"api", "shop_api"}, {"shop_api"}),
+    ],
+)
+def test_name_means_the_stacks_service_then_any_service_then_an_attachment(
+    existing: set[str], admitted: set[str]
+) -> None:
+    policy = access_policy(DB.spec, existing)
+    assert policy is not None
+    kinds = {"": (False, False), "attachment ": (True, True), "container ": (True, False)}
+    assert admitted == {
+        kind + name
+        for name in ("api", "shop_api", "other_api")
+        for kind, (is_standalone, is_guest) in kinds.items()
+        if policy.admits(name, is_standalone=is_standalone, is_guest=is_guest)
+    }
+
+
+def test_empty_list_admits_only_the_services_own_replicas() -> None:
+    closed, web = service("db", {ALLOW_LABEL: ""}), service("web")
+    replica = Task(TaskId("t"), closed.id, "db", TASK)
+    container = replace(replica, service=ServiceId("t"))
+    callers = (replica, container, replace(replica, service=web.id, service_name="web"))
+    assert [may_call(it, closed, (closed, web)) for it in callers] == [True, False, False]
+    assert all(may_call(it, web, (closed, web)) for it in callers)
+
+
+def test_nodes_receive_a_new_policy_when_a_named_service_appears_or_disappears() -> None:
+    view = None
+    for services in ((DB,), (DB, service("shop_api")), (DB,)):
+        view = view_of(snapshot_of(*services), view)
+        assert view.services[DB.id].policy == access_policy(DB.spec, {it.id for it in services})
+        assert view.directory[NetworkId("net")][DB.id].is_restricted
+
+
+def test_ways_around_a_policy_cause_warnings() -> None:
+    router = service("vpn", {ANTI_SPOOFING_LABEL: "false"})
+    assert not access_warnings(DB.spec, snapshot_of(service("web")))
+    (warning,) = access_warnings(DB.spec, snapshot_of(router))
+    assert access_warnings(router.spec, snapshot_of(DB)) == [warning]
+    (warning,) = access_warnings(replace(DB.spec, ports=(PortSpec("tcp", 80),)), Snapshot())
+    assert "published ports" in warning
