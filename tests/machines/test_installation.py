@@ -6,8 +6,10 @@ Tests marked `thorough` run only in `make vm`, because each installs the package
 from __future__ import annotations
 
 import json
+import shlex
 import shutil
 from collections.abc import Generator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -115,6 +117,20 @@ def test_machine_is_added_runs_tasks_and_is_removed(site: Site, manager: Host) -
         assert "hw-" not in new.run("ip link")
         assert "nothing to do" in manager.run(f"hivewire machine rm root@{new.address}")
         manager.run("hivewire service rm web")
+
+
+@pytest.mark.thorough
+def test_ansible_and_machine_add_work_without_ipv4(site: Site) -> None:
+    with site.host("six1") as first, site.host("six2") as second, site.host("six3") as third:
+        for number, host in enumerate((first, second, third), 1):
+            host.run(f"ip -4 addr flush dev eth0; ip addr add 2001:db8::{number}/64 dev eth0 nodad")
+        encrypt = shlex.quote(json.dumps({"hivewire_init_options": ["--encrypt"]}))
+        managers = [replace(first, address="2001:db8::1")]
+        play(first, managers, [replace(third, address="2001:db8::3")], f"-e {encrypt}")
+        assert nodes(first)["six3"] == "Ready Active"
+        add = f"hivewire machine add root@2001:db8::2 --manager --package {PACKAGES}"
+        assert "1500 bytes pass" in first.run(add)
+        assert nodes(first)["six2"] == "Ready Active Reachable"
 
 
 @pytest.mark.thorough

@@ -129,7 +129,7 @@ class Enrollment:
             ForbiddenError: If the node created by an earlier attempt has been removed.
             UnavailableError: If no manager responds.
         """
-        interfaces = node_addresses()
+        interfaces: addresses.Interfaces = node_addresses()
         # Unless told otherwise, a node uses the family of the manager's address.
         remotes = [split_host_port(with_port(it))[0] for it in request.remote_addresses]
         if any(map(addresses.is_ipv6, remotes)):

@@ -49,7 +49,7 @@
           ansible.builtin.command:
             cmd: >-
               hivewire swarm join --token - --advertise-addr={{ hivewire_advertise_addr | quote }}
-              {{ hivewire_join_command.stdout.split() | last | quote }}
+              {{ hivewire_join_command.stdout.split() | last | trim("'") | quote }}
             stdin: "{{ hivewire_join_command.stdout | regex_search('SWMTKN-[-0-9a-z]+') }}"
           register: hivewire_joined
           changed_when: true
