@@ -10,14 +10,14 @@ published-port traffic between nodes.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from ipaddress import IPv4Address, IPv4Network, IPv6Address
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 
 Address = IPv4Address | IPv6Address
 """An IPv4 or IPv6 address of a task's interface, a node or a service (VIP).
 
-Only IPv4 is forwarded. The code that builds a node's network configuration therefore leaves out any
-address that is outside the configured subnets.
+A plan lists only the IPv4 addresses of tasks and VIPs. `dual_stack` derives their IPv6 addresses.
 """
+Prefix = IPv4Network | IPv6Network
 NODE_INDEX_MAX = 4094
 """Highest number that can be assigned to a node.
 
@@ -56,6 +56,11 @@ _WIREGUARD_POOL = IPv4Network("240.16.0.0/16")
 """Addresses inside the WireGuard tunnels. The range is reserved (RFC 1112), so it cannot contain a
 node's data-path address.
 """
+
+
+def address_order(address: Address) -> tuple[int, int]:
+    """Return a sort key for addresses of both families, which cannot be compared directly."""
+    return address.version, int(address)
 
 
 def conflicting_network(pool: IPv4Network, in_use: Iterable[IPv4Network]) -> IPv4Network | None:

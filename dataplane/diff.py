@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dataplane.addressing import Address
+from dataplane.addressing import Address, address_order
 from dataplane.plan import Peer, Protocol, RemoteEndpoint, VirtualService
 from dataplane.policy import Policy, SourceFilter, revoked
 from dataplane.state import (
@@ -400,7 +400,7 @@ def _rules(found: NodeState, desired: NodeState) -> list[Operation]:
 
 def _flows(found: NodeState, desired: NodeState) -> list[Operation]:
     flushes: list[Operation] = []
-    gone = _gone_endpoints(found, desired)
+    gone = sorted(_gone_endpoints(found, desired), key=lambda it: (it[0], address_order(it[1])))
     released = _released_flows(found, desired)
     for name, sandbox in desired.sandboxes.items():
         before = found.sandboxes.get(name)
@@ -413,7 +413,7 @@ def _flows(found: NodeState, desired: NodeState) -> list[Operation]:
             flushes.append(FlushUnbalanced(name, vips=vips))
         flows = [
             Flow(address)
-            for network, address in sorted(gone)
+            for network, address in gone
             if any(
                 isinstance(interface, Port) and interface.network == network
                 for interface in before.interfaces.values()
@@ -434,10 +434,10 @@ def _released_flows(found: NodeState, desired: NodeState) -> list[Flow]:
     released = found.avoided - desired.avoided
     if not released or desired.rules is None:
         return []
-    released -= {backend.address for port in desired.rules.ports for backend in port.backends}
+    released -= {a for port in desired.rules.ports for a, _ in desired.rules.destinations(port)}
     for sandbox in desired.sandboxes.values():
         released -= {backend for service in sandbox.services or () for backend in service.backends}
-    return [Flow(address, None, Protocol.UDP) for address in sorted(released)]
+    return [Flow(address, None, Protocol.UDP) for address in sorted(released, key=address_order)]
 
 
 def _served(services: tuple[VirtualService, ...] | None) -> frozenset[Address]:
@@ -473,10 +473,11 @@ def endpoints(state: NodeState) -> set[tuple[str, Address]]:
 
 def _local_endpoints(state: NodeState) -> set[tuple[str, Address]]:
     return {
-        (interface.network, interface.address)
+        (interface.network, address)
         for sandbox in state.sandboxes.values()
         for interface in sandbox.interfaces.values()
         if isinstance(interface, Port)
+        for address in interface.addresses
     }
 
 
@@ -498,13 +499,17 @@ def _datagram_flows(
 def _port_flows(before: IngressRules | None, after: IngressRules | None) -> list[Flow]:
     if before is None or before is after:
         return []
-    left = {} if after is None else {(p.protocol, p.port): {*p.backends} for p in after.ports}
+    left = (
+        {}
+        if after is None
+        else {(p.protocol, p.port): {*after.destinations(p)} for p in after.ports}
+    )
     return [
-        Flow(backend.address, None, port.protocol, backend.port)
+        Flow(address, None, port.protocol, target)
         for port in before.ports
         if port.protocol is Protocol.UDP or after is None  # `DropPeers` handles dead nodes
-        for backend in port.backends
-        if backend not in left.get((port.protocol, port.port), ())
+        for address, target in before.destinations(port)
+        if (address, target) not in left.get((port.protocol, port.port), ())
     ]
 
 
@@ -557,12 +562,12 @@ def _dropped_remotes(name: str, found: NetworkState, desired: NetworkState) -> l
     macs = {remote.mac for remote in surplus} - {remote.mac for remote in desired.remotes}
     if not addresses and not macs:
         return []
-    return [DropRemotes(name, tuple(sorted(addresses)), tuple(sorted(macs)))]
+    return [DropRemotes(name, tuple(sorted(addresses, key=address_order)), tuple(sorted(macs)))]
 
 
 def _by_index(peer: Peer) -> int:
     return peer.index
 
 
-def _by_address(remote: RemoteEndpoint) -> Address:
-    return remote.address
+def _by_address(remote: RemoteEndpoint) -> tuple[int, int]:
+    return address_order(remote.address)

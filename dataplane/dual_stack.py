@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
 
 from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, Address
 
@@ -35,6 +35,10 @@ class SubnetPair:
     def to_ipv6(self, address: Address) -> IPv6Address:
         """Return the IPv6 address that corresponds to an address in the IPv4 subnet."""
         return self.ipv6.network_address + (int(address) - int(self.ipv4.network_address))
+
+    def interface(self, address: Address) -> IPv6Interface:
+        """Return the result of `to_ipv6` with the prefix length of the IPv6 subnet."""
+        return IPv6Interface((int(self.to_ipv6(address)), self.ipv6.prefixlen))
 
     def to_ipv4(self, address: Address) -> IPv4Address | None:
         """Return the IPv4 address that corresponds to an IPv6 address, or None if there is none."""

@@ -10,9 +10,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
-from ipaddress import IPv4Network
+from ipaddress import IPv4Network, IPv6Network
 
 from dataplane.addressing import GATEWAY_POOL, Address
+from dataplane.dual_stack import SubnetPair
 from dataplane.policy import Policy, SourceCheck
 
 VXLAN_PORT = 4789
@@ -58,6 +59,8 @@ class Underlay:
     """
     ingress_mtu: int | None = None
     """MTU in bytes of the ingress network and the sandboxes' uplinks, or None for the default."""
+    pool6: IPv6Network | None = None
+    """The IPv6 counterpart of `pool`. It is set only if the cluster has a dual-stack network."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,6 +180,19 @@ class Network:
 
     If true, `NodePlan.encryption` must be set.
     """
+    subnet6: IPv6Network | None = None
+    """The IPv6 subnet of a dual-stack network. Requires `Underlay.pool6`."""
+    ipv4_only: frozenset[Address] = frozenset()
+    """The endpoints and VIPs of a dual-stack network whose servers do not all listen on IPv6.
+
+    A name that resolves to one of them has no AAAA records.
+    """
+
+    @property
+    def dual_stack(self) -> SubnetPair | None:
+        """The subnets of a dual-stack network, or None if the network has only IPv4."""
+        return None if self.subnet6 is None else SubnetPair(self.subnet, self.subnet6)
+
     other_subnets: tuple[Subnet, ...] = ()
     """The subnets besides `subnet`. All share one link, so no router connects them."""
 

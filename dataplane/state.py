@@ -10,8 +10,8 @@ states.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
-from ipaddress import IPv4Network, IPv6Address, IPv6Network
+from dataclasses import dataclass, field, replace
+from ipaddress import IPv4Network, IPv6Address, IPv6Interface, IPv6Network
 
 from dataplane.addressing import (
     INGRESS_VNI,
@@ -79,6 +79,13 @@ class Port:
     mtu: int
     routes: frozenset[IPv4Network] = frozenset()
     """The network's other subnets, which are on the same link."""
+    address6: IPv6Interface | None = None
+    """The IPv6 address with its prefix length, on a dual-stack network."""
+
+    @property
+    def addresses(self) -> tuple[Address, ...]:
+        """The interface's addresses in both families."""
+        return (self.address,) if self.address6 is None else (self.address, self.address6.ip)
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +96,8 @@ class Uplink:
     gateway: Address
     """The task's default gateway: the IP address of the host on this interface."""
     mtu: int
+    address6: IPv6Address | None = None
+    """The IPv6 address, if the task is on a dual-stack network that has external access."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,6 +226,12 @@ class IngressRules:
     host_forwarding: HostForwarding = _NO_FORWARDING
     host_forwarding6: HostForwarding = _NO_FORWARDING
 
+    def destinations(self, port: PublishedPort) -> list[tuple[Address, int]]:
+        """Return the (address, port) pairs of both families to which a port is translated."""
+        found = [(backend.address, backend.port) for backend in port.backends]
+        pools = self.base.pools if port.is_dual_stack else None
+        return found if pools is None else [*found, *((pools.to_ipv6(a), n) for a, n in found)]
+
 
 @dataclass(frozen=True, slots=True)
 class NodeState:
@@ -244,7 +259,7 @@ class NodeState:
     avoided: frozenset[Address] = frozenset()
     """IP addresses of replicas that get no new connections because their node may be down.
 
-    This is copied from `NodePlan.avoided`. It cannot be read back from the kernel.
+    This is `NodePlan.avoided` in both families. It cannot be read back from the kernel.
     """
 
 
@@ -253,6 +268,7 @@ def desired_state(
     uplink_mtu: int = OVERLAY_MTU,
     previous: NodeState | None = None,
     host_forwarding: HostForwarding = _NO_FORWARDING,
+    host_forwarding6: HostForwarding = _NO_FORWARDING,
 ) -> NodeState:
     """Return the devices, routes and rules that the node needs in order to match `plan`.
 
@@ -262,7 +278,8 @@ def desired_state(
             overhead.
         previous: An earlier state. Its unchanged parts are reused, which speeds up comparing the
             two.
-        host_forwarding: The host's own IP forwarding settings.
+        host_forwarding: The host's own IPv4 forwarding settings.
+        host_forwarding6: The host's own IPv6 forwarding settings.
     """
     underlay = plan.underlay
     if underlay is None:
@@ -275,8 +292,9 @@ def desired_state(
         underlay.pool,
         underlay.is_ingress_encrypted,
         underlay.ingress_mtu,
+        pool6=underlay.pool6,
     )
-    networks = {network.id: network for network in plan.networks}
+    networks = {network.id: _with_ipv6(network) for network in plan.networks}
     known = NodeState() if previous is None else previous
     services = _ServicesByNetworks(networks, known)
     peers = frozenset(peer for peer in plan.peers if peer.index != underlay.index)
@@ -290,7 +308,7 @@ def desired_state(
                 _shared_remotes(network, known),
                 _source_filter(network, plan.sandboxes),
             )
-            for network in plan.networks
+            for network in networks.values()
         },
         sandboxes={
             sandbox.id: SandboxState(
@@ -307,10 +325,31 @@ def desired_state(
             | {(ingress_address(base.index, base.pool), *port) for port in plan.proxy_ports},
             frozenset(a for a, sandbox in routed.items() if sandbox.allows_link_local),
             host_forwarding,
+            host_forwarding6,
         ),
         encryption=_encryption(plan, base),
-        avoided=plan.avoided,
+        avoided=_avoided(plan, base),
     )
+
+
+def _with_ipv6(network: Network) -> Network:
+    """Add the IPv6 counterpart of each remote endpoint and each VIP of a dual-stack network."""
+    if network.dual_stack is None:
+        return network
+    to_ipv6 = network.dual_stack.to_ipv6
+    remotes = (replace(remote, address=to_ipv6(remote.address)) for remote in network.remotes)
+    services = (
+        replace(service, vip=to_ipv6(service.vip), backends=tuple(map(to_ipv6, service.backends)))
+        for service in network.services
+    )
+    return replace(
+        network, remotes=(*network.remotes, *remotes), services=(*network.services, *services)
+    )
+
+
+def _avoided(plan: NodePlan, base: Base) -> frozenset[Address]:
+    pairs = filter(None, (base.pools, *(network.dual_stack for network in plan.networks)))
+    return plan.avoided.union(p.to_ipv6(a) for p in pairs for a in plan.avoided if a in p.ipv4)
 
 
 def _inside_tunnels(peers: Iterable[Peer]) -> frozenset[Peer]:
@@ -399,8 +438,16 @@ def _interfaces(
             interface.mac,
             _network_mtu(network, base),
             routes=frozenset(subnet.prefix for subnet in network.subnets) - {own},
+            address6=network.dual_stack and network.dual_stack.interface(interface.address),
         )
     if sandbox.gateway_address is not None:
         gateway = gateway_address(base.index, base.pool)
-        found[len(sandbox.interfaces)] = Uplink(sandbox.gateway_address, gateway, base.ingress_mtu)
+        attached = (networks[interface.network] for interface in sandbox.interfaces)
+        pools = base.pools if any(n.subnet6 and not n.internal for n in attached) else None
+        found[len(sandbox.interfaces)] = Uplink(
+            sandbox.gateway_address,
+            gateway,
+            base.ingress_mtu,
+            None if pools is None else pools.to_ipv6(sandbox.gateway_address),
+        )
     return found

@@ -16,6 +16,9 @@ Modules:
     firewalls: Detects host firewalls that drop forwarded packets, and suggests a command to allow
         them.
     forwarding: Enables IPv4 forwarding for tasks without turning the host into a router.
+    forwarding6: Enables IPv6 forwarding for tasks, while the host keeps behaving like a host.
+    ipv6: Enables IPv6 on hivewire's interfaces, and detects nodes that cannot run dual-stack
+        networks.
     listeners: Lists the listening ports in a network namespace.
     names: The names and numbers that identify the kernel objects that hivewire owns (pure).
     netlink: Netlink sockets, and codecs for the netlink families that the driver uses.

@@ -11,10 +11,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
-from ipaddress import IPv4Address
+from ipaddress import ip_address
 from pathlib import Path
 
 from dataplane.driver import (
@@ -83,7 +84,8 @@ def _read_counters(directory: Path, plan: NodePlan) -> Counters:
         with contextlib.suppress(OSError):
             devices = run_in_namespace(names.network_path(directory, network), _read_devices)
             tunnels[network] = devices.get(names.NETWORK_TUNNEL, Transfer())
-    return Counters(NamespaceCounters(tunnels, *_read_sets(_port_of)), sandboxes)
+    has_ipv6 = plan.underlay is not None and plan.underlay.pool6 is not None
+    return Counters(NamespaceCounters(tunnels, *_read_sets(_port_of, has_ipv6=has_ipv6)), sandboxes)
 
 
 def _read_filtered(directory: Path, plan: NodePlan) -> FilteredPackets:
@@ -119,7 +121,10 @@ def _read_backends(
 
 def _read_sandbox(networks: Sequence[Network]) -> NamespaceCounters:
     def target_of(key: bytes) -> str:
-        vip = IPv4Address(key)
+        vip = ip_address(key)
+        # Connections of both families count for the IPv4 VIP.
+        twins = (n.dual_stack.to_ipv4(vip) for n in networks if n.dual_stack is not None)
+        vip = next(filter(None, twins), vip)
         return next((vip_target(n.id, str(vip)) for n in networks if n.subnet_of(vip)), "")
 
     devices = _read_devices()
@@ -127,7 +132,9 @@ def _read_sandbox(networks: Sequence[Network]) -> NamespaceCounters:
         network: devices.get(names.interface_name(number), Transfer())
         for number, network in enumerate([*(n.id for n in networks), ""])
     }
-    return NamespaceCounters(transfers, *_read_sets(target_of))
+    return NamespaceCounters(
+        transfers, *_read_sets(target_of, has_ipv6=any(n.subnet6 for n in networks))
+    )
 
 
 def _port_of(key: bytes) -> str:
@@ -139,14 +146,18 @@ def _port_of(key: bytes) -> str:
     return port_target(protocol, int.from_bytes(key[4:6]))
 
 
-def _read_sets(target_of: Callable[[bytes], str]) -> tuple[dict[str, int], dict[str, int]]:
+def _read_sets(
+    target_of: Callable[[bytes], str], *, has_ipv6: bool
+) -> tuple[dict[str, int], dict[str, int]]:
     """Return the numbers of load-balanced and of refused connections, by VIP or published port."""
+    families = (socket.AF_INET, socket.AF_INET6) if has_ipv6 else (socket.AF_INET,)
+    counts = {name: Counter[str]() for name in (nft.BALANCED, nft.REFUSED)}
     with Channel(NETLINK_NETFILTER) as channel:
-        balanced, refused = (
-            {target: e.packets for e in _elements(channel, name) if (target := target_of(e.key))}
-            for name in (nft.BALANCED, nft.REFUSED)
-        )
-    return balanced, refused
+        for name, count in counts.items():
+            for element in (e for family in families for e in _elements(channel, name, family)):
+                if target := target_of(element.key):
+                    count[target] += element.packets
+    return dict(counts[nft.BALANCED]), dict(counts[nft.REFUSED])
 
 
 def _read_chain(chain: str) -> frozenset[str]:
@@ -158,8 +169,8 @@ def _read_chain(chain: str) -> frozenset[str]:
     return frozenset(socket.inet_ntoa(value[:4]) for value in values or constants)
 
 
-def _elements(channel: Channel, name: str) -> list[dumps.SetElement]:
-    return dumps.read_elements(channel.dump(dumps.list_elements(names.TABLE, name)))
+def _elements(channel: Channel, name: str, family: int = socket.AF_INET) -> list[dumps.SetElement]:
+    return dumps.read_elements(channel.dump(dumps.list_elements(names.TABLE, name, family)))
 
 
 def _read_devices() -> dict[str, Transfer]:

@@ -25,7 +25,7 @@ from dataclasses import replace
 from ipaddress import IPv6Address
 from pathlib import Path
 
-from dataplane.addressing import Address, is_wireguard_address
+from dataplane.addressing import Address, address_order, is_wireguard_address
 from dataplane.diff import (
     Flow,
     FlushRemovedBackends,
@@ -37,7 +37,7 @@ from dataplane.diff import (
     operations,
 )
 from dataplane.driver import ApplyResult, Driver, DriverError, DriverStats, PathMtus, T, TunnelStats
-from dataplane.kernel import encryption, forwarding, names, pmtu, resets
+from dataplane.kernel import encryption, forwarding, forwarding6, ipv6, names, pmtu, resets, tables
 from dataplane.kernel.deferred_flows import DeferredFlows
 from dataplane.kernel.executor import Executor, OperationFailures, subject
 from dataplane.kernel.features import detect_features
@@ -109,6 +109,8 @@ class KernelDriver:
         """The watcher for external changes, or None while they are not being monitored."""
         self._tunnel_key: bytes | None = None
         """The cached WireGuard public key, or None if it has not been read yet."""
+        self._ipv6_obstacle: str | None = None
+        """Why the kernel cannot run dual-stack networks, or "". None until a plan needs IPv6."""
 
     async def apply(self, plan: NodePlan) -> ApplyResult:
         """Configure the kernel to match `plan`, and return the parts that could not be applied.
@@ -312,7 +314,7 @@ class KernelDriver:
             if drift or (watch is not None and (drift := self._read_drift(watch))):
                 executor.invalidate_tables(drift.tables)
                 self._state = None
-            desired = self._desired(plan)
+            desired, unsupported = self._desired(plan)
             found, self._state = self._state, None
             corrected, is_observed = list[str](), found is None
             unreadable: dict[str, str] = {}
@@ -355,11 +357,24 @@ class KernelDriver:
                 more = len(failures.node) - _ERRORS_SHOWN_MAX
                 suffix = f"; and {more} more" if more > 0 else ""
                 raise DriverError("; ".join(failures.node[:_ERRORS_SHOWN_MAX]) + suffix)
-            return _apply_result(failures, desired)
+            return _apply_result(failures, desired, unsupported)
 
-    def _desired(self, plan: NodePlan) -> NodeState:
-        host = self._forwarding(forwarding.host_settings)
-        return desired_state(plan, self._uplink_mtu(plan), self._state, host)
+    def _desired(self, plan: NodePlan) -> tuple[NodeState, dict[str, str]]:
+        """Return the desired state, and an error for each sandbox that cannot get IPv6 here."""
+        mtu, host = self._uplink_mtu(plan), self._forwarding(forwarding.host_settings)
+        if plan.underlay is None or plan.underlay.pool6 is None:
+            return desired_state(plan, mtu, self._state, host), {}
+        if self._ipv6_obstacle is None:
+            self._ipv6_obstacle = ipv6.kernel_obstacle(self._prepare().nft)
+            tables.raise_ipv6_limits()
+        host6 = self._forwarding(forwarding6.host_settings)
+        desired = desired_state(plan, mtu, self._state, host, host6)
+        obstacle = self._ipv6_obstacle or ipv6.mtu_obstacle(plan, desired)
+        if not obstacle:
+            return desired, {}
+        error = f"this node cannot run a dual-stack network: {obstacle}"
+        unsupported = dict.fromkeys(ipv6.dual_stack_sandboxes(plan), error)
+        return desired_state(ipv6.without_ipv6(plan), mtu, self._state, host), unsupported
 
     def _execute(
         self,
@@ -372,13 +387,18 @@ class KernelDriver:
 
         The names of the sysctls that had to be enabled are appended to `corrected`.
         """
+        has_ipv6 = desired.base is not None and desired.base.pool6 is not None
         if desired.rules is None:
             self._forwarding(forwarding.restore)
+        if not has_ipv6:
+            self._forwarding(forwarding6.restore)
         failures = self._prepare().execute(todo)
         if desired.rules is not None and not failures.node:
             before = None if found.rules is None else found.rules.host_forwarding
             if found.is_observed or before != desired.rules.host_forwarding:
                 corrected.extend(self._forwarding(forwarding.enable))
+            if has_ipv6:
+                corrected.extend(self._forwarding(forwarding6.enable))
         return failures
 
     def _forwarding(self, action: Callable[[Path], T]) -> T:
@@ -413,7 +433,9 @@ class KernelDriver:
             logger.warning("failed to list connections: sandbox=%s error=%s", name, error)
             return
         gone = backends - {address for _, address in endpoints(state)}
-        self._deferred.add([FlushRemovedBackends(name, tuple(map(Flow, sorted(gone))))], state)
+        self._deferred.add(
+            [FlushRemovedBackends(name, tuple(map(Flow, sorted(gone, key=address_order))))], state
+        )
 
     def _prepare(self) -> Executor:
         if self._executor is None:
@@ -447,6 +469,10 @@ class KernelDriver:
             with contextlib.suppress(OSError):  # the next `apply` reports it
                 host = forwarding.host_settings(self._run_directory)
                 drift.is_routing |= host != self._state.rules.host_forwarding
+                if self._state.rules.base.pool6 is not None:
+                    host = forwarding6.host_settings(self._run_directory)
+                    drift.is_routing |= host != self._state.rules.host_forwarding6
+                    drift.is_routing |= not forwarding6.is_enabled()
         return drift
 
     def _uplink_mtu(self, plan: NodePlan) -> int:
@@ -481,7 +507,9 @@ def _vxlan_bytes(address: Address) -> int:
     return VXLAN_BYTES + (IPV6_EXTRA_BYTES if isinstance(address, IPv6Address) else 0)
 
 
-def _apply_result(failures: OperationFailures, desired: NodeState) -> ApplyResult:
+def _apply_result(
+    failures: OperationFailures, desired: NodeState, unsupported: dict[str, str]
+) -> ApplyResult:
     """Convert failures to an `ApplyResult`. A network's failure applies to all of its sandboxes."""
     if failures.encryption:
         for name, network in desired.networks.items():
@@ -504,7 +532,7 @@ def _apply_result(failures: OperationFailures, desired: NodeState) -> ApplyResul
         *(reason for n, reason in failures.networks.items() if n not in used),
         *(reason for s, reason in failures.sandboxes.items() if s not in desired.sandboxes),
     ]
-    return ApplyResult(broken, tuple(leftovers))
+    return ApplyResult({**broken, **unsupported}, tuple(leftovers))
 
 
 _: type[Driver] = KernelDriver

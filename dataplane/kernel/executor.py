@@ -14,6 +14,7 @@ from dataplane import diff
 from dataplane.kernel import encryption, filters, names, networks, node, resets, sandboxes
 from dataplane.kernel.netlink import conntrack, dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
+from dataplane.kernel.netlink.rtnetlink import AF_INET, family_of
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.rules import nft
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
@@ -293,8 +294,9 @@ class Executor:
                 # match.
                 flows = [f for f in operation.flows if f.protocol is not Protocol.UDP]
                 datagrams = [f for f in operation.flows if f.protocol is Protocol.UDP]
-                if datagrams and not _is_without_datagrams(channel):
-                    flows += datagrams
+                for family in {family_of(flow.backend) for flow in datagrams}:
+                    if not _is_without_datagrams(channel, family):
+                        flows += (f for f in datagrams if family_of(f.backend) == family)
                 for flow in flows:
                     _flush_flow(channel, flow)
                 self.flushed_flows += len(flows)
@@ -306,9 +308,11 @@ class Executor:
             if _TRACKED.read_text().strip() == "0":
                 return
             with Channel(NETLINK_NETFILTER) as channel:
-                entries = channel.dump(conntrack.list_datagrams())
-                stale = (e for e in entries if conntrack.is_unbalanced(e, operation))
-                channel.request(*map(conntrack.delete, stale), ignore=_GONE)
+                # The proxy keeps serving IPv6 flows to a published port that began without DNAT.
+                for family in {AF_INET, *map(family_of, operation.vips)}:
+                    entries = channel.dump(conntrack.list_datagrams(family))
+                    stale = (e for e in entries if conntrack.is_unbalanced(e, operation))
+                    channel.request(*map(conntrack.delete, stale), ignore=_GONE)
                 self.flushed_flows += 1
 
         run_in_namespace(self._sandbox_path(operation.sandbox), flush)
@@ -327,9 +331,9 @@ def _flush_flow(channel: Channel, flow: diff.Flow) -> None:
         channel.request(*map(conntrack.delete, entries), ignore=_GONE)
 
 
-def _is_without_datagrams(channel: Channel) -> bool:
+def _is_without_datagrams(channel: Channel, family: int) -> bool:
     """Return whether the rules in the channel's namespace have never load-balanced a UDP flow."""
-    dump = channel.dump(dumps.list_elements(names.TABLE, nft.DATAGRAMS))
+    dump = channel.dump(dumps.list_elements(names.TABLE, nft.DATAGRAMS, family))
     return dumps.is_known_empty(dump)
 
 

@@ -6,7 +6,7 @@ global switch therefore always shows whether the administrator or another progra
 a VPN) wants the host to route, no matter who started first. While it is off, `filter_rules`
 enforces the per-interface settings that the host had before, which are saved in the run directory.
 
-All functions act on the network namespace of the calling thread. IPv6 settings are not changed.
+All functions act on the network namespace of the calling thread. For IPv6, see `forwarding6`.
 
 Source: linux/Documentation/networking/ip-sysctl.rst; decision 0022.
 """
@@ -38,7 +38,7 @@ def host_settings(run_directory: Path) -> HostForwarding:
     if _is_enabled(_ALL):
         return HostForwarding(is_enabled=True)
     try:
-        return msgspec.json.decode(_saved(run_directory).read_bytes(), type=HostForwarding)
+        return msgspec.json.decode(saved_path(run_directory).read_bytes(), type=HostForwarding)
     except msgspec.DecodeError:
         return HostForwarding()
     except FileNotFoundError:
@@ -59,7 +59,7 @@ def enable(run_directory: Path) -> list[str]:
     Raises:
         OSError: If the settings cannot be saved or changed.
     """
-    saved = _saved(run_directory)
+    saved = saved_path(run_directory)
     if _is_enabled(_ALL):
         # Changing the global switch overwrites the setting of every interface.
         saved.unlink(missing_ok=True)
@@ -80,15 +80,16 @@ def restore(run_directory: Path) -> None:
     Raises:
         OSError: If the settings cannot be changed.
     """
-    saved = _saved(run_directory)
+    saved = saved_path(run_directory)
     if saved.exists() and not _is_enabled(_ALL):
         _apply(host_settings(run_directory))
     saved.unlink(missing_ok=True)
 
 
-def _saved(run_directory: Path) -> Path:
+def saved_path(run_directory: Path, name: str = "forwarding") -> Path:
+    """Return the file in which the settings called `name` are saved until the next reboot."""
     # Sysctls do not survive a reboot, but a run directory outside /run does.
-    return run_directory / f"forwarding-{_BOOT_ID.read_text().strip()}.json"
+    return run_directory / f"{name}-{_BOOT_ID.read_text().strip()}.json"
 
 
 def _apply(settings: HostForwarding) -> list[str]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 
 TABLE = "hivewire"
@@ -84,6 +84,8 @@ REJECT_ADDRESS = IPv4Address("127.72.87.1")
 A rule in the input hook then rejects them, and the client gets ECONNREFUSED. Rejecting them
 directly in the output hook would make a UDP `send` fail with EPERM instead.
 """
+REJECT_ADDRESSES = frozenset({REJECT_ADDRESS, IPv6Address("::1")})
+"""`REJECT_ADDRESS` and its IPv6 counterpart, which is the only IPv6 loopback address."""
 RETURN_MAC = "02:fe:00:00:ff:fe"
 """Placeholder next-hop MAC address for replies to connections that another node forwarded here.
 

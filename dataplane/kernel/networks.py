@@ -19,6 +19,7 @@ from pathlib import Path
 
 from dataplane.addressing import is_wireguard_address
 from dataplane.diff import AddRemotes, DropRemotes, SetSegment
+from dataplane.kernel import ipv6
 from dataplane.kernel.names import (
     NETWORK_BRIDGE,
     NETWORK_TUNNEL,
@@ -30,6 +31,7 @@ from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import Channel, NetlinkError
 from dataplane.kernel.netns import (
+    correct_sysctls,
     delete_namespace,
     ensure_namespace,
     is_namespace,
@@ -128,9 +130,12 @@ def _has_foreign_device(channel: Channel, segment: Segment) -> bool:
 
 
 def add_remotes(directory: Path, operation: AddRemotes) -> None:
-    """Add FDB and ARP entries for an overlay network's endpoints on other nodes."""
+    """Add FDB and neighbor entries for an overlay network's endpoints on other nodes."""
 
     def add() -> None:
+        if any(rt.family_of(remote.address) == rt.AF_INET6 for remote in operation.remotes):
+            # Otherwise, the device takes no IPv6 neighbors and answers no solicitations for them.
+            correct_sysctls(ipv6.device_sysctls(NETWORK_TUNNEL, is_enabled=True))
         tunnel = socket.if_nametoindex(NETWORK_TUNNEL)
         with Channel() as channel:
             channel.request(
@@ -142,7 +147,7 @@ def add_remotes(directory: Path, operation: AddRemotes) -> None:
 
 
 def drop_remotes(directory: Path, operation: DropRemotes) -> None:
-    """Delete the FDB and ARP entries of an overlay network's endpoints on other nodes."""
+    """Delete the FDB and neighbor entries of an overlay network's endpoints on other nodes."""
 
     def drop() -> None:
         tunnel = socket.if_nametoindex(NETWORK_TUNNEL)

@@ -9,21 +9,19 @@ from __future__ import annotations
 import errno
 import os
 import socket
-from collections.abc import Callable, Iterable
-from ipaddress import IPv4Network
+from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
 from dataplane.addressing import (
     INGRESS_VNI,
     Address,
+    Prefix,
     gateway_address,
-    gateway_subnet,
     ingress_address,
     ingress_mac,
-    return_address,
 )
 from dataplane.diff import AddPeers, DropPeers
-from dataplane.kernel import resets
+from dataplane.kernel import ipv6, resets
 from dataplane.kernel.names import (
     GATEWAY_DEVICE,
     INGRESS_DEVICE,
@@ -43,19 +41,26 @@ from dataplane.kernel.netlink.channel import Channel
 from dataplane.kernel.netlink.codec import Message
 from dataplane.kernel.netns import correct_sysctls, run_in_namespace, write_sysctl
 from dataplane.kernel.rules import ingress_rules
+from dataplane.kernel.rules.family import IPV4, Family, node_families
 from dataplane.kernel.rules.nftables import Nft
+from dataplane.kernel.rules.rule_writer import remove_ipv6_table
 from dataplane.state import Base
 
-SYSCTLS = (
-    *((f"net/ipv6/conf/{device}/disable_ipv6", "1") for device in (GATEWAY_DEVICE, INGRESS_DEVICE)),
-    # Local clients may connect to a published port on 127.0.0.1; replies arrive on this device.
-    (f"net/ipv4/conf/{INGRESS_DEVICE}/route_localnet", "1"),
-    # Reverse path filtering needs the firewall mark to find the return route.
-    (f"net/ipv4/conf/{INGRESS_DEVICE}/src_valid_mark", "1"),
-)
-_DEFAULT_ROUTE = IPv4Network("0.0.0.0/0")
 _ALREADY = (errno.EEXIST,)
 _GONE = (errno.ENODEV, errno.ENOENT, errno.ESRCH, errno.EADDRNOTAVAIL)
+
+
+def sysctls(base: Base | None) -> tuple[tuple[str, str], ...]:
+    """Return the (sysctl, value) pairs of the gateway device and the ingress VXLAN device."""
+    has_ipv6 = base is not None and base.pool6 is not None
+    return (
+        *ipv6.device_sysctls(GATEWAY_DEVICE, is_enabled=has_ipv6),
+        *ipv6.device_sysctls(INGRESS_DEVICE, is_enabled=has_ipv6),
+        # Local clients may connect to a published port on 127.0.0.1; replies arrive on this device.
+        (f"net/ipv4/conf/{INGRESS_DEVICE}/route_localnet", "1"),
+        # Reverse path filtering needs the firewall mark to find the return route.
+        (f"net/ipv4/conf/{INGRESS_DEVICE}/src_valid_mark", "1"),
+    )
 
 
 def create_base(directory: Path, base: Base, *, has_egress_hook: bool) -> None:
@@ -81,17 +86,21 @@ def create_base(directory: Path, base: Base, *, has_egress_hook: bool) -> None:
             _create_ingress_device(directory, base)
         gateway = socket.if_nametoindex(GATEWAY_DEVICE)
         device = socket.if_nametoindex(INGRESS_DEVICE)
-        correct_sysctls(SYSCTLS)
-        _set_addresses(channel, gateway, device, base)
-        _remove_throw_routes(channel, keep=gateway_subnet(base.index, base.pool))
-        channel.request(rt.set_link(gateway, mtu=base.mtu), rt.set_link(device))
-        # Replies use a placeholder next hop. The egress hook redirects them to the entry node.
-        via = return_address(base.pool)
-        channel.request(rt.set_neighbor(device, via, RETURN_MAC))
-        channel.request(*_return_routes(device, base, ROUTE_TABLE, via))
+        channel.request(rt.set_link(gateway, mtu=base.mtu))  # IPv6 depends on the MTU
+        correct_sysctls(sysctls(base))
+        families = node_families(base)
+        _remove_throw_routes(channel, keep=[f.node_subnet(base.index, base.pool) for f in families])
+        channel.request(rt.set_link(device))
+        for family in families:
+            _set_addresses(channel, gateway, device, base, family)
+            # Replies use a placeholder next hop. The egress hook redirects them to the entry node.
+            via = family.return_hop(base.pool)
+            channel.request(rt.set_neighbor(device, via, RETURN_MAC))
+            channel.request(*_return_routes(device, base, family, ROUTE_TABLE, via))
+            if has_egress_hook:  # otherwise, `add_peers` adds a rule and a table per peer
+                channel.request(_return_rule(rt.create_rule, family), ignore=_ALREADY)
         _route_to_proxy(channel, base)
-        if has_egress_hook:  # otherwise, `add_peers` adds a rule and a table per peer
-            channel.request(_return_rule(rt.create_rule), ignore=_ALREADY)
+        _remove_rules(channel, _kernel_families() - {family.number for family in families})
 
 
 def _route_to_proxy(channel: Channel, base: Base) -> None:
@@ -134,16 +143,11 @@ def is_ingress_device(link: dumps.Link, base: Base) -> bool:
 def remove_base(nft: Nft) -> None:
     """Delete the node's nftables tables, routing rules, gateway device and ingress VXLAN device."""
     nft.run(ingress_rules.remove())
+    remove_ipv6_table(nft)
     with Channel() as channel:
-        rules = dumps.read_rules(channel.dump(rt.list_rules()))
+        _remove_rules(channel, _kernel_families())
         channel.request(
-            *(
-                rt.remove_rule(mark=r.mark, mask=r.mask, table=r.table, priority=r.priority)
-                for r in rules
-                if (r.priority == ROUTE_TABLE and r.mark & MARK_MASK == MARK)
-                or (r.priority == PROXY_ROUTE_TABLE and r.mark == PROXY_MARK)
-            ),
-            rt.remove_route(_DEFAULT_ROUTE, table=PROXY_ROUTE_TABLE),
+            rt.remove_route(rt.DEFAULT_ROUTES[IPV4.number], table=PROXY_ROUTE_TABLE),
             rt.remove_link(INGRESS_DEVICE),
             rt.remove_link(GATEWAY_DEVICE),
             ignore=_GONE,
@@ -151,21 +155,39 @@ def remove_base(nft: Nft) -> None:
         _remove_throw_routes(channel)
 
 
-def _remove_throw_routes(channel: Channel, keep: IPv4Network | None = None) -> None:
-    """Delete hivewire's `throw` routes, except those for the subnet `keep`.
+def _kernel_families() -> set[int]:
+    return {rt.AF_INET, rt.AF_INET6} if ipv6.is_in_kernel() else {rt.AF_INET}
 
-    They have no interface, so the kernel does not remove them when a device is deleted.
+
+def _remove_rules(channel: Channel, families: Iterable[int]) -> None:
+    """Delete hivewire's routing rules in the given address families."""
+    stale = [
+        rt.remove_rule(mark=r.mark, mask=r.mask, table=r.table, priority=r.priority, family=family)
+        for family in families
+        for r in dumps.read_rules(channel.dump(rt.list_rules(family)))
+        if (r.priority == ROUTE_TABLE and r.mark & MARK_MASK == MARK)
+        or (r.priority == PROXY_ROUTE_TABLE and r.mark == PROXY_MARK)
+    ]
+    channel.request(*stale, ignore=_GONE)
+
+
+def _remove_throw_routes(channel: Channel, keep: Collection[Prefix] = ()) -> None:
+    """Delete hivewire's `throw` routes, except those for the subnets in `keep`.
+
+    They are on none of its interfaces, so the kernel keeps them when a device is deleted.
     """
-    routes = dumps.read_routes(channel.dump(rt.list_routes()))
+    # The kernel reports them without an interface in IPv4, and on the loopback interface in IPv6.
+    indexes = {rt.AF_INET: 0, rt.AF_INET6: socket.if_nametoindex("lo")}
     stale = [
         rt.remove_route(route.destination, table=route.table)
-        for route in routes
+        for family in _kernel_families()
+        for route in dumps.read_routes(channel.dump(rt.list_routes(family)))
         if (
             route.table in (ROUTE_TABLE, PROXY_ROUTE_TABLE)
             or route.table & MARK_MASK == PEER_ROUTE_TABLE_BASE
         )
-        and route.index == 0
-        and route.destination != keep
+        and route.index == indexes[family]
+        and route.destination not in keep
     ]
     channel.request(*stale, ignore=_GONE)
 
@@ -191,65 +213,72 @@ def _create_ingress_device(directory: Path, base: Base) -> None:
         os.close(node)
 
 
-def _set_addresses(channel: Channel, gateway: int, device: int, base: Base) -> None:
-    subnet = gateway_subnet(base.index, base.pool)
+def _set_addresses(channel: Channel, gateway: int, device: int, base: Base, family: Family) -> None:
+    subnet = family.node_subnet(base.index, base.pool)
     desired = {
-        (gateway, gateway_address(base.index, base.pool), subnet.prefixlen),
-        (device, ingress_address(base.index, base.pool), 32),
+        (gateway, family.pooled(gateway_address(base.index, base.pool)), subnet.prefixlen),
+        (device, family.pooled(ingress_address(base.index, base.pool)), subnet.max_prefixlen),
     }
     found = {
         (address.index, address.address, address.prefix_length)
-        for address in dumps.read_addresses(channel.dump(rt.list_addresses()))
+        for address in dumps.read_addresses(channel.dump(rt.list_addresses(family.number)))
         if address.index in (gateway, device)
     }
     channel.request(*(rt.remove_address(*address) for address in found - desired), ignore=_GONE)
     channel.request(*(rt.set_address(*address) for address in desired - found))
 
 
-def _return_routes(device: int, base: Base, table: int, via: Address) -> Iterable[Message]:
+def _return_routes(
+    device: int, base: Base, family: Family, table: int, via: Address
+) -> Iterable[Message]:
     # Packets from the entry node to a local sandbox are also marked, and must not be sent back.
-    yield rt.set_throw_route(gateway_subnet(base.index, base.pool), table=table)
-    yield rt.set_route(_DEFAULT_ROUTE, index=device, via=via, table=table)
+    yield rt.set_throw_route(family.node_subnet(base.index, base.pool), table=table)
+    yield rt.set_route(rt.DEFAULT_ROUTES[family.number], index=device, via=via, table=table)
 
 
-def _return_rule(build: Callable[..., Message], peer: int | None = None) -> Message:
-    if peer is None:
-        return build(mark=MARK, mask=MARK_MASK, table=ROUTE_TABLE, priority=ROUTE_TABLE)
-    table = PEER_ROUTE_TABLE_BASE + peer
-    return build(mark=MARK + peer, mask=0xFFFFFFFF, table=table, priority=ROUTE_TABLE)
+def _return_rule(build: Callable[..., Message], family: Family, peer: int | None = None) -> Message:
+    mark, mask, table = MARK, MARK_MASK, ROUTE_TABLE
+    if peer is not None:
+        mark, mask, table = MARK + peer, 0xFFFFFFFF, PEER_ROUTE_TABLE_BASE + peer
+    return build(mark=mark, mask=mask, table=table, priority=ROUTE_TABLE, family=family.number)
 
 
 def add_peers(operation: AddPeers, *, has_egress_hook: bool) -> None:
-    """Add the routes, FDB entries and ARP entries that reach other nodes over the ingress VXLAN."""
+    """Add the routes, FDB and neighbor entries that reach other nodes over the ingress VXLAN."""
     device, base = socket.if_nametoindex(INGRESS_DEVICE), operation.base
     messages: list[Message] = []
     rules: list[Message] = []
     for peer in operation.peers:
-        mac, hop = ingress_mac(peer.index), ingress_address(peer.index, base.pool)
+        mac = ingress_mac(peer.index)
         messages.append(rt.set_tunnel_entry(device, mac, peer.address))
-        messages.append(rt.set_neighbor(device, hop, mac))
-        messages.append(rt.set_route(gateway_subnet(peer.index, base.pool), index=device, via=hop))
-        if not has_egress_hook:
-            table = PEER_ROUTE_TABLE_BASE + peer.index
-            messages.extend(_return_routes(device, base, table, hop))
-            rules.append(_return_rule(rt.create_rule, peer.index))
+        for family in node_families(base):
+            subnet = family.node_subnet(peer.index, base.pool)
+            hop = family.node_hop(peer.index, base.pool)
+            messages.append(rt.set_neighbor(device, hop, mac))
+            messages.append(rt.set_route(subnet, index=device, via=hop))
+            if not has_egress_hook:
+                table = PEER_ROUTE_TABLE_BASE + peer.index
+                messages.extend(_return_routes(device, base, family, table, hop))
+                rules.append(_return_rule(rt.create_rule, family, peer.index))
     with Channel() as channel:
         channel.request(*messages)
         channel.request(*rules, ignore=_ALREADY)
 
 
 def drop_peers(operation: DropPeers) -> None:
-    """Reset the connections to removed nodes, and delete their routes, FDB and ARP entries."""
+    """Reset the connections to removed nodes, and delete their routes, FDB and neighbor entries."""
     device, pool = socket.if_nametoindex(INGRESS_DEVICE), operation.base.pool
+    families, indexes = node_families(operation.base), [peer.index for peer in operation.peers]
     # Reset first. If this is interrupted, the remaining routes cause the operation to be retried.
-    resets.reset_subnets([gateway_subnet(peer.index, pool) for peer in operation.peers])
+    resets.reset_subnets([f.node_subnet(index, pool) for f in families for index in indexes])
     messages: list[Message] = []
-    for peer in operation.peers:
-        messages.append(rt.remove_route(gateway_subnet(peer.index, pool), index=device))
-        messages.append(rt.remove_neighbor(device, ingress_address(peer.index, pool)))
-        messages.append(rt.remove_tunnel_entry(device, ingress_mac(peer.index)))
-        messages.append(_return_rule(rt.remove_rule, peer.index))
-        table = PEER_ROUTE_TABLE_BASE + peer.index
-        messages.append(rt.remove_route(_DEFAULT_ROUTE, index=device, table=table))
+    for index in indexes:
+        for family in families:
+            messages.append(rt.remove_route(family.node_subnet(index, pool), index=device))
+            messages.append(rt.remove_neighbor(device, family.node_hop(index, pool)))
+            messages.append(_return_rule(rt.remove_rule, family, index))
+            default, table = rt.DEFAULT_ROUTES[family.number], PEER_ROUTE_TABLE_BASE + index
+            messages.append(rt.remove_route(default, index=device, table=table))
+        messages.append(rt.remove_tunnel_entry(device, ingress_mac(index)))
     with Channel() as channel:
         channel.request(*messages, ignore=_GONE)

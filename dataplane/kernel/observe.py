@@ -10,31 +10,32 @@ from __future__ import annotations
 
 import errno
 import socket
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Interface, ip_network
 from pathlib import Path
 
 from dataplane.addressing import (
     NODE_INDEX_MAX,
     Address,
     gateway_address,
-    gateway_subnet,
     ingress_address,
     ingress_mac,
     is_wireguard_address,
-    return_address,
 )
+from dataplane.dual_stack import UPLINK_HOP
 from dataplane.kernel import filters, names
 from dataplane.kernel.encryption import SYSCTLS as WIREGUARD_SYSCTLS
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
+from dataplane.kernel.netlink.codec import Message, Received
 from dataplane.kernel.netns import correct_sysctls, is_namespace, run_in_namespace
 from dataplane.kernel.networks import SYSCTLS as NETWORK_SYSCTLS
-from dataplane.kernel.node import SYSCTLS as NODE_SYSCTLS
 from dataplane.kernel.node import is_ingress_device
+from dataplane.kernel.node import sysctls as base_sysctls
 from dataplane.kernel.rules import encryption_rules, ingress_rules, nft, vip_rules
+from dataplane.kernel.rules.family import IPV4, IPV6, Family, node_families
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.sandboxes import SYSCTLS as SANDBOX_SYSCTLS
 from dataplane.kernel.sandboxes import uplink_sysctls
@@ -53,9 +54,9 @@ from dataplane.state import (
 _UNSPECIFIED = IPv4Address(0)
 _BROKEN = Port("", _UNSPECIFIED, 0, "", 0)
 _NFPROTO_NETDEV = 5
-_DEFAULT_ROUTE = IPv4Network("0.0.0.0/0")
 Sysctls = tuple[tuple[str, str], ...]
-_BROKEN_BASE = Base(0, _UNSPECIFIED, 0, 0, _DEFAULT_ROUTE)
+_RenderedServices = Mapping[tuple[VirtualService, ...], vip_rules.Rendered]
+_BROKEN_BASE = Base(0, _UNSPECIFIED, 0, 0, IPv4Network("0.0.0.0/0"))
 _BROKEN_ENCRYPTION = EncryptionState(_UNSPECIFIED, 0, 0, 0, frozenset(), frozenset())
 
 
@@ -69,7 +70,7 @@ class _View:
     rules: list[dumps.RoutingRule]
     neighbors: list[dumps.NeighborEntry]
     permanent: frozenset[tuple[int, Address | None, str]]
-    """The (interface index, IP address, MAC address) triples of the permanent ARP entries."""
+    """The (interface index, IP address, MAC address) triples of the permanent neighbors."""
     forwarding: list[dumps.NeighborEntry]
     located: frozenset[tuple[int, str]]
     """The (interface index, MAC address) pairs of the FDB entries."""
@@ -80,9 +81,16 @@ class _View:
     """Names of the sysctls that had wrong values and were reset, which does not interrupt traffic.
     """
 
-    def has_generation(self, digest: str) -> bool:
-        """Return whether hivewire's IPv4 nftables table is marked with the given content digest."""
-        return (int(socket.AF_INET), nft.generation_chain(digest)) in self.chains
+    @property
+    def has_ipv6_table(self) -> bool:
+        """Whether the namespace has an `ip6` table of hivewire's."""
+        return any(family == IPV6.number for family, _ in self.chains)
+
+    def has_generation(self, digest: str, families: Iterable[Family] = (IPV4,)) -> bool:
+        """Return whether exactly `families` have a table, each marked with the content digest."""
+        numbers = {family.number for family in families}
+        is_marked = all((n, nft.generation_chain(digest)) in self.chains for n in numbers)
+        return is_marked and self.has_ipv6_table == (IPV6.number in numbers)
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,12 +121,13 @@ def observe(
         OSError: If the namespace of the node or of a network cannot be read.
     """
     services = {s.services for s in desired.sandboxes.values() if s.services is not None}
-    digests = {found: vip_rules.render(found).digest for found in services}
-    networks, _ = _read_views(directory, "n-", NETWORK_SYSCTLS)
+    rendered = {found: vip_rules.render(found) for found in services}
+    families = (IPV4,) if desired.base is None else node_families(desired.base)
+    networks, _ = _read_views(directory, "n-", NETWORK_SYSCTLS, families)
     sandboxes, unreadable = _read_views(
-        directory, "t-", SANDBOX_SYSCTLS, may_fail=desired.sandboxes.keys()
+        directory, "t-", SANDBOX_SYSCTLS, families, may_fail=desired.sandboxes.keys()
     )
-    views = _Views(_read_view(None, _node_sysctls()), networks, sandboxes)
+    views = _Views(_read_view(None, _node_sysctls(desired), families), networks, sandboxes)
     node = views.node
     wireguard_path = names.wireguard_path(directory)
     wireguard = (
@@ -136,7 +145,7 @@ def observe(
             if _is_usable(view, names.NETWORK_BRIDGE) or name not in desired.networks
         },
         sandboxes={
-            name: _sandbox(name, views, desired.sandboxes.get(name), digests)
+            name: _sandbox(name, views, desired.sandboxes.get(name), rendered)
             for name, view in views.sandboxes.items()
             if _is_usable(view, "lo") or name not in desired.sandboxes
         },
@@ -149,7 +158,7 @@ def observe(
     if rules is not None:
         digest = ingress_rules.render(rules, kernel).digest
         has_egress = not kernel.has_egress_hook or any(f == _NFPROTO_NETDEV for f, _ in node.chains)
-        if node.has_generation(digest) and has_egress:
+        if node.has_generation(digest, families) and has_egress:
             state = replace(state, rules=rules)
     # The veths of an unreadable sandbox are indistinguishable from orphaned ones.
     strays = [] if unreadable else _remove_strays(directory, views)
@@ -175,17 +184,20 @@ def _with_filters(
     return replace(state, networks=networks, sandboxes=sandboxes)
 
 
-def _read_view(path: Path | None, sysctls: Sysctls) -> _View:
+def _read_view(path: Path | None, sysctls: Sysctls, families: Iterable[Family] = (IPV4,)) -> _View:
     def read() -> _View:
+        corrected = correct_sysctls(sysctls)  # first, because `disable_ipv6` deletes addresses
         with Channel() as channel:
             links = dumps.read_links(channel.dump(rt.list_links()))
-            addresses = dumps.read_addresses(channel.dump(rt.list_addresses()))
-            routes = dumps.read_routes(channel.dump(rt.list_routes()))
-            rules = dumps.read_rules(channel.dump(rt.list_rules()))
-            neighbors, forwarding = (
-                dumps.read_entries(channel.dump(rt.list_neighbors(family)))
-                for family in (socket.AF_INET, socket.AF_BRIDGE)
-            )
+
+            def dump(request: Callable[[int], Message]) -> list[Received]:
+                return [it for family in families for it in channel.dump(request(family.number))]
+
+            addresses = dumps.read_addresses(dump(rt.list_addresses))
+            routes = dumps.read_routes(dump(rt.list_routes))
+            rules = dumps.read_rules(dump(rt.list_rules))
+            neighbors = dumps.read_entries(dump(rt.list_neighbors))
+            forwarding = dumps.read_entries(channel.dump(rt.list_neighbors(socket.AF_BRIDGE)))
         with Channel(NETLINK_NETFILTER) as channel:
             chains = channel.dump(dumps.list_chains())
         return _View(
@@ -203,14 +215,18 @@ def _read_view(path: Path | None, sysctls: Sysctls) -> _View:
             located=frozenset((entry.index, entry.mac) for entry in forwarding),
             chains=dumps.read_chains(chains, names.TABLE),
             filter_chains=frozenset(it for _, it in dumps.read_chains(chains, names.FILTER_TABLE)),
-            corrected=correct_sysctls(sysctls),
+            corrected=corrected,
         )
 
     return run_in_namespace(path, read)
 
 
 def _read_views(
-    directory: Path, prefix: str, sysctls: Sysctls, may_fail: Collection[str] | None = None
+    directory: Path,
+    prefix: str,
+    sysctls: Sysctls,
+    families: Iterable[Family],
+    may_fail: Collection[str] | None = None,
 ) -> tuple[dict[str, _View | None], dict[str, str]]:
     """Read every pinned namespace whose file name starts with `prefix`.
 
@@ -225,7 +241,7 @@ def _read_views(
     for path in sorted(directory.glob(f"{prefix}*")):
         name = path.name.removeprefix(prefix)
         try:
-            views[name] = _read_view(path, sysctls) if is_namespace(path) else None
+            views[name] = _read_view(path, sysctls, families) if is_namespace(path) else None
         except OSError as error:
             if may_fail is None:
                 raise
@@ -250,19 +266,22 @@ def _base(node: _View, desired: Base | None, *, has_egress_hook: bool) -> Base |
     index, pool = desired.index, desired.pool
     held = {(address.index, address.address) for address in node.addresses}
     returning = {(r.index, r.via) for r in node.routes if r.table == names.ROUTE_TABLE}
-    rules = {(rule.mark, rule.table) for rule in node.rules}
-    via = return_address(pool)
+    rules = {(rule.family, rule.mark, rule.table) for rule in node.rules}
     is_complete = (
         bridge.is_up
         and device.is_up
         and bridge.mtu == desired.mtu
         and is_ingress_device(device, desired)
-        and (bridge.index, gateway_address(index, pool)) in held
-        and (device.index, ingress_address(index, pool)) in held
-        and (device.index, via) in returning
-        and (device.index, via, names.RETURN_MAC) in node.permanent
-        and (not has_egress_hook or (names.MARK, names.ROUTE_TABLE) in rules)
-        and (names.PROXY_MARK, names.PROXY_ROUTE_TABLE) in rules
+        and all(
+            (bridge.index, family.pooled(gateway_address(index, pool))) in held
+            and (device.index, family.pooled(ingress_address(index, pool))) in held
+            and (device.index, family.return_hop(pool)) in returning
+            and (device.index, family.return_hop(pool), names.RETURN_MAC) in node.permanent
+            and (not has_egress_hook or (family.number, names.MARK, names.ROUTE_TABLE) in rules)
+            for family in node_families(desired)
+        )
+        and (IPV4.number, names.PROXY_MARK, names.PROXY_ROUTE_TABLE) in rules
+        and (desired.pool6 is not None or not node.has_ipv6_table)
     )
     return desired if is_complete else _BROKEN_BASE
 
@@ -272,8 +291,8 @@ def _peers(node: _View, base: Base | None, *, has_egress_hook: bool) -> frozense
     if device is None or base is None:
         return frozenset()
     routed = {(r.destination, r.via) for r in node.routes if r.index == device.index}
-    returning = {route.table for route in node.routes if route.destination == _DEFAULT_ROUTE}
-    returning &= {rule.table for rule in node.rules}
+    returning = {(rt.family_of(r.destination), r.table) for r in node.routes if _is_default(r)}
+    returning &= {(rule.family, rule.table) for rule in node.rules}
     found: set[Peer] = set()
     for entry in node.forwarding:
         if entry.index != device.index or entry.address is None:
@@ -281,13 +300,18 @@ def _peers(node: _View, base: Base | None, *, has_egress_hook: bool) -> frozense
         index = int(entry.mac.replace(":", ""), 16) & 0xFFFF
         if not 1 <= index <= NODE_INDEX_MAX or ingress_mac(index) != entry.mac:
             continue
-        has_return_route = has_egress_hook or names.PEER_ROUTE_TABLE_BASE + index in returning
-        hop = ingress_address(index, base.pool)
-        is_routed = (gateway_subnet(index, base.pool), hop) in routed
-        is_known = (device.index, hop, entry.mac) in node.permanent
-        is_complete = has_return_route and is_known and is_routed
+        is_complete = all(
+            (has_egress_hook or (family.number, names.PEER_ROUTE_TABLE_BASE + index) in returning)
+            and (family.node_subnet(index, base.pool), family.node_hop(index, base.pool)) in routed
+            and (device.index, family.node_hop(index, base.pool), entry.mac) in node.permanent
+            for family in node_families(base)
+        )
         found.add(Peer(index, entry.address if is_complete else _UNSPECIFIED))
     return frozenset(found)
+
+
+def _is_default(route: dumps.Route) -> bool:
+    return route.destination.prefixlen == 0
 
 
 def _encryption(view: _View, desired: EncryptionState | None) -> EncryptionState:
@@ -336,7 +360,7 @@ def _sandbox(
     name: str,
     views: _Views,
     desired: SandboxState | None,
-    digests: Mapping[tuple[VirtualService, ...], str],
+    rendered: _RenderedServices,
 ) -> SandboxState:
     view = views.sandboxes[name]
     if view is None:
@@ -348,8 +372,9 @@ def _sandbox(
             far = names.port_name(name, int(number))
             expected = None if desired is None else desired.interfaces.get(int(number))
             found = _interface(view, link, far, views)
+            found = _with_ipv6(found, expected, view, link, far=far, node=views.node)
             interfaces[int(number)] = _with_routes(found, expected, view, link)
-    return SandboxState(interfaces, _services(view, desired, digests))
+    return SandboxState(interfaces, _services(view, desired, rendered))
 
 
 def _with_routes(
@@ -363,15 +388,18 @@ def _with_routes(
 
 
 def _services(
-    view: _View, desired: SandboxState | None, digests: Mapping[tuple[VirtualService, ...], str]
+    view: _View, desired: SandboxState | None, rendered: _RenderedServices
 ) -> tuple[VirtualService, ...] | None:
     services = None if desired is None else desired.services
-    return services if services is not None and view.has_generation(digests[services]) else None
+    if services is None:
+        return None
+    tables = rendered[services]
+    return services if view.has_generation(tables.digest, tables.targets) else None
 
 
 def _interface(view: _View, link: dumps.Link, far: str, views: _Views) -> Port | Uplink:
     address = next((a for a in view.addresses if a.index == link.index), None)
-    if address is None or not link.is_up:
+    if address is None or isinstance(address.address, IPv6Address) or not link.is_up:
         return _BROKEN
     for network, other in views.networks.items():
         if other is not None and _is_connected(other, far, link):
@@ -386,17 +414,48 @@ def _uplink(
     far = node.links.get(far_name)
     if far is None or far.peer != link.index or not far.is_up or far.group != names.INSIDE_GROUP:
         return _BROKEN
-    if (far.index, IPv4Network(address)) not in {(r.index, r.destination) for r in node.routes}:
-        return _BROKEN
+    via = _default_gateway(view, link, address, far, node)
+    return _BROKEN if via is None else Uplink(address, via, link.mtu)
+
+
+def _default_gateway(
+    view: _View, link: dumps.Link, address: Address, far: dumps.Link, node: _View
+) -> Address | None:
+    """Return an uplink's gateway in the family of `address`, if both ends are set up for it."""
+    if (far.index, ip_network(address)) not in {(r.index, r.destination) for r in node.routes}:
+        return None
     if (far.index, address, link.mac) not in node.permanent:
-        return _BROKEN
+        return None
+    default = rt.DEFAULT_ROUTES[rt.family_of(address)]
     for route in view.routes:
-        via = route.via
-        if route.destination == _DEFAULT_ROUTE and route.index == link.index and via is not None:
-            if (link.index, via, names.UPLINK_MAC) not in view.permanent:
-                return _BROKEN
-            return Uplink(address, via, link.mtu)
-    return _BROKEN
+        if route.destination == default and route.index == link.index and route.via is not None:
+            is_resolved = (link.index, route.via, names.UPLINK_MAC) in view.permanent
+            return route.via if is_resolved else None
+    return None
+
+
+def _with_ipv6(
+    found: Port | Uplink,
+    desired: Port | Uplink | None,
+    view: _View,
+    link: dumps.Link,
+    *,
+    far: str,
+    node: _View,
+) -> Port | Uplink:
+    """Add the desired IPv6 address to an interface if it has it. Other addresses are the task's."""
+    held = {(a.address, a.prefix_length) for a in view.addresses if a.index == link.index}
+    match found, desired:
+        case Port(), Port(address6=IPv6Interface() as wanted):
+            if (wanted.ip, wanted.network.prefixlen) in held:
+                return replace(found, address6=wanted)
+        case Uplink(), Uplink(address6=IPv6Address() as address):
+            via = _default_gateway(view, link, address, node.links[far], node)
+            if (address, address.max_prefixlen) in held and via == UPLINK_HOP:
+                return replace(found, address6=address)
+        case _:
+            pass
+    return found
 
 
 def _is_connected(view: _View, far: str, near: dumps.Link) -> bool:
@@ -411,10 +470,17 @@ def _is_connected(view: _View, far: str, near: dumps.Link) -> bool:
     )
 
 
-def _node_sysctls() -> Sysctls:
+def _node_sysctls(desired: NodeState) -> Sysctls:
     """Return the required sysctls of the node's devices, including its end of each uplink."""
     ports = [name for _, name in socket.if_nameindex() if names.is_port_name(name)]
-    return (*NODE_SYSCTLS, *(setting for port in ports for setting in uplink_sysctls(port)))
+    with_ipv6 = {
+        names.port_name(name, number)
+        for name, sandbox in desired.sandboxes.items()
+        for number, interface in sandbox.interfaces.items()
+        if interface.address6 is not None
+    }
+    uplinks = (it for port in ports for it in uplink_sysctls(port, has_ipv6=port in with_ipv6))
+    return (*base_sysctls(desired.base), *uplinks)
 
 
 def _remove_strays(directory: Path, views: _Views) -> list[str]:

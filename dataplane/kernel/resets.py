@@ -17,11 +17,10 @@ import errno
 import socket
 import struct
 from collections.abc import Collection, Iterable
-from ipaddress import IPv4Network
 
-from dataplane.addressing import Address
+from dataplane.addressing import Address, Prefix
 from dataplane.diff import Flow
-from dataplane.kernel.names import REJECT_ADDRESS
+from dataplane.kernel.names import REJECT_ADDRESSES
 from dataplane.kernel.netlink import conntrack
 from dataplane.kernel.netlink.channel import (
     NETLINK_NETFILTER,
@@ -31,6 +30,7 @@ from dataplane.kernel.netlink.channel import (
 )
 from dataplane.kernel.netlink.codec import Message, Received
 from dataplane.kernel.netlink.conntrack import Connection
+from dataplane.kernel.netlink.rtnetlink import family_of
 
 _SOCK_DIAG_BY_FAMILY, _SOCK_DESTROY = 20, 21
 _SOCKET_ID = struct.Struct("!BB6xHH16s16s4x")
@@ -58,19 +58,19 @@ def reset_flows(flows: Iterable[Flow]) -> None:
             _reset(channel, channel.dump(conntrack.list_entries(flow)))
 
 
-def reset_subnets(subnets: Collection[IPv4Network]) -> None:
+def reset_subnets(subnets: Collection[Prefix]) -> None:
     """Reset the current network namespace's connections to backends in the given subnets.
 
-    Each subnet is the /24 from which one node assigns addresses to its tasks.
+    Each subnet is the /24 or /120 from which one node assigns addresses to its tasks.
 
     Raises:
         OSError: If conntrack entries cannot be listed or deleted.
     """
-    prefixes = tuple(subnet.network_address.packed[:3] for subnet in subnets)
+    prefixes = tuple(subnet.network_address.packed[:-1] for subnet in subnets)
     with Channel(NETLINK_NETFILTER) as channel:
         entries = [
             entry
-            for entry in channel.dump(conntrack.list_all())
+            for entry in _list_entries(channel, subnets)
             if any(prefix in entry.body for prefix in prefixes)  # much cheaper than parsing
             and conntrack.read_connection(entry).backend.packed.startswith(prefixes)
         ]
@@ -101,8 +101,14 @@ def tracked_backends(vips: Collection[Address]) -> set[Address]:
         OSError: If conntrack entries cannot be listed.
     """
     with Channel(NETLINK_NETFILTER) as channel:
-        connections = map(conntrack.read_connection, channel.dump(conntrack.list_all()))
-    return {it.backend for it in connections if it.destination in vips} - {REJECT_ADDRESS}
+        connections = map(conntrack.read_connection, _list_entries(channel, vips))
+    return {it.backend for it in connections if it.destination in vips} - REJECT_ADDRESSES
+
+
+def _list_entries(channel: Channel, examples: Iterable[Address | Prefix]) -> list[Received]:
+    """Return all conntrack entries in the address families of `examples`."""
+    families = sorted(set(map(family_of, examples)))
+    return [entry for family in families for entry in channel.dump(conntrack.list_all(family))]
 
 
 def _reset(channel: Channel, entries: Collection[Received]) -> None:
@@ -122,7 +128,9 @@ def _abort_socket(sockets: Channel, connection: Connection) -> bool:
     """
     ports = connection.source_port, connection.destination_port
     addresses = connection.source.packed, connection.destination.packed
-    socket_id = _SOCKET_ID.pack(socket.AF_INET, socket.IPPROTO_TCP, *ports, *addresses)
+    socket_id = _SOCKET_ID.pack(
+        family_of(connection.source), socket.IPPROTO_TCP, *ports, *addresses
+    )
     try:
         # The lookup falls back to a listener on the source port, which a remote client chooses.
         # Hence the state check, and the cookie in case the socket is closed in the meantime.
@@ -148,7 +156,7 @@ def _send_tickle_ack(connection: Connection) -> None:
     kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
     with (
         contextlib.suppress(OSError),
-        socket.socket(socket.AF_INET, kind, socket.IPPROTO_TCP) as raw,
+        socket.socket(family_of(connection.source), kind, socket.IPPROTO_TCP) as raw,
     ):
         raw.bind((str(connection.destination), 0))
         raw.sendto(_TCP_HEADER.pack(*ports, _OFFSET_AND_ACK, checksum), (str(connection.source), 0))

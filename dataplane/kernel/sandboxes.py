@@ -11,11 +11,13 @@ import contextlib
 import errno
 import os
 import socket
-from ipaddress import IPv4Network
+from ipaddress import ip_network
 from pathlib import Path
 
-from dataplane.addressing import endpoint_mac
+from dataplane.addressing import Address, endpoint_mac
 from dataplane.diff import Attach, Detach, RemoveSandboxes
+from dataplane.dual_stack import UPLINK_HOP
+from dataplane.kernel import ipv6
 from dataplane.kernel.names import (
     INSIDE_GROUP,
     NETWORK_BRIDGE,
@@ -39,8 +41,6 @@ from dataplane.kernel.netns import (
 from dataplane.state import Port, Uplink
 
 _LOOPBACK_INDEX = 1
-_HOST_PREFIX_LENGTH = 32
-_DEFAULT_ROUTE = IPv4Network("0.0.0.0/0")
 SYSCTLS = (
     ("net/ipv6/conf/default/disable_ipv6", "1"),
     ("net/ipv4/ip_unprivileged_port_start", "0"),
@@ -49,13 +49,14 @@ SYSCTLS = (
 )
 
 
-def uplink_sysctls(far: str) -> tuple[tuple[str, str], ...]:
+def uplink_sysctls(far: str, *, has_ipv6: bool) -> tuple[tuple[str, str], ...]:
     """Return the (sysctl, value) pairs to set on the veth device that connects the node to a task.
 
-    `far` is the name of that device in the node's network namespace.
+    `far` is the name of that device in the node's network namespace, and `has_ipv6` is whether the
+    task has an IPv6 address on it.
     """
     return (
-        (f"net/ipv6/conf/{far}/disable_ipv6", "1"),
+        *ipv6.device_sysctls(far, is_enabled=has_ipv6),
         # Local clients may connect to a published port on 127.0.0.1; replies arrive on this device.
         (f"net/ipv4/conf/{far}/route_localnet", "1"),
         # Strict reverse path filtering (RFC 3704) stops a task from spoofing its source address.
@@ -124,29 +125,44 @@ def _connect_uplink(far: str, name: str, uplink: Uplink, namespace: int) -> None
                 peer_namespace=namespace,
             )
         )
-        correct_sysctls(uplink_sysctls(far))
+        correct_sysctls(uplink_sysctls(far, has_ipv6=uplink.address6 is not None))
         index = socket.if_nametoindex(far)
         channel.request(
             rt.set_neighbor(index, uplink.address, mac),
-            rt.set_route(IPv4Network(uplink.address), index=index, source=uplink.gateway),
+            rt.set_route(ip_network(uplink.address), index=index, source=uplink.gateway),
         )
+        if uplink.address6 is not None:
+            channel.request(
+                rt.set_neighbor(index, uplink.address6, mac),
+                rt.set_route(ip_network(uplink.address6), index=index),
+            )
 
 
 def _configure(name: str, interface: Port | Uplink) -> None:
     index = socket.if_nametoindex(name)
+    if interface.address6 is not None:
+        loopback = ("net/ipv6/conf/lo/disable_ipv6", "0")  # off if the host's default is inherited
+        correct_sysctls((loopback, *ipv6.device_sysctls(name, is_enabled=True)))
     with Channel() as channel:
         if isinstance(interface, Port):
             address = rt.set_address(index, interface.address, interface.prefix_length)
             routes = (rt.set_route(subnet, index=index) for subnet in interface.routes)
             channel.request(address, rt.set_link(index), *routes)
+            if (address6 := interface.address6) is not None:
+                channel.request(rt.set_address(index, address6.ip, address6.network.prefixlen))
             return
-        gateway = interface.gateway
-        channel.request(
-            rt.set_address(index, interface.address, _HOST_PREFIX_LENGTH),
-            rt.set_link(index),
-            rt.set_neighbor(index, gateway, UPLINK_MAC),
-            rt.set_route(_DEFAULT_ROUTE, index=index, via=gateway),
-        )
+        _route_by_default(channel, index, interface.address, interface.gateway)
+        if interface.address6 is not None:
+            _route_by_default(channel, index, interface.address6, UPLINK_HOP)
+
+
+def _route_by_default(channel: Channel, index: int, address: Address, gateway: Address) -> None:
+    channel.request(
+        rt.set_address(index, address, address.max_prefixlen),
+        rt.set_link(index),
+        rt.set_neighbor(index, gateway, UPLINK_MAC),
+        rt.set_route(rt.DEFAULT_ROUTES[rt.family_of(address)], index=index, via=gateway),
+    )
 
 
 def detach(directory: Path, operation: Detach) -> None:

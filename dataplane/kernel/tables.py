@@ -58,6 +58,16 @@ def raise_limits(cpus: int, sysctls: Path = _SYSCTLS) -> dict[str, int]:
         CONNTRACK_BUCKETS: connections // _CONNECTIONS_PER_BUCKET,
         CONNTRACK_LIMIT: connections,
     }
+    return _raise(desired, sysctls)
+
+
+def raise_ipv6_limits(sysctls: Path = _SYSCTLS) -> dict[str, int]:
+    """Raise the limits of the IPv6 neighbor table, as `raise_limits` does for IPv4."""
+    desired = {NEIGHBOR_LIMIT: NEIGHBORS, NEIGHBOR_SOFT_LIMIT: NEIGHBORS // 2}
+    return _raise({name.replace("ipv4", "ipv6"): value for name, value in desired.items()}, sysctls)
+
+
+def _raise(desired: dict[str, int], sysctls: Path) -> dict[str, int]:
     raised: dict[str, int] = {}
     for name, value in desired.items():
         path = _path(name, sysctls)

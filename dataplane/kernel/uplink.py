@@ -98,7 +98,7 @@ def own_networks() -> tuple[IPv4Network, ...]:
         if link.name not in (_LOOPBACK, *_OWN_DEVICES) and not is_port_name(link.name)
     }
     # Shorter prefixes act as default routes; VPNs use 0.0.0.0/1 and 128.0.0.0/1.
-    found = (r.destination for r in routes if r.index in others)
+    found = (IPv4Network(r.destination) for r in routes if r.index in others)
     kept = (n for n in found if n.prefixlen >= _PREFIX_LENGTH_MIN and not n.is_multicast)
     return tuple(collapse_addresses(kept))
 

@@ -30,9 +30,9 @@ from dataplane.kernel.netns import is_namespace, open_namespace
 
 _SOL_NETLINK = 270
 _ADD_MEMBERSHIP, _LISTEN_ALL_NSID = 1, 8
-_ROUTING_GROUPS = (1, 3, 5, 7, 8, 24)
-"""The netlink multicast groups RTNLGRP_LINK, _NEIGH, _IPV4_IFADDR, _IPV4_ROUTE, _IPV4_RULE and
-_IPV4_NETCONF.
+_ROUTING_GROUPS = (1, 3, 5, 7, 8, 24, 9, 11, 19, 25)
+"""The netlink multicast groups RTNLGRP_LINK and _NEIGH, and then _IFADDR, _ROUTE, _RULE and
+_NETCONF for IPv4 and for IPv6.
 """
 _FIREWALL_GROUPS = (7,)
 """The netlink multicast group NFNLGRP_NFTABLES."""

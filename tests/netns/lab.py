@@ -18,12 +18,12 @@ import struct
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
-from ipaddress import IPv4Address
 from pathlib import Path
 from typing import cast
 
 import msgspec
 
+from dataplane.addressing import Address
 from dataplane.kernel import netns
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import Channel
@@ -101,6 +101,8 @@ class Lab:
         default_factory=dict[str, list[Callable[[], None]]]
     )
     """Functions that close each replica's servers, by replica name."""
+    family: int = socket.AF_INET
+    """The address family of the servers that `serve` starts."""
 
     @property
     def client(self) -> Path:
@@ -230,9 +232,9 @@ async def serve_tcp(made: Lab, replica: Replica) -> Callable[[], None]:
         finally:
             writer.close()
 
-    listener = netns.open_socket_in(made.sandbox(replica), socket.AF_INET, socket.SOCK_STREAM)
+    listener = netns.open_socket_in(made.sandbox(replica), made.family, socket.SOCK_STREAM)
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    listener.bind(("0.0.0.0", TCP_PORT))
+    listener.bind(("", TCP_PORT))
     server = await asyncio.start_server(handle, sock=listener, backlog=512)
     return server.close
 
@@ -251,8 +253,8 @@ class _UdpServer(asyncio.DatagramProtocol):
 
 
 async def serve_udp(made: Lab, replica: Replica) -> Callable[[], None]:
-    bound = netns.open_socket_in(made.sandbox(replica), socket.AF_INET, socket.SOCK_DGRAM)
-    bound.bind(("0.0.0.0", UDP_PORT))
+    bound = netns.open_socket_in(made.sandbox(replica), made.family, socket.SOCK_DGRAM)
+    bound.bind(("", UDP_PORT))
     loop = asyncio.get_running_loop()
     transport, _ = await loop.create_datagram_endpoint(lambda: _UdpServer(replica.name), sock=bound)
     return transport.close
@@ -260,10 +262,10 @@ async def serve_udp(made: Lab, replica: Replica) -> Callable[[], None]:
 
 @contextlib.asynccontextmanager
 async def connection(
-    place: Path, address: IPv4Address, port: int
+    place: Path, address: Address, port: int
 ) -> AsyncGenerator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
     """Open a TCP connection from the namespace `place`, and close it on exit."""
-    client = netns.open_socket_in(place, socket.AF_INET, socket.SOCK_STREAM)
+    client = netns.open_socket_in(place, rt.family_of(address), socket.SOCK_STREAM)
     client.setblocking(False)
     loop = asyncio.get_running_loop()
     try:
@@ -281,18 +283,18 @@ async def connection(
             await writer.wait_closed()
 
 
-async def tcp_request(place: Path, address: IPv4Address, port: int) -> tuple[str, str]:
+async def tcp_request(place: Path, address: Address, port: int) -> tuple[str, str]:
     """Connect once, and return the replica's name and the client address that it saw."""
     async with connection(place, address, port) as (reader, _), asyncio.timeout(_TIMEOUT_S):
         name, host = (await reader.readline()).decode().split()
     return name, host
 
 
-def udp_client(place: Path, address: IPv4Address, port: int, source: int = 0) -> socket.socket:
+def udp_client(place: Path, address: Address, port: int, source: int = 0) -> socket.socket:
     """Return a connected UDP socket in the namespace `place`, bound to the port `source`."""
-    client = netns.open_socket_in(place, socket.AF_INET, socket.SOCK_DGRAM)
+    client = netns.open_socket_in(place, rt.family_of(address), socket.SOCK_DGRAM)
     client.setblocking(False)
-    client.bind(("0.0.0.0", source))
+    client.bind(("", source))
     client.connect((str(address), port))
     return client
 
@@ -306,27 +308,25 @@ async def udp_exchange(client: socket.socket) -> tuple[str, str]:
     return name, host
 
 
-async def udp_request(
-    place: Path, address: IPv4Address, port: int, source: int = 0
-) -> tuple[str, str]:
+async def udp_request(place: Path, address: Address, port: int, source: int = 0) -> tuple[str, str]:
     """Run `udp_exchange` on a new socket."""
     with udp_client(place, address, port, source) as client:
         return await udp_exchange(client)
 
 
 async def udp_count(
-    place: Path, address: IPv4Address, port: int, times: int
+    place: Path, address: Address, port: int, times: int
 ) -> tuple[dict[str, int], set[str]]:
     """Like `count`, for UDP. Each request has a different source port, so that it is a new flow."""
     answers = [await udp_request(place, address, port, 20000 + n) for n in range(times)]
     return dict(collections.Counter(name for name, _ in answers)), {host for _, host in answers}
 
 
-Requester = Callable[[Path, IPv4Address, int], Awaitable[tuple[str, str]]]
+Requester = Callable[[Path, Address, int], Awaitable[tuple[str, str]]]
 
 
 async def count(
-    request: Requester, place: Path, address: IPv4Address, port: int, times: int
+    request: Requester, place: Path, address: Address, port: int, times: int
 ) -> tuple[dict[str, int], set[str]]:
     """Send sequential requests. Return the replies per replica and the client addresses seen."""
     answers = [await request(place, address, port) for _ in range(times)]
@@ -341,7 +341,7 @@ class Load:
     errors: list[str] = field(default_factory=list[str])
     is_over: bool = False
 
-    async def run(self, place: Path, address: IPv4Address, port: int) -> None:
+    async def run(self, place: Path, address: Address, port: int) -> None:
         """Open one connection after another until `is_over` is set."""
         while not self.is_over:
             try:
@@ -360,9 +360,7 @@ class Load:
 
 
 @contextlib.asynccontextmanager
-async def load(
-    place: Path, address: IPv4Address, port: int, clients: int = 4
-) -> AsyncGenerator[Load]:
+async def load(place: Path, address: Address, port: int, clients: int = 4) -> AsyncGenerator[Load]:
     """Generate connections from the namespace `place` for the duration of the context."""
     made = Load()
     async with asyncio.TaskGroup() as group:
@@ -374,7 +372,7 @@ async def load(
             made.is_over = True
 
 
-async def ping(place: Path, address: IPv4Address, timeout_s: float = _TIMEOUT_S) -> None:
+async def ping(place: Path, address: Address, timeout_s: float = _TIMEOUT_S) -> None:
     """Send one ICMP echo request and wait for the reply.
 
     Raises:

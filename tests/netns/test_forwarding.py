@@ -24,9 +24,9 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.addressing import INGRESS_VNI, ingress_mac
+from dataplane.addressing import INGRESS_VNI, Address, ingress_mac
 from dataplane.kernel import firewalls, netns
-from dataplane.kernel.netlink.rtnetlink import mac_bytes
+from dataplane.kernel.netlink.rtnetlink import family_of, mac_bytes
 from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import VXLAN_PORT, IngressBackend, NodePlan, Protocol, PublishedPort
 from tests.netns.lab import Lab, lab
@@ -72,7 +72,7 @@ LOCAL = LABELED | Source.TASK
 class Destination:
     """An address, the sources that may reach it, and the server behind it."""
 
-    address: IPv4Address
+    address: Address
     port: int
     allowed: Source
     server: Replica | str
@@ -200,11 +200,13 @@ SOURCES: dict[Source, Replica | str] = {
 
 
 @contextlib.contextmanager
-def listening(place: Path, kind: socket.SocketKind, port: int) -> Generator[socket.socket]:
-    with netns.open_socket_in(place, socket.AF_INET, kind) as server:
+def listening(
+    place: Path, kind: socket.SocketKind, port: int, family: int = socket.AF_INET
+) -> Generator[socket.socket]:
+    with netns.open_socket_in(place, family, kind) as server:
         server.settimeout(TIMEOUT_S)
         server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        server.bind(("0.0.0.0", port))
+        server.bind(("", port))
         if kind is socket.SOCK_STREAM:
             server.listen()
         yield server
@@ -215,21 +217,22 @@ def check(site: Lab, table: Mapping[str, Destination], sources: Source = EVERYON
 
     Datagrams are observed at the server, so a path that is open in one direction is found too.
     """
+    (family,) = {family_of(row.address) for row in table.values()}
     expected, reached = set[str](), set[str]()
     connecting: dict[socket.socket, str] = {}
     receivers: list[socket.socket] = []
     with contextlib.ExitStack() as stack:
         for server, port in {(row.server, row.target_port or row.port) for row in table.values()}:
             place = namespace(site, server)
-            stack.enter_context(listening(place, socket.SOCK_STREAM, port))
-            receivers.append(stack.enter_context(listening(place, socket.SOCK_DGRAM, port)))
+            stack.enter_context(listening(place, socket.SOCK_STREAM, port, family))
+            receivers.append(stack.enter_context(listening(place, socket.SOCK_DGRAM, port, family)))
         for source in sources:
             place = namespace(site, SOURCES[source])
             for name, row in table.items():
                 tcp, udp = (f"{source.name} -> {name} ({protocol})" for protocol in Protocol)
                 if source in row.allowed:
                     expected |= {tcp, udp}
-                client = netns.open_socket_in(place, socket.AF_INET, socket.SOCK_STREAM)
+                client = netns.open_socket_in(place, family, socket.SOCK_STREAM)
                 stack.enter_context(client).setblocking(False)
                 with contextlib.suppress(BlockingIOError):
                     client.connect((str(row.address), row.port))

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.addressing import INGRESS_VNI, endpoint_mac, ingress_mac
+from dataplane.addressing import INGRESS_VNI, Address, endpoint_mac, ingress_mac
 from dataplane.kernel import netns
-from dataplane.kernel.netlink.rtnetlink import mac_bytes
+from dataplane.kernel.netlink.rtnetlink import family_of, mac_bytes
 from dataplane.plan import VXLAN_PORT
 from tests.netns.lab import Lab
 from tests.netns.world import CLIENT, VNI, Replica, World, underlay
@@ -44,8 +44,8 @@ def encapsulate(vni: int, mac: str, packet: bytes) -> bytes:
     return struct.pack("!II", 0x08000000, vni << 8) + frame
 
 
-def send(place: Path, payload: bytes, target: IPv4Address, port: int) -> None:
-    with netns.open_socket_in(place, socket.AF_INET, socket.SOCK_DGRAM) as sender:
+def send(place: Path, payload: bytes, target: Address, port: int) -> None:
+    with netns.open_socket_in(place, family_of(target), socket.SOCK_DGRAM) as sender:
         sender.sendto(payload, (str(target), port))
 
 

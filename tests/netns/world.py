@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Network
 
 from dataplane.addressing import GATEWAY_POOL, endpoint_mac, gateway_subnet, wireguard_address
 from dataplane.plan import (
@@ -28,6 +28,7 @@ CLIENT = 100
 NETWORK = "blue"
 VNI = 5001
 SUBNET = IPv4Network("198.19.0.0/24")
+SUBNET6, POOL6 = IPv6Network("fd48:5700:1:9::/64"), IPv6Network("fd48:5700:1::/108")
 VIP = IPv4Address("198.19.0.200")
 TCP_PORT = 9000
 UDP_PORT = 9001
@@ -81,6 +82,7 @@ class World:
     encryption.
     """
     is_ingress_encrypted: bool = False
+    is_dual_stack: bool = False
 
     def plan(self, node: int) -> NodePlan:
         """Return the plan for the node with the given number."""
@@ -99,10 +101,16 @@ class World:
             services=(VirtualService(VIP, tuple(sorted(r.address for r in self.backends))),),
             mtu=OVERLAY_MTU if self.keys is None else OVERLAY_MTU - WIREGUARD_OVERHEAD_BYTES,
             is_encrypted=self.keys is not None,
+            subnet6=SUBNET6 if self.is_dual_stack else None,
         )
         return NodePlan(
             underlay=Underlay(
-                node, underlay(node), self.vxlan_port, self.pool, self.is_ingress_encrypted
+                node,
+                underlay(node),
+                self.vxlan_port,
+                self.pool,
+                self.is_ingress_encrypted,
+                pool6=POOL6 if self.is_dual_stack else None,
             ),
             peers=tuple(Peer(n, underlay(n)) for n in range(1, self.nodes + 1) if n != node),
             networks=(network,) if here else (),
@@ -123,6 +131,7 @@ class World:
                         IngressBackend(r.node, r.gateway_address_in(self.pool), target)
                         for r in self.backends
                     ),
+                    is_dual_stack=self.is_dual_stack,
                 )
                 for protocol, published, target in self.ports
             ),

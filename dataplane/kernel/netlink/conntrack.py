@@ -12,11 +12,11 @@ from __future__ import annotations
 
 import struct
 from dataclasses import dataclass
-from ipaddress import IPv4Address
+from ipaddress import ip_address
 
 from dataplane.addressing import Address
 from dataplane.diff import Flow, FlushUnbalanced
-from dataplane.kernel.names import REJECT_ADDRESS
+from dataplane.kernel.names import REJECT_ADDRESSES
 from dataplane.kernel.netlink.codec import (
     Message,
     Received,
@@ -26,17 +26,19 @@ from dataplane.kernel.netlink.codec import (
     nested,
     unpack_attributes,
 )
-from dataplane.kernel.netlink.rtnetlink import AF_INET
+from dataplane.kernel.netlink.rtnetlink import AF_INET, AF_INET6, family_of
 from dataplane.plan import Protocol
 
 _LIST, _DELETE = (1 << 8) | 1, (1 << 8) | 2
 _CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY, _CTA_ID, _CTA_ZONE, _CTA_FILTER = 1, 2, 12, 18, 25
 _CTA_TUPLE_IP, _CTA_TUPLE_PROTO = 1, 2
-_CTA_IP_V4_SRC, _CTA_IP_V4_DST = 1, 2
+_CTA_IP = {AF_INET: (1, 2), AF_INET6: (3, 4)}
+"""Attribute types of the source and the destination address, by address family."""
 _CTA_PROTO_NUM, _CTA_PROTO_SRC_PORT, _CTA_PROTO_DST_PORT = 1, 2, 3
 _CTA_FILTER_ORIG_FLAGS, _CTA_FILTER_REPLY_FLAGS = 1, 2
 _MATCH_IP_SRC, _MATCH_IP_DST, _MATCH_PROTO_NUM, _MATCH_PROTO_SRC_PORT = 1, 2, 8, 16
-_HEADER = struct.pack("=BBH", AF_INET, 0, 0)
+_HEADER = struct.Struct("=BB2x")
+"""Layout of `nfgenmsg`: address family and version."""
 _NUMBERS = {Protocol.TCP: 6, Protocol.UDP: 17}
 _CTA_PROTOINFO, _CTA_PROTOINFO_TCP, _CTA_PROTOINFO_TCP_STATE = 4, 1, 1
 _OPEN_TCP_STATES = (b"\x03", b"\x04", b"\x05")
@@ -60,17 +62,18 @@ class Connection:
 def flush(flow: Flow) -> Message:
     """Build a request that deletes all conntrack entries matching `flow`, if there are any."""
     # With header version 0, the kernel ignores the address family and thus the addresses.
-    return Message(_DELETE, 0, struct.pack("=BBH", AF_INET, 1, 0) + _filter(flow))
+    return Message(_DELETE, 0, _HEADER.pack(family_of(flow.backend), 1) + _filter(flow))
 
 
 def list_entries(flow: Flow) -> Message:
     """Build a dump request for the conntrack entries that match `flow`."""
-    return Message(_LIST, 0, _HEADER + _filter(flow))
+    return Message(_LIST, 0, _HEADER.pack(family_of(flow.backend), 0) + _filter(flow))
 
 
 def _filter(flow: Flow) -> bytes:
+    source, destination = _CTA_IP[family_of(flow.backend)]
     reply_flags = _MATCH_IP_SRC
-    reply = [nested(_CTA_TUPLE_IP, attribute(_CTA_IP_V4_SRC, flow.backend.packed))]
+    reply = [nested(_CTA_TUPLE_IP, attribute(source, flow.backend.packed))]
     if flow.protocol is not None:
         reply_flags |= _MATCH_PROTO_NUM
         protocol = [attribute_u8(_CTA_PROTO_NUM, _NUMBERS[flow.protocol])]
@@ -81,24 +84,26 @@ def _filter(flow: Flow) -> bytes:
     parts = [nested(_CTA_TUPLE_REPLY, *reply)]
     flags = [attribute_u32(_CTA_FILTER_REPLY_FLAGS, reply_flags)]
     if flow.vip is not None:
-        original = nested(_CTA_TUPLE_IP, attribute(_CTA_IP_V4_DST, flow.vip.packed))
+        original = nested(_CTA_TUPLE_IP, attribute(destination, flow.vip.packed))
         parts.append(nested(_CTA_TUPLE_ORIG, original))
         flags.insert(0, attribute_u32(_CTA_FILTER_ORIG_FLAGS, _MATCH_IP_DST))
     return b"".join(parts) + nested(_CTA_FILTER, *flags)
 
 
-def list_datagrams() -> Message:
-    """Build a dump request for all IPv4 UDP conntrack entries."""
+def list_datagrams(family: int = AF_INET) -> Message:
+    """Build a dump request for all UDP conntrack entries of one address family."""
     protocol = nested(_CTA_TUPLE_PROTO, attribute_u8(_CTA_PROTO_NUM, _NUMBERS[Protocol.UDP]))
     flags = attribute_u32(_CTA_FILTER_REPLY_FLAGS, _MATCH_PROTO_NUM)
     return Message(
-        _LIST, 0, _HEADER + nested(_CTA_TUPLE_REPLY, protocol) + nested(_CTA_FILTER, flags)
+        _LIST,
+        0,
+        _HEADER.pack(family, 0) + nested(_CTA_TUPLE_REPLY, protocol) + nested(_CTA_FILTER, flags),
     )
 
 
-def list_all() -> Message:
-    """Build a dump request for all IPv4 conntrack entries."""
-    return Message(_LIST, 0, _HEADER)
+def list_all(family: int = AF_INET) -> Message:
+    """Build a dump request for all conntrack entries of one address family."""
+    return Message(_LIST, 0, _HEADER.pack(family, 0))
 
 
 def is_unbalanced(entry: Received, operation: FlushUnbalanced) -> bool:
@@ -109,12 +114,12 @@ def is_unbalanced(entry: Received, operation: FlushUnbalanced) -> bool:
     """
     flow = read_connection(entry)
     is_selected = flow.destination in operation.vips or flow.destination_port in operation.ports
-    return is_selected and flow.backend in {flow.destination, REJECT_ADDRESS}
+    return is_selected and flow.backend in {flow.destination, *REJECT_ADDRESSES}
 
 
 def read_connection(entry: Received) -> Connection:
     """Parse one entry of a conntrack dump."""
-    found = unpack_attributes(entry.body[len(_HEADER) :])
+    found = unpack_attributes(entry.body[_HEADER.size :])
     original, reply = (_read_tuple(found[kind]) for kind in (_CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY))
     tcp = unpack_attributes(found.get(_CTA_PROTOINFO, b"")).get(_CTA_PROTOINFO_TCP, b"")
     state = unpack_attributes(tcp).get(_CTA_PROTOINFO_TCP_STATE)
@@ -125,10 +130,11 @@ def _read_tuple(value: bytes) -> tuple[Address, int, Address, int]:
     """Parse a conntrack tuple into (source, source port, destination, destination port)."""
     parts = unpack_attributes(value)
     addresses, ports = (unpack_attributes(parts[it]) for it in (_CTA_TUPLE_IP, _CTA_TUPLE_PROTO))
+    source, destination = _CTA_IP[AF_INET if _CTA_IP[AF_INET][0] in addresses else AF_INET6]
     return (
-        IPv4Address(addresses[_CTA_IP_V4_SRC]),
+        ip_address(addresses[source]),
         int.from_bytes(ports.get(_CTA_PROTO_SRC_PORT, b""), "big"),
-        IPv4Address(addresses[_CTA_IP_V4_DST]),
+        ip_address(addresses[destination]),
         int.from_bytes(ports.get(_CTA_PROTO_DST_PORT, b""), "big"),
     )
 
@@ -138,8 +144,8 @@ def delete(entry: Received) -> Message:
 
     The request fails with ENOENT if the entry has expired or a newer entry has the same tuple.
     """
-    found = unpack_attributes(entry.body[len(_HEADER) :])
+    found = unpack_attributes(entry.body[_HEADER.size :])
     # A zone that applies only to the original direction is encoded inside the tuple.
     parts = [nested(_CTA_TUPLE_ORIG, found[_CTA_TUPLE_ORIG])]
     parts += [attribute(kind, found[kind]) for kind in (_CTA_ID, _CTA_ZONE) if kind in found]
-    return Message(_DELETE, 0, _HEADER + b"".join(parts))
+    return Message(_DELETE, 0, _HEADER.pack(entry.body[0], 0) + b"".join(parts))

@@ -8,9 +8,9 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 
-from dataplane.addressing import Address
+from dataplane.addressing import Address, Prefix
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.codec import (
     MalformedNetlinkError,
@@ -39,7 +39,7 @@ _NF_INET_FORWARD = 2
 _NF_DROP = 0
 FAMILY_NAMES = {1: "inet", 2: "ip"}
 """Names of the nftables families that process IPv4 packets (NFPROTO_INET and NFPROTO_IPV4)."""
-_ADDRESS_BYTES = 4
+_ADDRESS_BYTES, _IPV6_ADDRESS_BYTES = 4, 16
 _IFINFO = struct.Struct("=BxHiII")
 _IFADDR = struct.Struct("=BBBBI")
 _RTMSG = struct.Struct("=BBBBBBBBI")
@@ -70,7 +70,7 @@ class Link:
 
 @dataclass(frozen=True, slots=True)
 class LinkAddress:
-    """An IPv4 address assigned to the network interface with the given index."""
+    """An IP address assigned to the network interface with the given index."""
 
     index: int
     address: Address
@@ -79,22 +79,23 @@ class LinkAddress:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """An IPv4 route, as reported by rtnetlink."""
+    """A route, as reported by rtnetlink."""
 
     table: int
-    destination: IPv4Network
+    destination: Prefix
     index: int
     via: Address | None
 
 
 @dataclass(frozen=True, slots=True)
 class RoutingRule:
-    """An IPv4 policy routing rule that selects a table by firewall mark (see ip-rule(8))."""
+    """A policy routing rule that selects a table by firewall mark (see ip-rule(8))."""
 
     priority: int
     mark: int
     mask: int
     table: int
+    family: int = rt.AF_INET
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,27 +161,29 @@ def read_links(dump: Iterable[Received]) -> list[Link]:
 
 
 def read_addresses(dump: Iterable[Received]) -> list[LinkAddress]:
-    """Parse the IPv4 addresses in a `rtnetlink.list_addresses` dump."""
+    """Parse the addresses in a `rtnetlink.list_addresses` dump."""
     found: list[LinkAddress] = []
     for received in dump:
         (_, prefix_length, _, _, index), attributes = _split(_IFADDR, received.body)
         value = attributes.get(rt.IFA_LOCAL, attributes.get(rt.IFA_ADDRESS, b""))
-        if len(value) == _ADDRESS_BYTES:
-            found.append(LinkAddress(index, IPv4Address(value), prefix_length))
+        if (address := _address(value)) is not None:
+            found.append(LinkAddress(index, address, prefix_length))
     return found
 
 
 def read_routes(dump: Iterable[Received]) -> list[Route]:
-    """Parse the IPv4 routes in a `rtnetlink.list_routes` dump."""
+    """Parse the routes in a `rtnetlink.list_routes` dump."""
     found: list[Route] = []
     for received in dump:
-        (_, prefix_length, _, _, short_table, *_), attributes = _split(_RTMSG, received.body)
-        destination = IPv4Address(attributes.get(rt.RTA_DST, bytes(_ADDRESS_BYTES)))
+        (family, prefix_length, _, _, short_table, *_), attributes = _split(_RTMSG, received.body)
+        anywhere = IPv6Address(0) if family == rt.AF_INET6 else IPv4Address(0)
+        destination = _address(attributes.get(rt.RTA_DST)) or anywhere
+        prefix_length = min(prefix_length, destination.max_prefixlen)
         table = number(attributes[rt.RTA_TABLE]) if rt.RTA_TABLE in attributes else short_table
         found.append(
             Route(
                 table,
-                IPv4Network((int(destination), min(prefix_length, 32)), strict=False),
+                ip_network((destination.packed, prefix_length), strict=False),
                 number(attributes.get(rt.RTA_OIF, b"")),
                 _address(attributes.get(rt.RTA_GATEWAY)),
             )
@@ -192,9 +195,10 @@ def read_rules(dump: Iterable[Received]) -> list[RoutingRule]:
     """Parse the policy routing rules in a `rtnetlink.list_rules` dump."""
     found: list[RoutingRule] = []
     for received in dump:
-        _, attributes = _split(_RTMSG, received.body)
+        (family, *_), attributes = _split(_RTMSG, received.body)
         kinds = (rt.FRA_PRIORITY, rt.FRA_FWMARK, rt.FRA_FWMASK, rt.FRA_TABLE)
-        found.append(RoutingRule(*(number(attributes.get(kind, b"")) for kind in kinds)))
+        priority, mark, mask, table = (number(attributes.get(kind, b"")) for kind in kinds)
+        found.append(RoutingRule(priority, mark, mask, table, family))
     return found
 
 
@@ -223,11 +227,11 @@ def read_chains(dump: Iterable[Received], table: str) -> list[tuple[int, str]]:
     return found
 
 
-def list_elements(table: str, name: str) -> Message:
-    """Build a dump request for the elements of a set or map in an IPv4 nftables table."""
+def list_elements(table: str, name: str, family: int = rt.AF_INET) -> Message:
+    """Build a dump request for the elements of a set or map in an nftables table."""
     named = attribute_text(_NFTA_SET_ELEM_LIST_TABLE, table)
     named += attribute_text(_NFTA_SET_ELEM_LIST_SET, name)
-    return Message(_NFT_GETSETELEM, 0, bytes([rt.AF_INET, 0, 0, 0]) + named)
+    return Message(_NFT_GETSETELEM, 0, bytes([family, 0, 0, 0]) + named)
 
 
 def is_known_empty(dump: Iterable[Received]) -> bool:
@@ -403,4 +407,6 @@ def _mac(value: bytes) -> str:
 
 
 def _address(value: bytes | None) -> Address | None:
-    return IPv4Address(value) if value is not None and len(value) == _ADDRESS_BYTES else None
+    if value is None or len(value) not in {_ADDRESS_BYTES, _IPV6_ADDRESS_BYTES}:
+        return None
+    return ip_address(value)

@@ -58,7 +58,9 @@ def is_routing_change(received: Received, names: DeviceNames | None) -> bool:
             return any(_is_on_ours(a.index, names) for a in dumps.read_addresses([received]))
         case rt.RTM_NEWROUTE | rt.RTM_DELROUTE:
             (route,) = dumps.read_routes([received])
-            return route.table == ROUTE_TABLE or _is_on_ours(route.index, names)
+            is_ours = route.table == ROUTE_TABLE or _is_on_ours(route.index, names)
+            # The kernel adds the multicast route later, once an IPv6 link is ready.
+            return is_ours and not route.destination.is_multicast
         case rt.RTM_DELRULE:
             return any(rule.priority == ROUTE_TABLE for rule in dumps.read_rules([received]))
         case rt.RTM_NEWNEIGH | rt.RTM_DELNEIGH:
@@ -86,6 +88,8 @@ def _is_entry_change(received: Received, names: DeviceNames | None) -> bool:
 
 
 def _is_forwarding_off(received: Received, names: DeviceNames | None) -> bool:
+    if received.body[0] == rt.AF_INET6:  # the driver checks its one switch after any notification
+        return False
     attributes = unpack_attributes(received.body[_NETCONFMSG_BYTES:])
     is_all = attributes.get(_NETCONFA_IFINDEX) == _NETCONFA_IFINDEX_ALL
     forwarding = attributes.get(_NETCONFA_FORWARDING)

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import struct
 import sys
-from ipaddress import IPv4Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Network
 
-from dataplane.addressing import Address
+from dataplane.addressing import Address, Prefix
 from dataplane.kernel.netlink.codec import (
     NLM_F_CREATE,
     NLM_F_EXCL,
@@ -28,7 +28,12 @@ from dataplane.kernel.netlink.codec import (
     unpack_attributes,
 )
 
-_AF_UNSPEC, AF_INET, AF_BRIDGE = 0, 2, 7
+_AF_UNSPEC, AF_INET, AF_BRIDGE, AF_INET6 = 0, 2, 7, 10
+DEFAULT_ROUTES: dict[int, Prefix] = {
+    AF_INET: IPv4Network("0.0.0.0/0"),
+    AF_INET6: IPv6Network("::/0"),
+}
+"""The destination of a default route, by address family."""
 RTM_NEWLINK, RTM_DELLINK, RTM_GETLINK = 16, 17, 18
 RTM_NEWADDR, RTM_DELADDR, RTM_GETADDR = 20, 21, 22
 RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE = 24, 25, 26
@@ -48,6 +53,7 @@ IFLA_VXLAN_ID, IFLA_VXLAN_LOCAL, IFLA_VXLAN_PORT = 1, 4, 15
 _IFLA_VXLAN_LEARNING, _IFLA_VXLAN_PROXY = 7, 11
 _VETH_INFO_PEER = 1
 IFA_ADDRESS, IFA_LOCAL = 1, 2
+_IFA_F_NODAD = 2
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_TABLE = 1, 4, 5, 15
 RT_TABLE_MAIN = 254
 _RT_TABLE_COMPAT = 252
@@ -72,6 +78,11 @@ _NDMSG = struct.Struct("=BxHiHBB")
 
 _CREATE = NLM_F_CREATE | NLM_F_EXCL
 _SET = NLM_F_CREATE | NLM_F_REPLACE
+
+
+def family_of(address: Address | Prefix) -> int:
+    """Return the address family of an address or a subnet: AF_INET or AF_INET6."""
+    return AF_INET if isinstance(address, IPv4Address | IPv4Network) else AF_INET6
 
 
 def mac_bytes(mac: str) -> bytes:
@@ -274,24 +285,27 @@ def remove_address(index: int, address: Address, prefix_length: int) -> Message:
 
 
 def _address(index: int, address: Address, prefix_length: int) -> bytes:
-    header = _IFADDR.pack(AF_INET, prefix_length, 0, 0, index)
+    family = family_of(address)
+    flags = _IFA_F_NODAD if family == AF_INET6 else 0  # usable at once
+    header = _IFADDR.pack(family, prefix_length, flags, 0, index)
     return header + attribute(IFA_LOCAL, address.packed) + attribute(IFA_ADDRESS, address.packed)
 
 
 def set_route(
-    destination: IPv4Network,
+    destination: Prefix,
     *,
     index: int,
     via: Address | None = None,
     source: Address | None = None,
     table: int = RT_TABLE_MAIN,
 ) -> Message:
-    """Build a request that adds or replaces an IPv4 route.
+    """Build a request that adds or replaces a route.
 
     Args:
         destination: Destination network.
         index: Index of the outgoing interface.
-        via: Next hop. It is marked `onlink`, so it needs no route of its own.
+        via: Next hop, which needs no route of its own. It is marked `onlink` in IPv4, and must be
+            link-local in IPv6.
         source: Preferred source address for locally generated packets.
         table: Routing table ID.
     """
@@ -313,15 +327,13 @@ def set_local_route(index: int, *, table: int) -> Message:
     return Message(RTM_NEWROUTE, _SET, header + attribute_u32(RTA_OIF, index))
 
 
-def set_throw_route(destination: IPv4Network, *, table: int) -> Message:
+def set_throw_route(destination: Prefix, *, table: int) -> Message:
     """Build a request for a `throw` route, which passes the lookup to the next routing rule."""
     return Message(RTM_NEWROUTE, _SET, _route_header(destination, table, kind=_RTN_THROW))
 
 
-def remove_route(
-    destination: IPv4Network, *, index: int = 0, table: int = RT_TABLE_MAIN
-) -> Message:
-    """Build a request that deletes an IPv4 route of any type.
+def remove_route(destination: Prefix, *, index: int = 0, table: int = RT_TABLE_MAIN) -> Message:
+    """Build a request that deletes a route of any type.
 
     Args:
         destination: Destination network.
@@ -334,16 +346,17 @@ def remove_route(
     return Message(RTM_DELROUTE, 0, body)
 
 
-def _route(destination: IPv4Network, index: int, via: Address | None, table: int) -> bytes:
+def _route(destination: Prefix, index: int, via: Address | None, table: int) -> bytes:
     link = attribute_u32(RTA_OIF, index)
     if via is None:
         return _route_header(destination, table, scope=_RT_SCOPE_LINK) + link
-    header = _route_header(destination, table, flags=_RTNH_F_ONLINK)
+    flags = _RTNH_F_ONLINK if family_of(via) == AF_INET else 0
+    header = _route_header(destination, table, flags=flags)
     return header + link + attribute(RTA_GATEWAY, via.packed)
 
 
 def _route_header(
-    destination: IPv4Network,
+    destination: Prefix,
     table: int,
     *,
     kind: int = _RTN_UNICAST,
@@ -352,12 +365,16 @@ def _route_header(
 ) -> bytes:
     length = destination.prefixlen
     short_table = table if table <= RT_TABLE_MAIN else _RT_TABLE_COMPAT
-    header = _RTMSG.pack(AF_INET, length, 0, 0, short_table, _RTPROT_STATIC, scope, kind, flags)
+    header = _RTMSG.pack(
+        family_of(destination), length, 0, 0, short_table, _RTPROT_STATIC, scope, kind, flags
+    )
     target = attribute(RTA_DST, destination.network_address.packed) if length else b""
     return header + attribute_u32(RTA_TABLE, table) + target
 
 
-def create_rule(*, mark: int, mask: int, table: int, priority: int) -> Message:
+def create_rule(
+    *, mark: int, mask: int, table: int, priority: int, family: int = AF_INET
+) -> Message:
     """Build a request that adds a policy routing rule. It fails with EEXIST if the rule exists.
 
     Args:
@@ -365,20 +382,23 @@ def create_rule(*, mark: int, mask: int, table: int, priority: int) -> Message:
         mask: Bits of the mark to compare.
         table: ID of the routing table to use for matching packets.
         priority: Rule priority; lower values are evaluated first.
+        family: AF_INET or AF_INET6.
     """
-    return Message(RTM_NEWRULE, _CREATE, _rule(mark, mask, table, priority))
+    return Message(RTM_NEWRULE, _CREATE, _rule(mark, mask, table, priority, family))
 
 
-def remove_rule(*, mark: int, mask: int, table: int, priority: int) -> Message:
+def remove_rule(
+    *, mark: int, mask: int, table: int, priority: int, family: int = AF_INET
+) -> Message:
     """Build a request that deletes a policy routing rule.
 
-    `mark`, `mask`, `table` and `priority` must equal the values passed to `create_rule`.
+    `mark`, `mask`, `table`, `priority` and `family` must equal the values passed to `create_rule`.
     """
-    return Message(RTM_DELRULE, 0, _rule(mark, mask, table, priority))
+    return Message(RTM_DELRULE, 0, _rule(mark, mask, table, priority, family))
 
 
-def _rule(mark: int, mask: int, table: int, priority: int) -> bytes:
-    header = _RTMSG.pack(AF_INET, 0, 0, 0, _RT_TABLE_COMPAT, 0, 0, _FR_ACT_TO_TBL, 0)
+def _rule(mark: int, mask: int, table: int, priority: int, family: int) -> bytes:
+    header = _RTMSG.pack(family, 0, 0, 0, _RT_TABLE_COMPAT, 0, 0, _FR_ACT_TO_TBL, 0)
     return header + b"".join(
         (
             attribute_u32(FRA_PRIORITY, priority),
@@ -390,15 +410,15 @@ def _rule(mark: int, mask: int, table: int, priority: int) -> bytes:
 
 
 def set_neighbor(index: int, address: Address, mac: str) -> Message:
-    """Build a request for a permanent ARP entry from `address` to `mac` on interface `index`."""
-    header = _NDMSG.pack(AF_INET, 0, index, NUD_PERMANENT, 0, 0)
+    """Build a request for a permanent neighbor entry from `address` to `mac` on link `index`."""
+    header = _NDMSG.pack(family_of(address), 0, index, NUD_PERMANENT, 0, 0)
     body = attribute(NDA_DST, address.packed) + attribute(NDA_LLADDR, mac_bytes(mac))
     return Message(RTM_NEWNEIGH, _SET, header + body)
 
 
 def remove_neighbor(index: int, address: Address) -> Message:
-    """Build a request that deletes the ARP entry for `address` on interface `index`."""
-    header = _NDMSG.pack(AF_INET, 0, index, 0, 0, 0)
+    """Build a request that deletes the neighbor entry for `address` on interface `index`."""
+    header = _NDMSG.pack(family_of(address), 0, index, 0, 0, 0)
     return Message(RTM_DELNEIGH, 0, header + attribute(NDA_DST, address.packed))
 
 
@@ -432,23 +452,23 @@ def list_links() -> Message:
     return Message(RTM_GETLINK, 0, _ifinfo())
 
 
-def list_addresses() -> Message:
-    """Build a dump request for all IPv4 addresses."""
-    return Message(RTM_GETADDR, 0, _IFADDR.pack(AF_INET, 0, 0, 0, 0))
+def list_addresses(family: int = AF_INET) -> Message:
+    """Build a dump request for all addresses of one family."""
+    return Message(RTM_GETADDR, 0, _IFADDR.pack(family, 0, 0, 0, 0))
 
 
-def list_routes() -> Message:
-    """Build a dump request for the IPv4 routes of all routing tables."""
-    return Message(RTM_GETROUTE, 0, _RTMSG.pack(AF_INET, 0, 0, 0, 0, 0, 0, 0, 0))
+def list_routes(family: int = AF_INET) -> Message:
+    """Build a dump request for the routes of one family in all routing tables."""
+    return Message(RTM_GETROUTE, 0, _RTMSG.pack(family, 0, 0, 0, 0, 0, 0, 0, 0))
 
 
-def list_rules() -> Message:
-    """Build a dump request for all IPv4 policy routing rules."""
-    return Message(RTM_GETRULE, 0, _RTMSG.pack(AF_INET, 0, 0, 0, 0, 0, 0, 0, 0))
+def list_rules(family: int = AF_INET) -> Message:
+    """Build a dump request for all policy routing rules of one family."""
+    return Message(RTM_GETRULE, 0, _RTMSG.pack(family, 0, 0, 0, 0, 0, 0, 0, 0))
 
 
 def list_neighbors(family: int) -> Message:
-    """Build a dump request for all ARP entries (AF_INET) or all FDB entries (AF_BRIDGE)."""
+    """Build a dump request for the neighbor entries of a family, or FDB entries (AF_BRIDGE)."""
     return Message(RTM_GETNEIGH, 0, _NDMSG.pack(family, 0, 0, 0, 0, 0))
 
 

@@ -3,7 +3,7 @@
 Modules:
     encryption_rules: Renders the WireGuard namespace's nftables table, which enforces network
         membership (pure).
-    family: The differences between IPv4 and IPv6 in nftables syntax (pure).
+    family: The differences between IPv4 and IPv6 in nftables rules and ingress routes (pure).
     filter_rules: The node's packet filter as nftables text: forwarding is denied by default (pure).
     ingress_rules: Renders the node's nftables tables, which implement the ingress routing mesh
         (pure).

@@ -1,4 +1,4 @@
-"""The differences between IPv4 and IPv6 in nftables syntax (pure).
+"""The differences between IPv4 and IPv6 in nftables rules and ingress routes (pure).
 
 The rule modules render `table ip hivewire` and `table ip6 hivewire` from the same code, which takes
 a `Family`. The `ip6` tables exist only in clusters that have a dual-stack network.
@@ -8,18 +8,18 @@ Source: nft(8).
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from ipaddress import IPv4Network, IPv6Network
+from ipaddress import IPv4Network
 from typing import TypeVar
 
-from dataplane.addressing import Address
-from dataplane.dual_stack import SubnetPair
+from dataplane.addressing import Address, Prefix, gateway_subnet, ingress_address, return_address
+from dataplane.dual_stack import RETURN_HOP, SubnetPair, node_hop
 from dataplane.kernel.names import TABLE
+from dataplane.kernel.netlink.rtnetlink import AF_INET, AF_INET6
 from dataplane.state import Base
 
-_Versioned = TypeVar("_Versioned", bound=Address | IPv4Network | IPv6Network)
+_Versioned = TypeVar("_Versioned", bound=Address | Prefix)
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class Family:
     @property
     def is_ipv6(self) -> bool:
         """Whether this is IPv6."""
-        return self.number == socket.AF_INET6
+        return self.number == AF_INET6
 
     @property
     def table(self) -> str:
@@ -57,13 +57,25 @@ class Family:
         """Return an IPv4 address from the gateway pool, translated to this family."""
         return address if self.pools is None else self.pools.to_ipv6(address)
 
-    def pooled_subnet(self, subnet: IPv4Network) -> IPv4Network | IPv6Network:
+    def pooled_subnet(self, subnet: IPv4Network) -> Prefix:
         """Return the gateway pool or a node's part of it, translated to this family."""
         return subnet if self.pools is None else self.pools.subnet_to_ipv6(subnet)
 
+    def node_subnet(self, index: int, pool: IPv4Network) -> Prefix:
+        """Return the gateway subnet of node `index` in this family."""
+        return self.pooled_subnet(gateway_subnet(index, pool))
 
-IPV4 = Family(4, socket.AF_INET, "ip", "ipv4_addr", "icmp", "icmp type redirect", "127.0.0.0/8")
-IPV6 = Family(6, socket.AF_INET6, "ip6", "ipv6_addr", "icmpv6", "icmpv6 type nd-redirect", "::1")
+    def node_hop(self, index: int, pool: IPv4Network) -> Address:
+        """Return the next hop that leads to node `index` on the ingress VXLAN."""
+        return node_hop(index) if self.is_ipv6 else ingress_address(index, pool)
+
+    def return_hop(self, pool: IPv4Network) -> Address:
+        """Return the placeholder next hop for replies to connections from an entry node."""
+        return RETURN_HOP if self.is_ipv6 else return_address(pool)
+
+
+IPV4 = Family(4, AF_INET, "ip", "ipv4_addr", "icmp", "icmp type redirect", "127.0.0.0/8")
+IPV6 = Family(6, AF_INET6, "ip6", "ipv6_addr", "icmpv6", "icmpv6 type nd-redirect", "::1")
 
 
 def node_families(base: Base) -> tuple[Family, ...]:

@@ -20,9 +20,8 @@ Source: nft(8); RFC 3927 (link-local addresses); RFC 3704 (source address valida
 from __future__ import annotations
 
 import re
-from ipaddress import IPv4Network, IPv6Network
 
-from dataplane.addressing import gateway_subnet, ingress_address
+from dataplane.addressing import Prefix, ingress_address
 from dataplane.kernel.names import GATEWAY_DEVICE, INGRESS_DEVICE, INSIDE_GROUP, MARK, MARK_MASK
 from dataplane.kernel.rules import nft
 from dataplane.kernel.rules.family import Family
@@ -77,9 +76,9 @@ def elements(rules: IngressRules, family: Family) -> dict[str, frozenset[str]]:
     }
 
 
-def own_subnet(base: Base, family: Family) -> IPv4Network | IPv6Network:
+def own_subnet(base: Base, family: Family) -> Prefix:
     """Return the node's gateway subnet in the given family."""
-    return family.pooled_subnet(gateway_subnet(base.index, base.pool))
+    return family.node_subnet(base.index, base.pool)
 
 
 DROP_FORGED_BY_SANDBOX = f"{FROM_SANDBOX} fib saddr . iif oif missing drop"

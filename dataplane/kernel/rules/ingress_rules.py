@@ -41,13 +41,11 @@ from itertools import chain
 from dataplane.addressing import (
     INGRESS_VNI,
     NODE_INDEX_MAX,
-    Address,
     gateway_address,
     gateway_subnet,
     ingress_address,
     ingress_mac,
 )
-from dataplane.dual_stack import node_hop
 from dataplane.kernel.names import (
     MARK,
     PROXY_MARK,
@@ -476,12 +474,10 @@ def _hops(family: Family) -> str:
 
 
 def _hop_elements(rules: IngressRules) -> _Elements:
-    def hop(family: Family, index: int) -> Address:
-        return node_hop(index) if family.is_ipv6 else ingress_address(index, rules.base.pool)
-
+    pool = rules.base.pool
     return {
         _hops(family): frozenset(
-            f"{MARK + p.index:#x} : {hop(family, p.index)}" for p in rules.peers
+            f"{MARK + p.index:#x} : {family.node_hop(p.index, pool)}" for p in rules.peers
         )
         for family in node_families(rules.base)
     }

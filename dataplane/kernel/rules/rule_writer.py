@@ -18,8 +18,9 @@ from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netns import run_in_each
 from dataplane.kernel.rules import ingress_rules, vip_rules
-from dataplane.kernel.rules.family import IPV4
+from dataplane.kernel.rules.family import IPV4, IPV6
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
+from dataplane.kernel.rules.nft import delete_table
 from dataplane.kernel.rules.nftables import Nft, NftError, release_memory
 from dataplane.plan import VirtualService
 from dataplane.state import IngressRules
@@ -40,6 +41,7 @@ class _TableUpdate:
     replace: Callable[[], str]
     """A function that returns a single transaction to replace the table, whatever its contents."""
     is_large: bool
+    has_ipv6: bool
 
 
 class RuleWriter:
@@ -93,6 +95,7 @@ class RuleWriter:
             () if difference else ingress_rules.build(after, rotation, is_new=operation.is_new),
             lambda: ingress_rules.full(after, rotation),
             is_large=len(after.targets[IPV4]) >= _LARGE_TARGETS,
+            has_ipv6=len(after.targets) > 1,
         )
         self._write(update)
         if update.is_large:
@@ -104,10 +107,8 @@ class RuleWriter:
         This deletes the empty chain whose name holds the hash of the table's contents. Without that
         chain, the driver treats the table as out of date.
         """
-        with Channel(NETLINK_NETFILTER) as channel:
-            chains = dumps.read_chains(channel.dump(dumps.list_chains()), TABLE)
-        for _, name in chains:
-            if name.startswith(GENERATION):
+        for family, name in _chains():
+            if family == IPV4.number and name.startswith(GENERATION):
                 self._nft.run(f"delete chain {IPV4.table} {name}\n")
 
     def _write(self, update: _TableUpdate) -> None:
@@ -118,10 +119,12 @@ class RuleWriter:
                 pass  # The table was modified externally, so replace it below.
             else:
                 return
-        elif not _has_table():
+        elif not _chains():
             self._run(update.build)
             return
         self._nft.run(update.replace())
+        if not update.has_ipv6:
+            remove_ipv6_table(self._nft)
 
     def _run(self, transactions: Sequence[str]) -> None:
         for transaction in transactions:
@@ -137,6 +140,7 @@ class RuleWriter:
             () if difference else vip_rules.build(after, rotation, is_new=operation.is_new),
             lambda: vip_rules.full(after, rotation),
             is_large=len(after.targets[IPV4]) >= _LARGE_TARGETS,
+            has_ipv6=IPV6 in after.targets,
         )
 
     def _rendered(self, services: tuple[VirtualService, ...]) -> vip_rules.Rendered:
@@ -154,7 +158,13 @@ class RuleWriter:
         return ingress_rules.render(rules, self._kernel)
 
 
-def _has_table() -> bool:
-    """Return whether hivewire's nftables table exists in the calling thread's namespace."""
+def remove_ipv6_table(nft: Nft) -> None:
+    """Delete hivewire's `ip6` table in the calling thread's namespace, if it exists."""
+    if any(family == IPV6.number for family, _ in _chains()):
+        nft.run(delete_table(IPV6.table))
+
+
+def _chains() -> list[tuple[int, str]]:
+    """Return the (address family, name) pairs of hivewire's chains in the current namespace."""
     with Channel(NETLINK_NETFILTER) as channel:
-        return bool(dumps.read_chains(channel.dump(dumps.list_chains()), TABLE))
+        return dumps.read_chains(channel.dump(dumps.list_chains()), TABLE)

@@ -1,0 +1,213 @@
+"""IPv6 forwarding is denied by default: the site and the table of `test_forwarding`, over IPv6."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import select
+import socket
+import struct
+from dataclasses import replace
+from ipaddress import IPv4Address, IPv6Address, IPv6Network
+from pathlib import Path
+
+import pytest
+
+from dataplane.addressing import GATEWAY_POOL
+from dataplane.kernel import netns
+from dataplane.plan import NodePlan
+from tests.netns import test_forwarding as ipv4
+from tests.netns.lab import Lab
+from tests.netns.test_dual_stack import add_lan6, lan6, overlay6, pooled6, shell
+from tests.netns.test_forwarding import (
+    EVERYONE,
+    LABELED,
+    LOCAL,
+    PORT,
+    QUIET_S,
+    TIMEOUT_S,
+    Destination,
+    Source,
+    check,
+    forwarding_sysctls,
+    ip,
+    listening,
+    namespace,
+)
+from tests.netns.world import CLIENT, POOL6, PUBLISHED, SUBNET6, underlay
+
+site = ipv4.site
+PRIVATE_HOST = IPv6Address("2001:db8:1::2")
+METADATA = tuple(map(IPv6Address, ("fd00:ec2::254", "fd20:ce::254", "64:ff9b::169.254.169.254")))
+_HOSTS = {ipv4.NODE: lan6(1), underlay(CLIENT): lan6(CLIENT), ipv4.PRIVATE_HOST: PRIVATE_HOST}
+DESTINATIONS = {
+    **{
+        name: replace(row, address=_HOSTS.get(row.address) or pooled6(row.address))
+        for name, row in ipv4.DESTINATIONS.items()
+        if row.address in {*_HOSTS} or row.address in GATEWAY_POOL
+        if isinstance(row.address, IPv4Address)
+    },
+    "HTTPS proxy": Destination(pooled6(ipv4.INGRESS), ipv4.PROXY_PORT, LOCAL, "node1"),
+    "foreign overlay": Destination(overlay6(ipv4.WEB.address), PORT, Source(0), ipv4.WEB),
+    **{f"metadata at {it}": Destination(it, 80, LABELED, "private") for it in METADATA},
+}
+
+
+def plan(node: int, *, is_open: bool = True) -> NodePlan:
+    made = ipv4.plan(node, is_open=is_open)
+    assert made.underlay is not None
+    subnets = (SUBNET6, IPv6Network("fd48:5700:1:a::/64"))
+    return replace(
+        made,
+        underlay=replace(made.underlay, pool6=POOL6),
+        networks=tuple(replace(n, subnet6=s) for n, s in zip(made.networks, subnets, strict=True)),
+        ports=tuple(replace(port, is_dual_stack=True) for port in made.ports),
+    )
+
+
+@pytest.fixture
+def site6(site: Lab) -> Lab:
+    add_lan6(site)
+    ip(
+        namespace(site, "private"),
+        *(f"addr add {address}/64 dev eth0 nodad" for address in (PRIVATE_HOST, *METADATA)),
+        f"route add ::/0 via {PRIVATE_HOST - 1}",
+    )
+    node = site.nodes[1].namespace
+    # Without a link-local address, a router cannot solicit its neighbors during the first second.
+    ip(node, *(f"addr add fe80::1/64 dev {device} nodad" for device in ("eth0", "eth1")))
+    ip(node, f"addr add {PRIVATE_HOST - 1}/64 dev eth1 nodad", f"route add ::/0 via {PRIVATE_HOST}")
+    ip(site.nodes[2].namespace, "addr add fe80::2/64 dev eth0 nodad")
+    ip(site.client, "addr add fe80::100/64 dev eth0 nodad", f"route add ::/0 via {lan6(1)}")
+    return site
+
+
+async def join(site: Lab) -> None:
+    for number, node in site.nodes.items():
+        await node.apply(plan(number))
+    await site.nodes[2].kill()  # its driver must not react to the hostile route
+    ip(site.nodes[2].namespace, "route add ::/0 via fe80::1 dev vx-ing")
+
+
+def check_transit(site: Lab, *, is_routed: bool) -> None:
+    row = Destination(PRIVATE_HOST, PORT, EVERYONE if is_routed else LOCAL, "private")
+    check(site, {"transit": row}, Source.LAN_HOST | Source.NODE)
+
+
+async def test_only_listed_sources_reach_each_ipv6_destination(site6: Lab) -> None:
+    await join(site6)
+    check(site6, DESTINATIONS)
+
+    await site6.nodes[1].apply(plan(1, is_open=False))
+    revoked = ("target port", f"metadata at {METADATA[0]}")
+    check(site6, {name: replace(DESTINATIONS[name], allowed=Source.NODE) for name in revoked})
+
+
+def forge(place: Path, source: IPv6Address, to: IPv6Address, port: int, data: bytes) -> None:
+    size = 8 + len(data)
+    covered = struct.pack("!16s16sIIHHHH", source.packed, to.packed, size, 17, 9, port, size, 0)
+    checksum = -int.from_bytes(covered + data + bytes(len(data) % 2)) % 0xFFFF or 0xFFFF
+    header = struct.pack("!IHBB16s16s", 6 << 28, size, 17, 64, source.packed, to.packed)
+    with netns.open_socket_in(place, socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_RAW) as raw:
+        raw.sendto(header + struct.pack("!HHHH", 9, port, size, checksum) + data, (str(to), 0))
+
+
+async def test_forged_ipv6_sources_open_no_path(site6: Lab) -> None:
+    await join(site6)
+    client, sandbox, node = site6.client, site6.sandbox(ipv4.TASK), lan6(1)
+    task, labeled, remote = (
+        pooled6(it.gateway_address) for it in (ipv4.TASK, ipv4.LABELED_TASK, ipv4.REMOTE_WEB)
+    )
+    with contextlib.ExitStack() as stack:
+        receivers = [
+            stack.enter_context(
+                listening(namespace(site6, owner), socket.SOCK_DGRAM, PORT, socket.AF_INET6)
+            )
+            for owner in (ipv4.WEB, "private", "node1")
+        ]
+        for port in (PUBLISHED, PORT):
+            forge(client, task, node, port, b"LAN host as task")
+            forge(client, remote, node, port, b"LAN host as remote task")
+            forge(client, IPv6Address("::ffff:127.0.0.1"), node, port, b"LAN host as IPv4 client")
+            forge(sandbox, lan6(CLIENT), node, port, b"task as LAN host")
+        forge(client, task, PRIVATE_HOST, PORT, b"LAN host as task to private network")
+        forge(sandbox, labeled, METADATA[0], PORT, b"task as other")
+        forge(client, lan6(99), node, PUBLISHED, b"control")
+
+        received = [receivers[0].recv(100)]
+        while readable := select.select(receivers, [], [], QUIET_S)[0]:
+            received.extend(receiver.recv(100) for receiver in readable)
+    assert received == [b"control"]
+
+
+@pytest.mark.parametrize("is_router", [False, True], ids=["host", "router"])
+async def test_host_ipv6_forwarding_is_unchanged_by_join_restart_and_leave(
+    site6: Lab, *, is_router: bool
+) -> None:
+    node = site6.nodes[1]
+    shell(node.namespace, f"echo {is_router:d} > /proc/sys/net/ipv6/conf/all/forwarding")
+    before = forwarding_sysctls(node.namespace)
+
+    await join(site6)
+    check_transit(site6, is_routed=is_router)
+    await node.kill()
+    shell(node.namespace, "nft flush ruleset")
+    await node.start()
+    await node.apply(plan(1))
+    check_transit(site6, is_routed=is_router)
+
+    await node.apply(NodePlan())
+    assert forwarding_sysctls(node.namespace) == before
+
+
+async def test_ipv6_transit_opens_when_another_program_enables_forwarding(site6: Lab) -> None:
+    await join(site6)
+    node = site6.nodes[1]
+    before = (await node.request(b"status\n")).operations
+    shell(node.namespace, "echo 1 > /proc/sys/net/ipv6/conf/all/forwarding")
+    async with asyncio.timeout(TIMEOUT_S):
+        while (await node.request(b"status\n")).operations == before:
+            await asyncio.sleep(0.02)
+    check_transit(site6, is_routed=True)
+
+    await node.apply(NodePlan())
+    check_transit(site6, is_routed=True)
+
+
+def advertise(place: Path, device: str, lifetime_s: int) -> None:
+    """Send a router advertisement (RFC 4861, 4.2). The kernel fills in the checksum."""
+
+    def send() -> None:
+        with socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6) as raw:
+            raw.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
+            all_nodes = ("ff02::1", 0, 0, socket.if_nametoindex(device))
+            raw.sendto(struct.pack("!BBHBBH8x", 134, 0, 0, 64, 0, lifetime_s), all_nodes)
+
+    netns.run_in_namespace(place, send)
+
+
+async def test_default_route_from_router_advertisement_is_kept_and_refreshed(site6: Lab) -> None:
+    node = site6.nodes[1]
+
+    def routers() -> list[str]:
+        routes = shell(node.namespace, "ip -6 route show default proto ra")
+        return [route.split()[2] for route in routes.splitlines()]
+
+    async def advertise_until(lifetime_s: int, expected: list[str]) -> None:
+        advertise(site6.client, "eth0", lifetime_s)
+        async with asyncio.timeout(TIMEOUT_S):
+            while routers() != expected:
+                await asyncio.sleep(0.02)
+
+    ip(node.namespace, "route del ::/0")
+    ip(site6.client, "addr flush dev eth0 scope link", "addr add fe80::100/64 dev eth0 nodad")
+    await advertise_until(600, ["fe80::100"])
+    await node.apply(plan(1))
+    assert routers() == ["fe80::100"]
+
+    ip(site6.sandbox(ipv4.TASK), "addr add fe80::666/64 dev eth1 nodad")
+    advertise(site6.sandbox(ipv4.TASK), "eth1", 600)
+    await advertise_until(0, [])
+    await advertise_until(600, ["fe80::100"])
+    await node.apply(NodePlan())
+    assert routers() == ["fe80::100"]
