@@ -21,6 +21,7 @@ from cluster.model.service import Endpoint
 from cluster.model.task import Attachment, Task, TaskState, task_name
 from cluster.model.text import printable
 from cluster.state.snapshot import Snapshot
+from dataplane.plan import IPV6_EXTRA_BYTES
 
 TASK_MTU_MIN = 576
 """The smallest MTU that is left for tasks: the datagram size that IPv4 requires (RFC 1122)."""
@@ -32,12 +33,15 @@ _PREDEFINED = frozenset({"bridge", "host", "none", "default", "container"})
 """Network names that have a special meaning to Docker's clients."""
 
 
-def read_network_spec(body: Json, *, must_encrypt: bool = False) -> NetworkSpec:
+def read_network_spec(
+    body: Json, *, must_encrypt: bool = False, is_over_ipv6: bool = False
+) -> NetworkSpec:
     """Parse the body of `POST /networks/create`, without checking for overlapping subnets.
 
     Args:
         body: The request body.
         must_encrypt: Whether the cluster encrypts every network.
+        is_over_ipv6: Whether the nodes have IPv6 addresses, whose larger header reduces the MTU.
 
     Raises:
         InvalidArgumentError: If the name, driver, scope or an option is invalid.
@@ -64,7 +68,8 @@ def read_network_spec(body: Json, *, must_encrypt: bool = False) -> NetworkSpec:
     if spec.ingress and (spec.attachable or spec.internal):
         kind = "attachable" if spec.attachable else "internal"
         raise InvalidArgumentError(f"the ingress network cannot be {kind}")
-    return _with_mtu(_encrypted(spec) if must_encrypt else spec)
+    extra_bytes = IPV6_EXTRA_BYTES if is_over_ipv6 else 0
+    return _with_mtu(_encrypted(spec) if must_encrypt else spec, extra_bytes)
 
 
 def _encrypted(spec: NetworkSpec) -> NetworkSpec:
@@ -76,16 +81,17 @@ def _encrypted(spec: NetworkSpec) -> NetworkSpec:
     return replace(spec, options={ENCRYPTED_OPTION: "true", **spec.options})
 
 
-def _with_mtu(spec: NetworkSpec) -> NetworkSpec:
+def _with_mtu(spec: NetworkSpec, extra_bytes: int) -> NetworkSpec:
     text = spec.options.get(MTU_OPTION)
     if text is None:
         return spec
-    link_mtu, least = parse_bounded_int(text, LINK_MTU_MAX), TASK_MTU_MIN + spec.overhead_bytes
+    link_mtu = parse_bounded_int(text, LINK_MTU_MAX)
+    least = TASK_MTU_MIN + spec.overhead_bytes + extra_bytes
     if link_mtu is None or link_mtu < least:
         raise InvalidArgumentError(
             f"invalid MTU {text!r}: expected {least} to {LINK_MTU_MAX} bytes"
         )
-    return spec.with_link_mtu(link_mtu)
+    return spec.with_link_mtu(link_mtu - extra_bytes)
 
 
 def _options_view(spec: NetworkSpec) -> Json:

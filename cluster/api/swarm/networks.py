@@ -39,7 +39,7 @@ from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import ENCRYPTION_NEEDS, Feature, NodeState
 from cluster.model.task import Task, TaskState, is_standalone
 from cluster.state.changes import ABSENT, DeleteNetwork, PutNetwork
-from cluster.state.features import is_upgraded, network_features, require_upgraded
+from cluster.state.features import has_ipv6_nodes, is_upgraded, network_features, require_upgraded
 from cluster.state.snapshot import Snapshot
 
 STOPPING_TASKS_TIMEOUT_S = 20.0
@@ -123,7 +123,9 @@ class NetworkRoutes:
             raise ForbiddenError(str(error)) from None  # Docker responds with 403 here
         snapshot = await fresh_snapshot(self._backend)
         must_encrypt = snapshot.cluster is not None and snapshot.cluster.encrypts_networks
-        spec = read_network_spec(body, must_encrypt=must_encrypt)
+        spec = read_network_spec(
+            body, must_encrypt=must_encrypt, is_over_ipv6=has_ipv6_nodes(snapshot)
+        )
         require_upgraded(snapshot, network_features(spec))
         _check_network(spec, snapshot)
         if query_flag(request, DRY_RUN):
