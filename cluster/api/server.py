@@ -121,7 +121,8 @@ def make_worker_app(backend: StoreLocalAndRemote, events: EventRoutes) -> web.Ap
     """
     app = web.Application(middlewares=[_error_middleware])
     parts = (
-        NodeRoutes(backend), NetworkRoutes(backend), ServiceRoutes(backend), TaskRoutes(backend),
+        NodeRoutes(backend), ServiceRoutes(backend), TaskRoutes(backend),
+        NetworkRoutes(backend, shows_containers=False),
         SecretConfigRoutes(backend, FileKind.SECRET), SecretConfigRoutes(backend, FileKind.CONFIG),
     )  # fmt: skip
     _add_routes(app, worker_readable_routes(route for part in parts for route in part.routes()))

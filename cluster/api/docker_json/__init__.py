@@ -24,6 +24,8 @@ Modules:
     formats: Parses and formats timestamps, names and signals in the Engine API's notation (pure).
     health: Converts health checks and their results to and from Docker's JSON (pure).
     image: Renders a node's images in Docker's JSON (pure).
+    local_network: Renders the parts of `network inspect` that a node knows without a manager
+        (pure).
     log_driver: Parses Docker's `LogDriver` object (pure).
     mounts: Converts the `Mounts` of a ContainerSpec to and from the model (pure).
     network: Converts overlay networks to and from Docker's JSON (pure).

@@ -127,7 +127,7 @@ def container_summary(container: Container, now: float) -> Json:
         "State": container.state or "",
         "Status": _status_text(container, now),
         "HostConfig": {"NetworkMode": _network_mode(container)},
-        "NetworkSettings": {"Networks": _networks(container)},
+        "NetworkSettings": {"Networks": endpoints_of(container)},
         "Mounts": [_mount(mount) for mount in task.spec.mounts],
     }
 
@@ -153,7 +153,7 @@ def container_view(container: Container) -> Json:
         "NetworkSettings": {
             "Ports": _port_map(container),
             **_bridge_address(container),
-            "Networks": _networks(container),
+            "Networks": endpoints_of(container),
         },
     }
 
@@ -248,11 +248,11 @@ def _image_id(container: Container) -> str:
 
 
 def _network_mode(container: Container) -> str:
-    return next(iter(_networks(container)))
+    return next(iter(endpoints_of(container)))
 
 
-def _networks(container: Container) -> dict[str, Json]:
-    """Return the container's overlay networks or, if it has none, its node-local network."""
+def endpoints_of(container: Container) -> dict[str, Json]:
+    """Return the container's endpoints by network name. Without overlays, it has a local one."""
     task, assignment = container.task, container.assignment
     found: dict[str, Json] = {}
     for attachment in task.attachments:
@@ -267,7 +267,13 @@ def _networks(container: Container) -> dict[str, Json]:
             "DNSNames": [task_name(task), hostname(task)],
         }
     own = str(task.spec.options.network or NodeNetwork.BRIDGE)
-    return found or {own: _endpoint(container, own, *_own_address(container))}
+    return found or {own: gateway_endpoint(container)}
+
+
+def gateway_endpoint(container: Container) -> Json:
+    """Return the endpoint on the container's node-local network, which is `bridge` by default."""
+    own = str(container.task.spec.options.network or NodeNetwork.BRIDGE)
+    return _endpoint(container, own, *_own_address(container))
 
 
 def _endpoint(
@@ -302,7 +308,7 @@ def _own_address(container: Container) -> tuple[str, str, str]:
 
 def _bridge_address(container: Container) -> Json:
     """Return the legacy top-level copy of the `bridge` endpoint in `NetworkSettings`."""
-    bridge = _networks(container).get(NodeNetwork.BRIDGE, {})
+    bridge = endpoints_of(container).get(NodeNetwork.BRIDGE, {})
     keys = ("Gateway", "IPAddress", "IPPrefixLen", "MacAddress")
     return {key: bridge[key] for key in keys if key in bridge}
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 
 import msgspec
@@ -11,15 +12,15 @@ from cluster.api.docker_json.canonical import canonical, unknown_key_warnings
 from cluster.api.docker_json.fields import Fields, Json, as_object
 from cluster.api.docker_json.formats import check_network_name, parse_bounded_int, timestamp
 from cluster.api.docker_json.request_keys import NETWORK_CREATE
-from cluster.api.docker_json.service_view import meta_view, with_prefix
+from cluster.api.docker_json.service_view import meta_view
+from cluster.model.assignment import NodeInfo
 from cluster.model.access import has_anti_spoofing
 from cluster.model.errors import ForbiddenError, InvalidArgumentError, UnimplementedError
 from cluster.model.ids import NetworkId, NodeId
 from cluster.model.network import ENCRYPTED_OPTION, MTU_OPTION, Network, NetworkSpec, SubnetSpec
-from cluster.model.node import NodeState, without_zone
+from cluster.model.node import Node, NodeState, without_zone
 from cluster.model.service import Endpoint
 from cluster.model.task import Attachment, Task, TaskState, task_name
-from cluster.model.text import printable
 from cluster.state.snapshot import Snapshot
 from dataplane.plan import IPV6_EXTRA_BYTES
 
@@ -176,7 +177,7 @@ def network_view(
     Args:
         network: The network to render.
         snapshot: The cluster state.
-        detail: Include `Peers` and `Containers`. The latter covers the tasks on all nodes.
+        detail: Include `Peers`. For `Containers`, see `local_network`.
         verbose: Include the attached services.
         tunnels: This node's WireGuard tunnels, to show with the peers of an encrypted network.
     """
@@ -202,11 +203,13 @@ def network_view(
         "Labels": spec.labels,
     }
     if detail:
-        endpoints = _endpoints(network.id, snapshot)
-        view["Containers"] = {
-            task.id: _container(task, attachment, snapshot) for task, attachment in endpoints
-        }
-        view["Peers"] = _peers(network, endpoints, snapshot, tunnels)
+        ids = {task.node for task, _ in _endpoints(network.id, snapshot)}
+        peers = (
+            node
+            for _, node in sorted(snapshot.nodes.items())
+            if (node.state is not NodeState.DOWN if spec.ingress else node.id in ids)
+        )
+        view["Peers"] = peers_view(peers, tunnels)
         view["AntiSpoofing"] = has_anti_spoofing(network, snapshot.services.values())
     if verbose:
         view["Services"] = _services(network.id, snapshot)
@@ -235,32 +238,15 @@ def _endpoints(network_id: NetworkId, snapshot: Snapshot) -> list[tuple[Task, At
     ]
 
 
-def _container(task: Task, attachment: Attachment, snapshot: Snapshot) -> Json:
-    return {
-        "Name": printable(task_name(task)),
-        "EndpointID": task.id,
-        "MacAddress": "",
-        "IPv4Address": with_prefix(attachment.address, attachment.network, snapshot),
-        "IPv6Address": "",
-    }
-
-
-def _peers(
-    network: Network,
-    endpoints: list[tuple[Task, Attachment]],
-    snapshot: Snapshot,
-    tunnels: LocalTunnels | None,
-) -> list[Json]:
-    """Return the nodes with an endpoint on the network; for ingress, all that are not down."""
-    ids = {task.node for task, _ in endpoints}
+def peers_view(nodes: Iterable[Node | NodeInfo], tunnels: LocalTunnels | None) -> list[Json]:
+    """Return a network's `Peers`, with the status of this node's `tunnels` to them, if given."""
     return [
         {
             "Name": node.id[:12],
             "IP": without_zone(node.data_address or node.address),
             **({} if tunnels is None else _tunnel(node.id, tunnels)),
         }
-        for _, node in sorted(snapshot.nodes.items())
-        if (node.state is not NodeState.DOWN if network.spec.ingress else node.id in ids)
+        for node in nodes
     ]
 
 

@@ -95,7 +95,7 @@ class ContainerRoutes:
         ]
         tasks.sort(key=lambda task: task.meta.created_at, reverse=True)
         found = [
-            it for it in (_container_of(local, task) for task in tasks) if _matches(it, filters)
+            it for it in (container_of(local, task) for task in tasks) if _matches(it, filters)
         ]
         now = self._backend.now()
         return json_response(
@@ -105,7 +105,7 @@ class ContainerRoutes:
     async def inspect(self, request: web.Request) -> web.Response:
         """Respond with the details of a container, for `docker inspect`."""
         local, task = self._find(request)
-        return json_response(container_view(_container_of(local, task)))
+        return json_response(container_view(container_of(local, task)))
 
     async def logs(self, request: web.Request) -> web.StreamResponse:
         """Stream a container's logs, for `docker logs`."""
@@ -304,7 +304,7 @@ def _is_listed(task: Task, *, is_all: bool) -> bool:
     return state is ContainerState.RUNNING or (is_all and state is not None)
 
 
-def _container_of(local: LocalTasks, task: Task) -> Container:
+def container_of(local: LocalTasks, task: Task) -> Container:
     """Combine a local task with its health, image and network details."""
     image = local.runtime.image(task.id)
     return Container(task, local.assignment, local.health(task.id), image, local.subnet)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 
 import msgspec
@@ -24,7 +24,7 @@ from cluster.api.backend.remote_nodes import RemoteNodes
 from cluster.api.docker_json.fields import as_list, as_object
 from cluster.api.http.request import Handler, Route
 from cluster.api.http.streaming import stream
-from cluster.model.errors import ForbiddenError
+from cluster.model.errors import ForbiddenError, NotFoundError
 
 _KINDS = ("services", "tasks", "nodes", "networks", "secrets", "configs")
 READABLE = frozenset({*(f"/{kind}" for kind in _KINDS), *(f"/{kind}/{{id}}" for kind in _KINDS)})
@@ -64,6 +64,9 @@ class Forwarder:
         async def handler(request: web.Request) -> web.StreamResponse:
             if not is_worker(self._backend.membership()):
                 return await route.handler(request)
+            if route.path == "/networks/{id}":  # only this node knows its containers on a network
+                with suppress(NotFoundError):
+                    return await route.handler(request)
             async with self._semaphore, AsyncExitStack() as stack:
                 requested = self._backend.ask_managers(request.path_qs)
                 try:

@@ -4,14 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.api.backend.interfaces import StoreAndLocal
-from cluster.api.docker_json.network import network_view, network_warning, read_network_spec
+from cluster.api.backend.local_node import LocalTunnels
+from cluster.api.docker_json.container import Container
+from cluster.api.docker_json.fields import Json
+from cluster.api.docker_json.local_network import (
+    containers_view,
+    known_networks,
+    own_announcements,
+    peer_nodes,
+    services_view,
+)
+from cluster.api.docker_json.network import (
+    network_view,
+    network_warning,
+    peers_view,
+    read_network_spec,
+)
 from cluster.api.docker_json.node_network import node_network_view
+from cluster.api.engine.containers import container_of
 from cluster.api.http.errors import NodeRoleError
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_network
@@ -49,10 +65,16 @@ _PRUNE_FILTERS = frozenset({"label", "label!", "until"})
 
 
 class NetworkRoutes:
-    """Handles requests to list, inspect, create and delete networks."""
+    """Handles requests to list, inspect, create and delete networks.
 
-    def __init__(self, backend: StoreAndLocal) -> None:
+    Args:
+        backend: The node.
+        shows_containers: False if the requests come from other nodes.
+    """
+
+    def __init__(self, backend: StoreAndLocal, *, shows_containers: bool = True) -> None:
         self._backend = backend
+        self._shows_containers = shows_containers
         self._barrier = FaultBarrier("networks")
 
     def routes(self) -> list[Route]:
@@ -68,7 +90,7 @@ class NetworkRoutes:
         ]
 
     async def list(self, request: web.Request) -> web.Response:
-        """Handle `GET /networks`: list matching node-local networks and, on a manager, overlays."""
+        """Handle `GET /networks`: list the matching networks. A worker knows only its own."""
         filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
         filters.flag("dangling")
         views = [
@@ -76,39 +98,74 @@ class NetworkRoutes:
             for network in NodeNetwork
             if _node_network_matches(network, filters)
         ]
-        if self._backend.membership().is_manager:
-            snapshot = await fresh_snapshot(self._backend)
-            views += self._barrier.map(
-                lambda network: network_view(network, snapshot),
-                (
-                    network
-                    for network in snapshot.networks.values()
-                    if _matches(network, snapshot, filters)
-                ),
-            )
+        snapshot = await self._visible()
+        views += self._barrier.map(
+            lambda network: network_view(network, snapshot),
+            (it for it in snapshot.networks.values() if self._matches(it, snapshot, filters)),
+        )
         return json_response(views)
 
+    async def _visible(self) -> Snapshot:
+        """Return the cluster state or, on a worker, a snapshot with only the networks it knows."""
+        if self._backend.membership().is_manager:
+            return await fresh_snapshot(self._backend)
+        local, agent = self._backend.local_tasks(), self._backend.agent_view()
+        if local is None:
+            return Snapshot()
+        return Snapshot(networks=known_networks(local.assignment, agent.info if agent else None))
+
+    def _matches(self, network: Network, snapshot: Snapshot, filters: Filters) -> bool:
+        dangling, is_manager = filters.flag("dangling"), self._backend.membership().is_manager
+        return (
+            filters.prefix("id", network.id)
+            and filters.pattern("name", network.spec.name)
+            and filters.exact("driver", network.spec.driver)
+            and filters.exact("scope", "swarm", "global")
+            and filters.exact("type", "builtin" if network.spec.ingress else "custom")
+            and filters.labels("label", network.spec.labels)
+            and (
+                dangling is None or dangling is (is_manager and not _is_used(network.id, snapshot))
+            )
+        )
+
     async def inspect(self, request: web.Request) -> web.Response:
-        """Handle `GET /networks/{id}`: return one network.
+        """Handle `GET /networks/{id}`: return one network, with this node's containers on it.
 
         Raises:
-            NotFoundError: If the network does not exist, or is an overlay and this node is not a
-                manager.
+            NotFoundError: If the network does not exist, or this worker has no task on it.
         """
         name = request.match_info["id"]
         if name in set(NodeNetwork):
-            return json_response(node_network_view(NodeNetwork(name)))
-        if not self._backend.membership().is_manager:
-            raise NotFoundError(f"network {name} not found")
-        snapshot = await fresh_snapshot(self._backend)
+            containers = containers_view(self._containers(), name)
+            return json_response({**node_network_view(NodeNetwork(name)), "Containers": containers})
+        snapshot = await self._visible()
         network = find_network(snapshot, name)
         if request.query.get("scope", "swarm") not in ("", "swarm", "global"):
             raise NotFoundError(f"network {name} not found")
         verbose = query_flag(request, "verbose")
         tunnels = await self._backend.tunnels() if verbose and network.spec.is_encrypted else None
-        return json_response(
-            network_view(network, snapshot, detail=True, verbose=verbose, tunnels=tunnels)
+        view = network_view(network, snapshot, detail=True, verbose=verbose, tunnels=tunnels)
+        if not self._backend.membership().is_manager:
+            view |= self._gossiped(network, tunnels, verbose=verbose)
+        containers = containers_view(
+            self._containers(), network.id, is_ingress=network.spec.ingress
         )
+        return json_response({**view, "Containers": containers})
+
+    def _containers(self) -> Iterable[Container]:
+        local = self._backend.local_tasks() if self._shows_containers else None
+        return [container_of(local, it) for it in local.assignment.tasks.values()] if local else ()
+
+    def _gossiped(self, network: Network, tunnels: LocalTunnels | None, *, verbose: bool) -> Json:
+        """Return the `Peers` and `Services` of a network as a worker knows them."""
+        local, agent = self._backend.local_tasks(), self._backend.agent_view()
+        if local is None or agent is None:
+            return {}
+        announced = [*own_announcements(local.assignment), *agent.endpoints()]
+        view: Json = {"Peers": peers_view(peer_nodes(network, agent.info, announced), tunnels)}
+        if verbose:
+            view["Services"] = services_view(network, local.assignment, agent.info, announced)
+        return view
 
     async def create(self, request: web.Request) -> web.Response:
         """Handle `POST /networks/create`: create an overlay network, unless this is a dry run.
@@ -279,17 +336,4 @@ def _node_network_matches(network: NodeNetwork, filters: Filters) -> bool:
         and filters.exact("scope", "local")
         and filters.exact("type", "builtin")
         and filters.labels("label", {})
-    )
-
-
-def _matches(network: Network, snapshot: Snapshot, filters: Filters) -> bool:
-    dangling = filters.flag("dangling")
-    return (
-        filters.prefix("id", network.id)
-        and filters.pattern("name", network.spec.name)
-        and filters.exact("driver", network.spec.driver)
-        and filters.exact("scope", "swarm", "global")
-        and filters.exact("type", "builtin" if network.spec.ingress else "custom")
-        and filters.labels("label", network.spec.labels)
-        and (dangling is None or dangling is not _is_used(network.id, snapshot))
     )

@@ -168,12 +168,30 @@ async def test_inspect_shows_endpoints(api: Caller) -> None:
     network_id = await create(api, "shop")
     await api.post("/services/create", service_spec(Networks=[{"Target": network_id}]), 201)
     network = await api.get("/networks/shop", verbose="true")
-    (endpoint,) = network["Containers"].values()
+    ((container, endpoint),) = network["Containers"].items()
+    assert (await api.get(f"/containers/{container}/json"))["Id"] == container
     assert endpoint["Name"].startswith("web.1.")
     assert endpoint["IPv4Address"] == "10.0.1.11/24"
     assert network["Services"]["web"]["Tasks"][0]["EndpointIP"] == "10.0.1.11"
     assert network["Peers"][0]["IP"] == "10.9.0.1"
     assert "Services" not in await api.get("/networks/shop")
+
+
+async def test_worker_shows_only_the_networks_and_containers_of_its_tasks(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    worker = NodeId("w")
+    await backend.commit([PutNode(make_node(worker, "w", Role.WORKER, 2))])
+    await create(api, "idle")
+    await create(api, "shop")
+    spec = service_spec(Networks=[{"Target": "shop"}])
+    await api.post("/services/create", {**spec, "Mode": {"Global": {}}}, 201)
+    backend.set_membership(replace(backend.membership(), node=worker, is_manager=False))
+    listed = await api.get("/networks", filters=filters(driver=["overlay"]))
+    assert [network["Name"] for network in listed] == ["shop"]
+    (container,) = await api.get("/containers/json")
+    assert list((await api.get("/networks/shop"))["Containers"]) == [container["Id"]]
+    await api.refused("GET", "/networks/idle", 404)
 
 
 async def test_inspect_shows_the_tunnels_of_encrypted_networks(
