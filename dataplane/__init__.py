@@ -11,6 +11,8 @@ Modules:
     dns: The embedded DNS server: resolves service and task names, and forwards all other queries.
     driver: The interface that every data-plane driver implements, and its result types.
     dual_stack: Derives the IPv6 addresses of dual-stack networks from their IPv4 addresses (pure).
+    guests: The desired and the observed state of guests: workloads that hivewire does not run
+        (pure).
     ingress: The HTTPS proxy: terminates TLS or routes it by SNI, and load-balances across replicas.
     kernel: The kernel driver, which implements a plan with namespaces, bridges, VXLAN and nftables.
     libseccomp: The binding to libseccomp, which compiles system call rules into a BPF filter.

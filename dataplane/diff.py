@@ -21,6 +21,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from dataplane.addressing import Address, address_order
+from dataplane.guests import GuestState
 from dataplane.plan import Peer, Protocol, RemoteEndpoint, VirtualService
 from dataplane.policy import Policy, SourceFilter, revoked
 from dataplane.state import (
@@ -152,6 +153,14 @@ class Detach:
 
 
 @dataclass(frozen=True, slots=True)
+class ConnectGuest:
+    """Make a sandbox the router of its guest, or verify and repair that configuration."""
+
+    sandbox: str
+    guest: GuestState
+
+
+@dataclass(frozen=True, slots=True)
 class RemoveSandboxes:
     """Disconnect tasks' network namespaces from all networks, and release the namespaces.
 
@@ -280,6 +289,7 @@ Operation = (
     | CreateSandbox
     | Attach
     | Detach
+    | ConnectGuest
     | RemoveSandboxes
     | SetServices
     | SetPolicy
@@ -303,6 +313,7 @@ def operations(found: NodeState, desired: NodeState) -> tuple[Operation, ...]:
         *_sandboxes(found, desired),
         *_services(found, desired),
         *_rules(found, desired),
+        *_guests(found, desired),
         *_flows(found, desired),
         *late,
     )
@@ -385,6 +396,18 @@ def _services(found: NodeState, desired: NodeState) -> list[Operation]:
         if sandbox.services is not None and before != sandbox.services:
             is_new = current is None or (before == () and not found.is_observed)
             made.append(SetServices(name, before, sandbox.services, is_new=is_new))
+    return made
+
+
+def _guests(found: NodeState, desired: NodeState) -> list[Operation]:
+    made: list[Operation] = []
+    for name, sandbox in desired.sandboxes.items():
+        if sandbox.guest is None:
+            continue
+        current = found.sandboxes.get(name, SandboxState())
+        # Replacing an interface also discards the routes and sysctls that belong to it.
+        if (current.guest, current.interfaces) != (sandbox.guest, sandbox.interfaces):
+            made.append(ConnectGuest(name, sandbox.guest))
     return made
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol, TypeVar
 
+from dataplane.guests import GuestStatus, GuestTarget
 from dataplane.plan import NodePlan
 
 T = TypeVar("T")
@@ -249,6 +250,22 @@ class Driver(Protocol):
 
         Raises:
             OSError: If the sandbox does not exist or its sockets cannot be listed.
+        """
+        ...
+
+    def inspect_guest(self, path: Path) -> GuestTarget:
+        """Describe a network namespace that is about to be attached. This blocks briefly.
+
+        Raises:
+            GuestUnavailableError: If `path` is not a network namespace of another program.
+        """
+        ...
+
+    def guest_status(self, sandbox_id: str) -> GuestStatus:
+        """Return the state of a sandbox's guest. This blocks briefly.
+
+        Raises:
+            OSError: If the sandbox does not exist.
         """
         ...
 

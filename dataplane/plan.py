@@ -14,6 +14,7 @@ from ipaddress import IPv4Network, IPv6Network
 
 from dataplane.addressing import GATEWAY_POOL, Address
 from dataplane.dual_stack import SubnetPair
+from dataplane.guests import Guest
 from dataplane.policy import Policy, SourceCheck
 
 VXLAN_PORT = 4789
@@ -243,6 +244,8 @@ class Sandbox:
     """Whether the task may connect to 169.254.0.0/16, where clouds serve instance metadata."""
     policy: Policy | None = None
     """The inbound connections that the task accepts, or None if it accepts all."""
+    guest: Guest | None = None
+    """The workload for which this sandbox is the router, or None if a process runs in it."""
 
 
 @dataclass(frozen=True, slots=True)

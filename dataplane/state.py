@@ -21,6 +21,7 @@ from dataplane.addressing import (
     wireguard_address,
 )
 from dataplane.dual_stack import SubnetPair
+from dataplane.guests import GuestState
 from dataplane.plan import (
     OVERLAY_MTU,
     VXLAN_BYTES,
@@ -112,6 +113,8 @@ class SandboxState:
     None if the rules are missing, or if the rules found in the kernel are not the expected ones.
     """
     policy: Policy | None = None
+    guest: GuestState | None = None
+    """The sandbox's guest. Always None in a state that was read from the kernel."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -312,7 +315,10 @@ def desired_state(
         },
         sandboxes={
             sandbox.id: SandboxState(
-                _interfaces(sandbox, networks, base), services.of(sandbox), sandbox.policy
+                _interfaces(sandbox, networks, base),
+                services.of(sandbox),
+                sandbox.policy,
+                _guest(sandbox, networks, base),
             )
             for sandbox in plan.sandboxes
         },
@@ -422,6 +428,24 @@ def _shared_remotes(network: Network, previous: NodeState) -> frozenset[RemoteEn
 
 def _network_mtu(network: Network, base: Base) -> int:
     return base.fitting_mtu(network.mtu, is_encrypted=network.is_encrypted)
+
+
+def _guest(sandbox: Sandbox, networks: Mapping[str, Network], base: Base) -> GuestState | None:
+    if sandbox.guest is None:
+        return None
+    (interface,) = sandbox.interfaces
+    network = networks[interface.network]
+    own = network.subnet_of(interface.address) or network.subnets[0]
+    return GuestState(
+        guest=sandbox.guest,
+        address=interface.address,
+        subnet=own.prefix,
+        gateway=own.gateway,
+        mtu=_network_mtu(network, base),
+        domain=network.name.lower(),
+        uplink=sandbox.gateway_address,
+        other_subnets=tuple(it.prefix for it in network.subnets if it != own),
+    )
 
 
 def _interfaces(

@@ -16,6 +16,8 @@ Modules:
     gossip_view: Decodes and verifies the endpoint records that other nodes publish in gossip
         (pure).
     gossip_watcher: Watches gossip, and maintains the verified endpoint records of the other nodes.
+    guest_plan: Translates an attachment into the guest of its sandbox in the data plane plan
+        (pure).
     host_probe: Probes the hosts of dead gossip members, to distinguish a stopped daemon from a
         failed host.
     https_routes: Plans the routes of this node's HTTPS proxy: hostnames and their backend replicas

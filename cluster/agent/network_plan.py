@@ -113,6 +113,11 @@ def _names(resolved: ResolvedEndpoints, endpoints: Mapping[Address, Endpoint]) -
             # Clustered applications read their membership from `tasks.NAME`: it must not flap.
             usable = found if name.startswith("tasks.") else (found - avoided or found)
             names[name] = Name(name, tuple(sorted(usable, key=int)), is_standalone)
+    for address, endpoint in endpoints.items():
+        # No container or alias gets a share of the connections to an attachment's own name.
+        name = endpoint.record.service_name.lower()
+        if endpoint.record.is_guest and names[name].is_standalone:
+            names[name] = Name(name, (address,), is_standalone=True)
     for name, vips in _reserved_names(resolved).items():
         if name not in names or names[name].is_standalone:
             names[name] = Name(name, tuple(sorted(vips, key=int)))

@@ -43,6 +43,7 @@ from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import FileId, NodeId, TaskId
 from cluster.model.task import Task, TaskState
 from dataplane.driver import ApplyResult, Driver, DriverError
+from dataplane.guests import GuestStatus
 from dataplane.ingress.routes import protocol_and_port
 from dataplane.plan import NodePlan
 
@@ -345,6 +346,18 @@ class PlanLoop:
             return await asyncio.to_thread(self._driver.open_ports, task)
         except OSError:
             return None  # the sandbox was removed, or the sock_diag kernel module is missing
+
+    async def guest_status(self, task: Task) -> GuestStatus | None:
+        """Return the state of a guest, or None until the attachment's settings are in effect."""
+        if self.plan is None or task.guest is None or task.id not in self._sandboxes:
+            return None
+        planned = next(it.guest for it in self.plan.sandboxes if it.id == task.id)
+        if planned is None or planned.revision != task.guest.revision:
+            return None
+        try:
+            return await asyncio.to_thread(self._driver.guest_status, task.id)
+        except OSError:
+            return None  # the sandbox was removed
 
     def is_drained(self, task: TaskId, pending: AbstractSet[ScopeMember]) -> bool:
         """Return whether all nodes, including this one, send no new connections to a task.

@@ -20,6 +20,7 @@ from cluster.agent import access_plan
 from cluster.agent.conflicts import ResolvedEndpoints, resolve_conflicts, supersede
 from cluster.agent.endpoints import endpoint_records
 from cluster.agent.gossip_view import DecodedRecords, Endpoint
+from cluster.agent.guest_plan import plan_guest
 from cluster.agent.https_routes import HttpsRoutes, plain_ports, plan_https_routes, proxy_ports
 from cluster.agent.network_plan import plan_network
 from cluster.agent.plan_cache import PlanCache
@@ -271,6 +272,7 @@ def _sandboxes(node: _Node, cache: PlanCache) -> Iterator[Sandbox]:
             ingress_ports=frozenset((port.protocol, port.target) for port in ports),
             allows_link_local=service is not None and service.allows_link_local,
             policy=_policy(node, task, cache),
+            guest=plan_guest(task, assignment),
         )
 
 
@@ -362,7 +364,7 @@ def _ports(node: _Node, pool: IPv4Network, cache: PlanCache) -> tuple[PublishedP
     subnets = cache.call("", _gateway_subnets, node.nodes, pool)
     ingress = node.scopes.get(INGRESS_SCOPE, _Scope())
     offers = cache.call("", _ingress_offers, ingress, node.nodes, subnets)
-    return cache.call("", _with_backends, own, [*offers, *_host_offers(node)])
+    return cache.call("", _with_backends, own, [*offers, *_host_offers(node, offers)])
 
 
 def _with_backends(
@@ -403,7 +405,7 @@ def _ingress_offers(
     return offers
 
 
-def _host_offers(node: _Node) -> Iterator[_Offer]:
+def _host_offers(node: _Node, ingress: Collection[_Offer]) -> Iterator[_Offer]:
     assignment = node.view.assignment
     for task_id, phase in node.view.phases.items():
         task = assignment.tasks.get(task_id)
@@ -412,7 +414,13 @@ def _host_offers(node: _Node) -> Iterator[_Offer]:
         address = gateway_address(task, assignment.networks, node.subnet)
         if address is not None:
             for port in published_ports(task.host_ports or (), PublishMode.HOST):
-                yield port, node.own.index, address, phase is Phase.SERVING
+                # A service may take the host-mode port of an untrusted worker's attachment.
+                if task.guest is None or not _is_offered(port, ingress):
+                    yield port, node.own.index, address, phase is Phase.SERVING
+
+
+def _is_offered(port: RecordPort, offers: Iterable[_Offer]) -> bool:
+    return any((it.protocol, it.published) == (port.protocol, port.published) for it, *_ in offers)
 
 
 def _backend_order(backend: IngressBackend) -> tuple[int, Address, int]:

@@ -16,7 +16,7 @@ import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Network
 from pathlib import Path
 
@@ -31,6 +31,7 @@ from cluster.agent.publisher import Gossip
 from cluster.agent.state_file import StateFile, WorkerState
 from cluster.agent.tasks import local_restart, overlap
 from cluster.agent.tasks.files import Contents
+from cluster.agent.tasks.guest_runner import GuestRunner
 from cluster.agent.tasks.health_monitor import HealthChecks
 from cluster.agent.tasks.local_task import LocalTask, TaskContext
 from cluster.agent.tasks.run_spec import NodeFacts
@@ -46,12 +47,14 @@ from cluster.model.task import (
     Task,
     TaskState,
     TaskStatus,
+    guest_state,
 )
 from cluster.model.templates import with_hostname
 from cluster.runtime.base import Exec, ExecSpec, Runtime, TaskRuntimeError
 from dataplane.addressing import gateway_address, gateway_subnet
 from dataplane.dns.resolv_conf import ResolvConf
 from dataplane.driver import Driver
+from dataplane.guests import GuestStatus
 from dataplane.plan import NodePlan
 
 logger = logging.getLogger(__name__)
@@ -79,6 +82,8 @@ class WorkerStats:
     drains: int
     drains_timed_out: int
     plan: PlanStats
+    guests: Mapping[str, int] = field(default_factory=dict[str, int])
+    """The number of attachments, by `guest_state`."""
 
 
 class _SavedTasks:
@@ -305,6 +310,10 @@ class Worker:
             raise TaskRuntimeError(f"task {task_id} is not on this node")
         return await runner.execute(spec)
 
+    async def guest_status(self, task: Task) -> GuestStatus | None:
+        """Return the state of a guest, or None until the attachment's settings are in effect."""
+        return await self._plans.guest_status(task)
+
     def assignment(self) -> Assignment:
         """Return this node's assignment, with each task's latest status and expanded hostname."""
         assignment = self._tasks.assignment or Assignment()
@@ -346,12 +355,14 @@ class Worker:
 
     def stats(self) -> WorkerStats:
         """Return the task counts by state, and the drain and data plane counters."""
+        guests = (it.local for it in self._tasks.runners.values() if it.local.task.guest)
         return WorkerStats(
             tasks=Counter(status.state for status in self._tasks.statuses().values()),
             adopted=self._adopted,
             drains=self._drains.total(),
             drains_timed_out=self._drains[False],
             plan=self._plans.stats(),
+            guests=Counter(guest_state(replace(it.task, status=it.status)) for it in guests),
         )
 
     def _take(self, assignment: Assignment) -> None:
@@ -379,7 +390,7 @@ class Worker:
         local.is_adopting = task.id in self._unknown or status.state is TaskState.RUNNING
         local.interruption = self._interruption(local)
         self._unknown.discard(task.id)
-        runner = TaskRunner(self._context, local)
+        runner = (TaskRunner if task.guest is None else GuestRunner)(self._context, local)
         self._tasks.runners[task.id] = runner
         self._spawn(self._run(runner))
 
@@ -396,7 +407,7 @@ class Worker:
                 return NODE_RESTARTED
         return NODE_SHUT_DOWN if self._is_shutting_down else ""
 
-    async def _run(self, runner: TaskRunner) -> None:
+    async def _run(self, runner: TaskRunner | GuestRunner) -> None:
         local = runner.local
         if local.is_adopting:
             await runner.adopt()

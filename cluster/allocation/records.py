@@ -116,6 +116,8 @@ class EndpointRecord:
     hostname: str = ""
     gateway_address: Address | None = None
     ports: tuple[RecordPort, ...] = ()
+    is_guest: bool = False
+    """Whether the task is an attachment, whose name no other attachment has."""
 
     @property
     def is_standalone(self) -> bool:
@@ -146,7 +148,7 @@ class _Wire(msgspec.Struct, array_like=True):
     token: Annotated[bytes, Meta(max_length=64)]
 
 
-class _Body(msgspec.Struct, array_like=True):
+class _Body(msgspec.Struct, array_like=True, omit_defaults=True):
     task: _Text
     task_name: _Text
     service: _Text
@@ -160,6 +162,7 @@ class _Body(msgspec.Struct, array_like=True):
     hostname: _Text
     gateway_address: _Address
     ports: Annotated[list[tuple[Protocol, _Published, _Port]], Meta(max_length=PORTS_MAX)]
+    is_guest: bool = False
 
 
 _T = TypeVar("_T")
@@ -228,6 +231,7 @@ def encode_body(record: EndpointRecord) -> bytes:
             hostname=record.hostname,
             gateway_address=_packed(record.gateway_address),
             ports=[(p.protocol, p.published, p.target) for p in record.ports],
+            is_guest=record.is_guest,
         )
     )
 
@@ -282,6 +286,7 @@ def decode_body(body: bytes, phase: Phase) -> EndpointRecord:
         hostname=wire.hostname,
         gateway_address=_address(wire.gateway_address),
         ports=tuple(RecordPort(*port) for port in wire.ports),
+        is_guest=wire.is_guest,
     )
 
 

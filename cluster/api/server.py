@@ -38,6 +38,7 @@ from cluster.api.backend.interfaces import Backend, StoreLocalAndRemote
 from cluster.api.dashboard.routes import DashboardRoutes
 from cluster.api.engine.archives import ArchiveRoutes
 from cluster.api.engine.attach import AttachRoutes
+from cluster.api.engine.attachments import AttachmentRoutes
 from cluster.api.engine.container_create import ContainerCreateRoutes
 from cluster.api.engine.containers import ContainerRoutes
 from cluster.api.engine.disk_usage import DiskUsageRoutes
@@ -167,6 +168,7 @@ def _routes(backend: Backend, events: EventRoutes, requests: RequestStats) -> li
         ExecRoutes(backend),
         AttachRoutes(backend),
         ContainerCreateRoutes(backend),
+        AttachmentRoutes(backend),
         BackupRoutes(backend),
         UserRoutes(backend),
         ArchiveRoutes(backend),

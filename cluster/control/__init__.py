@@ -17,6 +17,7 @@ Modules:
     certificates: Control loops for certificates and signing keys (pure).
     clock: Deadline checks that also record when a control loop must run again (pure).
     constraints: Parses and evaluates placement constraints such as `node.role == manager` (pure).
+    guests: Handles a node's requests to attach a guest to a network (pure).
     incremental: Runs the control loops only for services whose inputs have changed (pure, except
         for a cache).
     ipam: IP address management: subnets, addresses, VNIs and published ports (pure).

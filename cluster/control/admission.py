@@ -14,6 +14,7 @@ from cluster.model.ids import ServiceId
 from cluster.model.network import NetworkSpec, SubnetSpec
 from cluster.model.service import PortSpec, PublishMode, ServiceSpec
 from cluster.model.task import is_ended, task_name
+from cluster.state.guests import guest_port_error
 from cluster.state.ports import TASK_PORTS, clashing_port, cluster_ports
 from cluster.state.snapshot import Snapshot
 
@@ -79,6 +80,8 @@ def check_ports(spec: ServiceSpec, snapshot: Snapshot, service_id: ServiceId) ->
                 f"port '{port.published_port}' ({port.protocol}) is already in use by the "
                 "nodes of the cluster for internal traffic: publish a different port"
             )
+    if error := guest_port_error(snapshot, spec.ports):
+        raise FailedPreconditionError(error)
     clash = clashing_port(snapshot, service_id, spec.ports)
     if clash is not None:
         port, holder = clash

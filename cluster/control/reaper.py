@@ -7,7 +7,8 @@ tasks.
 
 A task whose node has been down for a day is marked ORPHANED, which frees its addresses. The
 exception is a task that must never run twice at once, such as a database with a local volume. It
-ends only when its node reports that it has stopped, or when the node is removed.
+ends only when its node reports that it has stopped, or when the node is removed. An
+attachment is not orphaned either, because nothing would re-create it.
 
 Source: SwarmKit manager/orchestrator/taskreaper and manager/dispatcher (orphans).
 """
@@ -25,6 +26,7 @@ from cluster.model.service import Service
 from cluster.model.task import Task, TaskState, TaskStatus, is_ended, is_standalone
 from cluster.state.apply import apply
 from cluster.state.changes import Change, DeleteTask, ReportStatus
+from cluster.state.guests import is_attached
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from cluster.state.volumes import may_be_running, needs_confirmed_stop
@@ -59,6 +61,7 @@ def orphan_tasks(snapshot: Snapshot, now: float) -> list[Change]:
         if task.node in lost
         and not is_ended(task.status.state)
         and not needs_confirmed_stop(snapshot, task)
+        and not is_attached(task)
     ]
 
 
@@ -119,9 +122,9 @@ def _deletable(snapshot: Snapshot, service_id: ServiceId) -> Iterable[Task]:
 
 
 def _is_auto_removed(task: Task) -> bool:
-    """Return whether a task is a standalone container that was rejected or created with `--rm`."""
+    """Return whether a task is an attachment, or a container that was rejected or has `--rm`."""
     return is_standalone(task) and (
-        task.is_removed_at_end or task.status.state is TaskState.REJECTED
+        task.is_removed_at_end or task.guest is not None or task.status.state is TaskState.REJECTED
     )
 
 

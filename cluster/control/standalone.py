@@ -79,7 +79,7 @@ def decide(snapshot: Snapshot, node: NodeId, request: ContainerRequest, now: flo
     """
     match request:
         case CreateContainer():
-            return [PutTask(_new_task(snapshot, node, request, now))]
+            return [PutTask(new_task(snapshot, node, request, now))]
         case StartContainer():
             return [
                 SetDesiredState(_own_container(snapshot, node, request.id).id, TaskState.RUNNING)
@@ -97,7 +97,8 @@ def _own_container(snapshot: Snapshot, node: NodeId, task_id: TaskId) -> Task:
     return task
 
 
-def _new_task(snapshot: Snapshot, node: NodeId, request: CreateContainer, now: float) -> Task:
+def new_task(snapshot: Snapshot, node: NodeId, request: CreateContainer, now: float) -> Task:
+    """Return the task for a new container. See `decide` for the arguments and errors."""
     # Tasks can outlive their service, so `by_service` has IDs that `services` does not.
     tables: tuple[Container[str], ...] = (
         snapshot.tasks, snapshot.tasks.by_service, snapshot.services, snapshot.nodes,
@@ -138,7 +139,9 @@ def _new_task(snapshot: Snapshot, node: NodeId, request: CreateContainer, now: f
         id=request.id,
         service=ServiceId(request.id),
         service_name=request.name,
-        spec=replace(request.spec, networks=tuple(_attachments(snapshot, request.spec.networks))),
+        spec=replace(
+            request.spec, networks=tuple(resolve_networks(snapshot, request.spec.networks))
+        ),
         node=node,
         desired_state=TaskState.READY,
         is_removed_at_end=request.is_removed_at_end,
@@ -147,9 +150,14 @@ def _new_task(snapshot: Snapshot, node: NodeId, request: CreateContainer, now: f
     )
 
 
-def _attachments(
+def resolve_networks(
     snapshot: Snapshot, requested: Iterable[NetworkAttachmentSpec]
 ) -> Iterable[NetworkAttachmentSpec]:
+    """Yield the requested networks with their IDs in place of names.
+
+    Raises:
+        ClusterError: If a network does not exist, is not attachable, or is listed twice.
+    """
     attached: set[NetworkId] = set()
     for attachment in requested:
         network = _find_network(snapshot, str(attachment.target))

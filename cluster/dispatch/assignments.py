@@ -51,6 +51,7 @@ from cluster.model.service import Endpoint, EndpointMode, Service
 from cluster.model.task import Task, TaskStatus, is_ended, is_standalone
 from cluster.model.text import printable
 from cluster.model.volume import is_at_most_one
+from cluster.state.guests import guest_ports
 from cluster.state.https import covers, covers_other_service, missing_secret, secrets_by_name
 from cluster.state.secrets_configs import references
 from cluster.state.snapshot import Snapshot, differing
@@ -457,7 +458,9 @@ def _ordered(snapshot: Snapshot) -> dict[FileId, FileContent]:
 
 def _own_service(task: Task) -> ServiceInfo:
     """Return a placeholder service for a standalone container, whose name resolves only to it."""
-    return ServiceInfo(task.service, task.service_name, EndpointMode.DNSRR, Endpoint())
+    ports = guest_ports(task)
+    endpoint = Endpoint(ports, allocation=task.allocation) if ports else Endpoint()
+    return ServiceInfo(task.service, task.service_name, EndpointMode.DNSRR, endpoint)
 
 
 def _node_info(node: Node, snapshot: Snapshot) -> NodeInfo:

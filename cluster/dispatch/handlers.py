@@ -31,7 +31,8 @@ from aiohttp import web
 from cluster.ca.certificates import PeerIdentity
 from cluster.ca.errors import CertificateError
 from cluster.ca.tls import identity_of
-from cluster.control.standalone import CreateContainer, decide
+from cluster.control.guests import decide
+from cluster.control.standalone import CreateContainer
 from cluster.control.volume_removal import VolumeRemoval, decide_removal
 from cluster.dispatch.admission import Admission
 from cluster.dispatch.channel import CLOSE_S, WebSocketChannel
@@ -187,13 +188,13 @@ class Handlers:
         """Create, start or remove a standalone container on the calling node."""
         identity = self._identity(request)
         body = await _body(request, ContainerCall, REQUEST_BYTES_MAX)
-        operation = body.make or body.start or body.remove
+        operation = body.make or body.start or body.remove or body.attach
         if operation is None:
             raise MalformedMessageError("invalid container request: no operation is set")
         budget = self.sessions.write_budget
         await budget.spend(identity.node, len(encode_body(body)))
         # Concurrent creations would all pass the checks of the container limit and of names.
-        async with budget.lock(identity.node) if body.make else nullcontext():
+        async with budget.lock(identity.node) if body.make or body.attach else nullcontext():
             await self.read_barrier()
             self.admission.member(identity)
             if isinstance(operation, CreateContainer):

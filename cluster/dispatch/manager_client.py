@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import TypeVar, assert_never
 
 from cluster.ca.tls import TlsContexts
+from cluster.control.guests import AttachGuest, StandaloneRequest
 from cluster.control.standalone import (
-    ContainerRequest,
     CreateContainer,
     RemoveContainer,
     StartContainer,
@@ -177,7 +177,7 @@ class ManagerClient:
         )
 
     async def change_container(
-        self, managers: Sequence[ManagerAddress], request: ContainerRequest
+        self, managers: Sequence[ManagerAddress], request: StandaloneRequest
     ) -> None:
         """Create, start or remove a standalone container of this node, through any manager.
 
@@ -191,6 +191,8 @@ class ManagerClient:
                 body = ContainerCall(start=request)
             case RemoveContainer():
                 body = ContainerCall(remove=request)
+            case AttachGuest():
+                body = ContainerCall(attach=request)
             case _:
                 assert_never(request)
         await self._call_any(managers, CONTAINERS_PATH, body)

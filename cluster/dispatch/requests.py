@@ -7,6 +7,7 @@ from typing import TypeVar, cast
 
 import msgspec
 
+from cluster.control.guests import AttachGuest
 from cluster.control.standalone import CreateContainer, RemoveContainer, StartContainer
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
 from cluster.dispatch.messages import (
@@ -156,6 +157,7 @@ class ContainerCall:
     make: CreateContainer | None = None
     start: StartContainer | None = None
     remove: RemoveContainer | None = None
+    attach: AttachGuest | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,8 @@ Modules:
         (pure).
     errors: The errors with which the cluster rejects a request (pure).
     finding: Results of the host and connectivity checks of `hivewire doctor` (pure).
+    guest: Attachments: standalone tasks that put a guest on a network instead of running a process
+        (pure).
     health: The health status of a task, as determined by its health check (pure).
     host_port: Joins and splits `host:port` strings, in which an IPv6 address has brackets (pure).
     https: Parses a service's HTTPS settings from its `hivewire.https` labels (pure).

@@ -36,6 +36,8 @@ UNCHECKED_LABEL = "hivewire.unchecked"
 
 The command activates only nodes with this label, so a node that an operator paused stays paused.
 """
+PUBLISH_LABEL = "hivewire.attach.publish"
+"""Node label that lets a worker's attachments publish ports on every node."""
 HTTPS_LABEL = "hivewire.https"
 ALLOW_LABEL = "hivewire.allow"
 ANTI_SPOOFING_LABEL = "hivewire.anti-spoofing"
@@ -167,6 +169,14 @@ LABELS = (
         "Marks a manager that `hivewire swarm restore` restored without its volumes. Tasks that "
         "are bound to these volumes do not start. Restore the data, and then activate the node to "
         "remove the label.",
+        applies_to="node",
+    ),
+    LabelDefinition(
+        PUBLISH_LABEL,
+        _BOOLEAN,
+        "`false`",
+        "Allows the attachments of a worker to publish ports in ingress mode, that is, on every "
+        "node. The attachments of a manager always may.",
         applies_to="node",
     ),
     LabelDefinition(

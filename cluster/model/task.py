@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from hashlib import sha256
 
+from cluster.model.guest import GuestSpec
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.meta import Meta
 from cluster.model.service import PortSpec, TaskSpec
@@ -162,6 +163,8 @@ class Task:
 
     They must not be given to new networks until the task has stopped.
     """
+    guest: GuestSpec | None = None
+    """Set if the task is an attachment: a standalone task with one network and no process."""
 
 
 def sanitized_status(status: TaskStatus) -> TaskStatus:
@@ -193,6 +196,13 @@ def is_interruption(status: TaskStatus) -> bool:
 def is_standalone(task: Task) -> bool:
     """Return whether a task is a standalone container (`docker run`), not a service replica."""
     return str(task.service) == task.id
+
+
+def guest_state(task: Task) -> str:
+    """Return the state of an attachment: `pending`, `connected` or `disconnected`."""
+    if task.status.state is not TaskState.RUNNING:
+        return "disconnected" if is_ended(task.status.state) else "pending"
+    return "disconnected" if task.status.is_opening else "connected"
 
 
 def task_name(task: Task) -> str:

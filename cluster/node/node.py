@@ -25,7 +25,7 @@ from cluster.api.backend.local_node import LocalGossip, LocalTasks, LocalTunnels
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
 from cluster.api.backend.node_context import EngineInfo, Membership
 from cluster.ca.tokens import new_token
-from cluster.control.standalone import ContainerRequest, decide
+from cluster.control.guests import StandaloneRequest, decide
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.dispatch.http_client import StreamedResponse
 from cluster.images.registry import Registry
@@ -192,7 +192,7 @@ class Node:
         member = self._member
         return None if member is None or member.agent is None else member.agent.local_tasks()
 
-    async def change_container(self, request: ContainerRequest) -> None:
+    async def change_container(self, request: StandaloneRequest) -> None:
         """Commit a change to a standalone container of this node, through a manager if necessary.
 
         Raises:

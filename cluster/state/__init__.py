@@ -8,6 +8,8 @@ Modules:
     codec: Encodes transactions and snapshots as MessagePack, and decodes them with type checks
         (pure).
     features: Keeps features of this release and nodes of release 0.2 apart (pure).
+    guests: Finds attachments in the cluster state, and detects conflicts over names and ports
+        (pure).
     https: Checks a service's HTTPS settings against the secrets and services of the cluster (pure).
     ports: Detects conflicts between published ports, and lists the ports of the cluster itself
         (pure).

@@ -32,6 +32,7 @@ from cluster.model.node import REMOVED_NODES_MAX, Node, NodeDescription, Removed
 from cluster.model.service import PublishMode, Service, host_ports
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state import changes as c
+from cluster.state.guests import guest_port_error, merged_guest
 from cluster.state.ports import can_roll_back, clashing_port
 from cluster.state.secrets_configs import changed_files, check_references
 from cluster.state.snapshot import Snapshot
@@ -153,6 +154,9 @@ class SnapshotDraft:
                 if self._tasks.get(change.task.id) is None:
                     task = replace(change.task, meta=self._stamp(change.task.meta))
                     self._tasks.put(task)
+            case c.PutGuest():
+                task = merged_guest(self.snapshot(), change.task)
+                self._tasks.put(replace(task, meta=self._stamp(task.meta)))
             case c.DeleteTask():
                 if (gone := self._tasks.get(change.id)) is not None:
                     self._tasks.remove(gone)
@@ -301,6 +305,8 @@ class SnapshotDraft:
                 f"port '{port.published_port}' is already in use by service "
                 f"'{holder.spec.name}' ({holder.id}) as an ingress port"
             )
+        if error := guest_port_error(self.snapshot(), service.spec.ports):
+            raise FailedPreconditionError(error)
         for attachment in service.spec.task.networks:
             if attachment.target not in self._networks:
                 raise NotFoundError(f"network {attachment.target} not found")
@@ -371,7 +377,7 @@ class SnapshotDraft:
         merged = _merged_task(task, change, self._stamp(task.meta))
         if merged is task:
             return
-        if isinstance(change, c.AllocateTask):
+        if isinstance(change, c.AllocateTask) and task.guest is None:
             service = self._services.get(task.service)
             endpoint = service.endpoint if service else None
             merged = replace(merged, host_ports=host_ports(endpoint.ports) if endpoint else ())

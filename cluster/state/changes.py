@@ -133,6 +133,16 @@ class PutTask:
 
 
 @dataclass(frozen=True, slots=True)
+class PutGuest:
+    """Create an attachment, or replace its settings and keep its address and status.
+
+    The change is rejected if another attachment has the same name or one of the same ports.
+    """
+
+    task: Task
+
+
+@dataclass(frozen=True, slots=True)
 class DeleteTask:
     """Delete a task from the replicated state. Ignored if the task does not exist."""
 
@@ -348,7 +358,7 @@ Change = (
     | SetDesiredState | ReportStatus | SetNodeState | DescribeNode | SetUpdateStatus
     | RollBackService | PutFile | RelabelFile | DeleteFile | PutCertificate | DeleteCertificate
     | PutVolumeBinding | ReleaseVolume
-    | BeginMove | AdvanceMove | ForgetStaleCopy
+    | BeginMove | AdvanceMove | ForgetStaleCopy | PutGuest
 )  # fmt: skip
 
 CHANGES: tuple[type[Change], ...] = (
@@ -357,6 +367,6 @@ CHANGES: tuple[type[Change], ...] = (
     SetDesiredState, ReportStatus, SetNodeState, DescribeNode, SetUpdateStatus, RollBackService,
     PutFile, RelabelFile, DeleteFile, PutCertificate, DeleteCertificate, PutVolumeBinding,
     ReleaseVolume,
-    BeginMove, AdvanceMove, ForgetStaleCopy,
+    BeginMove, AdvanceMove, ForgetStaleCopy, PutGuest,
 )  # fmt: skip
 """All change types. The position of a type is its tag on the wire, so only append to this tuple."""

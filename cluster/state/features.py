@@ -59,6 +59,8 @@ def features_in_use(snapshot: Snapshot) -> Iterator[str]:
             yield "host-mode ports that are chosen per task"
     for network in snapshot.networks.values():
         yield from network_features(network.spec)
+    if any(task.guest is not None for task in snapshot.tasks.values()):
+        yield "network attachments"
 
 
 def is_upgraded(snapshot: Snapshot) -> bool:

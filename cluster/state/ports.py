@@ -8,6 +8,7 @@ from cluster.model.host_port import split_host_port
 from cluster.model.ids import ServiceId
 from cluster.model.node import GOSSIP_PORT, Role
 from cluster.model.service import PortSpec, PublishMode, Service
+from cluster.state.guests import guest_port_error, guest_ports, guests
 from cluster.state.secrets_configs import references
 from cluster.state.snapshot import Snapshot
 from dataplane.plan import VXLAN_PORT
@@ -23,8 +24,9 @@ def published_ports(service: Service) -> tuple[PortSpec, ...]:
 
 
 def used_ports(snapshot: Snapshot) -> set[tuple[str, int]]:
-    """Return the (protocol, port) pairs that services publish or the cluster itself uses."""
-    held = (port for service in snapshot.services.values() for port in published_ports(service))
+    """Return the (protocol, port) pairs of services, of attachments and of the cluster itself."""
+    held = [port for service in snapshot.services.values() for port in published_ports(service)]
+    held += [port for task in guests(snapshot) for port in guest_ports(task)]
     return cluster_ports(snapshot) | {(port.protocol, port.published_port) for port in held}
 
 
@@ -68,6 +70,7 @@ def can_roll_back(snapshot: Snapshot, service: Service) -> bool:
         and all(attachment.target in snapshot.networks for attachment in spec.task.networks)
         and references(spec.task) <= snapshot.files.keys()
         and clashing_port(snapshot, service.id, spec.ports) is None
+        and not guest_port_error(snapshot, spec.ports)
     )
 
 

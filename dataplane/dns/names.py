@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from dataplane.dns.zone import Names, NetworkNames, View
-from dataplane.plan import Network, NodePlan
+from dataplane.guests import HostDevice
+from dataplane.plan import Network, NodePlan, Sandbox
 
 _PORT = 53
 
@@ -27,13 +28,18 @@ def names_of(plan: NodePlan, previous: Mapping[str, NetworkNames]) -> Names:
         sandbox.id: View(
             tuple(interface.network for interface in sandbox.interfaces),
             # For a sandbox without egress, forwarded queries would be an egress channel.
-            has_upstream=sandbox.gateway_address is not None,
+            has_upstream=sandbox.gateway_address is not None and not _is_host(sandbox),
             upstreams=tuple((str(address), _PORT) for address in sandbox.resolvers),
             addresses=frozenset(interface.address for interface in sandbox.interfaces),
         )
         for sandbox in plan.sandboxes
     }
     return Names(names, views)
+
+
+def _is_host(sandbox: Sandbox) -> bool:
+    """Return whether the sandbox's guest is the host, whose resolver would get its queries back."""
+    return sandbox.guest is not None and isinstance(sandbox.guest.device, HostDevice)
 
 
 def names_in(network: Network) -> NetworkNames:

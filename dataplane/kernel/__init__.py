@@ -17,6 +17,7 @@ Modules:
         them.
     forwarding: Enables IPv4 forwarding for tasks without turning the host into a router.
     forwarding6: Enables IPv6 forwarding for tasks, while the host keeps behaving like a host.
+    guests: Connects guests to their sandboxes (see `dataplane.guests`).
     ipv6: Enables IPv6 on hivewire's interfaces, and detects nodes that cannot run dual-stack
         networks.
     listeners: Lists the listening ports in a network namespace.

@@ -27,6 +27,7 @@ from pathlib import Path
 
 from dataplane.addressing import Address, address_order, is_wireguard_address
 from dataplane.diff import (
+    ConnectGuest,
     Flow,
     FlushRemovedBackends,
     FlushUnbalanced,
@@ -37,10 +38,12 @@ from dataplane.diff import (
     operations,
 )
 from dataplane.driver import ApplyResult, Driver, DriverError, DriverStats, PathMtus, T, TunnelStats
+from dataplane.guests import GuestStatus, GuestTarget
 from dataplane.kernel import encryption, forwarding, forwarding6, ipv6, names, pmtu, resets, tables
 from dataplane.kernel.deferred_flows import DeferredFlows
 from dataplane.kernel.executor import Executor, OperationFailures, subject
 from dataplane.kernel.features import detect_features
+from dataplane.kernel.guests.namespaces import inspect_target
 from dataplane.kernel.listeners import open_ports
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.observe import observe
@@ -273,6 +276,16 @@ class KernelDriver:
         found = open_ports(self.sandbox_path(sandbox_id))
         return {port for port in found if port[1] != names.RESOLVER_LISTENER[1]}
 
+    def inspect_guest(self, path: Path) -> GuestTarget:
+        """Describe another program's network namespace (see `Driver.inspect_guest`)."""
+        return self._on_node(lambda: inspect_target(path, self._directory))
+
+    def guest_status(self, sandbox_id: str) -> GuestStatus:
+        """Return the state of a sandbox's guest (see `Driver.guest_status`)."""
+        if self._executor is None:
+            raise FileNotFoundError("no plan has been applied yet")
+        return self._executor.guests.status(sandbox_id)
+
     async def close(self) -> None:
         """Discard the cached state, leaving the node's networking in place.
 
@@ -331,11 +344,10 @@ class KernelDriver:
             todo = tuple(o for o in todo if not isinstance(o, _Deferred))
             failures = self._execute(todo, found, desired, corrected)
             failures.sandboxes.update(unreadable)
-            if is_observed and plan == self._plan and (todo or corrected):
-                repaired = ", ".join(dict.fromkeys((*map(subject, todo), *corrected)))
-                logger.warning(
-                    "repaired external changes to the network configuration: objects=%s", repaired
-                )
+            # Guests are verified after every observation, whether or not they have changed.
+            todo = tuple(o for o in todo if not (is_observed and isinstance(o, ConnectGuest)))
+            if is_observed and plan == self._plan:
+                _log_repairs(todo, corrected)
             if any(isinstance(operation, SetEncryption | RemoveEncryption) for operation in todo):
                 self._tunnel_key = self._read_tunnel_key()
             self._plan = None if failures else plan
@@ -494,6 +506,13 @@ class _HostThread:
 
     def open_udp_socket(self, port: int) -> socket.socket:
         return self._thread.submit(encryption.open_udp_socket, port).result()
+
+
+def _log_repairs(todo: tuple[Operation, ...], corrected: list[str]) -> None:
+    if repaired := ", ".join(dict.fromkeys((*map(subject, todo), *corrected))):
+        logger.warning(
+            "repaired external changes to the network configuration: objects=%s", repaired
+        )
 
 
 def _vxlan_mtu(address: Address) -> int:

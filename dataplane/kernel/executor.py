@@ -12,6 +12,8 @@ from typing import assert_never
 
 from dataplane import diff
 from dataplane.kernel import encryption, filters, names, networks, node, resets, sandboxes
+from dataplane.kernel.guests import tables as guest_tables
+from dataplane.kernel.guests.router import GuestRouters
 from dataplane.kernel.netlink import conntrack, dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netlink.rtnetlink import AF_INET, family_of
@@ -31,7 +33,9 @@ _OnNetwork = (
     | diff.RemoveNetwork
     | diff.SetSourceFilter
 )
-_OnSandbox = diff.CreateSandbox | diff.Attach | diff.Detach | diff.RemoveSandboxes
+_OnSandbox = (
+    diff.CreateSandbox | diff.Attach | diff.Detach | diff.ConnectGuest | diff.RemoveSandboxes
+)
 _GONE = (errno.ENOENT,)
 _UNSUPPORTED = (errno.EINVAL, errno.EOPNOTSUPP)
 """Error numbers from kernels that can list conntrack entries by filter but not delete by filter."""
@@ -52,6 +56,7 @@ SUBJECTS: dict[type[diff.Operation], str] = {
     diff.CreateSandbox: "namespace",
     diff.Attach: "interface",
     diff.Detach: "interface",
+    diff.ConnectGuest: "guest",
     diff.RemoveSandboxes: "obsolete sandboxes",
     diff.SetServices: "load-balancing rules",
     diff.SetPolicy: "access policy",
@@ -105,6 +110,7 @@ class OperationFailures:
                 diff.CreateSandbox(sandbox=str(sandbox))
                 | diff.Attach(sandbox=str(sandbox))
                 | diff.Detach(sandbox=str(sandbox))
+                | diff.ConnectGuest(sandbox=str(sandbox))
                 | diff.SetServices(sandbox=str(sandbox))
                 | diff.SetPolicy(sandbox=str(sandbox))
                 | diff.FlushFlows(sandbox=str(sandbox))
@@ -146,6 +152,7 @@ class Executor:
         self._underlay_config = underlay_config
         self.nft = nft
         self._rules = RuleWriter(directory, nft, kernel)
+        self.guests = GuestRouters(directory, nft)
         self.kernel = kernel
         self.flushed_flows = 0
         """Number of conntrack flush requests of any kind that were sent to the kernel."""
@@ -182,6 +189,7 @@ class Executor:
                 run_in_namespace(path, self._rules.clear_generation)
             with contextlib.suppress(OSError, NftError):
                 run_in_namespace(path, lambda: filters.clear_generation(self.nft))
+                run_in_namespace(path, lambda: guest_tables.invalidate_tables(self.nft))
 
     def _set_concurrently(
         self, operations: list[diff.Operation], failures: OperationFailures
@@ -282,8 +290,11 @@ class Executor:
                 sandboxes.attach(self._directory, operation)
             case diff.Detach():
                 sandboxes.detach(self._directory, operation)
+            case diff.ConnectGuest():
+                self.guests.connect(operation.sandbox, operation.guest)
             case diff.RemoveSandboxes():
                 sandboxes.remove_sandboxes(self._directory, operation)
+                self.guests.forget(operation.sandboxes)
             case _:
                 assert_never(operation)
 

@@ -19,6 +19,7 @@ from dataplane.diff import Attach, Detach, RemoveSandboxes
 from dataplane.dual_stack import UPLINK_HOP
 from dataplane.kernel import ipv6
 from dataplane.kernel.names import (
+    GUEST_DEVICE,
     INSIDE_GROUP,
     NETWORK_BRIDGE,
     REMOVAL_GROUP,
@@ -196,6 +197,8 @@ def remove_sandboxes(directory: Path, operation: RemoveSandboxes) -> None:
             with contextlib.suppress(OSError):
                 links = run_in_namespace(path, socket.if_nameindex)
                 far |= {port_name(sandbox, number) for number in range(len(links))}
+                if any(name == GUEST_DEVICE for _, name in links):
+                    _remove_interface(path, GUEST_DEVICE)
     for other in (None, *directory.glob("n-*")):
         run_in_namespace(other, lambda: _remove_links(far))
     failed: OSError | None = None

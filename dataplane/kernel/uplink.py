@@ -11,6 +11,7 @@ from ipaddress import IPv4Network, IPv6Address, collapse_addresses
 from pathlib import Path
 
 from dataplane.addressing import Address
+from dataplane.guests import HOST_DEVICE_PREFIX
 from dataplane.kernel.names import GATEWAY_DEVICE, INGRESS_DEVICE, is_port_name
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
@@ -29,7 +30,7 @@ _OWN_DEVICES = (GATEWAY_DEVICE, INGRESS_DEVICE)
 def own_addresses() -> dict[str, tuple[str, ...]]:
     """Return the host's IPv4 addresses by interface name, with primary addresses first.
 
-    The gateway and ingress devices that hivewire creates are omitted.
+    The devices that hivewire creates are omitted.
 
     Raises:
         OSError: If the netlink query fails.
@@ -39,7 +40,7 @@ def own_addresses() -> dict[str, tuple[str, ...]]:
     found: defaultdict[str, list[str]] = defaultdict(list)
     for held in addresses:
         found[names.get(held.index, "")].append(str(held.address))
-    return {name: tuple(texts) for name, texts in found.items() if name not in _OWN_DEVICES}
+    return {name: tuple(texts) for name, texts in found.items() if not _is_own(name)}
 
 
 def node_addresses() -> dict[str, tuple[str, ...]]:
@@ -95,7 +96,7 @@ def own_networks() -> tuple[IPv4Network, ...]:
     others = {
         link.index
         for link in links
-        if link.name not in (_LOOPBACK, *_OWN_DEVICES) and not is_port_name(link.name)
+        if link.name != _LOOPBACK and not _is_own(link.name) and not is_port_name(link.name)
     }
     # Shorter prefixes act as default routes; VPNs use 0.0.0.0/1 and 128.0.0.0/1.
     found = (IPv4Network(r.destination) for r in routes if r.index in others)
@@ -132,13 +133,19 @@ def device_mtu(address: Address) -> int | None:
         OSError: If the netlink query fails.
     """
     links, addresses = _read()
-    mtus = {link.index: link.mtu for link in links if link.name not in (_LOOPBACK, *_OWN_DEVICES)}
+    mtus = {
+        link.index: link.mtu for link in links if link.name != _LOOPBACK and not _is_own(link.name)
+    }
     held = {holder.address: mtus[holder.index] for holder in addresses if holder.index in mtus}
     if isinstance(address, IPv6Address):
         ipv6 = _own_ipv6_addresses()
         usable = (link for link in links if link.index in mtus)
         held = {IPv6Address(it): link.mtu for link in usable for it in ipv6.get(link.name, ())}
     return held.get(address, min(held.values(), default=None))
+
+
+def _is_own(name: str) -> bool:
+    return name in _OWN_DEVICES or name.startswith(HOST_DEVICE_PREFIX)
 
 
 def _read() -> tuple[list[dumps.Link], list[dumps.LinkAddress]]:

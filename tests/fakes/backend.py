@@ -26,7 +26,7 @@ from cluster.api.backend.exposition import Metric, MetricFamily, MetricKind, col
 from cluster.api.backend.local_node import LocalGossip, LocalTasks, LocalTunnels
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
 from cluster.api.backend.node_context import EngineInfo, LocalState, ManagerPeer, Membership
-from cluster.control.standalone import ContainerRequest, decide
+from cluster.control.guests import StandaloneRequest, decide
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.dispatch.http_client import StreamedResponse
 from cluster.images.store import ImageStore
@@ -208,7 +208,7 @@ class MemoryBackend:
         await self.runtime.prepare(build_run_spec(task, NodeFacts()))
         await self.runtime.start(build_run_spec(task, NodeFacts()), None)
 
-    async def change_container(self, request: ContainerRequest) -> None:
+    async def change_container(self, request: StandaloneRequest) -> None:
         node = self._membership.node
         if node is None:
             raise UnavailableError("this node is in no cluster")

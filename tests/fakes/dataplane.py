@@ -17,6 +17,7 @@ from dataplane.addressing import Address
 from dataplane.balance import RoundRobin
 from dataplane.diff import operations
 from dataplane.driver import ApplyResult, Driver, DriverStats, PathMtus, T, Tunnel, TunnelStats
+from dataplane.guests import GuestLink, GuestStatus, GuestTarget
 from dataplane.plan import NodePlan, Protocol
 from dataplane.state import NodeState, desired_state
 
@@ -28,6 +29,8 @@ class MemoryDriver:
 
     def __init__(self, run_directory: Path = Path("/nonexistent")) -> None:
         self.plan = NodePlan()
+        self.guest_link = GuestLink.UP
+        """The state that is reported for the device of every guest."""
         self.applied = 0
         """Number of calls to `apply` that changed something."""
         self.operations = 0
@@ -117,6 +120,14 @@ class MemoryDriver:
         if found is None:
             raise OSError("failed to list listening sockets")
         return found
+
+    def inspect_guest(self, path: Path) -> GuestTarget:
+        """See `Driver.inspect_guest`. Every path is an empty namespace."""
+        return GuestTarget(str(path), frozenset({"lo"}), frozenset())
+
+    def guest_status(self, sandbox_id: str) -> GuestStatus:
+        """See `Driver.guest_status`."""
+        return self.run_in_sandbox(sandbox_id, lambda: GuestStatus(self.guest_link))
 
     def stats(self) -> DriverStats:
         """See `Driver.stats`."""

@@ -2,6 +2,9 @@
 
 Modules:
     files: Builds the files that a task mounts from its secrets and configs (pure).
+    guest_machine: Decides the status of an attachment from the state of its sandbox and its guest
+        (pure).
+    guest_runner: Reports the status of one attachment, as `guest_machine` decides it.
     health: Evaluates health check results as Docker does, and schedules the next check (pure).
     health_monitor: Runs a task's health checks periodically, and evaluates the results with
         `health`.

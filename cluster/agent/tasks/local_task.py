@@ -19,6 +19,7 @@ from cluster.model.health import HealthReport
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.task import Task, TaskState, TaskStatus, is_ended
 from cluster.runtime.base import Exit, Runtime
+from dataplane.guests import GuestStatus
 
 Port = tuple[str, int]
 """A protocol name and a port number inside the task's network namespace."""
@@ -96,7 +97,7 @@ class LocalTask:
                 return Phase.STARTING
             case TaskState.RUNNING if self.has_process and self.is_draining:
                 return Phase.DRAINING
-            case TaskState.RUNNING if self.has_process:
+            case TaskState.RUNNING if self.has_process or self.task.guest is not None:
                 return Phase.STARTING if self.status.is_opening else Phase.SERVING
             case _:
                 return None
@@ -119,6 +120,10 @@ class TaskNetwork(Protocol):
 
     def fatal_error(self, task: TaskId) -> str:
         """Return the error if a task's network setup has failed permanently, or an empty string."""
+        ...
+
+    async def guest_status(self, task: Task) -> GuestStatus | None:
+        """Return the state of a guest, or None until the attachment's settings are in effect."""
         ...
 
     def port_conflict(self, task: Task) -> str:

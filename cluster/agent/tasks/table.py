@@ -6,6 +6,7 @@ are retained until then.
 
 from __future__ import annotations
 
+from cluster.agent.tasks.guest_runner import GuestRunner
 from cluster.agent.tasks.runner import TaskRunner
 from cluster.allocation.records import Phase
 from cluster.model.assignment import Allocation, Assignment, Directory, ServiceInfo
@@ -19,7 +20,7 @@ class TaskTable:
     """The tasks on this node, including deleted ones that are still draining or stopping."""
 
     def __init__(self) -> None:
-        self.runners: dict[TaskId, TaskRunner] = {}
+        self.runners: dict[TaskId, TaskRunner | GuestRunner] = {}
         self._received: Assignment | None = None
         self._networks: dict[NetworkId, Network] = {}
         self._services: dict[ServiceId, ServiceInfo] = {}

@@ -12,6 +12,7 @@ Modules:
     cluster_store: The API's interface to the replicated cluster state.
     exposition: Metric definitions and their encoding for Prometheus (pure).
     interfaces: Combinations of the node's interfaces, for routes that need more than one of them.
+    local_guests: The API's interface to the attachments of the local node.
     local_node: The API's interface to the tasks, images, volumes and diagnostics of the local node.
     membership: The API's interface for creating, joining, leaving, backing up and restoring a
         cluster.

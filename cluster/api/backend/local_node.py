@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Protocol
 
 from cluster.api.backend.agent_view import AgentView
 from cluster.api.backend.exposition import MetricFamily
+from cluster.api.backend.local_guests import LocalGuests
 from cluster.api.backend.node_context import NodeContext
-from cluster.control.standalone import ContainerRequest
+from cluster.control.guests import StandaloneRequest
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
 from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment
@@ -84,6 +85,8 @@ class LocalTasks:
 
     It is None until the node has learned its subnet.
     """
+    guests: LocalGuests | None = None
+    """The node's attachments. They are not containers, so `assignment` leaves them out."""
 
 
 class TunnelState(StrEnum):
@@ -143,7 +146,7 @@ class LocalNode(NodeContext, Protocol):
         """Return the node's tasks, or None if it is not in a cluster or is still starting."""
         ...
 
-    async def change_container(self, request: ContainerRequest) -> None:
+    async def change_container(self, request: StandaloneRequest) -> None:
         """Create, start or remove a standalone container on this node.
 
         Raises:

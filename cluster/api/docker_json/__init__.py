@@ -9,6 +9,8 @@ Invariants: for any JSON input, a `read_*` function raises only `InvalidArgument
 `*_view` function back as an update request.
 
 Modules:
+    attachment: Parses and renders the JSON of attachments, an extension in the style of Docker's
+        API (pure).
     canonical: Normalizes the keys of a request body and reports unknown keys (pure).
     cluster: Converts swarm settings, init and join requests, and the swarm section of `/info`
         (pure).

@@ -4,6 +4,8 @@ Modules:
     archives: The `docker cp` routes, which copy files to and from running containers as tar
         streams.
     attach: The `docker attach` routes, which connect a client to a container's standard streams.
+    attachments: The routes of `hivewire network attach`, `detach` and `attachments`, on managers
+        and workers.
     container_create: The `docker run` routes, which create, start and prune standalone containers.
     container_events: Derives Docker's container events from two states of a node's tasks (pure).
     containers: The `/containers` routes, which present this node's tasks as Docker containers.

@@ -37,6 +37,7 @@ READ_ONLY = READABLE | {
     "/hivewire/gossip/tables/{scope}", "/hivewire/volume-bindings", "/hivewire/stale-volumes",
     "/hivewire/ui/", "/hivewire/ui/app.js", "/hivewire/ui/app.css", "/hivewire/ui/icon.svg",
     "/hivewire/ui/live", "/hivewire/ui/live/{id}",
+    "/hivewire/attachments", "/hivewire/attachments/{id}",
     NODE_PATH,
 }  # fmt: skip
 """Paths that a read-only user may GET."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from cluster.cli.commands.attach import attach, attachments, detach
 from cluster.cli.terminal.ipam import ipam_config
 from cluster.cli.terminal.options import client, format_option, list_options
 from cluster.cli.terminal.output import Table, echo, short, show, show_objects
@@ -23,6 +24,11 @@ _HEADERS = {
 @click.group()
 def network() -> None:
     """Manage overlay networks."""
+
+
+network.add_command(attach)
+network.add_command(attachments)
+network.add_command(detach)
 
 
 @network.command("ls")
@@ -93,7 +99,9 @@ def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
     help="Set a driver option, such as `encrypted`.",
 )
 @click.option(
-    "--attachable", is_flag=True, help="Allow standalone containers to attach to the network."
+    "--attachable",
+    is_flag=True,
+    help="Allow standalone containers and `network attach` to use the network.",
 )
 @click.option(
     "--internal",

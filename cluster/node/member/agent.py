@@ -15,6 +15,7 @@ from cluster.agent.state_file import StateFile
 from cluster.agent.worker import Worker, WorkerStats
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.agent_view import AgentView
+from cluster.api.backend.local_guests import LocalGuests
 from cluster.api.backend.local_node import LocalGossip, LocalTasks, LocalTunnels
 from cluster.ca.tls import TlsContexts
 from cluster.dispatch.channel import Channel
@@ -346,8 +347,16 @@ class Agent:
         if self.worker is None:
             return None
         worker = self.worker
+        assignment = worker.assignment()
+        guests = {key: task for key, task in assignment.tasks.items() if task.guest is not None}
+        containers = {key: task for key, task in assignment.tasks.items() if key not in guests}
         return LocalTasks(
-            worker.assignment(), self.runtime, worker.health, worker.execute, worker.subnet
+            replace(assignment, tasks=containers),
+            self.runtime,
+            worker.health,
+            worker.execute,
+            worker.subnet,
+            LocalGuests(guests, self.driver, worker.guest_status),
         )
 
     # Callbacks of the manager session.

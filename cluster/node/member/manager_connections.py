@@ -14,7 +14,7 @@ from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from random import Random
 
-from cluster.control.standalone import ContainerRequest
+from cluster.control.guests import StandaloneRequest
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
 from cluster.dispatch.assignments import managers_in
 from cluster.dispatch.channel import Channel
@@ -105,7 +105,7 @@ class ManagerConnections:
         """Return a manager's clock as Unix time, truncated to whole seconds."""
         return await self._client.ask_time(manager)
 
-    async def change_container(self, request: ContainerRequest) -> None:
+    async def change_container(self, request: StandaloneRequest) -> None:
         """Have a manager record a change to a standalone (non-service) container on this node."""
         await self._client.change_container(self._managers, request)
 

@@ -45,6 +45,13 @@ WORKER: tuple[Metric[WorkerStats], ...] = (
         ("state",),
     ),
     Metric(
+        MetricKind.GAUGE,
+        "hivewire_worker_attachments",
+        "Network attachments on this node, by state.",
+        lambda s: {it: s.guests.get(it, 0) for it in ("pending", "connected", "disconnected")},
+        ("state",),
+    ),
+    Metric(
         MetricKind.COUNTER,
         "hivewire_worker_adopted_total",
         "Tasks that were already running when the daemon started.",

@@ -23,6 +23,7 @@ from dataplane.kernel.netlink.codec import (
     unpack_list,
 )
 
+_NFT_GETTABLE, _NFTA_TABLE_NAME = (10 << 8) | 1, 1
 _NFT_GETCHAIN = (10 << 8) | 4
 _NFTA_CHAIN_TABLE, _NFTA_CHAIN_NAME, _NFTA_CHAIN_HOOK, _NFTA_CHAIN_POLICY = 1, 3, 4, 5
 _NFTA_HOOK_HOOKNUM = 1
@@ -66,6 +67,7 @@ class Link:
     vni: int = 0
     tunnel: Address = IPv4Address(0)
     port: int = 0
+    has_carrier: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,6 +212,17 @@ def read_entries(dump: Iterable[Received]) -> list[NeighborEntry]:
         mac = _mac(attributes.get(rt.NDA_LLADDR, b""))
         found.append(NeighborEntry(index, state, mac, _address(attributes.get(rt.NDA_DST))))
     return found
+
+
+def list_tables() -> Message:
+    """Build a dump request for all nftables tables."""
+    return Message(_NFT_GETTABLE, 0, bytes(4))
+
+
+def read_table_names(dump: Iterable[Received]) -> list[str]:
+    """Return the names of the tables in a `list_tables` dump."""
+    tables = (_split(_NFGENMSG, received.body)[1] for received in dump)
+    return [text(attributes.get(_NFTA_TABLE_NAME, b"")) for attributes in tables]
 
 
 def list_chains() -> Message:
@@ -369,6 +382,7 @@ def _link(body: bytes) -> Link:
         index=index,
         name=text(attributes.get(rt.IFLA_IFNAME, b"")),
         is_up=bool(flags & rt.IFF_UP),
+        has_carrier=bool(flags & rt.IFF_LOWER_UP),
         kind=kind,
         mac=_mac(attributes.get(rt.IFLA_ADDRESS, b"")),
         mtu=number(attributes.get(rt.IFLA_MTU, b"")),

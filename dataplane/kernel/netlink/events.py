@@ -8,9 +8,11 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable
 
+from dataplane.guests import HOST_DEVICE_PREFIX
 from dataplane.kernel.names import (
     FILTER_TABLE,
     GATEWAY_DEVICE,
+    GUEST_TABLE,
     INGRESS_DEVICE,
     ROUTE_TABLE,
     TABLE,
@@ -38,7 +40,8 @@ def is_firewall_change(received: Received) -> bool:
     if received.type >> 8 != _NFNL_SUBSYS_NFTABLES:
         return False
     attributes = unpack_attributes(received.body[_NFGENMSG_BYTES:])
-    return text(attributes.get(_NFTA_TABLE, b"")) in (TABLE, FILTER_TABLE)
+    table = text(attributes.get(_NFTA_TABLE, b""))
+    return table in (TABLE, FILTER_TABLE) or table.startswith(GUEST_TABLE)
 
 
 def is_routing_change(received: Received, names: DeviceNames | None) -> bool:
@@ -102,4 +105,5 @@ def _is_on_ours(index: int, names: DeviceNames | None) -> bool:
 
 
 def _is_ours(name: str) -> bool:
-    return name in {GATEWAY_DEVICE, INGRESS_DEVICE} or is_port_name(name)
+    is_shared = name in {GATEWAY_DEVICE, INGRESS_DEVICE}
+    return is_shared or is_port_name(name) or name.startswith(HOST_DEVICE_PREFIX)

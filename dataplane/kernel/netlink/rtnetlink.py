@@ -41,7 +41,7 @@ RTM_NEWNEIGH, RTM_DELNEIGH, RTM_GETNEIGH = 28, 29, 30
 RTM_NEWRULE, RTM_DELRULE, RTM_GETRULE = 32, 33, 34
 _RTM_NEWNSID, _RTM_GETNSID = 88, 90
 
-IFF_UP = 1
+IFF_UP, IFF_LOWER_UP = 1, 0x10000
 IFLA_ADDRESS, IFLA_IFNAME, IFLA_MTU, IFLA_LINK = 1, 3, 4, 5
 IFLA_MASTER, IFLA_LINKINFO, IFLA_NET_NS_FD = 10, 18, 28
 IFLA_INFO_KIND, IFLA_INFO_DATA = 1, 2
@@ -55,7 +55,7 @@ _VETH_INFO_PEER = 1
 IFA_ADDRESS, IFA_LOCAL = 1, 2
 _IFA_F_NODAD = 2
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_TABLE = 1, 4, 5, 15
-RT_TABLE_MAIN = 254
+RT_TABLE_MAIN, _RT_TABLE_LOCAL = 254, 255
 _RT_TABLE_COMPAT = 252
 _RTPROT_STATIC = 4
 _RTN_UNICAST, _RTN_LOCAL, _RTN_THROW = 1, 2, 9
@@ -63,7 +63,9 @@ _RTA_PREFSRC = 7
 _RT_SCOPE_LINK, _RT_SCOPE_HOST, _RT_SCOPE_NOWHERE = 253, 254, 255
 _RTNH_F_ONLINK = 4
 NDA_DST, NDA_LLADDR = 1, 2
-NTF_SELF, NTF_MASTER = 2, 4
+NTF_SELF, NTF_MASTER, _NTF_PROXY = 2, 4, 8
+_RTM_SETNEIGHTBL = 67
+_NDTA_NAME, _NDTA_PARMS, _NDTPA_IFINDEX, _NDTPA_PROXY_DELAY = 1, 6, 1, 13
 NUD_PERMANENT, NUD_NOARP = 0x80, 0x40
 FRA_PRIORITY, FRA_FWMARK, FRA_TABLE, FRA_FWMASK = 6, 10, 15, 16
 _FR_ACT_TO_TBL = 1
@@ -332,6 +334,15 @@ def set_throw_route(destination: Prefix, *, table: int) -> Message:
     return Message(RTM_NEWROUTE, _SET, _route_header(destination, table, kind=_RTN_THROW))
 
 
+def remove_local_route(address: IPv4Network, *, index: int) -> Message:
+    """Build a request that deletes the kernel's local route for an address of interface `index`."""
+    header = _RTMSG.pack(
+        AF_INET, address.prefixlen, 0, 0, _RT_TABLE_LOCAL, 0, _RT_SCOPE_HOST, _RTN_LOCAL, 0
+    )
+    target = attribute(RTA_DST, address.network_address.packed)
+    return Message(RTM_DELROUTE, 0, header + target + attribute_u32(RTA_OIF, index))
+
+
 def remove_route(destination: Prefix, *, index: int = 0, table: int = RT_TABLE_MAIN) -> Message:
     """Build a request that deletes a route of any type.
 
@@ -414,6 +425,24 @@ def set_neighbor(index: int, address: Address, mac: str) -> Message:
     header = _NDMSG.pack(family_of(address), 0, index, NUD_PERMANENT, 0, 0)
     body = attribute(NDA_DST, address.packed) + attribute(NDA_LLADDR, mac_bytes(mac))
     return Message(RTM_NEWNEIGH, _SET, header + body)
+
+
+def set_proxy_neighbor(index: int, address: Address) -> Message:
+    """Build a request that makes interface `index` answer ARP for a routed `address`."""
+    header = _NDMSG.pack(AF_INET, 0, index, NUD_PERMANENT, _NTF_PROXY, 0)
+    return Message(RTM_NEWNEIGH, _SET, header + attribute(NDA_DST, address.packed))
+
+
+def clear_proxy_delay(index: int) -> Message:
+    """Build a request that makes interface `index` send proxy ARP replies without a random delay.
+
+    Linux 5.10 hides the equivalent sysctl in user namespaces.
+    """
+    parameters = nested(
+        _NDTA_PARMS, attribute_u32(_NDTPA_IFINDEX, index), attribute(_NDTPA_PROXY_DELAY, bytes(8))
+    )
+    table = bytes([AF_INET, 0, 0, 0]) + attribute_text(_NDTA_NAME, "arp_cache")
+    return Message(_RTM_SETNEIGHTBL, 0, table + parameters)
 
 
 def remove_neighbor(index: int, address: Address) -> Message:

@@ -14,7 +14,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 
-from dataplane.kernel.names import REJECT_ADDRESS, RESOLVER, RESOLVER_LISTENER, vip_chain
+from dataplane.kernel.names import (
+    GUEST_DEVICE,
+    REJECT_ADDRESS,
+    RESOLVER,
+    RESOLVER_LISTENER,
+    vip_chain,
+)
 from dataplane.kernel.rules import nft
 from dataplane.kernel.rules.family import IPV4, IPV6, Family
 from dataplane.plan import VirtualService
@@ -36,12 +42,15 @@ def _hooks(family: Family) -> list[str]:
     if family.is_ipv6:  # it has only one loopback address
         resolver, sink = [], family.loopback
         is_unserved = f"ip6 daddr {sink} ct direction original ct original ip6 daddr @rejected"
+    balance = [f"{ip} daddr vmap @vips", f"{ip} daddr @rejected dnat to {sink}"]
+    guest = nft.chain_block(
+        "guest_nat",
+        [f'iifname != "{GUEST_DEVICE}" accept', *balance],
+        "type nat hook prerouting priority -100",
+    )
     return [
-        *nft.chain_block(
-            "output_nat",
-            [*resolver, f"{ip} daddr vmap @vips", f"{ip} daddr @rejected dnat to {sink}"],
-            "type nat hook output priority -100",
-        ),
+        *(() if family.is_ipv6 else guest),
+        *nft.chain_block("output_nat", [*resolver, *balance], "type nat hook output priority -100"),
         *nft.chain_block(
             "postrouting_nat",
             [

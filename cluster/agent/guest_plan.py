@@ -1,0 +1,28 @@
+"""Translates an attachment into the guest of its sandbox in the data plane plan (pure)."""
+
+from __future__ import annotations
+
+from typing import assert_never
+
+from cluster.model.assignment import Assignment
+from cluster.model.guest import GuestKind
+from cluster.model.task import Task
+from dataplane.guests import Guest, GuestDevice, HostDevice, NamespaceDevice, host_interface
+
+
+def plan_guest(task: Task, assignment: Assignment) -> Guest | None:
+    """Return a task's guest, or None if it has none. The task's networks must be allocated."""
+    spec = task.guest
+    if spec is None or len(task.attachments) != 1:
+        return None
+    network = assignment.networks[task.attachments[0].network]
+    device: GuestDevice
+    match spec.kind:
+        case GuestKind.NETNS:
+            device = NamespaceDevice(spec.path, spec.namespace, spec.interface)
+        case GuestKind.HOST:
+            device = HostDevice(host_interface(network.spec.name))
+        case _:
+            assert_never(spec.kind)
+    ports = frozenset((port.protocol, port.target_port) for port in spec.ports)
+    return Guest(device, spec.has_default_route, ports, spec.revision)

@@ -1,0 +1,22 @@
+"""The API's interface to the attachments of the local node."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+
+from cluster.model.ids import TaskId
+from cluster.model.task import Task
+from dataplane.driver import Driver
+from dataplane.guests import GuestStatus
+
+
+@dataclass(frozen=True, slots=True)
+class LocalGuests:
+    """This node's attachments, and the data plane that connects their guests."""
+
+    tasks: Mapping[TaskId, Task]
+    """The attachments, each with the latest status observed on this node."""
+    driver: Driver
+    status: Callable[[Task], Awaitable[GuestStatus | None]]
+    """Returns the state of a guest, or None until the attachment's settings are in effect."""

@@ -1,0 +1,143 @@
+"""`hivewire network attach`, `detach` and `attachments`: connects guests to networks."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from cluster.cli.terminal import values
+from cluster.cli.terminal.options import client, format_option
+from cluster.cli.terminal.output import Table, echo, show
+from cluster.client.api import segment
+from cluster.client.errors import for_each
+from cluster.client.json_object import JsonObject
+
+_PATH = "/hivewire/attachments"
+_HEADERS = {
+    "Name": "NAME", "Network": "NETWORK", "Node": "NODE", "Kind": "KIND", "Address": "ADDRESS",
+    "Gateway": "GATEWAY", "State": "STATE", "Ports": "PORTS",
+}  # fmt: skip
+
+
+@click.command()
+@click.argument("network", help="Name or ID of an attachable network.")
+@click.option("--name", required=True, help="Name of the attachment, which is also its DNS name.")
+@click.option("--alias", "aliases", multiple=True, metavar="NAME", help="Add a DNS name.")
+@click.option(
+    "-p",
+    "--publish",
+    multiple=True,
+    metavar="PORT",
+    help="Publish a port of the guest, in the syntax of `service create`.",
+)
+@click.option(
+    "--label", "labels", multiple=True, metavar="KEY=VALUE", help="Set metadata on the attachment."
+)
+@click.option(
+    "--netns",
+    default="",
+    metavar="PATH",
+    help="Attach the network namespace at this path on the daemon's host.",
+)
+@click.option(
+    "--interface",
+    default="",
+    metavar="NAME",
+    help="Name of the interface in that namespace. Defaults to the first free `ethN`.",
+)
+@click.option("--host", "is_host", is_flag=True, help="Attach the daemon's host.")
+@click.option(
+    "--rm", "auto_remove", is_flag=True, help="Detach automatically when the guest disappears."
+)
+def attach(
+    *,
+    network: str,
+    name: str,
+    aliases: tuple[str, ...],
+    publish: tuple[str, ...],
+    labels: tuple[str, ...],
+    netns: str,
+    interface: str,
+    is_host: bool,
+    auto_remove: bool,
+) -> None:
+    """Attach a workload that hivewire does not run to a network, and print its address.
+
+    The attachment lasts until it is detached. Repeating the command with the same name replaces its
+    settings and keeps its address.
+    """
+    kinds = {"netns": bool(netns), "host": is_host}
+    chosen = [kind for kind, is_chosen in kinds.items() if is_chosen]
+    if len(chosen) != 1:
+        raise click.UsageError(f"expected exactly one of {', '.join(f'--{it}' for it in kinds)}")
+    response = client().post(_PATH, body={
+        "Name": name,
+        "Network": network,
+        "Kind": chosen[0],
+        "Aliases": list(aliases),
+        "Labels": values.key_values(labels),
+        "Path": _daemon_path(netns),
+        "Interface": interface,
+        "Ports": values.ports(publish),
+        "AutoRemove": auto_remove,
+    })  # fmt: skip
+    echo(response.text("Address").partition("/")[0])
+
+
+def _daemon_path(path: str) -> str:
+    """Return `path` as the daemon must open it, where /proc/self would be the daemon itself."""
+    if path.startswith(("/proc/self/", "/proc/thread-self/")):
+        raise click.UsageError(
+            f"invalid --netns {path!r}: expected /proc/PID/ns/net, such as with $$"
+        )
+    return str(Path(path).absolute()) if path else ""
+
+
+@click.command()
+@click.argument(
+    "names", nargs=-1, required=True, metavar="ATTACHMENT...", help="Attachment names or IDs."
+)
+def detach(*, names: tuple[str, ...]) -> None:
+    """Remove one or more attachments, and release their addresses."""
+    daemon = client()
+
+    def delete(name: str) -> None:
+        daemon.delete(f"{_PATH}/{segment(name)}")
+        echo(name)
+
+    for_each(names, delete)
+
+
+@click.command()
+@format_option
+def attachments(*, style: str) -> None:
+    """List attachments: the cluster's on a manager, and the node's own on a worker."""
+    show(Table(_HEADERS, [_row(item) for item in client().get(_PATH).items()]), style)
+
+
+def _row(item: JsonObject) -> dict[str, str]:
+    texts = (
+        "ID",
+        "Name",
+        "Network",
+        "Node",
+        "Kind",
+        "Gateway",
+        "State",
+        "Error",
+        "Interface",
+        "Path",
+    )
+    return {
+        **{key: item.text(key) for key in texts},
+        "Address": item.text("Address").partition("/")[0],
+        "Aliases": ", ".join(item.texts("Aliases")),
+        "Ports": ", ".join(map(_port, item.items("Ports"))),
+    }
+
+
+def _port(port: JsonObject) -> str:
+    scope = "*:" if port.text("PublishMode") == "ingress" else ""
+    numbers = f"{port.number('PublishedPort')}->{port.number('TargetPort')}"
+    return f"{scope}{numbers}/{port.text('Protocol')}"

@@ -1,0 +1,214 @@
+"""Handles a node's requests to attach a guest to a network (pure).
+
+An attachment is a standalone task without a process. It lasts until it is detached, however long
+its node is down. Repeating the request updates the attachment, which keeps its address.
+
+Invariant: a compromised worker can send these requests too. It can attach only on itself and only
+to attachable networks, and can take neither a name nor a port that something else has. It claims a
+port on other nodes only if a manager has allowed that (`model.labels.PUBLISH_LABEL`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+
+from msgspec import structs
+
+from cluster.allocation.records import ALIASES_MAX, is_name
+from cluster.control.ipam.allocator import DYNAMIC_PORTS
+from cluster.control.standalone import (
+    ContainerRequest,
+    CreateContainer,
+    new_task,
+    resolve_networks,
+)
+from cluster.control.standalone import decide as decide_container
+from cluster.model.container import HOST_IMAGE
+from cluster.model.errors import (
+    ConflictError,
+    FailedPreconditionError,
+    ForbiddenError,
+    InvalidArgumentError,
+)
+from cluster.model.guest import GuestKind, GuestSpec, check_guest
+from cluster.model.ids import NetworkId, NodeId, TaskId, is_same_name
+from cluster.model.labels import PUBLISH_LABEL, check_container_labels
+from cluster.model.network import Network
+from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode, TaskSpec
+from cluster.model.task import Task, TaskState, is_ended
+from cluster.state.changes import Change, PutGuest
+from cluster.state.features import require_upgraded
+from cluster.state.guests import guest_ports, guests, may_publish
+from cluster.state.ports import clashing_port, cluster_ports, used_ports
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
+
+NAMES_LENGTH_MAX = 400
+"""Maximum total length of an attachment's name and aliases, which must fit one gossip record."""
+LABELS_LENGTH_MAX = 8192
+
+
+@dataclass(frozen=True, slots=True)
+class AttachGuest:
+    """A node's request to create an attachment, or to update its attachment with this name."""
+
+    id: TaskId
+    """The ID for the attachment, if it is new."""
+    name: str
+    network: str
+    """The network's name or ID."""
+    guest: GuestSpec
+    aliases: tuple[str, ...] = ()
+    labels: dict[str, str] = field(default_factory=dict[str, str])
+    is_removed_at_end: bool = False
+    """Whether the attachment is deleted when its guest disappears."""
+
+
+StandaloneRequest = ContainerRequest | AttachGuest
+
+
+def decide(
+    snapshot: Snapshot, node: NodeId, request: StandaloneRequest, now: float
+) -> list[Change]:
+    """Validate a node's request for an attachment or a container, and return the changes to commit.
+
+    Args:
+        snapshot: The cluster state.
+        node: The node that sent the request.
+        request: The untrusted request.
+        now: Unix time in seconds.
+
+    Raises:
+        ClusterError: If the request is rejected. `state.guests` rejects conflicts between
+            attachments when the change is applied.
+    """
+    if not isinstance(request, AttachGuest):
+        return decide_container(snapshot, node, request, now)
+    check_request(request)
+    require_upgraded(snapshot, ["network attachments"])
+    requested = NetworkAttachmentSpec(NetworkId(request.network), request.aliases)
+    (target,) = resolve_networks(snapshot, [requested])
+    spec = TaskSpec(HOST_IMAGE, labels=request.labels, networks=(target,))
+    own = (it for it in guests(snapshot) if it.node == node)
+    old = next((it for it in own if is_same_name(it.service_name, request.name)), None)
+    if old is None:
+        _check_new(snapshot, node, request, target.target)
+        task = new_task(snapshot, node, CreateContainer(request.id, request.name, spec), now)
+    else:
+        task = _unchanged(old, request, target.target)
+    ports = tuple(_numbered(snapshot, request.guest.ports, guest_ports(task)))
+    _check_ports(snapshot, task, snapshot.networks[target.target], ports)
+    revision = 1 if task.guest is None else task.guest.revision + 1
+    guest = structs.replace(request.guest, ports=ports, revision=revision)
+    task = replace(task, spec=spec, guest=guest, is_removed_at_end=request.is_removed_at_end)
+    return [PutGuest(replace(task, desired_state=TaskState.RUNNING))]
+
+
+def check_request(request: AttachGuest) -> None:
+    """Validate the parts of a request that do not depend on the cluster state.
+
+    Raises:
+        InvalidArgumentError: If a name, a label or a setting of the guest is invalid.
+    """
+    check_guest(request.guest)
+    names = (request.name, *request.aliases)
+    if len(request.aliases) > ALIASES_MAX or sum(map(len, names)) > NAMES_LENGTH_MAX:
+        raise InvalidArgumentError(
+            f"invalid name and aliases: expected at most {NAMES_LENGTH_MAX} characters in all, "
+            f"and at most {ALIASES_MAX} aliases"
+        )
+    for name in names:
+        if not is_name(name):
+            raise InvalidArgumentError(f"invalid name {name!r}: expected a hostname")
+    if sum(len(key) + len(value) + 1 for key, value in request.labels.items()) > LABELS_LENGTH_MAX:
+        raise InvalidArgumentError(
+            f"invalid labels: expected at most {LABELS_LENGTH_MAX} characters in all"
+        )
+    check_container_labels(request.labels)
+
+
+def _check_new(snapshot: Snapshot, node: NodeId, request: AttachGuest, network: NetworkId) -> None:
+    for service in snapshot.services.values():
+        if is_same_name(service.spec.name, request.name):
+            raise ConflictError(f"name {request.name} is already in use by a service")
+    if request.guest.kind is not GuestKind.HOST:
+        return
+    for task in snapshot.tasks.values():
+        is_host = task.node == node and task.guest is not None and task.guest.kind is GuestKind.HOST
+        if is_host and task.spec.networks[0].target == network:
+            raise ConflictError(
+                f"this host is already attached to network {request.network} as {task.service_name}"
+            )
+
+
+def _unchanged(old: Task, request: AttachGuest, network: NetworkId) -> Task:
+    """Return the existing attachment, provided that the request keeps its network and kind."""
+    kind = None if old.guest is None else old.guest.kind
+    if (old.spec.networks[0].target, kind) != (network, request.guest.kind):
+        raise ConflictError(
+            f"attachment {old.service_name} already exists with another network or kind of guest: "
+            "detach it first, or choose another name"
+        )
+    return old
+
+
+def _numbered(
+    snapshot: Snapshot, ports: tuple[PortSpec, ...], held: tuple[PortSpec, ...]
+) -> Iterator[PortSpec]:
+    """Yield the ports, giving each dynamic one its previous number or else a free one."""
+    taken = {(port.protocol, port.published_port) for port in ports}
+    used = used_ports(snapshot) if any(not port.published_port for port in ports) else taken
+    for port in ports:
+        if port.published_port:
+            yield port
+            continue
+        kept = (it.published_port for it in held if replace(it, published_port=0) == port)
+        free = (number for number in DYNAMIC_PORTS if (port.protocol, number) not in used)
+        number = next((n for n in (*kept, *free) if (port.protocol, n) not in taken), None)
+        if number is None:
+            raise FailedPreconditionError(
+                f"failed to allocate a published {port.protocol} port: all ports from "
+                f"{DYNAMIC_PORTS[0]} to {DYNAMIC_PORTS[-1]} are in use"
+            )
+        taken.add((port.protocol, number))
+        yield replace(port, published_port=number)
+
+
+def _check_ports(
+    snapshot: Snapshot, task: Task, network: Network, ports: tuple[PortSpec, ...]
+) -> None:
+    if ports and network.spec.internal:
+        raise InvalidArgumentError(
+            f"network {network.spec.name} is internal, so its attachments cannot publish ports"
+        )
+    if any(port.mode is PublishMode.INGRESS for port in ports):
+        _check_ingress(snapshot, task.node)
+    local = snapshot.tasks.by_node.get(task.node, NO_TASKS).values()
+    running = (it for it in local if it.guest is None and not is_ended(it.status.state))
+    held = cluster_ports(snapshot, trusts_workers=False)
+    held |= {(p.protocol, p.published_port) for it in running for p in it.host_ports or ()}
+    if any(service.spec.https is not None for service in snapshot.services.values()):
+        held |= {("tcp", 80), ("tcp", 443)}
+    if clash := clashing_port(snapshot, task.service, ports):
+        raise FailedPreconditionError(
+            f"port '{clash[0].published_port}' is already in use by service '{clash[1].spec.name}'"
+        )
+    for port in ports:
+        if (port.protocol, port.published_port) in held:
+            raise FailedPreconditionError(
+                f"port '{port.published_port}' ({port.protocol}) is already in use on this node: "
+                "publish a different port"
+            )
+
+
+def _check_ingress(snapshot: Snapshot, node: NodeId | None) -> None:
+    if not may_publish(snapshot, node):
+        raise ForbiddenError(
+            "this worker may not publish ports on other nodes: publish with mode=host, or run "
+            f"`hivewire node update --label-add {PUBLISH_LABEL}=true {node}` on a manager"
+        )
+    if not any(network.spec.ingress for network in snapshot.networks.values()):
+        raise FailedPreconditionError(
+            "attachment needs ingress network, but no ingress network is present"
+        )

@@ -1,0 +1,106 @@
+"""Attachments: standalone tasks that put a guest on a network instead of running a process (pure).
+
+A guest is a workload that hivewire does not run, such as another program's network namespace or the
+host itself. Users see the term "attachment". The code says "guest", because `task.Attachment` is a
+task's address in a network.
+
+Source: decision 0033.
+"""
+
+from __future__ import annotations
+
+import re
+from enum import StrEnum
+
+from msgspec import Struct
+
+from cluster.model.errors import InvalidArgumentError
+from cluster.model.service import PortSpec
+
+PORTS_MAX = 48
+PATH_LENGTH_MAX = 1024
+_IDENTITY_LENGTH_MAX = 128
+_PORT_MAX = 65_535
+_PROTOCOLS = ("tcp", "udp")
+_INTERFACE = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,14}")
+
+
+class GuestKind(StrEnum):
+    """The way in which a guest is connected to its sandbox."""
+
+    NETNS = "netns"
+    HOST = "host"
+
+
+class GuestSpec(Struct, frozen=True, omit_defaults=True):
+    """The settings of an attachment, apart from its name, network, aliases and labels."""
+
+    kind: GuestKind
+    path: str = ""
+    """Path of the guest's network namespace on its node."""
+    namespace: str = ""
+    """Identifies the namespace that `path` referred to when it was attached."""
+    interface: str = ""
+    """Name of the interface in that namespace."""
+    has_default_route: bool = False
+    ports: tuple[PortSpec, ...] = ()
+    """The published ports. In a stored task, all of them have a number."""
+    revision: int = 1
+    """The number of times that the attachment was requested. Managers set it."""
+
+
+def check_guest(guest: GuestSpec) -> None:
+    """Validate an attachment's settings, which may come from an untrusted node.
+
+    Raises:
+        InvalidArgumentError: If a setting is invalid, or does not apply to the kind of guest.
+    """
+    _check_ports(guest.ports)
+    if guest.kind is GuestKind.NETNS:
+        _check_namespace(guest)
+    elif guest.path or guest.namespace or guest.interface:
+        raise InvalidArgumentError(
+            f"invalid attachment of kind {guest.kind}: only a network namespace (--netns) has a "
+            "path and an interface name"
+        )
+    if guest.kind is GuestKind.HOST and guest.has_default_route:
+        raise InvalidArgumentError("invalid attachment: the host keeps its own default route")
+
+
+def _check_namespace(guest: GuestSpec) -> None:
+    path = guest.path
+    if not (path.startswith("/") and path.isprintable() and len(path) <= PATH_LENGTH_MAX):
+        raise InvalidArgumentError(
+            f"invalid namespace path {path[:PATH_LENGTH_MAX]!r}: expected an absolute path such "
+            "as /run/netns/NAME"
+        )
+    if guest.interface and not _INTERFACE.fullmatch(guest.interface):
+        raise InvalidArgumentError(
+            f"invalid interface name {guest.interface[:PATH_LENGTH_MAX]!r}: expected at most 15 "
+            "letters, digits, '_', '.' or '-'"
+        )
+    if len(guest.namespace) > _IDENTITY_LENGTH_MAX:
+        raise InvalidArgumentError("invalid attachment: the namespace's identity is too long")
+
+
+def _check_ports(ports: tuple[PortSpec, ...]) -> None:
+    if len(ports) > PORTS_MAX:
+        raise InvalidArgumentError(f"invalid ports: expected at most {PORTS_MAX} per attachment")
+    seen: set[tuple[str, int]] = set()
+    for port in ports:
+        key = (port.protocol, port.published_port)
+        if port.protocol not in _PROTOCOLS:
+            raise InvalidArgumentError(
+                f"invalid protocol {port.protocol[:16]!r}: attachments support only tcp and udp"
+            )
+        if not (0 < port.target_port <= _PORT_MAX and 0 <= port.published_port <= _PORT_MAX):
+            raise InvalidArgumentError(f"invalid port: expected a number from 1 to {_PORT_MAX}")
+        if port != PortSpec(port.protocol, port.target_port, port.published_port, port.mode):
+            raise InvalidArgumentError(
+                "invalid port: attachments support only a protocol, port numbers and a mode"
+            )
+        if port.published_port and key in seen:
+            raise InvalidArgumentError(
+                f"published port {port.published_port}/{port.protocol} is specified more than once"
+            )
+        seen.add(key)

@@ -1,0 +1,117 @@
+"""Finds attachments in the cluster state, and detects conflicts over names and ports (pure).
+
+Invariants: no two attachments have the same name. A port that an attachment publishes in ingress
+mode is published by nothing else. An attachment that is being removed holds neither.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+from cluster.model.errors import ConflictError, FailedPreconditionError, NotFoundError
+from cluster.model.ids import NodeId, is_same_name
+from cluster.model.labels import PUBLISH_LABEL
+from cluster.model.node import Role, node_name
+from cluster.model.service import PortSpec, PublishMode, host_ports
+from cluster.model.task import Task, TaskState, is_ended
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import Group
+
+
+def guests(snapshot: Snapshot) -> Iterator[Task]:
+    """Yield the cluster's attachments, except for those that are being removed."""
+    for group in snapshot.tasks.by_node.values():
+        yield from group.derive(_guests)
+
+
+def is_attached(task: Task) -> bool:
+    """Return whether a task is an attachment that has not ended and is not being removed."""
+    return task.guest is not None and not is_ended(max(task.desired_state, task.status.state))
+
+
+def guest_ports(task: Task) -> tuple[PortSpec, ...]:
+    """Return the published ports of an attachment. Any other task has none."""
+    return () if task.guest is None else task.guest.ports
+
+
+def may_publish(snapshot: Snapshot, node_id: NodeId | None) -> bool:
+    """Return whether a node is trusted to claim a port on all nodes. Only managers set labels."""
+    node = None if node_id is None else snapshot.nodes.get(node_id)
+    return node is not None and (
+        node.spec.role is Role.MANAGER or node.spec.labels.get(PUBLISH_LABEL) == "true"
+    )
+
+
+def guest_port_error(snapshot: Snapshot, ports: Iterable[PortSpec]) -> str:
+    """Return the error if an attachment holds a port that a service requests, or an empty string.
+
+    The host-mode ports of an untrusted worker do not count, or it could keep any service from being
+    created. That worker serves the service's port instead.
+    """
+    requested = [port for port in ports if port.published_port]
+    for task in sorted(guests(snapshot), key=lambda it: it.id) if requested else ():
+        for held in guest_ports(task):
+            is_binding = held.mode is PublishMode.INGRESS or may_publish(snapshot, task.node)
+            if is_binding and any(_clash(held, port, is_same_node=False) for port in requested):
+                return _in_use(snapshot, held, task)
+    return ""
+
+
+def merged_guest(snapshot: Snapshot, task: Task) -> Task:
+    """Return the task to store for a new or repeated attachment.
+
+    Raises:
+        ClusterError: If it conflicts with another attachment, or is being removed.
+    """
+    for other in sorted(guests(snapshot), key=lambda it: it.id):
+        if other.id != task.id:
+            _check_conflict(snapshot, task, other)
+    task = replace(task, host_ports=host_ports(guest_ports(task)))
+    old = snapshot.tasks.get(task.id)
+    if old is None and task.status.state is TaskState.NEW:
+        return task
+    if old is None or not is_attached(old):
+        raise NotFoundError(f"attachment {task.service_name} has just been removed: try again")
+    return replace(
+        old,
+        spec=task.spec,
+        guest=task.guest,
+        host_ports=task.host_ports,
+        is_removed_at_end=task.is_removed_at_end,
+        attachments=tuple(
+            replace(it, aliases=task.spec.networks[0].aliases) for it in old.attachments
+        ),
+    )
+
+
+def _guests(tasks: Group) -> list[Task]:
+    return [task for task in tasks.values() if is_attached(task)]
+
+
+def _check_conflict(snapshot: Snapshot, task: Task, other: Task) -> None:
+    if is_same_name(other.service_name, task.service_name):
+        raise ConflictError(
+            f"attachment {other.service_name} already exists on node {_node(snapshot, other)}: "
+            "detach it first, or choose another name"
+        )
+    for held in guest_ports(other):
+        if any(_clash(held, it, is_same_node=other.node == task.node) for it in guest_ports(task)):
+            raise FailedPreconditionError(_in_use(snapshot, held, other))
+
+
+def _clash(a: PortSpec, b: PortSpec, *, is_same_node: bool) -> bool:
+    is_shared = is_same_node or PublishMode.INGRESS in (a.mode, b.mode)
+    return is_shared and (a.protocol, a.published_port) == (b.protocol, b.published_port)
+
+
+def _in_use(snapshot: Snapshot, port: PortSpec, holder: Task) -> str:
+    return (
+        f"port '{port.published_port}' is already in use by attachment '{holder.service_name}' on "
+        f"node {_node(snapshot, holder)}"
+    )
+
+
+def _node(snapshot: Snapshot, task: Task) -> str:
+    node = None if task.node is None else snapshot.nodes.get(task.node)
+    return str(task.node) if node is None else node_name(node)

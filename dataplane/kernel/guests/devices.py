@@ -1,0 +1,141 @@
+"""Creates the device between a sandbox and its guest, and configures the guest's end of it.
+
+Each kind of guest has one function here, which leaves a link named `GUEST_DEVICE` in the sandbox.
+The sandbox's end of a veth pair gets the guest's revision as its link group once the other end is
+configured, so an interrupted or outdated pair is recognized and replaced.
+
+Invariant: a guest's namespace is configured once per revision. After that, it is its owner's.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+from ipaddress import IPv4Network
+from itertools import product
+from pathlib import Path
+from typing import assert_never
+
+from dataplane.addressing import endpoint_mac
+from dataplane.guests import GuestState, GuestUnavailableError, HostDevice, NamespaceDevice
+from dataplane.kernel.guests import namespaces, resolved, rules, tables
+from dataplane.kernel.names import GUEST_DEVICE, UPLINK_MAC
+from dataplane.kernel.netlink import dumps
+from dataplane.kernel.netlink import rtnetlink as rt
+from dataplane.kernel.netlink.channel import Channel
+from dataplane.kernel.netns import open_namespace, run_in_namespace, write_sysctl
+from dataplane.kernel.rules.nftables import Nft
+from dataplane.kernel.uplink import own_networks
+
+_LOOPBACK_INDEX = 1
+_DEFAULT_ROUTE = IPv4Network("0.0.0.0/0")
+_OWN_NAMESPACE = Path("/proc/thread-self/ns/net")
+
+
+def ensure_device(sandbox: Path, state: GuestState, nft: Nft) -> None:
+    """Create the guest's device, unless it is up to date. Call this in the node's namespace.
+
+    Raises:
+        GuestUnavailableError: If the guest's side cannot be set up. No device is left then.
+    """
+    try:
+        match state.guest.device:
+            case NamespaceDevice() as device:
+                _ensure_namespace(sandbox, state, device)
+            case HostDevice(interface):
+                _ensure_host(sandbox, state, interface, nft)
+            case other:
+                assert_never(other)
+    except GuestUnavailableError:
+        run_in_namespace(sandbox, remove_device)
+        raise
+
+
+def read_device() -> dumps.Link | None:
+    """Return the guest device of the calling thread's sandbox, or None if it is missing."""
+    with Channel() as channel:
+        links = dumps.read_links(channel.dump(rt.list_links()))
+    return next((link for link in links if link.name == GUEST_DEVICE), None)
+
+
+def remove_device() -> None:
+    """Delete the guest device of the calling thread's sandbox, if it exists."""
+    with Channel() as channel:
+        channel.request(rt.remove_link(GUEST_DEVICE), ignore=(errno.ENODEV,))
+
+
+def _ensure_namespace(sandbox: Path, state: GuestState, device: NamespaceDevice) -> None:
+    if _is_current(sandbox, state):
+        return
+    with namespaces.opened(Path(device.path), device.identity) as target:
+        _create_pair(sandbox, state, device.interface, target)
+        run_in_namespace(target, lambda: _configure_guest(state, device.interface))
+    _mark_current(sandbox, state)
+
+
+def _ensure_host(sandbox: Path, state: GuestState, interface: str, nft: Nft) -> None:
+    for subnet, network in product(state.subnets, own_networks()):
+        if network.overlaps(subnet):
+            raise GuestUnavailableError(
+                f"the network's subnet {subnet} overlaps the host's route to {network}"
+            )
+    tables.ensure_table(rules.host_table(state, interface), nft)
+    if not _is_current(sandbox, state):
+        _create_pair(sandbox, state, interface, _OWN_NAMESPACE)
+    _configure_guest(state, interface)
+    _mark_current(sandbox, state)
+    resolved.route_queries(interface, state)
+
+
+def _is_current(sandbox: Path, state: GuestState) -> bool:
+    link = run_in_namespace(sandbox, read_device)
+    return link is not None and link.group == state.guest.revision
+
+
+def _mark_current(sandbox: Path, state: GuestState) -> None:
+    def mark() -> None:
+        with Channel() as channel:
+            channel.request(rt.group_link(GUEST_DEVICE, state.guest.revision))
+
+    run_in_namespace(sandbox, mark)
+
+
+def _create_pair(sandbox: Path, state: GuestState, interface: str, target: Path) -> None:
+    descriptor = open_namespace(target)
+    request = rt.create_veth(
+        GUEST_DEVICE,
+        mac=UPLINK_MAC,
+        mtu=state.mtu,
+        peer_name=interface,
+        peer_mac=endpoint_mac(state.address),
+        peer_namespace=descriptor,
+    )
+
+    def create() -> None:
+        remove_device()
+        with Channel() as channel:
+            channel.request(request)
+
+    try:
+        run_in_namespace(sandbox, create)
+    except OSError as error:
+        if error.errno != errno.EEXIST:
+            raise
+        raise GuestUnavailableError(f"interface {interface} already exists") from error
+    finally:
+        os.close(descriptor)
+
+
+def _configure_guest(state: GuestState, interface: str) -> None:
+    index = socket.if_nametoindex(interface)
+    write_sysctl(f"net/ipv6/conf/{interface}/disable_ipv6", "1")
+    with Channel() as channel:
+        channel.request(
+            rt.set_link(_LOOPBACK_INDEX),
+            rt.set_address(index, state.address, state.subnet.prefixlen),
+            rt.set_link(index),
+            *(rt.set_route(it, index=index, source=state.address) for it in state.subnets),
+        )
+        if state.has_egress:
+            channel.request(rt.set_route(_DEFAULT_ROUTE, index=index, via=state.gateway))

@@ -1,0 +1,142 @@
+"""Network namespaces and hosts as guests of a network, on real daemons."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Generator
+
+import pytest
+
+from cluster.local.control import ControlRequest, send_request
+from cluster.local.layout import Layout
+from cluster.model.errors import ClusterError
+from tests.e2e import lab
+from tests.e2e.networking.guests import Place, attach, hivewire, new_namespace, sandbox_of
+from tests.prerequisites import LOCAL_CLUSTER, requires
+
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
+MANAGER, WORKER = "m1", "w1"
+SUBNET, GATEWAY = "10.77.0.0/24", "10.77.0.1"
+
+
+@pytest.fixture(scope="module")
+def layout() -> Generator[Layout]:
+    with lab.local_cluster(lab.short_directory(), managers=1, workers=1) as made:
+        api = lab.api_of(made, MANAGER)
+        ipam = {"Config": [{"Subnet": SUBNET}]}
+        shop = {"Name": "shop", "Driver": "overlay", "Attachable": True, "IPAM": ipam}
+        api.call("POST", "/networks/create", shop)
+        lab.create_web(api, replicas=2, port=0)
+        lab.create_web(api, replicas=2, port=0, name="foreign", network="other")
+        yield made
+        assert "Traceback" not in "".join(made.log(node).read_text() for node in made.nodes)
+
+
+def state_of(layout: Layout, name: str) -> str:
+    listed = json.loads(lab.api_of(layout, MANAGER).call("GET", "/hivewire/attachments"))
+    return next((it["State"] for it in listed if it["Name"] == name), "")
+
+
+def responders(client: Place, vip: str) -> set[str]:
+    return {seen["task"] for _ in range(2) if (seen := client.fetch(vip))}
+
+
+def test_namespace_uses_names_and_vips_and_is_reached_by_name(layout: Layout) -> None:
+    guest = new_namespace(layout, WORKER, "db")
+    options = ("--alias", "sql", "-p", "mode=host,published=5433,target=80")
+    address = attach(layout, WORKER, "shop", "db", "--netns", str(guest.namespace), *options)
+    (vip,) = guest.resolve("web", GATEWAY)
+    assert guest.resolve("foreign", GATEWAY) == []
+    lab.wait_until("both replicas respond", lambda: len(responders(guest, vip)) == 2)
+    assert guest.fetch(vip)["client"] == address
+
+    task, neighbor = sandbox_of(layout, MANAGER, "web"), Place(layout, MANAGER)
+    manager, worker = (str(node.address) for node in layout.nodes)
+    with guest.serving("db"), neighbor.serving("outside", 81):
+        assert task.resolve("db") == task.resolve("sql.shop") == [address]
+        assert lab.wait_until("a task reaches it", lambda: task.fetch(address))["task"] == "db"
+        assert neighbor.fetch(worker, 5433) == {"task": "db", "client": manager}
+        assert lab.wait_until("egress works", lambda: guest.fetch(manager, 81))["client"] == worker
+
+    guest.run("ip address add 10.77.0.200/24 dev eth0")
+    assert guest.fetch(vip, source="10.77.0.200") == {}
+    assert "db" not in hivewire(layout, WORKER, "ps", "-a").stdout.split()
+    assert hivewire(layout, WORKER, "network", "detach", "db").returncode == 0
+    assert "eth0" not in guest.run("ip -br link")
+
+
+def test_guest_keeps_its_address_through_restart_drift_and_new_namespace(layout: Layout) -> None:
+    guest = new_namespace(layout, WORKER, "kept")
+    command = (layout, WORKER, "shop", "kept", "--netns", str(guest.namespace))
+    address = attach(*command)
+    (vip,) = guest.resolve("web", GATEWAY)
+    device = guest.run("ip -o link show eth0")
+    for action in ("kill", "start"):
+        send_request(layout.control_socket, ControlRequest(do=action, node=WORKER))
+    worker = lab.api_of(layout, WORKER)
+    path = "/hivewire/attachments/kept"
+    sandbox = lab.wait_until("the daemon is back", lambda: json.loads(worker.call("GET", path)))
+    assert guest.fetch(vip)["client"] == address
+    assert guest.run("ip -o link show eth0") == device
+
+    router = Place(layout, WORKER, sandbox["Sandbox"])
+    for damage in ("ip link delete guest", "nft flush ruleset", "ip link set eth0 down"):
+        router.run(damage)
+        assert lab.wait_until(f"repair of {damage}", lambda: guest.fetch(vip))["client"] == address
+    assert "hivewire_guest" in router.run("nft list tables")
+
+    guest = new_namespace(layout, WORKER, "kept")  # the same path, but not the same guest
+    lab.wait_until("it is disconnected", lambda: state_of(layout, "kept") == "disconnected")
+    assert "eth0" not in guest.run("ip -br link")
+    assert attach(*command) == address
+    assert guest.fetch(vip)["client"] == address
+
+    assert attach(*command, "--rm") == address
+    Place(layout, WORKER).run(f"umount {guest.namespace}")
+    lab.wait_until("it ends with its guest", lambda: not state_of(layout, "kept"))
+
+
+def test_host_is_a_guest_but_lets_nobody_else_in(layout: Layout) -> None:
+    host, neighbor = Place(layout, MANAGER), Place(layout, WORKER)
+    manager, worker = (str(node.address) for node in layout.nodes)
+    address = attach(layout, MANAGER, "shop", "machine", "--host", "-p", "5434:82")
+    host.run("echo 1 >/proc/sys/net/ipv4/ip_forward; nft add table ip nat")
+    host.run("nft 'add chain ip nat out { type nat hook postrouting priority 100; }'")
+    host.run("nft add rule ip nat out oifname hwg-shop masquerade")
+    neighbor.run(f"ip route add {SUBNET} via {manager}")
+    (vip,) = host.resolve("web.shop", GATEWAY)
+    assert lab.wait_until("the host reaches the VIP", lambda: host.fetch(vip))["client"] == address
+
+    task, foreign = sandbox_of(layout, WORKER, "web"), sandbox_of(layout, MANAGER, "foreign")
+    with host.serving("machine", 82):
+        lab.wait_until("a task reaches the host", lambda: task.fetch(address, 82))
+        seen = lab.wait_until("its port is published", lambda: neighbor.fetch(worker, 5434))
+        assert seen == {"task": "machine", "client": GATEWAY}
+        host.run("nft delete table inet hivewire_guest_hwg-shop; ip address flush dev hwg-shop")
+        lab.wait_until("the drift is repaired", lambda: host.fetch(vip))
+        for stranger in (foreign, neighbor):
+            assert (stranger.fetch(vip), stranger.fetch(address, 82)) == ({}, {})
+
+    neighbor.run(f"ip route delete {SUBNET}")
+    assert hivewire(layout, MANAGER, "network", "detach", "machine").returncode == 0
+    lab.wait_until("nothing is left", lambda: "hwg" not in host.run("ip link; nft list tables"))
+
+
+@pytest.mark.parametrize(
+    ("body", "error"),
+    [
+        ({"Kind": "netns", "Path": "/etc/hostname"}, "is not a network namespace"),
+        ({"Kind": "netns", "Path": "/proc/self/ns/mnt"}, "as a network namespace"),
+        ({"Kind": "netns", "Path": "/proc/self/ns/net"}, "use --host"),
+        ({"Kind": "host", "Network": "other"}, "not manually attachable"),
+        ({"Kind": "host", "Name": "web"}, "in use by a service"),
+        ({"Kind": "host", "Ports": [{"TargetPort": 80}]}, "hivewire.attach.publish"),
+    ],
+)
+def test_invalid_request_creates_nothing(
+    layout: Layout, body: dict[str, object], error: str
+) -> None:
+    request = {"Name": "bad", "Network": "shop", **body}
+    with pytest.raises(ClusterError, match=error):
+        lab.api_of(layout, WORKER).call("POST", "/hivewire/attachments", request)
+    assert not state_of(layout, str(request["Name"]))
