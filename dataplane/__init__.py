@@ -6,6 +6,7 @@ and does not depend on Raft, tasks, gossip or the code that computes the plan.
 
 Modules:
     addressing: Computes a node's internal IP and MAC addresses from its node number (pure).
+    affinity: Maps each client address to one backend, without state (pure).
     balance: Round-robin backend selection, equivalent to the kernel's load-balancing rules (pure).
     diff: Computes the ordered operations that take a node from one state to another (pure).
     dns: The embedded DNS server: resolves service and task names, and forwards all other queries.

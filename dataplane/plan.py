@@ -138,11 +138,13 @@ class Pointer:
 
 @dataclass(frozen=True, slots=True)
 class VirtualService:
-    """A service's VIP and the endpoints that it is load-balanced to, round-robin on all ports."""
+    """A service's VIP and the endpoints that it is load-balanced to, on all ports."""
 
     vip: Address
     backends: tuple[Address, ...]
     """Endpoint addresses in sorted order, excluding those that are draining or unhealthy."""
+    is_sticky: bool = False
+    """Whether each sandbox always uses the same backend, instead of all in round-robin order."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,6 +269,8 @@ class PublishedPort:
     port: int
     backends: tuple[IngressBackend, ...]
     """Replicas in sorted order. If there are none, connections are refused."""
+    is_sticky: bool = False
+    """Whether the client's address selects the backend (see `affinity`), instead of round robin."""
     is_dual_stack: bool = False
     """Whether every replica listens on IPv6, so that IPv6 clients are forwarded by DNAT as well."""
 

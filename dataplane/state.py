@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from ipaddress import IPv4Network, IPv6Address, IPv6Interface, IPv6Network
 
 from dataplane.addressing import (
@@ -20,6 +21,7 @@ from dataplane.addressing import (
     ingress_address,
     wireguard_address,
 )
+from dataplane.affinity import score
 from dataplane.dual_stack import SubnetPair
 from dataplane.guests import GuestState
 from dataplane.plan import (
@@ -390,19 +392,34 @@ def _segment(network: Network, base: Base) -> Segment:
 
 
 class _ServicesByNetworks:
-    """Collects the services of a sandbox's networks, once per combination of networks."""
+    """Collects the services of a sandbox's networks, once per combination of networks.
+
+    A sandbox is a single client, so a sticky service is reduced to the one backend that it uses.
+    """
 
     def __init__(self, networks: Mapping[str, Network], previous: NodeState) -> None:
         self._networks = networks
         self._previous = previous.sandboxes
-        self._known: dict[tuple[str, ...], tuple[VirtualService, ...]] = {}
+        self._known: dict[object, tuple[VirtualService, ...]] = {}
+        self._sticky = {
+            key: [it for it in network.services if it.is_sticky and it.backends]
+            for key, network in networks.items()
+        }
 
     def of(self, sandbox: Sandbox) -> tuple[VirtualService, ...]:
         """Return the services that the sandbox can reach by VIP."""
-        key = tuple(interface.network for interface in sandbox.interfaces)
+        networks = tuple(interface.network for interface in sandbox.interfaces)
+        chosen = {
+            service.vip: min(service.backends, key=partial(score, int(interface.address)))
+            for interface in sandbox.interfaces
+            for service in self._sticky[interface.network]
+        }
+        key = (networks, *chosen.values())
         if key not in self._known:
             services = tuple(
-                service for network in key for service in self._networks[network].services
+                replace(it, backends=(chosen[it.vip],)) if it.is_sticky and it.backends else it
+                for network in networks
+                for it in self._networks[network].services
             )
             before = self._previous.get(sandbox.id)
             is_equal = before is not None and before.services == services

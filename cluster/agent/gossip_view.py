@@ -27,6 +27,7 @@ from cluster.allocation.records import (
     decode_untrusted,
 )
 from cluster.allocation.tokens import Verifier
+from cluster.model.balance import Balance
 from cluster.model.ids import NodeId
 
 
@@ -67,11 +68,18 @@ class Endpoint:
     This is set only if the service has a serving replica on a healthy node
     (`traffic.mark_avoided`).
     """
+    is_passed_over: bool = False
+    """Whether load balancers skip this task for one on this node (`traffic.prefer_local`)."""
 
     @property
     def is_backend(self) -> bool:
         """Whether load balancers send new connections to this endpoint."""
-        return self.record.phase is Phase.SERVING and not self.is_avoided
+        return self.record.phase is Phase.SERVING and not (self.is_avoided or self.is_passed_over)
+
+    @property
+    def is_sticky(self) -> bool:
+        """Whether its service sends all connections from one address to the same replica."""
+        return self.record.balance is Balance.CLIENT_IP
 
 
 @dataclass(frozen=True, slots=True)

@@ -116,7 +116,14 @@ def plain_ports(ports: Iterable[PublishedPort]) -> tuple[ProxyPort, ...]:
     return tuple(
         ProxyPort(
             port.port + (UDP if port.protocol is Protocol.UDP else 0),
-            (ProxyRoute(f":{port.port}/{port.protocol}", _backends(port), ProtocolMode.PLAIN),),
+            (
+                ProxyRoute(
+                    f":{port.port}/{port.protocol}",
+                    _backends(port),
+                    ProtocolMode.PLAIN,
+                    is_sticky=port.is_sticky,
+                ),
+            ),
         )
         for port in ports
     )
@@ -151,6 +158,8 @@ def plan_proxy_ports(
     if not https and not proofs:
         return ()
     backends: defaultdict[ServiceId, set[ProxyBackend]] = defaultdict(set)
+    endpoints = list(endpoints)
+    sticky = {it.record.service for it in endpoints if it.is_backend and it.is_sticky}
     for endpoint in endpoints:
         record = endpoint.record
         address = record.gateway_address
@@ -163,7 +172,9 @@ def plan_proxy_ports(
         found = tuple(sorted(backends[each.service]))
         for name in each.names:
             mode, credential = ProtocolMode(each.speech), credential_of(each)
-            route = ProxyRoute(name, found, mode, credential, each.proxy_protocol)
+            route = ProxyRoute(
+                name, found, mode, credential, each.proxy_protocol, is_sticky=each.service in sticky
+            )
             if forward is not None and each.needs_site_key:
                 route = replace(forward, name=name)
             routes.setdefault(name, route)

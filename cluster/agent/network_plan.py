@@ -14,6 +14,7 @@ from cluster.allocation.records import (
     Phase,
 )
 from cluster.model import network as model
+from cluster.model.balance import Balance
 from cluster.model.ids import NodeId
 from cluster.model.service import EndpointMode
 from cluster.model.task import short_id
@@ -93,7 +94,11 @@ def _services(
         vip = resolved.vip_of(record)
         if vip is not None and vip in backends:
             backends[vip].append(address)
-    return tuple(VirtualService(vip, tuple(found)) for vip, found in backends.items())
+    sticky = {it.vip for it in serving.values() if it.balance is Balance.CLIENT_IP}
+    return tuple(
+        VirtualService(vip, tuple(found), is_sticky=vip in sticky)
+        for vip, found in backends.items()
+    )
 
 
 def _names(resolved: ResolvedEndpoints, endpoints: Mapping[Address, Endpoint]) -> dict[str, Name]:

@@ -128,6 +128,8 @@ class PlanStats:
     """The number of live nodes other than this one."""
     restricted: int
     """The number of sandboxes that have an access policy."""
+    sticky: int
+    """The number of VIPs and published ports that select a replica by client address."""
     start_timeouts: int
     """The number of tasks that started before all access policies were known to include them."""
 
@@ -406,6 +408,8 @@ class PlanLoop:
 
     def stats(self) -> PlanStats:
         """Return the reconciliation counters and current state."""
+        plan = self.plan or NodePlan()
+        vips = (service for network in plan.networks for service in network.services)
         return PlanStats(
             plans=self._plans,
             failures=self._failures,
@@ -417,7 +421,8 @@ class PlanLoop:
             unsigned=sum(self._watcher.reading.unsigned.values()),
             conflicts=self._conflicts,
             live_nodes=len(self._watcher.reading.live),
-            restricted=sum(it.policy is not None for it in (self.plan or NodePlan()).sandboxes),
+            restricted=sum(it.policy is not None for it in plan.sandboxes),
+            sticky=sum(it.is_sticky for it in (*plan.ports, *vips)),
             start_timeouts=self._start_timeouts,
         )
 

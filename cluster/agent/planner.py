@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network, ip_address
+from typing import NamedTuple
 
 from cluster.agent import access_plan
 from cluster.agent.conflicts import ResolvedEndpoints, resolve_conflicts, supersede
@@ -25,7 +26,7 @@ from cluster.agent.https_routes import HttpsRoutes, plain_ports, plan_https_rout
 from cluster.agent.network_plan import plan_network
 from cluster.agent.plan_cache import PlanCache
 from cluster.agent.start_gate import starting_tasks
-from cluster.agent.traffic import TrafficStatus, mark_avoided, traffic_status
+from cluster.agent.traffic import TrafficStatus, mark_avoided, prefer_local, traffic_status
 from cluster.allocation.build import gateway_address, ingress_ports, published_ports
 from cluster.allocation.records import (
     INGRESS_SCOPE,
@@ -142,7 +143,9 @@ def plan(view: PlanInputs, cache: PlanCache | None = None) -> PlanResult | None:
     statuses[view.node] = TrafficStatus.ACTIVE
     avoided = {peer for peer, status in statuses.items() if status is TrafficStatus.AVOIDED}
     scopes = {
-        key: cache.call(key, _scope, found, avoided, view.assignment.directory.get(NetworkId(key)))
+        key: cache.call(
+            key, _scope, view.node, found, avoided, view.assignment.directory.get(NetworkId(key))
+        )
         for key, found in _endpoints(view, statuses).items()
     }
     live, lost = dict(view.reading.live), dict(view.reading.lost)
@@ -211,11 +214,12 @@ def _wireguard_config(node: _Node) -> WireGuardConfig | None:
 
 
 def _scope(
+    own: NodeId,
     received: Collection[Endpoint],
     avoided: Collection[NodeId],
     directory: Mapping[ServiceId, DirectoryEntry] | None,
 ) -> _Scope:
-    endpoints = mark_avoided(supersede(received), avoided)
+    endpoints = prefer_local(mark_avoided(supersede(received), avoided), own)
     draining = [e.record.task for e in received if e.record.phase is Phase.DRAINING]
     return _Scope(endpoints, resolve_conflicts(endpoints, directory), draining)
 
@@ -351,8 +355,14 @@ def _encrypted_tunnels(
     return {peer: wireguard_address(nodes[peer].index) for peer in peers}
 
 
-_Offer = tuple[RecordPort, int, Address, bool]
-"""A port, the index of its node, the task's gateway address, and whether the task is serving."""
+class _Offer(NamedTuple):
+    """One task's share in a published port."""
+
+    port: RecordPort
+    node_index: int
+    gateway_address: Address
+    is_serving: bool
+    is_sticky: bool = False
 
 
 def _ports(node: _Node, pool: IPv4Network, cache: PlanCache) -> tuple[PublishedPort, ...]:
@@ -371,12 +381,20 @@ def _with_backends(
     own: Iterable[RecordPort], offers: Iterable[_Offer]
 ) -> tuple[PublishedPort, ...]:
     found = {(port.protocol, port.published): set[IngressBackend]() for port in own}
-    for port, index, address, is_serving in offers:
+    sticky = set[tuple[Protocol, int]]()
+    for port, index, address, is_serving, is_sticky in offers:
         backends = found.setdefault((port.protocol, port.published), set())
         if is_serving:
             backends.add(IngressBackend(index, address, port.target))
+            if is_sticky:
+                sticky.add((port.protocol, port.published))
     return tuple(
-        PublishedPort(protocol, number, tuple(sorted(backends, key=_backend_order)))
+        PublishedPort(
+            protocol,
+            number,
+            tuple(sorted(backends, key=_backend_order)),
+            is_sticky=(protocol, number) in sticky,
+        )
         for (protocol, number), backends in sorted(found.items())
     )
 
@@ -398,7 +416,9 @@ def _ingress_offers(
         if record.gateway_address not in subnets[owner.id]:
             continue  # a node may publish only addresses in its own subnet
         offers += (
-            (port, owner.index, record.gateway_address, endpoint.is_backend)
+            _Offer(
+                port, owner.index, record.gateway_address, endpoint.is_backend, endpoint.is_sticky
+            )
             for port in record.ports
             if port.published != PUBLISHED_BY_HOSTNAME and ingress.resolved.has_port(record, port)
         )
@@ -416,7 +436,7 @@ def _host_offers(node: _Node, ingress: Collection[_Offer]) -> Iterator[_Offer]:
             for port in published_ports(task.host_ports or (), PublishMode.HOST):
                 # A service may take the host-mode port of an untrusted worker's attachment.
                 if task.guest is None or not _is_offered(port, ingress):
-                    yield port, node.own.index, address, phase is Phase.SERVING
+                    yield _Offer(port, node.own.index, address, phase is Phase.SERVING)
 
 
 def _is_offered(port: RecordPort, offers: Iterable[_Offer]) -> bool:

@@ -12,6 +12,7 @@ from dataclasses import replace
 from enum import IntEnum, auto
 
 from cluster.agent.gossip_view import DecodedRecords, Endpoint
+from cluster.model.balance import Balance
 from cluster.model.ids import NodeId
 
 
@@ -63,6 +64,28 @@ def mark_avoided(endpoints: list[Endpoint], avoided: Collection[NodeId]) -> list
     return [
         replace(it, is_avoided=True)
         if it.is_backend and it.owner in avoided and (it.record.service, it.record.ports) in served
+        else it
+        for it in endpoints
+    ]
+
+
+def prefer_local(endpoints: list[Endpoint], own: NodeId) -> list[Endpoint]:
+    """Return the endpoints, with remote ones passed over where `Balance.LOCAL` has a local one.
+
+    Args:
+        endpoints: All task endpoints of one network.
+        own: This node's ID.
+    """
+    served = {
+        (it.record.service, it.record.ports)
+        for it in endpoints
+        if it.record.balance is Balance.LOCAL and it.owner == own and it.is_backend
+    }
+    if not served:
+        return endpoints
+    return [
+        replace(it, is_passed_over=True)
+        if it.owner != own and (it.record.service, it.record.ports) in served
         else it
         for it in endpoints
     ]

@@ -104,6 +104,7 @@ def build_records(
         allocation=task.allocation,
         service_allocation=service.endpoint.allocation,
         mode=service.endpoint_mode,
+        balance=service.balance,
         is_guest=task.guest is not None,
     )
     for attachment in task.attachments:

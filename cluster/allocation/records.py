@@ -19,6 +19,7 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec import Meta
 
+from cluster.model.balance import Balance
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.service import EndpointMode
 from dataplane.addressing import Address
@@ -118,6 +119,7 @@ class EndpointRecord:
     ports: tuple[RecordPort, ...] = ()
     is_guest: bool = False
     """Whether the task is an attachment, whose name no other attachment has."""
+    balance: Balance = Balance.ROUND_ROBIN
 
     @property
     def is_standalone(self) -> bool:
@@ -163,6 +165,7 @@ class _Body(msgspec.Struct, array_like=True, omit_defaults=True):
     gateway_address: _Address
     ports: Annotated[list[tuple[Protocol, _Published, _Port]], Meta(max_length=PORTS_MAX)]
     is_guest: bool = False
+    balance: Balance = Balance.ROUND_ROBIN
 
 
 _T = TypeVar("_T")
@@ -231,6 +234,7 @@ def encode_body(record: EndpointRecord) -> bytes:
             hostname=record.hostname,
             gateway_address=_packed(record.gateway_address),
             ports=[(p.protocol, p.published, p.target) for p in record.ports],
+            balance=record.balance,
             is_guest=record.is_guest,
         )
     )
@@ -286,6 +290,7 @@ def decode_body(body: bytes, phase: Phase) -> EndpointRecord:
         hostname=wire.hostname,
         gateway_address=_address(wire.gateway_address),
         ports=tuple(RecordPort(*port) for port in wire.ports),
+        balance=wire.balance,
         is_guest=wire.is_guest,
     )
 

@@ -40,6 +40,7 @@ from cluster.model.assignment import (
     NodeInfo,
     ServiceInfo,
 )
+from cluster.model.balance import balance_of
 from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.https import ACME_PROTOCOL, Https, balancers_of
 from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
@@ -493,6 +494,7 @@ def _service_info(service: Service, names: Container[str]) -> ServiceInfo:
         restart_labels=_restart_labels(service),
         stop_delay_s=stop_delay_s(service.spec.labels),
         policy=access_policy(service.spec, names),
+        balance=balance_of(service.spec.labels),
         anti_spoofing=anti_spoofing(service.spec.labels),
     )
 

@@ -12,6 +12,7 @@ Modules:
         through ACME (pure).
     assignment: The state that managers send to a node: its assignment and cluster-wide information
         (pure).
+    balance: The service label that selects how connections are distributed among replicas (pure).
     barrier: The interface through which pure code isolates an exception to a single object (pure).
     cluster: The cluster object: settings, certificate authorities, keys and address pools (pure).
     conditions: Node conditions that report low disk space and nearly full kernel tables (pure).

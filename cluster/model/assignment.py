@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from cluster.model.access import AccessPolicy
+from cluster.model.balance import Balance
 from cluster.model.https import ACME_PROTOCOL
 from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network
@@ -44,6 +45,7 @@ class ServiceInfo:
     """The callers that the service admits, or None if it admits all."""
     anti_spoofing: bool | None = None
     """The value of the label `hivewire.anti-spoofing`, or None if it is not set."""
+    balance: Balance = Balance.ROUND_ROBIN
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,6 +41,7 @@ PUBLISH_LABEL = "hivewire.attach.publish"
 HTTPS_LABEL = "hivewire.https"
 ALLOW_LABEL = "hivewire.allow"
 ANTI_SPOOFING_LABEL = "hivewire.anti-spoofing"
+BALANCE_LABEL = "hivewire.balance"
 STACK_LABEL = "com.docker.stack.namespace"
 """Docker's label for the name of the stack that an object belongs to."""
 _PREFIX = "hivewire."
@@ -122,6 +123,13 @@ LABELS = (
         "`true`, except on networks from release 0.2 that have no access policy",
         "Drops packets that the tasks send on overlay networks from addresses other than their "
         "own. Set it to `false` for a task that routes for others.",
+    ),
+    LabelDefinition(
+        BALANCE_LABEL,
+        "`round-robin`, `client-ip`, `local`",
+        "`round-robin`",
+        "Selects the replica for a connection to the VIP, a published port or an HTTPS hostname: "
+        "each in turn, always the same one for a client address, or one on the same node if any.",
     ),
     LabelDefinition(
         LINK_LOCAL_LABEL,

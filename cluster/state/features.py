@@ -14,7 +14,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from cluster.model.errors import FailedPreconditionError
-from cluster.model.labels import ALLOW_LABEL, ANTI_SPOOFING_LABEL, DURATION_LABELS, HTTPS_LABEL
+from cluster.model.labels import (
+    ALLOW_LABEL,
+    ANTI_SPOOFING_LABEL,
+    BALANCE_LABEL,
+    DURATION_LABELS,
+    HTTPS_LABEL,
+)
 from cluster.model.network import NetworkSpec
 from cluster.model.node import NodeDescription, Role, node_name, runs_release
 from cluster.model.service import ServiceSpec
@@ -27,7 +33,9 @@ def service_features(spec: ServiceSpec) -> Iterator[str]:
     """Yield the features of a service that the previous release does not support."""
     if f"{HTTPS_LABEL}.backend-protocol" in spec.labels:
         yield f"label {HTTPS_LABEL}.backend-protocol (the old name is {HTTPS_LABEL}.speaks)"
-    yield from (f"label {it}" for it in (ALLOW_LABEL, ANTI_SPOOFING_LABEL) if it in spec.labels)
+    for label in (ALLOW_LABEL, ANTI_SPOOFING_LABEL, BALANCE_LABEL):
+        if label in spec.labels:
+            yield f"label {label}"
     for label in DURATION_LABELS:
         if not {"d", "w"}.isdisjoint(spec.labels.get(label, "")):
             yield f"the units d and w in label {label}"

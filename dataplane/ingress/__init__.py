@@ -17,8 +17,7 @@ Modules:
     client_hello: Extracts the server name and the ALPN protocols from a TLS ClientHello (pure).
     connections: The proxy's table of client and replica connections, with their epoll set and
         timeouts.
-    connector: Connects clients to replicas in round-robin order, and fails over to the next on
-        errors.
+    connector: Connects clients to replicas, and fails over to the next on errors.
     controller: Keeps the node's HTTPS proxy process running, with the installed code and up-to-date
         routes.
     datagrams: Relays UDP datagrams between clients and replicas on a rootless node.
@@ -36,7 +35,7 @@ Modules:
     scheduler: Shares the proxy's only thread equally among client addresses.
     shares: Tracks how much of a limited resource, such as connections, each client IP address uses
         (pure).
-    table: Looks up routes by hostname and selects replicas in round-robin order (pure).
+    table: Looks up routes by hostname and selects a replica for each connection (pure).
     tls: Server-side TLS on a non-blocking socket, with a bound on the work of each call.
     tls_contexts: Creates and caches the `SSLContext` of each credential on first use.
     transparent: Binds outgoing sockets to the client's IP address with IP_TRANSPARENT (see ip(7)).

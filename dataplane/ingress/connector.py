@@ -1,4 +1,4 @@
-"""Connects clients to replicas in round-robin order, and fails over to the next on errors."""
+"""Connects clients to replicas, and fails over to the next on errors."""
 
 from __future__ import annotations
 
@@ -43,7 +43,8 @@ class Connector:
     def connect(self, client: Connection) -> None:
         """Start connecting a client to the next replica of its route."""
         client.failure = Failure.NO_REPLICA
-        candidates = client.target.candidates(monotonic())
+        address = client.ends.client if client.target.route.is_sticky else ""
+        candidates = client.target.candidates(monotonic(), address)
         if client.target.route.mode is ProtocolMode.FORWARD and self.transparency is not None:
             source = IPv4Address(client.sock.getpeername()[0])
             local = IPv4Address(client.sock.getsockname()[0])

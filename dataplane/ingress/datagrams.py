@@ -156,7 +156,7 @@ class UdpRelay:
     def _begin(self, port: int, client: _Client) -> _Flow | None:
         """Create a flow to the next replica, or return None if that is not possible."""
         target = self._targets[port]
-        candidates = target.candidates(monotonic())
+        candidates = target.candidates(monotonic(), client[0])
         if not candidates:
             target.failures[Failure.NO_REPLICA] += 1
             return None

@@ -213,6 +213,7 @@ def _plain(route: ProxyRoute) -> dict[str, object]:
         "speech": route.mode,
         "credential": route.credential,
         "proxy_protocol": route.proxy_protocol,
+        "sticky": route.is_sticky,
     }
 
 
@@ -240,4 +241,5 @@ def _route(plain: Any) -> ProxyRoute:  # noqa: ANN401  (JSON from `_plain`)
         ProtocolMode(plain["speech"]),
         plain["credential"],
         plain["proxy_protocol"],
+        is_sticky=plain.get("sticky", False),
     )

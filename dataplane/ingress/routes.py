@@ -77,13 +77,15 @@ class ProxyRoute:
     - `:8080/udp` names the only route of a PLAIN port.
     """
     backends: tuple[ProxyBackend, ...]
-    """Backends in sorted order. New connections are distributed round-robin."""
+    """Backends in sorted order. New connections use them in turn, unless `is_sticky`."""
     mode: ProtocolMode
     credential: str = ""
     """Digest of the `Credential` to terminate TLS with. Empty if the route does not terminate TLS.
     """
     proxy_protocol: int = 0
     """Version of the PROXY protocol header to send to replicas, or 0 to send none."""
+    is_sticky: bool = False
+    """Whether the client's address selects the backend (see `dataplane.affinity`)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,8 +1,8 @@
-"""Looks up routes by hostname and selects replicas in round-robin order (pure).
+"""Looks up routes by hostname and selects a replica for each connection (pure).
 
-Invariants: healthy replicas receive new connections in strict rotation. A replica that failed
-receives none for `EJECTED_S`, unless all have failed. Updating a route keeps its counters and its
-position in the rotation.
+Invariants: healthy replicas receive new connections in strict rotation, or by the client's address
+on a sticky route. A replica that failed receives none for `EJECTED_S`, unless all have failed.
+Updating a route keeps its counters and its position in the rotation.
 """
 
 from __future__ import annotations
@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from copy import copy
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Network, ip_address
 
+from dataplane.affinity import bucket_of, score
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 
@@ -49,11 +50,12 @@ class Target:
         target.route = route
         return target
 
-    def candidates(self, now: float) -> tuple[ProxyBackend, ...]:
+    def candidates(self, now: float, client: str = "") -> tuple[ProxyBackend, ...]:
         """Advance the rotation and return the replicas to try for a new connection, in order.
 
         Args:
             now: Current time in monotonic seconds.
+            client: The client's IP address. Only a sticky route needs it.
         """
         usable = self.route.backends
         if self._ejected:
@@ -63,6 +65,9 @@ class Target:
             usable = tuple(replica for replica in usable if replica not in self._ejected) or usable
         if not usable:
             return ()
+        if self.route.is_sticky:
+            bucket = bucket_of(ip_address(client))
+            return tuple(sorted(usable, key=lambda it: score(bucket, it.address))[:TRIES_MAX])
         self._cursor = (self._cursor + 1) % len(usable)
         return (usable[self._cursor :] + usable[: self._cursor])[:TRIES_MAX]
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from dataplane.addressing import endpoint_mac
+from dataplane.affinity import bucket_of, bucket_table
 from dataplane.kernel import netns
 from dataplane.plan import Interface, Network, NodePlan, Protocol, VirtualService
 from tests.netns.lab import Lab, connection, count, lab, ping, tcp_request, udp_count
@@ -313,3 +314,54 @@ async def test_ingress_works_on_minimal_kernel(tmp_path: Path) -> None:
         await made.apply(replace(WORLD, nodes=2, replicas=WEB[:2], backends=WEB[:2]))
         answers = await count(tcp_request, made.client, underlay(1), PUBLISHED, 30)
         assert answers == ({"a": 15, "b": 15}, {"198.18.0.100"})
+
+
+def sticky_plan(world: World, node: int) -> NodePlan:
+    plan = world.plan(node)
+    (network,) = plan.networks
+    services = tuple(replace(it, is_sticky=True) for it in network.services)
+    ports = tuple(replace(it, is_sticky=True) for it in plan.ports)
+    return replace(plan, networks=(replace(network, services=services),), ports=ports)
+
+
+async def test_client_keeps_its_replica_through_every_node(three: Lab) -> None:
+    clients = [underlay(number) for number in range(101, 131)]
+    commands = "".join(f"address add {client}/24 dev eth0\n" for client in clients)
+    netns.run_in_namespace(
+        three.client,
+        lambda: subprocess.run(["ip", "-batch", "-"], input=commands, text=True, check=True),
+    )
+
+    async def replica_of(client: IPv4Address, node: int) -> str:
+        loop = asyncio.get_running_loop()
+        with netns.open_socket_in(three.client, socket.AF_INET, socket.SOCK_STREAM) as sock:
+            sock.setblocking(False)
+            sock.bind((str(client), 0))
+            await loop.sock_connect(sock, (str(underlay(node)), PUBLISHED))
+            return (await loop.sock_recv(sock, 100)).decode().split()[0]
+
+    await three.apply(WORLD)
+    await three.serve(*WEB)
+    before = dict.fromkeys(clients, "c")
+    for backends in (WEB, WEB[:2]):
+        for number, node in three.nodes.items():
+            await node.apply(sticky_plan(replace(WORLD, backends=backends), number))
+        table = bucket_table(tuple(it.gateway_address for it in backends))
+        expected = {client: backends[table[bucket_of(client)]].name for client in clients}
+        for entry in three.nodes:
+            assert {client: await replica_of(client, entry) for client in clients} == expected
+        assert set(expected.values()) == {it.name for it in backends}
+        assert all(before[client] in ("c", expected[client]) for client in clients)
+        before = expected
+        answers, _ = await count(tcp_request, three.sandbox(OTHER), VIP, TCP_PORT, 6)
+        assert len(answers) == 1
+
+
+async def test_many_sticky_ports_fit_the_transactions_of_a_user_namespace(three: Lab) -> None:
+    ports = tuple((Protocol.TCP, PUBLISHED + number, TCP_PORT) for number in range(40))
+    node = three.nodes[1]
+    for backends in (WEB, WEB[1:]):
+        await node.apply(sticky_plan(replace(WORLD, ports=ports, backends=backends), 1))
+    await node.kill()
+    await node.start()
+    assert await node.apply(sticky_plan(replace(WORLD, ports=ports), 1))

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from cluster.api.dashboard.reports import NodeReport, ServiceReport, Traffic
 from cluster.api.dashboard.rows import BalancerRow, Tables, TaskRow
+from cluster.model.balance import Balance, balance_of
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import node_name
 from cluster.model.service import Endpoint, PublishMode
@@ -103,14 +104,20 @@ def service_tables(
         pool: The address range of the subnets that connect tasks to their hosts.
     """
     found = snapshot.services.get(service)
+    balance = balance_of(found.spec.labels if found else {})
     balancers: dict[str, BalancerRow] = {}
     for target in targets_of(found.endpoint if found else None):
         by_address = _tasks_by_address(target, tasks, snapshot, pool)
+        is_narrowed = balance is Balance.CLIENT_IP and target.partition("/")[0] in snapshot.networks
         compared, row = None, None
         for node, report in reports.items():
             if backends := report.backends.get(target):
-                if row is None or backends != compared:  # most nodes have identical backends
+                if balance is Balance.LOCAL:
+                    row = _compare(node, target, backends, by_address, is_local=True)
+                elif row is None or backends != compared:  # most nodes have identical backends
                     compared, row = backends, _compare(node, target, backends, by_address)
+                    if is_narrowed and all(backends):  # each task uses one replica
+                        row = replace(row, desired=len(row.actual), missing=[])
                 balancers[f"{node} {target}"] = replace(row, node=node)
     return {
         "balancers": balancers,
@@ -143,13 +150,20 @@ def _tasks_by_address(
 
 
 def _compare(
-    node: str, target: str, backends: list[list[str]], by_address: Mapping[str, TaskRow]
+    node: str,
+    target: str,
+    backends: list[list[str]],
+    by_address: Mapping[str, TaskRow],
+    *,
+    is_local: bool = False,
 ) -> BalancerRow:
     def named(addresses: Iterable[str]) -> list[str]:
         return sorted(by_address[a].name if a in by_address else a for a in addresses)
 
     backends = [each[: len(by_address) + SURPLUS_MAX] for each in backends[:VARIANTS_MAX]]
     desired = {address for address, row in by_address.items() if row.is_serving}
+    if is_local:
+        desired = {it for it in desired if by_address[it].node == node} or desired
     anywhere = set[str]().union(*backends)
     missing = desired - anywhere.intersection(*backends)
     return BalancerRow(

@@ -117,6 +117,8 @@ class ServiceRow(Struct, frozen=True):
     """The names in the label `hivewire.allow`, or None if the service admits all callers."""
     anti_spoofing: bool | None = None
     """The value of the label `hivewire.anti-spoofing`, or None if it is not set."""
+    balance: str = "round-robin"
+    """The value of the label `hivewire.balance`."""
 
 
 class NetworkRow(Struct, frozen=True):

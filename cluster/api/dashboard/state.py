@@ -28,6 +28,7 @@ from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import SlotKey, slot_key
 from cluster.model.access import allowed_names, anti_spoofing
 from cluster.model.acme_certificate import certificate_key
+from cluster.model.balance import balance_of
 from cluster.model.conditions import describe_conditions
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.network import Network
@@ -255,6 +256,7 @@ def _service_row(
         update=update,
         can_roll_back=service.previous_spec is not None,
         allow=allowed_names(spec.labels),
+        balance=balance_of(spec.labels).value,
         anti_spoofing=anti_spoofing(spec.labels),
     )
 

@@ -13,8 +13,8 @@ from cluster.api.docker_json.fields import Fields, Json, as_object
 from cluster.api.docker_json.formats import check_network_name, parse_bounded_int, timestamp
 from cluster.api.docker_json.request_keys import NETWORK_CREATE
 from cluster.api.docker_json.service_view import meta_view
-from cluster.model.assignment import NodeInfo
 from cluster.model.access import has_anti_spoofing
+from cluster.model.assignment import NodeInfo
 from cluster.model.errors import ForbiddenError, InvalidArgumentError, UnimplementedError
 from cluster.model.ids import NetworkId, NodeId
 from cluster.model.network import ENCRYPTED_OPTION, MTU_OPTION, Network, NetworkSpec, SubnetSpec

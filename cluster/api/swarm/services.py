@@ -46,6 +46,7 @@ from cluster.control.admission import check_ingress, check_ports
 from cluster.control.constraints import parse_constraints
 from cluster.images.reference import is_same_registry
 from cluster.model.access import check_access_labels
+from cluster.model.balance import check_balance_label
 from cluster.model.errors import (
     ConflictError,
     FailedPreconditionError,
@@ -281,6 +282,7 @@ def _check(
     """Raise an error if a spec conflicts with the cluster state."""
     parse_constraints(spec.task.placement.constraints)
     check_access_labels(spec)
+    check_balance_label(spec)
     for other in snapshot.services.values():
         if is_same_name(other.spec.name, spec.name) and other.id != service_id:
             raise ConflictError(

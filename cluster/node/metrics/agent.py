@@ -138,6 +138,12 @@ WORKER: tuple[Metric[WorkerStats], ...] = (
     ),
     Metric(
         MetricKind.GAUGE,
+        "hivewire_worker_client_ip_balancers",
+        "VIPs and published ports on this node that select a replica by the client's address.",
+        lambda s: s.plan.sticky,
+    ),
+    Metric(
+        MetricKind.GAUGE,
         "hivewire_policy_tasks",
         "Tasks on this node that have an access policy.",
         lambda s: s.plan.restricted,

@@ -7,7 +7,7 @@ Modules:
     filter_rules: The node's packet filter as nftables text: forwarding is denied by default (pure).
     ingress_rules: Renders the node's nftables tables, which implement the ingress routing mesh
         (pure).
-    nft: Renders round-robin load balancing as nftables commands (pure).
+    nft: Renders load balancing as nftables commands (pure).
     nftables: Runs nftables commands through libnftables or, if that is missing, the `nft` program.
     policy_rules: Renders access policies and anti-spoofing filters as nftables tables (pure).
     rule_writer: Writes the nftables tables of the node and its sandboxes.

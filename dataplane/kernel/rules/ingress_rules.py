@@ -46,6 +46,7 @@ from dataplane.addressing import (
     ingress_address,
     ingress_mac,
 )
+from dataplane.affinity import bucket_table
 from dataplane.kernel.names import (
     MARK,
     PROXY_MARK,
@@ -172,6 +173,10 @@ def _targets(rules: IngressRules, kernel: KernelFeatures, family: Family) -> tup
             match=f"meta l4proto {port.protocol} {limits.get(port.protocol, '')}",
             backends=tuple(f"{family.pooled(b.address)} . {b.port}" for b in port.backends),
             may_be_datagrams=port.protocol is Protocol.UDP,
+            hashed=f"{family.ip} saddr",
+            buckets=bucket_table(tuple(b.address for b in port.backends))
+            if port.is_sticky and len(port.backends) > 1
+            else (),
         )
         for port in rules.ports
         if port.is_dual_stack or not family.is_ipv6
@@ -206,7 +211,9 @@ def build(rendered: Rendered, rotation: int, *, is_new: bool) -> tuple[str, ...]
         rotation: Offset of the backend at which each round robin starts.
         is_new: Whether the node has never load-balanced traffic, so it has no UDP flows to flush.
     """
-    if sum(map(len, rendered.targets.values())) <= nft.TARGETS_MAX:
+    if sum(map(len, rendered.targets.values())) <= nft.batch_size(
+        chain(*rendered.targets.values())
+    ):
         return (full(rendered, rotation, is_new=is_new),)
     first = nft.datagrams_block(is_new=is_new)
     no_targets = dict.fromkeys(rendered.targets, ())
@@ -280,7 +287,8 @@ def delta(before: Rendered, after: Rendered, rotation: int) -> tuple[str, ...]:
         changes += nft.changes(_balancer(family), before.targets[family], targets, rotation)
     if old.peers != new.peers and after.kernel.has_egress_hook:
         commands.extend(_changed_sets(EGRESS_TABLE_NAME, _hop_elements(old), _hop_elements(new)))
-    return nft.transactions(commands, changes, _generation("add", after), parts_max=nft.TARGETS_MAX)
+    size = nft.batch_size(chain(*after.targets.values()))
+    return nft.transactions(commands, changes, _generation("add", after), parts_max=size)
 
 
 def remove() -> str:

@@ -1,10 +1,12 @@
-"""Renders round-robin load balancing as nftables commands (pure).
+"""Renders load balancing as nftables commands (pure).
 
 A `Target` is a VIP or a published port. It is rendered as a chain with the rule `dnat to numgen inc
 mod N map {0: ..., 1: ...}`, and a verdict map element that jumps to that chain. A target without
 backends is instead added to a set whose members are rejected. Each table also has an empty
 generation chain, named after a digest of the table's contents, which shows after a restart whether
 the table is up to date.
+
+A sticky port maps a hash of the client's address instead (see `dataplane.affinity`).
 
 The kernel commits a transaction without yielding the CPU. Thousands of targets in one transaction
 would stall every process on that core, including the daemon, and use tens of MB for parsing. Large
@@ -31,6 +33,7 @@ import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from dataplane.affinity import BUCKETS, SEED
 from dataplane.kernel.names import GENERATION
 
 DATAGRAMS = "datagrams"
@@ -55,6 +58,10 @@ TARGETS_MAX = 64
 
 A transaction of this size takes about 20 ms of kernel time.
 """
+STICKY_TARGETS_MAX = 8
+"""The same limit if any target is sticky. Each has a map of 8 to 11 kB, and in a user namespace a
+transaction must fit the default socket buffer of 208 kB.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +82,10 @@ class Target:
     """
     backends: tuple[str, ...]
     may_be_datagrams: bool
+    hashed: str = ""
+    """For a sticky target, the expression for the client's address, such as `ip saddr`."""
+    buckets: tuple[int, ...] = ()
+    """For a sticky target with several backends, the index of each bucket's backend."""
 
     def rules(self, rotation: int) -> list[str]:
         """Return the DNAT rules of the target's chain, with the backends rotated by `rotation`."""
@@ -82,7 +93,11 @@ class Target:
         first = rotation % count
         rotated = (*self.backends[first:], *self.backends[:first])
         rules = [NOTE_DATAGRAMS] if self.may_be_datagrams else []
-        if count > 1:
+        if self.buckets:
+            entries = ", ".join(f"{n} : {self.backends[at]}" for n, at in enumerate(self.buckets))
+            bucket = f"jhash {self.hashed} mod {BUCKETS} seed {SEED:#x}"
+            rules.append(f"{self.match}dnat to {bucket} map {{ {entries} }}")
+        elif count > 1:
             entries = ", ".join(f"{number} : {backend}" for number, backend in enumerate(rotated))
             rules.append(f"{self.match}dnat to numgen inc mod {count} map {{ {entries} }}")
         return [*rules, f"{self.match}dnat to {_destination(rotated[0])}"]
@@ -139,6 +154,13 @@ def describe(targets: Iterable[Target]) -> Iterator[str]:
     """Yield one `key=backends` line per target, as input for `digest`."""
     for target in targets:
         yield f"{target.key}={','.join(target.backends)}"
+        if target.buckets:
+            yield f"{target.hashed} {target.buckets}"
+
+
+def batch_size(targets: Iterable[Target]) -> int:
+    """Return how many of `targets` one transaction may add or change."""
+    return STICKY_TARGETS_MAX if any(target.buckets for target in targets) else TARGETS_MAX
 
 
 def replace_table(table: str, body: Sequence[str]) -> str:
@@ -283,16 +305,16 @@ def transactions(
 def additions(balancer: Balancer, targets: Sequence[Target], rotation: int) -> list[list[str]]:
     """Return nftables commands that add VIPs or published ports to a table, in batches.
 
-    Each batch is a list of commands that adds at most `TARGETS_MAX` of them.
+    Each batch is a list of commands that adds at most `batch_size` of them.
 
     Args:
         balancer: Names of the load balancer's nftables objects.
         targets: The VIPs or ports to add, which must not be in the table yet.
         rotation: Offset of the backend at which each round robin starts.
     """
+    size = batch_size(targets)
     return [
-        addition(balancer, targets[at : at + TARGETS_MAX], rotation)
-        for at in range(0, len(targets), TARGETS_MAX)
+        addition(balancer, targets[at : at + size], rotation) for at in range(0, len(targets), size)
     ]
 
 

@@ -8,6 +8,8 @@ Sandboxes on the same networks share the rendered text, and are written concurre
 
 from __future__ import annotations
 
+import errno
+import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -122,7 +124,13 @@ class RuleWriter:
         elif not _chains():
             self._run(update.build)
             return
-        self._nft.run(update.replace())
+        try:
+            self._nft.run(update.replace())
+        except NftError as error:
+            # In a user namespace, the size of a transaction is limited to the socket buffer.
+            if not update.build or os.strerror(errno.EMSGSIZE) not in str(error):
+                raise
+            self._run(update.build)
         if not update.has_ipv6:
             remove_ipv6_table(self._nft)
 
