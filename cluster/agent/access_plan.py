@@ -41,7 +41,7 @@ def plan_callers(
     allowed = frozenset(
         address
         for address, it in records.items()
-        if policy.admits(it.service_name, is_standalone=it.is_standalone, is_guest=False)
+        if policy.admits(it.service_name, is_standalone=it.is_standalone, is_guest=it.is_guest)
     )
     return Callers(allowed, frozenset(records.keys() - allowed))
 

@@ -146,5 +146,5 @@ def may_call(caller: Task, service: Service, services: Iterable[Service]) -> boo
     """
     policy = access_policy(service.spec, service_names(services))
     return policy is None or policy.admits(
-        caller.service_name, is_standalone=is_standalone(caller), is_guest=False
+        caller.service_name, is_standalone=is_standalone(caller), is_guest=caller.guest is not None
     )

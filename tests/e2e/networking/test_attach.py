@@ -140,3 +140,36 @@ def test_invalid_request_creates_nothing(
     with pytest.raises(ClusterError, match=error):
         lab.api_of(layout, WORKER).call("POST", "/hivewire/attachments", request)
     assert not state_of(layout, str(request["Name"]))
+
+
+def test_policy_and_balancing_apply_to_guests(layout: Layout) -> None:
+    def update(*labels: str) -> None:
+        options = (f"--label-add=hivewire.{label}" for label in labels)
+        done = hivewire(layout, MANAGER, "service", "update", "--detach", *options, "guarded")
+        assert done.returncode == 0, done.stderr
+
+    def tasks_seen(guest: Place) -> set[str]:
+        return {guest.fetch(vip).get("task", "") for _ in range(4)}
+
+    lab.create_web(lab.api_of(layout, MANAGER), replicas=2, port=0, name="guarded")
+    update("allow=listed", "balance=client-ip")
+    listed, unlisted = (new_namespace(layout, WORKER, name) for name in ("listed", "unlisted"))
+    attach(layout, WORKER, "shop", "listed", "--netns", str(listed.namespace))
+    attach(layout, WORKER, "shop", "unlisted", "--alias=listed", "--netns", str(unlisted.namespace))
+    (vip,) = listed.resolve("guarded", GATEWAY)
+    replicas = listed.resolve("tasks.guarded", GATEWAY)
+    assert [bool(listed.fetch(address)) for address in replicas] == [True, True]
+    assert not any(unlisted.fetch(address) for address in (vip, *replicas))
+    assert len(tasks_seen(listed)) == 1
+
+    update("balance=local")
+    local = str(sandbox_of(layout, WORKER, "guarded").namespace).rpartition("t-")[2]
+    lab.wait_until(
+        "only the local replica responds",
+        lambda: all(name.endswith(local) for name in tasks_seen(listed)),
+    )
+    update("allow=unlisted", "balance=round-robin")
+    lab.wait_until(
+        "both replicas admit the other guest", lambda: len(responders(unlisted, vip)) == 2
+    )
+    assert not any(listed.fetch(address) for address in (vip, *replicas))

@@ -52,9 +52,9 @@ def caller(number: int, name: str, phase: Phase = Phase.SERVING, owner: NodeId =
     return Endpoint(owner, made)
 
 
-def standalone(number: int, name: str) -> Endpoint:
+def standalone(number: int, name: str, *, is_guest: bool = False) -> Endpoint:
     made = caller(number, name).record
-    return Endpoint(B, replace(made, service=ServiceId(made.task)))
+    return Endpoint(B, replace(made, service=ServiceId(made.task), is_guest=is_guest))
 
 
 def sandbox(
@@ -73,11 +73,13 @@ def test_policy_admits_listed_callers_in_every_phase() -> None:
         RESTRICTED,
         *(caller(2 + phase, "API", phase) for phase in Phase),
         replace(aliased, record=replace(aliased.record, aliases=("api",), hostname="api")),
+        standalone(5, "vm", is_guest=True),
+        standalone(9, "api", is_guest=True),
         standalone(7, "api"),
         standalone(8, "vm"),
         stranded=(caller(10, "api", owner=C),),
     )
-    callers = Callers(addresses(1, 2, 3, 4, 10), addresses(6, 7, 8))
+    callers = Callers(addresses(1, 2, 3, 4, 5, 10), addresses(6, 7, 8, 9))
     assert found.policy == Policy((callers,), frozenset({("tcp", 80)}))
 
 
