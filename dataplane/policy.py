@@ -8,8 +8,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import lru_cache
 
 from dataplane.addressing import Address
+from dataplane.dual_stack import SubnetPair
+
+_CACHED_MAX = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +27,17 @@ class Callers:
     allowed: frozenset[Address] = frozenset()
     denied: frozenset[Address] = frozenset()
     """The endpoints whose connections are refused."""
+
+
+@lru_cache(maxsize=_CACHED_MAX)
+def with_ipv6(callers: Callers, subnets: SubnetPair | None) -> Callers:
+    """Add each endpoint's IPv6 address, if the network is dual-stack and so has `subnets`."""
+    if subnets is None:
+        return callers
+    return Callers(
+        callers.allowed.union(map(subnets.to_ipv6, callers.allowed)),
+        callers.denied.union(map(subnets.to_ipv6, callers.denied)),
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import partial
 from ipaddress import IPv4Network, IPv6Address, IPv6Interface, IPv6Network
 
 from dataplane.addressing import (
@@ -38,7 +37,7 @@ from dataplane.plan import (
     Sandbox,
     VirtualService,
 )
-from dataplane.policy import BridgePort, Policy, SourceCheck, SourceFilter
+from dataplane.policy import BridgePort, Policy, SourceCheck, SourceFilter, with_ipv6
 
 
 @dataclass(frozen=True, slots=True)
@@ -319,7 +318,7 @@ def desired_state(
             sandbox.id: SandboxState(
                 _interfaces(sandbox, networks, base),
                 services.of(sandbox),
-                sandbox.policy,
+                _policy(sandbox, networks),
                 _guest(sandbox, networks, base),
             )
             for sandbox in plan.sandboxes
@@ -410,7 +409,9 @@ class _ServicesByNetworks:
         """Return the services that the sandbox can reach by VIP."""
         networks = tuple(interface.network for interface in sandbox.interfaces)
         chosen = {
-            service.vip: min(service.backends, key=partial(score, int(interface.address)))
+            service.vip: _sticky_backend(
+                service, interface.address, self._networks[interface.network]
+            )
             for interface in sandbox.interfaces
             for service in self._sticky[interface.network]
         }
@@ -427,9 +428,28 @@ class _ServicesByNetworks:
         return self._known[key]
 
 
+def _sticky_backend(service: VirtualService, client: Address, network: Network) -> Address:
+    """Return a client's backend, which is the same task in both address families."""
+    pair = network.dual_stack
+    return min(
+        service.backends, key=lambda it: score(int(client), (pair and pair.to_ipv4(it)) or it)
+    )
+
+
+def _policy(sandbox: Sandbox, networks: Mapping[str, Network]) -> Policy | None:
+    if sandbox.policy is None:
+        return None
+    pairs = zip(sandbox.policy.callers, sandbox.interfaces, strict=True)
+    callers = (with_ipv6(found, networks[it.network].dual_stack) for found, it in pairs)
+    return replace(sandbox.policy, callers=tuple(callers))
+
+
 def _source_filter(network: Network, sandboxes: Iterable[Sandbox]) -> SourceFilter | None:
+    def addresses(own: Address) -> tuple[Address, ...]:
+        return (own,) if network.dual_stack is None else (own, network.dual_stack.to_ipv6(own))
+
     ports = frozenset(
-        BridgePort(sandbox.id, number, it.mac, (it.address,), it.source_check)
+        BridgePort(sandbox.id, number, it.mac, addresses(it.address), it.source_check)
         for sandbox in sandboxes
         for number, it in enumerate(sandbox.interfaces)
         if it.network == network.id

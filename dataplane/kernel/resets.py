@@ -87,7 +87,7 @@ def reset_inbound(sources: Collection[Address]) -> None:
         OSError: If conntrack entries cannot be listed.
     """
     with Channel(NETLINK_NETFILTER) as channel, Channel(NETLINK_SOCK_DIAG) as sockets:
-        for it in map(conntrack.read_connection, channel.dump(conntrack.list_all())):
+        for it in map(conntrack.read_connection, _list_entries(channel, sources)):
             if it.is_open_tcp and it.source in sources:
                 ends = it.destination, it.destination_port, it.source, it.source_port
                 if not _abort_socket(sockets, Connection(*ends, it.source, is_open_tcp=True)):

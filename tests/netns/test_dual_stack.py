@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from dataplane.addressing import GATEWAY_POOL
+from dataplane.affinity import bucket_of, bucket_table
 from dataplane.driver import port_target, vip_target
 from dataplane.dual_stack import SubnetPair
 from dataplane.kernel import netns
@@ -30,6 +31,7 @@ from tests.netns.lab import (
     udp_exchange,
 )
 from tests.netns.test_forwarding import ip
+from tests.netns.test_traffic import sticky_plan
 from tests.netns.wire import encode_plan
 from tests.netns.world import (
     CLIENT,
@@ -254,3 +256,17 @@ async def test_encrypted_network_and_ingress_carry_ipv6(short_path: Path) -> Non
         finally:
             for node in made.nodes.values():
                 await node.apply(NodePlan())  # stops the WireGuard sidecar, if there is one
+
+
+async def test_client_ip_selects_the_same_replica_as_the_proxy_and_ipv4(three: Lab) -> None:
+    await start(three)
+    for number, node in three.nodes.items():
+        await node.apply(sticky_plan(WORLD, number))
+    table = bucket_table(tuple(it.gateway_address for it in WEB))
+    for number in range(101, 109):  # the newest address becomes the source
+        ip(three.client, f"addr add {lan6(number)}/64 dev eth0 nodad")
+        name, client = await tcp_request(three.client, lan6(1 + number % 3), PUBLISHED)
+        assert name == WEB[table[bucket_of(IPv6Address(client))]].name
+    for caller in map(three.sandbox, WORLD.replicas):
+        names = {(await tcp_request(caller, vip, TCP_PORT))[0] for vip in (VIP, VIP6, VIP6)}
+        assert len(names) == 1

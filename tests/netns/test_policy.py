@@ -8,17 +8,18 @@ import struct
 import subprocess
 from dataclasses import replace
 from functools import partial
-from ipaddress import IPv4Address
+from itertools import product
 from pathlib import Path
 
 import pytest
 
-from dataplane.addressing import endpoint_mac
+from dataplane.addressing import Address, endpoint_mac
 from dataplane.kernel import filters, netns
 from dataplane.kernel.netlink.rtnetlink import mac_bytes
 from dataplane.plan import NodePlan
 from dataplane.policy import Callers, Policy, SourceCheck
 from tests.netns.lab import Lab, connection, count, lab, tcp_request, udp_request
+from tests.netns.test_dual_stack import overlay6, pooled6
 from tests.netns.test_hostile import PORT, datagram, send
 from tests.netns.wire import encode_plan
 from tests.netns.world import PUBLISHED, TCP_PORT, UDP_PORT, VIP, Replica, World, underlay
@@ -26,6 +27,7 @@ from tests.netns.world import PUBLISHED, TCP_PORT, UDP_PORT, VIP, Replica, World
 DB, API, OTHER = Replica("db", 1, 11), Replica("api", 2, 21), Replica("other", 2, 22)
 NEIGHBOR = Replica("neighbor", 1, 23)
 WORLD = World(2, (DB, API, OTHER, NEIGHBOR), (DB,))
+IPV6_FREEBIND = 78
 BROADCAST, LLDP = "ff:ff:ff:ff:ff:ff", "01:80:c2:00:00:0e"
 
 
@@ -36,10 +38,13 @@ def allowing(*callers: Replica) -> Policy:
 
 
 def plan_of(
-    node: int, policy: Policy | None, other_check: SourceCheck = SourceCheck.REQUIRED
+    node: int,
+    policy: Policy | None,
+    other_check: SourceCheck = SourceCheck.REQUIRED,
+    world: World = WORLD,
 ) -> NodePlan:
     """Return a node's plan, with a policy for `DB` and a source check for `OTHER`."""
-    plan = WORLD.plan(node)
+    plan = world.plan(node)
     sandboxes = {it.id: it for it in plan.sandboxes}
     if node == DB.node:
         sandboxes[DB.name] = replace(sandboxes[DB.name], policy=policy)
@@ -54,7 +59,7 @@ async def apply(made: Lab, policy: Policy | None) -> None:
         await node.apply(plan_of(number, policy))
 
 
-async def is_refused(place: Path, address: IPv4Address, port: int = TCP_PORT) -> bool:
+async def is_refused(place: Path, address: Address, port: int = TCP_PORT) -> bool:
     try:
         await (udp_request if port == UDP_PORT else tcp_request)(place, address, port)
     except ConnectionRefusedError:
@@ -207,3 +212,57 @@ async def test_task_cannot_forge_addresses_unless_it_is_exempt(tmp_path: Path) -
             await made.nodes[OTHER.node].apply(plan_of(OTHER.node, None, SourceCheck.OFF))
             send_frame(attacker, own, target, 0x0800, forged)
             assert await loop.sock_recv(bound, 100) == b"forged"
+
+
+async def test_policy_and_anti_spoofing_cover_ipv6(tmp_path: Path) -> None:
+    world = replace(WORLD, is_dual_stack=True)
+    async with lab(tmp_path, nodes=2) as made:
+
+        async def allow(*callers: Replica) -> None:
+            for number, node in made.nodes.items():
+                await node.apply(plan_of(number, allowing(*callers), world=world))
+
+        made.family = socket.AF_INET6
+        await allow(API, NEIGHBOR)
+        await made.serve(DB)
+        db, loop = overlay6(DB.address), asyncio.get_running_loop()
+        for address, port in product((overlay6(VIP), db), (TCP_PORT, UDP_PORT)):
+            refused = [
+                it for it in WORLD.replicas if await is_refused(made.sandbox(it), address, port)
+            ]
+            assert refused == [OTHER]
+        assert await is_refused(
+            made.nodes[DB.node].namespace, pooled6(DB.gateway_address), UDP_PORT
+        )
+
+        def open_in(replica: Replica, kind: int, protocol: int = 0) -> socket.socket:
+            return netns.open_socket_in(made.sandbox(replica), socket.AF_INET6, kind, protocol)
+
+        with (
+            open_in(DB, socket.SOCK_DGRAM) as bound,
+            open_in(OTHER, socket.SOCK_DGRAM) as forger,
+            open_in(OTHER, socket.SOCK_RAW, socket.IPPROTO_ICMPV6) as advertiser,
+            open_in(API, socket.SOCK_DGRAM) as honest,
+        ):
+            bound.setblocking(False)
+            bound.bind(("", PORT))
+            forger.setsockopt(socket.IPPROTO_IPV6, IPV6_FREEBIND, 1)  # needs no capability
+            forger.bind((str(overlay6(API.address)), 0))
+            forger.sendto(b"forged", (str(db), PORT))
+            # A neighbor advertisement that overrides the destination's MAC address at its caller.
+            option = b"\x02\x01" + mac_bytes(endpoint_mac(OTHER.address))
+            advertisement = struct.pack("!BBHB3x", 136, 0, 0, 0x60) + db.packed + option
+            advertiser.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS, 255)
+            advertiser.sendto(advertisement, (str(overlay6(API.address)), 0))
+            bridge = made.nodes[OTHER.node].directory / "netns" / "n-blue"
+            async with asyncio.timeout(5):
+                while netns.run_in_namespace(bridge, filters.dropped_packets) < 2:
+                    await asyncio.sleep(0.01)
+                honest.sendto(b"honest", (str(db), PORT))
+                assert await loop.sock_recv(bound, 100) == b"honest"
+
+        async with connection(made.sandbox(API), db, TCP_PORT) as (reader, _), asyncio.timeout(5):
+            await reader.readline()
+            await allow()
+            with pytest.raises(ConnectionResetError):
+                await reader.readline()
