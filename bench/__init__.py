@@ -28,6 +28,7 @@ Modules:
     orchestration: Time to start 10 and 30 replicas on an overlay network, from the request until
         all are running.
     overlay: Throughput of an overlay network, compared with a manually configured VXLAN device.
+    policy: Cost of anti-spoofing, and of an access policy with 1,000 callers.
     reporting: Benchmark output, the results file, and the table and chart that are generated from
         it.
     simulator: Speed, startup time and memory usage of the gossip simulator with idle clusters.

@@ -13,6 +13,7 @@ NAMES = (
     "commits",
     "overlay",
     "vip",
+    "policy",
     "ingress",
     "orchestration",
     "containers",
