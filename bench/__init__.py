@@ -18,6 +18,7 @@ Modules:
     growth: Cost of one change on the leader of a simulated cluster of 100, 300 and 1,000 nodes.
     growth_reads: CPU time to restore a snapshot, list tasks and compute a plan in large simulated
         clusters.
+    guest: Throughput of a guest, compared with a task.
     https: Performance of the HTTPS proxy, compared with HAProxy in HTTP mode.
     idle: Memory and CPU usage of an idle node.
     ingress: Throughput and connection rate of a published port, compared with HAProxy in TCP mode.

@@ -15,6 +15,7 @@ NAMES = (
     "vip",
     "policy",
     "ingress",
+    "guest",
     "orchestration",
     "containers",
     "idle",

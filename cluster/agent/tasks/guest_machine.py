@@ -51,10 +51,11 @@ def next_report(view: GuestView) -> GuestReport | None:
         return None
     if view.is_detached:
         return GuestReport(TaskState.SHUTDOWN, "detached")
-    if view.state < TaskState.RUNNING and (view.guest is None or not view.is_ready):
+    if view.state < TaskState.RUNNING:
         if view.failure:
             return GuestReport(TaskState.REJECTED, "starting", view.failure)
-        return GuestReport(TaskState.STARTING, "starting")
+        if view.guest is None or not view.is_ready:
+            return GuestReport(TaskState.STARTING, "starting")
     return None if view.guest is None else _running(view, view.guest)
 
 

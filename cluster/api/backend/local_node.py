@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from ipaddress import IPv4Network
 from typing import TYPE_CHECKING, Protocol
@@ -87,6 +87,12 @@ class LocalTasks:
     """
     guests: LocalGuests | None = None
     """The node's attachments. They are not containers, so `assignment` leaves them out."""
+
+    @property
+    def with_guests(self) -> Assignment:
+        """The node's assignment, including its attachments."""
+        guests = {} if self.guests is None else self.guests.tasks
+        return replace(self.assignment, tasks={**self.assignment.tasks, **guests})
 
 
 class TunnelState(StrEnum):

@@ -69,7 +69,7 @@ class ClusterView:
         replica, agent = backend.snapshot(), backend.agent_view()
         if replica.index or agent is None or (local := backend.local_tasks()) is None:
             self.snapshot, self._inputs = replica, None
-        elif (inputs := (agent.info, local.assignment, list(agent.endpoints()))) != self._inputs:
+        elif (inputs := (agent.info, local.with_guests, list(agent.endpoints()))) != self._inputs:
             self.snapshot, self._inputs = worker_snapshot(*inputs), inputs
         gossip, leader = backend.gossip(), backend.raft_view().leader
         members = () if gossip is None else gossip.peer.members()

@@ -78,6 +78,8 @@ class TaskRow(Struct, frozen=True):
     """Whether load balancers should send new connections to the task."""
     addresses: dict[str, str]
     """The task's IP address in each network, by network ID."""
+    guest: str = ""
+    """The kind of guest, such as `netns`, if the task is an attachment."""
 
 
 class Update(Struct, frozen=True):

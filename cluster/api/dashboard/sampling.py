@@ -166,7 +166,7 @@ async def report_service(
         while True:
             began = clock()
             agent, local = _local(backend)
-            tasks = local.assignment.tasks.values()
+            tasks = local.with_guests.tasks.values()
             own = [task.id for task in tasks if task.service == service and has_output(task)]
             output.follow(local, own)
             targets = [t for t, s in _owners(agent, local).of_target.items() if s == service]

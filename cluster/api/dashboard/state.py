@@ -122,6 +122,7 @@ def task_rows(tasks: Collection[Task], lost: Collection[str], now: float) -> dic
             since=task.status.timestamp,
             is_serving=is_open and level != "ended" and task.node not in lost,
             addresses={a.network: a.address for a in task.attachments},
+            guest="" if task.guest is None else task.guest.kind.value,
         )
     return rows
 
@@ -140,6 +141,8 @@ def _diagnose(
     crash = previous.status if previous is not None and has_failed(previous) else None
     if task.node in lost:
         state, level, problem = "lost", "critical", "its node is not responding"
+    elif task.guest is not None and status.is_opening:
+        state, problem = "disconnected", status.error
     elif status.error and status.state is TaskState.RUNNING:
         state, level, problem = "unhealthy", "critical", status.error
     elif crash is not None and state != "running":

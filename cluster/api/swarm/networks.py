@@ -11,6 +11,7 @@ from aiohttp import web
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.local_node import LocalTunnels
+from cluster.api.docker_json.attachment import attachment_view
 from cluster.api.docker_json.container import Container
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.local_network import (
@@ -112,7 +113,7 @@ class NetworkRoutes:
         local, agent = self._backend.local_tasks(), self._backend.agent_view()
         if local is None:
             return Snapshot()
-        return Snapshot(networks=known_networks(local.assignment, agent.info if agent else None))
+        return Snapshot(networks=known_networks(local.with_guests, agent.info if agent else None))
 
     def _matches(self, network: Network, snapshot: Snapshot, filters: Filters) -> bool:
         dangling, is_manager = filters.flag("dangling"), self._backend.membership().is_manager
@@ -150,7 +151,20 @@ class NetworkRoutes:
         containers = containers_view(
             self._containers(), network.id, is_ingress=network.spec.ingress
         )
+        if attachments := self._attachments(network):
+            view["Attachments"] = attachments
         return json_response({**view, "Containers": containers})
+
+    def _attachments(self, network: Network) -> list[Json]:
+        """Return this node's attachments to a network."""
+        local = self._backend.local_tasks() if self._shows_containers else None
+        tasks = () if local is None else local.with_guests.tasks.values()
+        hostname = self._backend.engine_info().hostname
+        return [
+            attachment_view(task, task.guest, {network.id: network}, hostname)
+            for task in tasks
+            if task.guest is not None and task.spec.networks[0].target == network.id
+        ]
 
     def _containers(self) -> Iterable[Container]:
         local = self._backend.local_tasks() if self._shows_containers else None
@@ -161,7 +175,7 @@ class NetworkRoutes:
         local, agent = self._backend.local_tasks(), self._backend.agent_view()
         if local is None or agent is None:
             return {}
-        announced = [*own_announcements(local.assignment), *agent.endpoints()]
+        announced = [*own_announcements(local.with_guests), *agent.endpoints()]
         view: Json = {"Peers": peers_view(peer_nodes(network, agent.info, announced), tunnels)}
         if verbose:
             view["Services"] = services_view(network, local.assignment, agent.info, announced)

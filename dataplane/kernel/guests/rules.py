@@ -63,7 +63,11 @@ def host_table(state: GuestState, interface: str) -> Table:
     device, subnet = f'"{interface}"', f"{{ {', '.join(map(str, state.subnets))} }}"
     foreign = f'iifname != {device} iifname != "lo"'
     # Filter before DNAT, which would hide the destination of a connection to a published port.
-    arriving = [f"{foreign} ip daddr {subnet} drop", f"{foreign} ip saddr {subnet} drop"]
+    arriving = [
+        f"{foreign} ip daddr {subnet} drop",
+        f"{foreign} ip saddr {subnet} drop",
+        f"iifname {device} ip saddr != {subnet} drop",
+    ]
     forwarded = [f"iifname {device} drop", f"oifname {device} drop"]
     hooks = (
         ("raw", arriving, "filter hook prerouting priority -300"),

@@ -1,0 +1,161 @@
+"""The kernel rules of guests: a network namespace or the node's host behind a sandbox."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Generator
+from dataclasses import replace
+from ipaddress import IPv4Network
+from pathlib import Path
+
+import pytest
+
+from dataplane.addressing import Address
+from dataplane.guests import Guest, HostDevice, NamespaceDevice
+from dataplane.kernel import netns
+from dataplane.kernel.guests.namespaces import inspect_target
+from dataplane.kernel.netlink import rtnetlink as rt
+from dataplane.kernel.netlink.channel import Channel
+from dataplane.plan import Sandbox
+from tests.netns.lab import Lab, count, tcp_request
+from tests.netns.test_hostile import PORT, datagram, ipv6_interfaces, send, send_raw
+from tests.netns.world import CLIENT, PUBLISHED, SUBNET, TCP_PORT, VIP, Replica, World, underlay
+
+ROUTER = Replica("router", 1, 11)
+SERVERS = (Replica("near", 1, 12), Replica("far", 2, 13))
+WORLD = World(3, (ROUTER, *SERVERS), SERVERS)
+FOREIGN = Replica("foreign", 1, 14)
+
+
+@pytest.fixture
+def guest(tmp_path_factory: pytest.TempPathFactory) -> Generator[Path]:
+    path = tmp_path_factory.mktemp("guest") / "net"
+    netns.create_namespace(path)
+    yield path
+    netns.delete_namespace(path)
+
+
+def in_namespace(path: Path, *, has_default_route: bool = True) -> Guest:
+    device = NamespaceDevice(
+        str(path), inspect_target(path, path.with_name("none")).identity, "net0"
+    )
+    return Guest(device, has_default_route, frozenset({("tcp", TCP_PORT)}))
+
+
+async def connect(made: Lab, guest: Guest, world: World = WORLD) -> None:
+    """Apply `world` with `guest` behind `ROUTER`, and a task of no network on the same node."""
+    for number, node in made.nodes.items():
+        plan = world.plan(number)
+        boxes = [replace(it, guest=guest) if it.id == ROUTER.name else it for it in plan.sandboxes]
+        if number == FOREIGN.node:
+            boxes.append(Sandbox(FOREIGN.name, (), FOREIGN.gateway_address))
+        await node.apply(replace(plan, sandboxes=tuple(boxes)))
+
+
+def listen(place: Path) -> socket.socket:
+    bound = netns.open_socket_in(place, socket.AF_INET, socket.SOCK_DGRAM)
+    bound.setblocking(False)
+    bound.bind(("", PORT))
+    return bound
+
+
+async def received(bound: socket.socket) -> tuple[bytes, str]:
+    async with asyncio.timeout(5):
+        data, (source, _) = await asyncio.get_running_loop().sock_recvfrom(bound, 100)
+    return data, source
+
+
+def route(place: Path, via: Address) -> None:
+    def add() -> None:
+        with Channel() as channel:
+            channel.request(rt.set_route(SUBNET, index=socket.if_nametoindex("eth0"), via=via))
+
+    netns.run_in_namespace(place, add)
+
+
+async def test_guest_uses_the_vip_and_egress_only_with_its_own_address(
+    three: Lab, guest: Path
+) -> None:
+    await connect(three, in_namespace(guest))
+    await three.serve(*SERVERS)
+    seen = await count(tcp_request, guest, VIP, TCP_PORT, 4)
+    assert seen == ({"near": 2, "far": 2}, {str(ROUTER.address)})
+    assert not netns.run_in_namespace(guest, ipv6_interfaces)
+    targets = [(three.sandbox(it), it.address, ROUTER.address) for it in SERVERS]
+    for place, target, source in (*targets, (three.client, underlay(CLIENT), underlay(1))):
+        with listen(place) as bound:
+            for forged in (ROUTER.address + 50, SUBNET[1], ROUTER.gateway_address, underlay(3)):
+                send_raw(guest, datagram(forged, target, b"forged"), target)
+            send(guest, b"honest", target, PORT)
+            assert await received(bound) == (b"honest", str(source))
+
+
+@pytest.mark.parametrize("has_default_route", [True, False])
+async def test_only_published_ports_lead_from_the_node_to_a_guest(
+    three: Lab, guest: Path, *, has_default_route: bool
+) -> None:
+    spec = in_namespace(guest, has_default_route=has_default_route)
+    await connect(three, spec, replace(WORLD, backends=(ROUTER,)))
+    with netns.open_socket_in(guest, socket.AF_INET, socket.SOCK_STREAM) as server:
+        server.bind(("", TCP_PORT))
+        server.listen()
+        server.settimeout(5)
+        with netns.open_socket_in(three.client, socket.AF_INET, socket.SOCK_STREAM) as client:
+            client.settimeout(5)
+            client.connect((str(underlay(3)), PUBLISHED))
+            accepted, (source, _) = server.accept()
+            accepted.close()
+    assert source == str(underlay(CLIENT) if has_default_route else SUBNET[1])
+    with listen(guest) as bound:
+        send(three.nodes[1].namespace, b"unpublished", ROUTER.gateway_address, PORT)
+        send(three.sandbox(SERVERS[1]), b"member", ROUTER.address, PORT)
+        assert await received(bound) == (b"member", str(SERVERS[1].address))
+
+
+async def test_guest_without_default_route_gets_no_egress_by_adding_one(
+    three: Lab, guest: Path
+) -> None:
+    def add_default_route() -> None:
+        with Channel() as channel:
+            index = socket.if_nametoindex("net0")
+            channel.request(rt.set_route(IPv4Network("0.0.0.0/0"), index=index, via=SUBNET[1]))
+
+    await connect(three, in_namespace(guest, has_default_route=False))
+    netns.run_in_namespace(guest, add_default_route)
+    with listen(three.client) as bound:
+        send(guest, b"escaped", underlay(CLIENT), PORT)
+        send(three.sandbox(SERVERS[0]), b"task", underlay(CLIENT), PORT)
+        assert (await received(bound))[0] == b"task"
+
+
+async def test_host_as_guest_admits_neither_neighbors_nor_foreign_tasks(three: Lab) -> None:
+    host, member = three.nodes[1].namespace, SERVERS[1]
+    for name, value in (
+        ("ip_forward", "1"),
+        *((f"conf/{it}/rp_filter", "0") for it in ("all", "eth0")),
+    ):
+        netns.run_in_namespace(host, lambda: netns.write_sysctl(f"net/ipv4/{name}", value))  # noqa: B023
+    await connect(three, Guest(HostDevice("hwg-blue")))
+    route(three.client, underlay(1))
+    with listen(host) as on_host, listen(three.sandbox(member)) as in_task:
+        for stranger in (three.client, three.sandbox(FOREIGN)):
+            send(stranger, b"stranger", ROUTER.address, PORT)
+            send(stranger, b"stranger", member.address, PORT)
+        send_raw(three.client, datagram(member.address, underlay(1), b"forged"), underlay(1))
+        send(three.sandbox(member), b"member", ROUTER.address, PORT)
+        send(host, b"host", member.address, PORT)
+        assert await received(on_host) == (b"member", str(member.address))
+        assert await received(in_task) == (b"host", str(ROUTER.address))
+
+
+async def test_guest_keeps_its_interface_when_the_driver_restarts(three: Lab, guest: Path) -> None:
+    await connect(three, in_namespace(guest))
+    await three.serve(*SERVERS)
+    before = netns.run_in_namespace(guest, socket.if_nameindex)
+    await three.nodes[1].kill()
+    await three.nodes[1].start()
+    await connect(three, in_namespace(guest))
+    assert three.nodes[1].operations == 0
+    assert netns.run_in_namespace(guest, socket.if_nameindex) == before
+    assert (await tcp_request(guest, VIP, TCP_PORT))[1] == str(ROUTER.address)

@@ -1,0 +1,150 @@
+"""Tests of nodes' requests for attachments, which may come from a compromised worker."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.api.docker_json.attachment import read_attachment
+from cluster.control import reaper
+from cluster.control.guests import AttachGuest, decide
+from cluster.control.standalone import RemoveContainer
+from cluster.model.errors import ClusterError
+from cluster.model.guest import GuestKind, GuestSpec
+from cluster.model.ids import NetworkId, NodeId, TaskId
+from cluster.model.labels import PUBLISH_LABEL
+from cluster.model.node import Availability, NodeState, Role
+from cluster.model.service import PortSpec, PublishMode
+from cluster.model.task import Task, TaskState, TaskStatus
+from cluster.state.changes import PutNetwork, PutNode, PutService, ReportStatus, SetNodeState
+from cluster.state.features import features_in_use
+from cluster.state.guests import guest_ports, guests
+from cluster.state.snapshot import Snapshot
+from tests.unit.control.test_standalone import after
+from tests.unit.control.world import World
+
+TRUSTED, WORKER = NodeId("n1"), NodeId("n2")
+INGRESS = PortSpec("tcp", 80, 8080)
+HOST_MODE = replace(INGRESS, mode=PublishMode.HOST)
+
+
+@pytest.fixture
+def snapshot() -> Snapshot:
+    world = World()
+    world.handle("cluster\nnode n1\nnode n2\nnetwork shop\nnetwork inner\nservice web\ndecide")
+    state = world.snapshot
+    shop, inner = (state.networks[NetworkId(name)] for name in ("shop", "inner"))
+    trusted, worker = state.nodes[TRUSTED], state.nodes[WORKER]
+    labels = {PUBLISH_LABEL: "true"}
+    return after(
+        state,
+        PutNetwork(replace(shop, spec=replace(shop.spec, attachable=True))),
+        PutNetwork(replace(inner, spec=replace(inner.spec, ingress=True))),
+        PutNode(replace(trusted, spec=replace(trusted.spec, role=Role.WORKER, labels=labels))),
+        PutNode(replace(worker, spec=replace(worker.spec, role=Role.WORKER))),
+    )
+
+
+def request(name: str = "db", *ports: PortSpec, number: int = 1) -> AttachGuest:
+    guest = GuestSpec(GuestKind.NETNS, "/run/netns/db", "identity", "eth0", ports=ports)
+    return AttachGuest(TaskId(str(number).rjust(25, "0")), name, "shop", guest)
+
+
+def attached(snapshot: Snapshot, node: NodeId, wanted: AttachGuest) -> Snapshot:
+    return after(snapshot, *decide(snapshot, node, wanted, 9.0))
+
+
+def only(snapshot: Snapshot) -> Task:
+    (task,) = guests(snapshot)
+    return task
+
+
+def test_repeated_request_keeps_id_address_and_dynamic_port(snapshot: Snapshot) -> None:
+    first = attached(snapshot, TRUSTED, request("db", PortSpec("udp", 53)))
+    again = replace(request("db", PortSpec("udp", 53), HOST_MODE, number=2), aliases=("sql",))
+    old, new = only(first), only(attached(first, TRUSTED, again))
+    assert new.id == old.id
+    assert new.attachments == (replace(old.attachments[0], aliases=("sql",)),)
+    assert guest_ports(new) == (PortSpec("udp", 53, 30000), HOST_MODE)
+    assert new.host_ports == (HOST_MODE,)
+    assert "network attachments" in features_in_use(first)
+
+
+@pytest.mark.parametrize(
+    ("wanted", "error"),
+    [
+        (request("DB", number=2), "already exists on node"),
+        (request("web", number=2), "in use by a service"),
+        (request("other", number=1), "already in use"),
+        (request("other", replace(INGRESS, published_port=81), number=2), PUBLISH_LABEL),
+        (request("other", HOST_MODE, number=2), "in use by attachment 'db'"),
+        (request("other", PortSpec("udp", 1, 4789, PublishMode.HOST), number=2), "already in use"),
+        (request("other", PortSpec("tcp; flush", 1, 1, PublishMode.HOST), number=2), "protocol"),
+        (request("a b", number=2), "invalid name"),
+        (replace(request("other", number=2), network="inner"), "not manually attachable"),
+    ],
+)
+def test_worker_cannot_claim_what_is_not_its_own(
+    snapshot: Snapshot, wanted: AttachGuest, error: str
+) -> None:
+    snapshot = attached(snapshot, TRUSTED, request("db", INGRESS))
+    with pytest.raises(ClusterError, match=error):
+        attached(snapshot, WORKER, wanted)
+    with pytest.raises(ClusterError, match="No such container"):
+        decide(snapshot, WORKER, RemoveContainer(only(snapshot).id), 9.0)
+
+
+def test_one_of_two_concurrent_requests_for_a_name_fails(snapshot: Snapshot) -> None:
+    late = decide(snapshot, WORKER, request(number=2), 9.0)
+    with pytest.raises(ClusterError, match="already exists"):
+        after(attached(snapshot, TRUSTED, request()), *late)
+
+
+def test_only_a_trusted_node_keeps_a_port_from_services(snapshot: Snapshot) -> None:
+    (web,) = snapshot.services.values()
+    publish = PutService(replace(web, spec=replace(web.spec, ports=(INGRESS,))))
+    after(attached(snapshot, WORKER, request("db", HOST_MODE)), publish)
+    with pytest.raises(ClusterError, match="in use by attachment 'db'"):
+        after(attached(snapshot, TRUSTED, request("db", HOST_MODE)), publish)
+    with pytest.raises(ClusterError, match="in use by service 'web'"):
+        attached(after(snapshot, publish), WORKER, request("db", HOST_MODE))
+
+
+def test_attachment_outlasts_a_long_outage_unless_it_is_detached(snapshot: Snapshot) -> None:
+    snapshot = attached(snapshot, WORKER, request())
+    task, late = only(snapshot), 10 * reaper.ORPHANED_AFTER_S
+    running = ReportStatus(task.id, WORKER, TaskStatus(TaskState.RUNNING, 9.0))
+    down = after(snapshot, running, SetNodeState(WORKER, NodeState.DOWN, "", 10.0))
+    assert only(after(down, *reaper.decide(down, late))).attachments == task.attachments
+    detached = after(down, *decide(down, WORKER, RemoveContainer(task.id), 11.0))
+    assert only(attached(detached, TRUSTED, request(number=2))).attachments != task.attachments
+    assert task.id not in after(detached, *reaper.decide(detached, late)).tasks
+
+
+def test_drained_node_can_attach(snapshot: Snapshot) -> None:
+    node = snapshot.nodes[WORKER]
+    drain = PutNode(replace(node, spec=replace(node.spec, availability=Availability.DRAIN)))
+    task = only(attached(after(snapshot, drain), WORKER, request()))
+    assert task.status.state is TaskState.ASSIGNED
+
+
+_VALUES = st.recursive(
+    st.sampled_from(["db", "netns", "host", "/x", "tcp", 0, 80, 70000, True, None]) | st.text(),
+    lambda inner: (
+        st.lists(inner, max_size=3)
+        | st.dictionaries(st.sampled_from(["TargetPort", "PublishedPort", "Protocol"]), inner)
+    ),
+    max_leaves=6,
+)
+_KEYS = st.sampled_from(["Name", "Kind", "Path", "Interface", "Ports", "Aliases", "Labels", "X"])
+
+
+@given(st.dictionaries(_KEYS, _VALUES, max_size=2))
+def test_parser_raises_only_cluster_errors(changes: dict[str, object]) -> None:
+    body = {"Name": "db", "Network": "shop", "Kind": "netns", "Path": "/x", **changes}
+    with contextlib.suppress(ClusterError):
+        read_attachment(body, TaskId("1" * 25))
