@@ -5,6 +5,8 @@ sets up the kernel and the helper processes (sidecars) to match it. It works onl
 and does not depend on Raft, tasks, gossip or the code that computes the plan.
 
 Modules:
+    access: Describes which clients may use a published port, and at which of a node's addresses
+        (pure).
     addressing: Computes a node's internal IP and MAC addresses from its node number (pure).
     affinity: Maps each client address to one backend, without state (pure).
     balance: Round-robin backend selection, equivalent to the kernel's load-balancing rules (pure).
@@ -17,6 +19,7 @@ Modules:
     ingress: The HTTPS proxy: terminates TLS or routes it by SNI, and load-balances across replicas.
     kernel: The kernel driver, which implements a plan with namespaces, bridges, VXLAN and nftables.
     libseccomp: The binding to libseccomp, which compiles system call rules into a BPF filter.
+    listener: A listening socket of the host, and whether it conflicts with a published port (pure).
     memfd: Anonymous files in memory, for data that must not reach a disk.
     plan: The desired state of one node's data plane, as immutable values (pure).
     policy: The desired state of access policies and anti-spoofing filters (pure).

@@ -95,6 +95,11 @@ def ingress_address(index: int, pool: IPv4Network) -> IPv4Address:
     return gateway_subnet(index, pool).network_address + _INGRESS_HOST
 
 
+def is_ingress_address(address: IPv4Address, pool: IPv4Network) -> bool:
+    """Return whether `address` is that of some node on the ingress VXLAN."""
+    return address in pool and address.packed[-1] == _INGRESS_HOST
+
+
 def return_address(pool: IPv4Network) -> IPv4Address:
     """Return the dummy next-hop address for routing replies to published-port connections.
 

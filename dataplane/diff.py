@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from dataplane.access import Access
 from dataplane.addressing import Address, address_order
 from dataplane.guests import GuestState
 from dataplane.plan import Peer, Protocol, RemoteEndpoint, VirtualService
@@ -274,6 +275,14 @@ class FlushUnbalanced:
     """Published UDP ports that have just gained their first backend."""
 
 
+@dataclass(frozen=True, slots=True)
+class ResetForbidden:
+    """End the connections to published ports that the ports' restrictions do not admit."""
+
+    base: Base
+    ports: frozenset[tuple[Protocol, int, Access]]
+
+
 Operation = (
     CreateBase
     | RemoveBase
@@ -298,6 +307,7 @@ Operation = (
     | FlushFlows
     | FlushRemovedBackends
     | FlushUnbalanced
+    | ResetForbidden
 )
 
 
@@ -317,6 +327,22 @@ def operations(found: NodeState, desired: NodeState) -> tuple[Operation, ...]:
         *_flows(found, desired),
         *late,
     )
+
+
+def forbidden_flows(enforced: IngressRules | None, installed: IngressRules) -> list[Operation]:
+    """Return the operations that apply new restrictions to established connections.
+
+    The kernel does not record whether that has been done, so this is separate from `operations`.
+
+    Args:
+        enforced: The rules for which it was last done, or None if that is unknown.
+        installed: The rules that are in effect for new connections.
+    """
+    before, after = (
+        {(it.protocol, it.port, it.access) for it in ports if it.access.is_restricted}
+        for ports in (() if enforced is None else enforced.ports, installed.ports)
+    )
+    return [ResetForbidden(installed.base, frozenset(after - before))] if after - before else []
 
 
 def _base(found: NodeState, desired: NodeState) -> list[Operation]:
@@ -448,7 +474,7 @@ def _flows(found: NodeState, desired: NodeState) -> list[Operation]:
     if flows := [flow for flow in moved if flow.backend not in desired.avoided] + released:
         flushes.append(FlushFlows(None, tuple(flows)))
     if ports := _served_ports(desired.rules) - _served_ports(found.rules):
-        flushes.append(FlushUnbalanced(None, ports=ports))
+        flushes.append(FlushUnbalanced(None, ports=frozenset(port for port, _ in ports)))
     return flushes
 
 
@@ -467,9 +493,12 @@ def _served(services: tuple[VirtualService, ...] | None) -> frozenset[Address]:
     return frozenset(service.vip for service in services or () if service.backends)
 
 
-def _served_ports(rules: IngressRules | None) -> frozenset[int]:
+def _served_ports(rules: IngressRules | None) -> set[tuple[int, tuple[str, ...]]]:
+    """Return the UDP ports that have backends, each with the addresses at which it is served."""
     ports = () if rules is None else rules.ports
-    return frozenset(p.port for p in ports if p.protocol is Protocol.UDP and p.backends)
+    return {
+        (p.port, p.access.addresses) for p in ports if p.protocol is Protocol.UDP and p.backends
+    }
 
 
 def _gone_endpoints(found: NodeState, desired: NodeState) -> set[tuple[str, Address]]:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from dataplane.guests import GuestStatus, GuestTarget
+from dataplane.listener import Listener
 from dataplane.plan import NodePlan
 
 T = TypeVar("T")
@@ -242,11 +243,8 @@ class Driver(Protocol):
         """
         ...
 
-    def open_ports(self, sandbox_id: str | None) -> AbstractSet[tuple[str, int]]:
-        """Return the (protocol, port) pairs that have a listening socket. This blocks briefly.
-
-        Args:
-            sandbox_id: The sandbox to inspect, or None for the node's own namespace.
+    def open_ports(self, sandbox_id: str) -> AbstractSet[tuple[str, int]]:
+        """Return the (protocol, port) pairs that a sandbox listens on. This blocks briefly.
 
         Raises:
             OSError: If the sandbox does not exist or its sockets cannot be listed.
@@ -266,6 +264,14 @@ class Driver(Protocol):
 
         Raises:
             OSError: If the sandbox does not exist.
+        """
+        ...
+
+    def host_listeners(self) -> AbstractSet[Listener]:
+        """Return the listening sockets of the host. This blocks briefly.
+
+        Raises:
+            OSError: If the sockets cannot be listed.
         """
         ...
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from ipaddress import IPv4Network, IPv6Network
 
+from dataplane.access import OPEN, Access
 from dataplane.addressing import GATEWAY_POOL, Address
 from dataplane.dual_stack import SubnetPair
 from dataplane.guests import Guest
@@ -34,6 +35,7 @@ class Protocol(StrEnum):
 
     TCP = "tcp"
     UDP = "udp"
+    SCTP = "sctp"
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,6 +273,8 @@ class PublishedPort:
     """Replicas in sorted order. If there are none, connections are refused."""
     is_sticky: bool = False
     """Whether the client's address selects the backend (see `affinity`), instead of round robin."""
+    access: Access = OPEN
+    """The node's addresses at which the port is served, and the clients that may connect."""
     is_dual_stack: bool = False
     """Whether every replica listens on IPv6, so that IPv6 clients are forwarded by DNAT as well."""
 

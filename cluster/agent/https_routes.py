@@ -14,15 +14,18 @@ from cluster.model.assignment import ClusterInfo, FileContent, HttpsInfo, NodeIn
 from cluster.model.https import PORT, REDIRECT_PORT
 from cluster.model.ids import FileId, NodeId, ServiceId
 from cluster.model.node import NodeState
+from dataplane.access import IPV4, IPV6, Access, IpNetwork, networks, of_family
 from dataplane.addressing import ingress_address
 from dataplane.ingress.routes import (
     UDP,
+    V6,
     Credential,
     ProtocolMode,
     ProxyBackend,
     ProxyPort,
     ProxyRoute,
     TproxyConfig,
+    wildcard,
 )
 from dataplane.plan import Protocol, PublishedPort
 
@@ -34,6 +37,13 @@ class HttpsRoutes:
     ports: tuple[ProxyPort, ...] = ()
     transparency: TproxyConfig | None = None
     """The transparent proxy settings, or None if the proxy serves nothing."""
+    keeps_hostnames: bool = False
+    """Whether `ports` has only published ports, and the proxy keeps the hostnames that it has."""
+
+    def without_hostnames(self) -> HttpsRoutes:
+        """Return the part of the configuration that needs no secrets."""
+        plain = (it for it in self.ports if any(r.mode is ProtocolMode.PLAIN for r in it.routes))
+        return HttpsRoutes(tuple(plain), self.transparency, keeps_hostnames=True)
 
 
 def plan_https_routes(
@@ -59,12 +69,30 @@ def plan_https_routes(
         return HttpsRoutes()
     nodes = frozenset(IPv4Address(a) for a in info.node_addresses if ":" not in a)
     shown = TproxyConfig(nodes, IPv4Network(info.gateway_pool))
-    balancers = tuple(map(IPv4Network, info.web_balancers))
+    balancers = networks(info.web_balancers)
     forward = None if own.terminates_tls else _forwarding_route(info, own, balancers, statuses)
     ports = plan_proxy_ports(
         info.https, endpoints, taken, balancers, info.web_proofs, forward=forward
     )
-    return HttpsRoutes((*ports, *plain), shown)
+    if info.serves_ipv6:
+        ports += tuple(replace(port, port=port.port + V6) for port in ports)
+    return HttpsRoutes((*(_with_client_addresses(it, shown) for it in ports), *plain), shown)
+
+
+def _with_client_addresses(port: ProxyPort, tproxy: TproxyConfig) -> ProxyPort:
+    """Add a PROXY header to the forwarded connections whose client the next node must know.
+
+    The ingress tunnel preserves only the addresses of IPv4 clients outside the cluster.
+    """
+    routes = tuple(
+        replace(route, proxy_protocol=2)
+        if route.mode is ProtocolMode.FORWARD
+        and (port.port & V6 or route.access.is_restricted)
+        and all(backend.address in tproxy.pool for backend in route.backends)
+        else route
+        for route in port.routes
+    )
+    return replace(port, routes=routes)
 
 
 def proxy_ports(info: ClusterInfo) -> frozenset[tuple[Protocol, int]]:
@@ -81,7 +109,7 @@ def proxy_ports(info: ClusterInfo) -> frozenset[tuple[Protocol, int]]:
 def _forwarding_route(
     info: ClusterInfo,
     own: NodeInfo,
-    balancers: tuple[IPv4Network, ...],
+    balancers: tuple[IpNetwork, ...],
     statuses: Mapping[NodeId, TrafficStatus] | None,
 ) -> ProxyRoute:
     """Return an unnamed route to the nodes that terminate TLS.
@@ -108,25 +136,38 @@ def _advertised_ipv4(nodes: Iterable[NodeInfo]) -> list[IPv4Address]:
     return [IPv4Address(it.address) for it in nodes if it.address and ":" not in it.address]
 
 
-def plain_ports(ports: Iterable[PublishedPort]) -> tuple[ProxyPort, ...]:
+def plain_ports(
+    ports: Collection[PublishedPort], *, serves_ipv4: bool, serves_ipv6: bool
+) -> tuple[ProxyPort, ...]:
     """Convert published ports to proxy ports that forward raw TCP or UDP.
 
-    A rootless node cannot serve published ports in the kernel, so its userspace proxy serves them.
+    Args:
+        ports: The node's published ports.
+        serves_ipv4: Whether the proxy serves IPv4 clients, as it must on a rootless node.
+        serves_ipv6: Whether the proxy serves IPv6 clients, whom the kernel cannot pass to IPv4.
     """
+    versions = [IPV4] * serves_ipv4 + [IPV6] * serves_ipv6
     return tuple(
-        ProxyPort(
-            port.port + (UDP if port.protocol is Protocol.UDP else 0),
-            (
-                ProxyRoute(
-                    f":{port.port}/{port.protocol}",
-                    _backends(port),
-                    ProtocolMode.PLAIN,
-                    is_sticky=port.is_sticky,
-                ),
-            ),
-        )
+        _plain_port(port, version)
+        for version in versions
         for port in ports
+        if port.protocol is not Protocol.SCTP
     )
+
+
+def _plain_port(port: PublishedPort, version: int) -> ProxyPort:
+    number = port.port + UDP * (port.protocol is Protocol.UDP) + V6 * (version == IPV6)
+    name, access = f":{port.port}/{port.protocol}", port.access
+    route = ProxyRoute(
+        name, _backends(port), ProtocolMode.PLAIN, is_sticky=port.is_sticky, access=access
+    )
+    # Binding one address leaves the port closed, and free for other programs, on all others.
+    match of_family(access.addresses, version):
+        case [only] if only.num_addresses == 1 and not only.is_link_local:
+            address = str(only.network_address)
+        case _:
+            address = wildcard(number)
+    return ProxyPort(number, (route,), address=address, is_listening=access.admits_family(version))
 
 
 def _backends(port: PublishedPort) -> tuple[ProxyBackend, ...]:
@@ -138,7 +179,7 @@ def plan_proxy_ports(
     https: Collection[HttpsInfo],
     endpoints: Iterable[Endpoint],
     taken: Collection[int],
-    balancers: tuple[IPv4Network, ...] = (),
+    balancers: tuple[IpNetwork, ...] = (),
     proofs: tuple[str, ...] = (),
     *,
     forward: ProxyRoute | None = None,
@@ -172,11 +213,12 @@ def plan_proxy_ports(
         found = tuple(sorted(backends[each.service]))
         for name in each.names:
             mode, credential = ProtocolMode(each.speech), credential_of(each)
+            access, is_sticky = Access(sources=each.sources), each.service in sticky
             route = ProxyRoute(
-                name, found, mode, credential, each.proxy_protocol, is_sticky=each.service in sticky
+                name, found, mode, credential, each.proxy_protocol, is_sticky, access
             )
             if forward is not None and each.needs_site_key:
-                route = replace(forward, name=name)
+                route = replace(forward, name=name, access=access)
             routes.setdefault(name, route)
     ports = [ProxyPort(PORT, tuple(routes[name] for name in sorted(routes)), balancers)]
     if REDIRECT_PORT not in taken:

@@ -32,7 +32,7 @@ from cluster.agent.gossip_watcher import GossipWatcher
 from cluster.agent.host_probe import HostProbe
 from cluster.agent.https_routes import HttpsRoutes, secrets_of
 from cluster.agent.plan_cache import PlanCache
-from cluster.agent.port_conflicts import HostPortMonitor, Port
+from cluster.agent.port_conflicts import HostPortMonitor, Port, ProxySocket
 from cluster.agent.publisher import Gossip, Publication, Publisher
 from cluster.agent.start_gate import START_WAIT_S_MAX, unaware_nodes
 from cluster.agent.tasks.stack_start import StackStart
@@ -44,7 +44,8 @@ from cluster.model.ids import FileId, NodeId, TaskId
 from cluster.model.task import Task, TaskState
 from dataplane.driver import ApplyResult, Driver, DriverError
 from dataplane.guests import GuestStatus
-from dataplane.ingress.routes import protocol_and_port
+from dataplane.ingress.routes import socket_of
+from dataplane.listener import Listener
 from dataplane.plan import NodePlan
 
 logger = logging.getLogger(__name__)
@@ -86,7 +87,8 @@ class ApplyNames(Protocol):
         """
 
 
-ApplyRoutes = Callable[[HttpsRoutes], Awaitable[None]]
+ApplyRoutes = Callable[[HttpsRoutes], Awaitable[AbstractSet[int] | None]]
+"""Configures the HTTPS proxy, and returns the ports that it listens on, or None if unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,6 +134,8 @@ class PlanStats:
     """The number of VIPs and published ports that select a replica by client address."""
     start_timeouts: int
     """The number of tasks that started before all access policies were known to include them."""
+    restricted_ports: int = 0
+    """The number of published ports in the applied plan that have an address or source range."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,7 +180,7 @@ class PlanLoop:
         remembered: GossipView,
         probe_host: HostProbe,
         has_predecessor: bool,
-        proxy_ports: AbstractSet[Port],
+        proxy_ports: AbstractSet[ProxySocket],
         on_yield: Callable[[], None],
     ) -> None:
         """Create the loop. It applies nothing before `run`.
@@ -326,7 +330,11 @@ class PlanLoop:
     def port_conflict(self, task: Task) -> str:
         """Return an error if one of a task's host-mode ports is in use, or an empty string."""
         for port in task.host_ports or ():
-            if (port.protocol, port.published_port) in self._taken.ports:
+            if any(
+                (it.protocol, it.port) == (port.protocol, port.published_port)
+                and it.overlaps(port.access)
+                for it in self._taken.ports
+            ):
                 return f"port {port.published_port}/{port.protocol} is already in use"
         return ""
 
@@ -424,10 +432,11 @@ class PlanLoop:
             restricted=sum(it.policy is not None for it in plan.sandboxes),
             sticky=sum(it.is_sticky for it in (*plan.ports, *vips)),
             start_timeouts=self._start_timeouts,
+            restricted_ports=sum(it.access.is_restricted for it in (self.plan or NodePlan()).ports),
         )
 
-    def _list_host_ports(self) -> AbstractSet[Port]:
-        return self._driver.open_ports(None) - self._proxy_ports
+    def _list_host_ports(self) -> AbstractSet[Listener]:
+        return {it for it in self._driver.host_listeners() if it.socket not in self._proxy_ports}
 
     def _on_gossip_change(self) -> None:
         self._changed.set()
@@ -473,6 +482,9 @@ class PlanLoop:
             self._on_yield()
         has_secrets = secrets_of(local.info.https_served_by(self._node)) <= local.files
         https_routes = planned.https_routes if has_secrets else None
+        if not has_secrets and (local.info.serves_ipv6 or not view.has_reachable_ports):
+            # The backends and restrictions of published ports must not wait for a manager.
+            https_routes = planned.https_routes.without_hostnames()
         is_early = not self._watcher.is_up_to_date
         return _DesiredState(planned.plan, planned.draining, https_routes, is_early, planned.known)
 
@@ -512,10 +524,7 @@ class PlanLoop:
                 outcome = await self._driver.apply(desired.plan)
                 await self._apply_names(desired.plan, is_early=False)
                 if desired.https_routes is not None:
-                    ports = frozenset(protocol_and_port(p.port) for p in desired.https_routes.ports)
-                    self._proxy_ports |= ports
-                    await self._apply_routes(desired.https_routes)
-                    self._proxy_ports = ports
+                    await self._configure_proxy(desired.https_routes)
             except (DriverError, OSError) as error:
                 self._failures += 1
                 self._error = f"{_WAITING}: {error}"
@@ -529,6 +538,13 @@ class PlanLoop:
             self._plans += 1
             self._publish()
             self._on_change()
+
+    async def _configure_proxy(self, routes: HttpsRoutes) -> None:
+        """Apply the proxy's routes, and keep its own sockets from counting as conflicts."""
+        self._proxy_ports |= {socket_of(port.port) for port in routes.ports if port.is_listening}
+        held = await self._apply_routes(routes)
+        if held is not None:
+            self._proxy_ports = frozenset(map(socket_of, held))
 
     def _take(self, outcome: ApplyResult) -> None:
         """Record the parts of a plan that failed, and log each new failure once."""

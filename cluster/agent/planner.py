@@ -25,6 +25,7 @@ from cluster.agent.guest_plan import plan_guest
 from cluster.agent.https_routes import HttpsRoutes, plain_ports, plan_https_routes, proxy_ports
 from cluster.agent.network_plan import plan_network
 from cluster.agent.plan_cache import PlanCache
+from cluster.agent.port_access import announced, assigned, with_restrictions
 from cluster.agent.start_gate import starting_tasks
 from cluster.agent.traffic import TrafficStatus, mark_avoided, prefer_local, traffic_status
 from cluster.allocation.build import gateway_address, ingress_ports, published_ports
@@ -39,6 +40,7 @@ from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.service import PublishMode
 from cluster.model.task import Attachment, Task
 from dataplane.addressing import Address, endpoint_mac, gateway_subnet, wireguard_address
+from dataplane.listener import Listener
 from dataplane.plan import (
     EncryptedPeer,
     IngressBackend,
@@ -70,8 +72,8 @@ class PlanInputs:
     """
     reading: DecodedRecords = DecodedRecords()
     """The verified records of the other nodes. This node's own gossip records are ignored."""
-    taken: Collection[tuple[str, int]] = ()
-    """The (protocol, port) pairs on which other programs on this host listen."""
+    taken: Collection[Listener] = ()
+    """The sockets on which other programs on this host listen."""
     has_reachable_ports: bool = True
     """Whether the network driver can serve published ports itself.
 
@@ -160,6 +162,7 @@ def plan(view: PlanInputs, cache: PlanCache | None = None) -> PlanResult | None:
         if peer in nodes
     )
     ports = _ports(node, pool, cache)
+    yielded = _yielded(ports, view.taken)
     made = NodePlan(
         underlay=Underlay(
             own.index,
@@ -172,18 +175,20 @@ def plan(view: PlanInputs, cache: PlanCache | None = None) -> PlanResult | None:
         peers=tuple(peers),
         networks=tuple(_networks(node, sandboxes, cache)),
         sandboxes=sandboxes,
-        ports=tuple(p for p in ports if (p.protocol, p.port) not in view.taken),
+        ports=tuple(p for p in ports if (p.protocol, p.port) not in yielded),
         encryption=_wireguard_config(node),
         proxy_ports=proxy_ports(view.info),
         avoided=_avoided_addresses(scopes.values() if avoided else ()),
     )
-    yielded = frozenset((p.protocol.value, p.port) for p in ports) & frozenset(view.taken)
+    plain = plain_ports(
+        made.ports, serves_ipv4=not view.has_reachable_ports, serves_ipv6=view.info.serves_ipv6
+    )
     served = plan_https_routes(
         view.info,
         own,
         scopes.get(INGRESS_SCOPE, _Scope()).endpoints,
         {port.port for port in ports if port.protocol is Protocol.TCP},
-        () if view.has_reachable_ports else plain_ports(made.ports),
+        plain,
         statuses=statuses,
     )
     conflicts = sum(scope.resolved.conflicts for scope in scopes.values())
@@ -194,6 +199,18 @@ def plan(view: PlanInputs, cache: PlanCache | None = None) -> PlanResult | None:
         for task in starting_tasks(scopes.get(key, _Scope()).endpoints)
     )
     return PlanResult(made, draining, conflicts, yielded, served, known=known)
+
+
+def _yielded(
+    ports: Iterable[PublishedPort], taken: Iterable[Listener]
+) -> frozenset[tuple[str, int]]:
+    published = {(port.protocol.value, port.port): port.access for port in ports}
+    return frozenset(
+        key
+        for listener in taken
+        if (key := (listener.protocol, listener.port)) in published
+        and listener.overlaps(published[key])
+    )
 
 
 def _avoided_addresses(scopes: Iterable[_Scope]) -> frozenset[Address]:
@@ -374,7 +391,12 @@ def _ports(node: _Node, pool: IPv4Network, cache: PlanCache) -> tuple[PublishedP
     subnets = cache.call("", _gateway_subnets, node.nodes, pool)
     ingress = node.scopes.get(INGRESS_SCOPE, _Scope())
     offers = cache.call("", _ingress_offers, ingress, node.nodes, subnets)
-    return cache.call("", _with_backends, own, [*offers, *_host_offers(node, offers)])
+    ports = cache.call("", _with_backends, own, [*offers, *_host_offers(node, offers)])
+    statements = [
+        *cache.call("", announced, ingress.endpoints, ingress.resolved),
+        *assigned(node.view.assignment, node.view.phases, node.subnet),
+    ]
+    return with_restrictions(ports, statements)
 
 
 def _with_backends(

@@ -11,8 +11,12 @@ import logging
 from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 
+from dataplane.listener import Listener
+
 Port = tuple[str, int]
 """A protocol name and a port number."""
+ProxySocket = tuple[str, int, int]
+"""A protocol name, a port number and an IP version on which the node's own proxy listens."""
 
 logger = logging.getLogger(__name__)
 
@@ -24,7 +28,7 @@ class HostPortMonitor:
     """Polls the ports on which other programs on this host listen."""
 
     def __init__(
-        self, list_ports: Callable[[], AbstractSet[Port]], on_change: Callable[[], None]
+        self, list_ports: Callable[[], AbstractSet[Listener]], on_change: Callable[[], None]
     ) -> None:
         """Create the monitor.
 
@@ -34,11 +38,11 @@ class HostPortMonitor:
         """
         self._list_ports = list_ports
         self._on_change = on_change
-        self._seen_at: dict[Port, float] = {}
+        self._seen_at: dict[Listener, float] = {}
         self._error = ""
 
     @property
-    def ports(self) -> AbstractSet[Port]:
+    def ports(self) -> AbstractSet[Listener]:
         """The ports that are in use, or were within the last `FREE_AFTER_S`."""
         return self._seen_at.keys()
 

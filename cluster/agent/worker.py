@@ -26,7 +26,7 @@ from cluster.agent.gossip_view import DecodedRecords
 from cluster.agent.host_probe import HostProbe
 from cluster.agent.https_routes import HttpsRoutes
 from cluster.agent.plan_loop import ApplyNames, LocalState, PlanLoop, PlanStats
-from cluster.agent.port_conflicts import Port
+from cluster.agent.port_conflicts import ProxySocket
 from cluster.agent.publisher import Gossip
 from cluster.agent.state_file import StateFile, WorkerState
 from cluster.agent.tasks import local_restart, overlap
@@ -109,14 +109,14 @@ class Worker:
         driver: Driver,
         gossip: Gossip,
         apply_names: ApplyNames,
-        apply_routes: Callable[[HttpsRoutes, Contents], Awaitable[None]],
+        apply_routes: Callable[[HttpsRoutes, Contents], Awaitable[AbstractSet[int] | None]],
         report: Callable[[TaskId, TaskStatus], None],
         wait_until_committed: Callable[[TaskId], Awaitable[None]],
         state_directory: Path,
         boot_id: str,
         probe_host: HostProbe,
         now: Callable[[], float],
-        proxy_ports: AbstractSet[Port] = frozenset(),
+        proxy_ports: AbstractSet[ProxySocket] = frozenset(),
         on_yield: Callable[[], None] = lambda: None,
     ) -> None:
         """Create the agent and load its saved state. It starts nothing before `run`.

@@ -6,6 +6,7 @@ records.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network
@@ -28,10 +29,13 @@ from cluster.model.ids import NetworkId
 from cluster.model.network import Network
 from cluster.model.service import EndpointMode, PortSpec, PublishMode
 from cluster.model.task import Attachment, Task, hostname, task_name
+from dataplane.access import OPEN, Access
 from dataplane.addressing import Address
 from dataplane.plan import Protocol
 
 _PROTOCOLS = frozenset(Protocol)
+_PORT_BYTES_MAX, _ARRAY_HEADER_BYTES = 12, 3
+"""MessagePack sizes of one port in a record, and of the header of their list."""
 
 
 def gateway_address(
@@ -114,11 +118,23 @@ def build_records(
     gateway = gateway_address(task, networks, subnet)
     if gateway is None:
         return
-    ports = ingress_ports(service)
-    for number, start in enumerate(range(0, len(ports), PORTS_MAX)):
-        key = f"{task.id}.{number}" if number else task.id
-        part = ports[start : start + PORTS_MAX]
-        yield RecordKey(INGRESS_SCOPE, key), replace(bare, gateway_address=gateway, ports=part)
+    for number, record in enumerate(_with_ports(replace(bare, gateway_address=gateway), service)):
+        yield RecordKey(INGRESS_SCOPE, f"{task.id}.{number}" if number else task.id), record
+
+
+def _with_ports(bare: EndpointRecord, service: ServiceInfo) -> Iterator[EndpointRecord]:
+    """Yield the records of the ingress scope. Each port is in one record with its restrictions."""
+    restrictions = {(it.protocol, it.published_port): it.access for it in service.endpoint.ports}
+    groups: defaultdict[Access, list[RecordPort]] = defaultdict(list)
+    for port in ingress_ports(service):
+        groups[restrictions.get((port.protocol, port.published), OPEN)].append(port)
+    for access, ports in sorted(groups.items()):
+        record, count = replace(bare, access=access), PORTS_MAX
+        if access.is_restricted:
+            free_bytes = BODY_BYTES_MAX - len(encode_body(record)) - _ARRAY_HEADER_BYTES
+            count = max(1, min(count, free_bytes // _PORT_BYTES_MAX))
+        for start in range(0, len(ports), count):
+            yield replace(record, ports=tuple(ports[start : start + count]))
 
 
 def _in_network(

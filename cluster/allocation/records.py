@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 from enum import IntEnum
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from typing import Annotated, TypeVar
 
 import msgspec
@@ -22,6 +22,7 @@ from msgspec import Meta
 from cluster.model.balance import Balance
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.service import EndpointMode
+from dataplane.access import IPV4, IPV6, OPEN, Access, of_family
 from dataplane.addressing import Address
 from dataplane.plan import Protocol
 
@@ -120,6 +121,8 @@ class EndpointRecord:
     is_guest: bool = False
     """Whether the task is an attachment, whose name no other attachment has."""
     balance: Balance = Balance.ROUND_ROBIN
+    access: Access = OPEN
+    """The restrictions of all `ports`. Ports with other restrictions are in other records."""
 
     @property
     def is_standalone(self) -> bool:
@@ -141,6 +144,9 @@ _Port = Annotated[int, Meta(ge=1, le=65535)]
 _Published = Annotated[int, Meta(ge=PUBLISHED_BY_HOSTNAME, le=65535)]
 _Index = Annotated[int, Meta(ge=0)]
 _Address = Annotated[bytes, Meta(min_length=4, max_length=16)] | None
+_Networks = tuple[bytes, bytes]
+"""IPv4 and IPv6 networks. Each is an address, followed by one byte with the prefix length."""
+_NETWORK_BYTES = {IPV4: 5, IPV6: 17}
 
 
 class _Wire(msgspec.Struct, array_like=True):
@@ -166,6 +172,7 @@ class _Body(msgspec.Struct, array_like=True, omit_defaults=True):
     ports: Annotated[list[tuple[Protocol, _Published, _Port]], Meta(max_length=PORTS_MAX)]
     is_guest: bool = False
     balance: Balance = Balance.ROUND_ROBIN
+    access: tuple[_Networks, _Networks] | None = None
 
 
 _T = TypeVar("_T")
@@ -236,6 +243,7 @@ def encode_body(record: EndpointRecord) -> bytes:
             ports=[(p.protocol, p.published, p.target) for p in record.ports],
             balance=record.balance,
             is_guest=record.is_guest,
+            access=_pack_access(record.access),
         )
     )
 
@@ -292,7 +300,29 @@ def decode_body(body: bytes, phase: Phase) -> EndpointRecord:
         ports=tuple(RecordPort(*port) for port in wire.ports),
         balance=wire.balance,
         is_guest=wire.is_guest,
+        access=OPEN if wire.access is None else Access(*map(_unpack_networks, wire.access)),
     )
+
+
+def _pack_access(access: Access) -> tuple[_Networks, _Networks] | None:
+    def pack(cidrs: tuple[str, ...]) -> _Networks:
+        ipv4, ipv6 = (
+            b"".join(it[0].packed + bytes([it.prefixlen]) for it in of_family(cidrs, version))
+            for version in _NETWORK_BYTES
+        )
+        return ipv4, ipv6
+
+    return (pack(access.addresses), pack(access.sources)) if access.is_restricted else None
+
+
+def _unpack_networks(packed: _Networks) -> tuple[str, ...]:
+    """Return the CIDRs, or raise ValueError."""
+    items = (
+        data[at : at + size]
+        for data, size in zip(packed, _NETWORK_BYTES.values(), strict=True)
+        for at in range(0, len(data), size)
+    )
+    return tuple(str(ip_network(f"{ip_address(it[:-1])}/{it[-1]}")) for it in items)
 
 
 def _packed(address: Address | None) -> bytes | None:

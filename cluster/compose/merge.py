@@ -105,7 +105,9 @@ def _port(item: YamlNode) -> str:
         return item.text()
     target, published = item.at("target").text(), item.at("published").text()
     protocol = item.at("protocol").text("tcp")
-    return f"{published}:{target}" + ("" if protocol == "tcp" else f"/{protocol}")
+    address = item.at("host_ip").text()
+    host = address and (f"[{address}]:" if ":" in address else f"{address}:")
+    return f"{host}{published}:{target}" + ("" if protocol == "tcp" else f"/{protocol}")
 
 
 _IDENTITIES: Mapping[str, Callable[[YamlNode], str]] = {

@@ -2,31 +2,66 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from cluster.compose.fields import Json, non_empty
 from cluster.compose.tree import YamlNode
+from cluster.model.port_labels import (
+    HostBinding,
+    split_short_port,
+    with_addresses,
+    without_brackets,
+)
 
 PORT_MAX = 65535
-_EVERY_ADDRESS = ("", "0.0.0.0", "::")  # noqa: S104  (nothing is bound here)
 
 
 def read_ports(node: YamlNode) -> list[Json]:
-    """Return the `EndpointSpec.Ports` list for a Compose `ports` key, sorted by published port."""
-    ports = [port for item in node.items() for port in _ports(item)]
+    """Return the `EndpointSpec.Ports` list for a Compose `ports` key, sorted by published port.
+
+    A port that is listed once for each of several host addresses is returned once.
+    """
+    ports: list[Json] = []
+    for item in node.items():
+        ports += [port for port in _ports(item) if not _address(item) or port not in ports]
     return sorted(ports, key=lambda port: str(port.get("PublishedPort", 0)).zfill(5))
+
+
+def with_host_addresses(labels: Mapping[str, str], node: YamlNode) -> dict[str, str]:
+    """Return a service's labels, with those added that the host addresses in `ports` stand for."""
+    bindings = [
+        HostBinding(
+            str(port.get("Protocol", "tcp")), int(str(port.get("PublishedPort", 0))), _address(item)
+        )
+        for item in node.items()
+        for port in _ports(item)
+    ]
+    try:
+        return with_addresses(labels, bindings)
+    except ValueError as error:
+        raise node.error(str(error)) from None
+
+
+def _address(node: YamlNode) -> str:
+    if isinstance(node.value, dict):
+        address = without_brackets(node.at("host_ip").text())
+        is_empty = node.has("host_ip") and not address
+    else:
+        address, *_ = split_short_port(node.text())
+        is_empty = not address and node.text().count(":") > 1
+    if is_empty:  # typically an unset variable, which must not open the port
+        raise node.error("the host address is empty: set it, or omit it to use all addresses")
+    return address
 
 
 def _ports(node: YamlNode) -> list[Json]:
     if isinstance(node.value, dict):
         return _long(node)
-    numbers, _, protocol = node.text().partition("/")
-    before, _, target = numbers.rpartition(":")
-    address, _, published = before.rpartition(":")
-    _check_address(node, address)
+    _, published, target, protocol = split_short_port(node.text())
     return _pairs(node, published, target, protocol or "tcp", "ingress")
 
 
 def _long(node: YamlNode) -> list[Json]:
-    _check_address(node, node.at("host_ip").text())
     mode, protocol = node.at("mode").text(), node.at("protocol").text()
     if not node.has("target"):
         raise node.error("missing key target: expected the port inside the container")
@@ -53,15 +88,6 @@ def _port(target: int, published: int, protocol: str, mode: str) -> Json:
         "TargetPort": target,
         **non_empty(Protocol=protocol.lower(), PublishMode=mode, PublishedPort=published),
     }
-
-
-def _check_address(node: YamlNode, address: str) -> None:
-    if address.strip("[]") not in _EVERY_ADDRESS:
-        raise node.error(
-            f"publishing only on {address} is not supported: services are published on all "
-            "addresses of all nodes. Remove the address, or remove the port and use a proxy "
-            "on the same network"
-        )
 
 
 def _range(node: YamlNode, text: str) -> list[int]:

@@ -21,7 +21,7 @@ from cluster.compose.fields import (
 )
 from cluster.compose.merge import as_mapping
 from cluster.compose.mounts import external_name, is_external, read_mounts
-from cluster.compose.ports import read_ports
+from cluster.compose.ports import read_ports, with_host_addresses
 from cluster.compose.project import Project
 from cluster.compose.tree import Problem, Problems, YamlNode
 from cluster.model.units import parse_duration_ns, parse_nano_cpus, parse_size_bytes
@@ -81,8 +81,7 @@ def read_service(
         (spec, lambda: {"Mode": _mode(node, deploy)}),
         (spec, lambda: non_empty(UpdateConfig=_update(deploy.at("update_config")))),
         (spec, lambda: non_empty(RollbackConfig=_update(deploy.at("rollback_config")))),
-        (spec, lambda: {"EndpointSpec": non_empty(
-            Mode=deploy.at("endpoint_mode").text().lower(), Ports=read_ports(node.at("ports")))}),
+        (spec, lambda: _endpoint(node, own)),
     ):  # fmt: skip
         with problems.collect():
             part.update(read())
@@ -90,7 +89,16 @@ def read_service(
         "Image": _with_tag(image),
         "Labels": {**labels(node.at("labels")), STACK_LABEL: stack},
     }
-    return {**spec, "Labels": own, "TaskTemplate": {"ContainerSpec": container, **task}}
+    return {"Labels": own, **spec, "TaskTemplate": {"ContainerSpec": container, **task}}
+
+
+def _endpoint(node: YamlNode, own: Mapping[str, str]) -> Json:
+    """Return `EndpointSpec`, and the service's labels `own` with the ports' host addresses."""
+    mode, ports = node.at("deploy").at("endpoint_mode").text().lower(), node.at("ports")
+    return {
+        "EndpointSpec": non_empty(Mode=mode, Ports=read_ports(ports)),
+        "Labels": with_host_addresses(own, ports),
+    }
 
 
 def _with_tag(image: str) -> str:

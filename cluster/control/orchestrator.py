@@ -40,6 +40,7 @@ from cluster.control.slots import (
 from cluster.control.stateful import takes_bound_tasks
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import Availability, Node, NodeState, can_start_tasks
+from cluster.model.port_access import loosened
 from cluster.model.service import Service
 from cluster.model.task import Task, TaskState, is_standalone
 from cluster.model.volume import is_at_most_one, is_node_bound
@@ -176,6 +177,8 @@ def _rollback_problem(snapshot: Snapshot, service: Service) -> str | None:
         return message
     if previous.https != service.spec.https and (problem := https_problem(previous, snapshot)):
         return f"{message}: {problem}"
+    if subjects := loosened(service.spec, previous):
+        return f"{message}: {subjects[0]} would admit clients that are now denied"
     return None
 
 

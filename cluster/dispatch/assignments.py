@@ -327,6 +327,7 @@ def cluster_info(snapshot: Snapshot) -> ClusterInfo:
         heartbeat_period_s=cluster.spec.heartbeat_period_s,
         ca=cluster.trusted_roots,
         issuer=sha256(cluster.signer.certificate).digest(),
+        serves_ipv6=cluster.spec.serves_ipv6,
     )
 
 
@@ -356,7 +357,13 @@ def _https(snapshot: Snapshot) -> tuple[HttpsInfo, ...]:
         secret = secrets[https.secret].id if https.secret else None
         client_ca = secrets[https.client_ca].id if https.client_ca else None
         whole = HttpsInfo(
-            service, https.names, https.speech, secret, client_ca, https.proxy_protocol
+            service,
+            https.names,
+            https.speech,
+            secret,
+            client_ca,
+            https.proxy_protocol,
+            https.sources,
         )
         if https.is_automatic:
             services += _with_certificates(whole, snapshot)

@@ -74,9 +74,12 @@ class ControlResponse(msgspec.Struct, omit_defaults=True):
 
 
 def ports_at(response: ControlResponse, node: str) -> list[tuple[str, int]]:
-    """Return the ingress and host-mode ports published on a node, as sorted (protocol, port)."""
+    """Return the ingress and host-mode ports published on a node, as sorted (protocol, port).
+
+    SCTP ports are omitted, because they are not forwarded from the host.
+    """
     own = [(protocol, port) for name, protocol, port in response.host_ports if name == node]
-    return sorted({*response.ports, *own})
+    return sorted(port for port in {*response.ports, *own} if port[0] != "sctp")
 
 
 def send_request(path: Path, request: ControlRequest) -> ControlResponse:

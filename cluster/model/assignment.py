@@ -177,6 +177,8 @@ class HttpsInfo:
     client_ca: FileId | None = None
     proxy_protocol: int = 0
     """Version of the PROXY protocol header that is sent to the tasks, or 0 for no header."""
+    sources: tuple[str, ...] = ()
+    """CIDRs of the clients that may connect. If empty, all may."""
 
     @property
     def needs_site_key(self) -> bool:
@@ -220,6 +222,8 @@ class ClusterInfo:
 
     A node whose certificate has a different issuer renews it.
     """
+    serves_ipv6: bool = False
+    """Whether IPv6 clients reach published ports and HTTPS hostnames (see `ClusterSpec`)."""
     ingress: Network | None = None
     """The ingress network. None if there is none, or if the manager runs release 0.2."""
 

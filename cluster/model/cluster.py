@@ -89,6 +89,12 @@ class ClusterSpec:
     """Placement constraints that a node must meet to receive HTTPS private keys."""
     replacement_delay_s: float = REPLACEMENT_DELAY_S
     """Seconds from a DOWN node's first missed heartbeat until its tasks are replaced."""
+    serves_ipv6: bool = False
+    """Whether IPv6 clients reach published ports and HTTPS hostnames.
+
+    New clusters enable it. Those of earlier releases must opt in, because the firewalls in front of
+    them may cover only IPv4.
+    """
 
 
 @dataclass(frozen=True, slots=True)

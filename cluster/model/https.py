@@ -8,10 +8,10 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from ipaddress import IPv4Network
 
+from cluster.model.address_lists import read_networks, read_restriction
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.labels import HTTPS_LABEL, reject_unknown_labels
+from cluster.model.labels import HTTPS_LABEL, HTTPS_SOURCES_MAX, reject_unknown_labels
 
 LABEL = HTTPS_LABEL
 """The label that lists the hostnames, separated by commas. Options use `LABEL.<option>`."""
@@ -56,6 +56,8 @@ class Https:
     The proxy must read that header before it sees the TLS hostname, and so before it can identify
     the service. The setting therefore applies to all services (see `balancers_of`).
     """
+    sources: tuple[str, ...] = ()
+    """CIDRs of the clients that may connect. If empty, all may."""
 
     @property
     def is_passthrough(self) -> bool:
@@ -120,6 +122,7 @@ def read_https(labels: Mapping[str, str], ports: tuple[int, ...]) -> Https | Non
         is_automatic=not tls,
         proxy_protocol=int(version),
         balancers=_balancers(options.get("balancers", "")),
+        sources=_sources(options.get("from")),
     )
 
 
@@ -152,18 +155,12 @@ def _is_name(text: str) -> bool:
 
 
 def _balancers(text: str) -> tuple[str, ...]:
-    named = [part.strip() for part in text.split(",") if part.strip()]
-    if len(named) > BALANCERS_MAX:
-        raise InvalidArgumentError(
-            f"invalid label {LABEL}.balancers: expected at most {BALANCERS_MAX} networks"
-        )
-    try:
-        return tuple(map(str, sorted({IPv4Network(part) for part in named})))
-    except ValueError as error:
-        raise InvalidArgumentError(
-            f"invalid label {LABEL}.balancers: expected IPv4 addresses or CIDRs such as "
-            f"10.0.5.0/24,192.0.2.7 ({error})"
-        ) from error
+    found = set(read_networks(f"{LABEL}.balancers", text, BALANCERS_MAX))
+    return tuple(map(str, sorted(found, key=lambda it: (it.version, it))))
+
+
+def _sources(text: str | None) -> tuple[str, ...]:
+    return () if text is None else read_restriction(f"{LABEL}.from", text, HTTPS_SOURCES_MAX)
 
 
 def _port(text: str, ports: tuple[int, ...]) -> int:

@@ -10,6 +10,7 @@ from typing import Literal
 
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.link_local import LINK_LOCAL_LABEL
+from cluster.model.port_labels import ADDRESS, FROM, PORT_LABEL, port_label, split_port_label
 from cluster.model.units import parse_duration_ns
 
 NODE_BOUND_LABEL = "hivewire.node-bound"
@@ -39,6 +40,11 @@ The command activates only nodes with this label, so a node that an operator pau
 PUBLISH_LABEL = "hivewire.attach.publish"
 """Node label that lets a worker's attachments publish ports on every node."""
 HTTPS_LABEL = "hivewire.https"
+PORT_ADDRESSES_MAX, PORT_SOURCES_MAX = 4, 32
+"""Limits for the restrictions of one port, which must fit a gossip record together."""
+HTTPS_SOURCES_MAX = 100
+_ANY_PORT = "PORT"
+"""Stands for the number of a published port in the names of `LABELS`."""
 ALLOW_LABEL = "hivewire.allow"
 ANTI_SPOOFING_LABEL = "hivewire.anti-spoofing"
 BALANCE_LABEL = "hivewire.balance"
@@ -105,10 +111,31 @@ LABELS = (
     ),
     LabelDefinition(
         f"{HTTPS_LABEL}.balancers",
-        "Up to 100 IPv4 addresses or CIDRs, separated by commas",
+        "Up to 100 IP addresses or CIDRs, separated by commas",
         "None",
         "Lists the external load balancers, whose connections must start with a PROXY protocol "
         "header. The list applies to all hostnames, so all services that set it must agree.",
+    ),
+    LabelDefinition(
+        f"{HTTPS_LABEL}.{FROM}",
+        f"Up to {HTTPS_SOURCES_MAX} IP addresses or CIDRs, separated by commas",
+        "All clients",
+        "Serves the hostnames only to these clients. Behind a load balancer, the address in the "
+        "PROXY protocol header counts.",
+    ),
+    LabelDefinition(
+        port_label(_ANY_PORT, ADDRESS),
+        f"Up to {PORT_ADDRESSES_MAX} IP addresses or CIDRs, separated by commas",
+        "All addresses",
+        f"Serves the published port `{_ANY_PORT}` only at those addresses of each node that match. "
+        "`--publish ADDRESS:PORT:TARGET` and `host_ip` in a stack file set this label.",
+    ),
+    LabelDefinition(
+        port_label(_ANY_PORT, FROM),
+        f"Up to {PORT_SOURCES_MAX} IP addresses or CIDRs, separated by commas",
+        "All clients",
+        f"Serves the published port `{_ANY_PORT}` only to these clients. A list without IPv6 "
+        "ranges denies all IPv6 clients.",
     ),
     LabelDefinition(
         ALLOW_LABEL,
@@ -218,7 +245,8 @@ def reject_unknown_labels(labels: Iterable[str]) -> None:
     aliases = [label.deprecated_alias for label in LABELS]
     endings = [label.removeprefix(_PREFIX) for label in known]
     for label in sorted(labels):
-        if label.lower().startswith(_PREFIX) and label not in (*known, *aliases):
+        is_literal = label in (*known, *aliases) and not label.startswith(f"{PORT_LABEL}.")
+        if label.lower().startswith(_PREFIX) and not is_literal and not split_port_label(label):
             near = difflib.get_close_matches(label.lower().removeprefix(_PREFIX), endings, n=1)
             hint = (
                 f"did you mean {_PREFIX}{near[0]}?"
@@ -234,8 +262,8 @@ def check_container_labels(labels: Mapping[str, str]) -> None:
     Raises:
         InvalidArgumentError: If `labels` contains one of `SERVICE_LABELS`.
     """
-    for label in SERVICE_LABELS:
-        if label in labels:
+    for label in sorted(labels):
+        if label in (*SERVICE_LABELS, f"{HTTPS_LABEL}.{FROM}") or split_port_label(label):
             raise InvalidArgumentError(
                 f"invalid container label {label!r}: expected it on a service "
                 "(`service create --label`, or `deploy.labels` in a stack file)"

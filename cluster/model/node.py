@@ -68,6 +68,8 @@ ENCRYPTION_NEEDS = (
 )
 """The host requirements of `Feature.ENCRYPTION`, for use in error messages."""
 ROOTLESS_IPV6 = "a rootless node cannot have an IPv6 node address: run the daemon as root"
+SCTP_NEEDS = "SCTP requires a daemon that runs as root, and the sctp kernel module"
+"""The host requirements of `NodeDescription.has_sctp`, for use in error messages."""
 
 
 def go_architecture(machine: str) -> str:
@@ -134,6 +136,8 @@ class NodeDescription:
     """Whether the node recently rebooted, in which case other nodes may be about to return too."""
     conditions: frozenset[Condition] = frozenset()
     """The node's resource shortages. Heartbeats update them between registrations."""
+    has_sctp: bool = False
+    """Whether the node can serve SCTP ports. Release 0.2 would reject it as a `Feature`."""
 
 
 def sanitized_description(description: NodeDescription) -> NodeDescription:

@@ -26,9 +26,10 @@ from cluster.model.errors import (
     NotFoundError,
     OutOfSequenceError,
 )
-from cluster.model.ids import NetworkId, NodeId, TaskId, is_same_name
+from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId, is_same_name
 from cluster.model.meta import Meta
 from cluster.model.node import REMOVED_NODES_MAX, Node, NodeDescription, RemovedNode, with_status
+from cluster.model.port_access import with_access_of
 from cluster.model.service import PublishMode, Service, host_ports
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state import changes as c
@@ -327,6 +328,23 @@ class SnapshotDraft:
                 update_status=service.update_status if has_changed else None,
             ),
         }
+        self._update_access(service.id)
+
+    def _update_access(self, service_id: ServiceId) -> None:
+        """Apply the restrictions in a service's spec to the ports that are already allocated.
+
+        They must not wait for the allocator, which may fail, or for a task to be replaced.
+        """
+        service = self._services[service_id]
+        if (endpoint := service.endpoint) is None:
+            return
+        if (ports := with_access_of(endpoint.ports, service.spec)) != endpoint.ports:
+            changed = replace(endpoint, ports=ports, allocation=self._index)
+            self._services = {**self._services, service_id: replace(service, endpoint=changed)}
+        for task in list(self._tasks.tasks().by_service.get(service_id, {}).values()):
+            held = task.host_ports
+            if held and (ports := with_access_of(held, service.spec)) != held:
+                self._tasks.put(replace(task, host_ports=ports, meta=self._stamp(task.meta)))
 
     def _merge_service(self, change: c.SetUpdateStatus | c.RollBackService) -> None:
         service = self._services.get(change.id)
@@ -344,6 +362,8 @@ class SnapshotDraft:
             )
         merged = replace(service, update_status=change.status)
         self._services = {**self._services, change.id: merged}
+        if isinstance(change, c.RollBackService):
+            self._update_access(change.id)
 
     def _allocate_network(self, change: c.AllocateNetwork) -> None:
         network = self._networks.get(change.id)
@@ -381,6 +401,10 @@ class SnapshotDraft:
             service = self._services.get(task.service)
             endpoint = service.endpoint if service else None
             merged = replace(merged, host_ports=host_ports(endpoint.ports) if endpoint else ())
+        elif merged.host_ports is not task.host_ports and task.service in self._services:
+            # The scheduler may have chosen the ports before their restrictions changed.
+            spec = self._services[task.service].spec
+            merged = replace(merged, host_ports=with_access_of(merged.host_ports or (), spec))
         self._tasks.put(merged)
 
     def _merge_node(self, change: c.SetNodeState | c.DescribeNode) -> None:

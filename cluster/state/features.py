@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from cluster.model.cluster import ClusterSpec
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.labels import (
     ALLOW_LABEL,
@@ -23,7 +24,8 @@ from cluster.model.labels import (
 )
 from cluster.model.network import NetworkSpec
 from cluster.model.node import NodeDescription, Role, node_name, runs_release
-from cluster.model.service import ServiceSpec
+from cluster.model.port_labels import FROM, split_port_label
+from cluster.model.service import ServiceSpec, publishes_sctp
 from cluster.state.snapshot import Snapshot
 
 PREVIOUS_RELEASE = "0.2"
@@ -39,6 +41,23 @@ def service_features(spec: ServiceSpec) -> Iterator[str]:
     for label in DURATION_LABELS:
         if not {"d", "w"}.isdisjoint(spec.labels.get(label, "")):
             yield f"the units d and w in label {label}"
+    yield from _port_features(spec)
+
+
+def _port_features(spec: ServiceSpec) -> Iterator[str]:
+    for label in spec.labels:
+        if label == f"{HTTPS_LABEL}.{FROM}" or split_port_label(label):
+            yield f"label {label}"
+    if spec.https is not None and any(":" in cidr for cidr in spec.https.balancers):
+        yield f"IPv6 addresses in label {HTTPS_LABEL}.balancers"
+    if publishes_sctp(spec):
+        yield "sctp ports"
+
+
+def cluster_features(spec: ClusterSpec) -> Iterator[str]:
+    """Yield the cluster settings that the previous release does not support."""
+    if spec.serves_ipv6:
+        yield "IPv6 clients (`--ipv6-clients`)"
 
 
 def network_features(spec: NetworkSpec) -> Iterator[str]:
@@ -65,6 +84,10 @@ def features_in_use(snapshot: Snapshot) -> Iterator[str]:
         yield from service_features(service.spec)
         if service.endpoint and not all(port.published_port for port in service.endpoint.ports):
             yield "host-mode ports that are chosen per task"
+        if service.previous_spec is not None:  # a rollback would restore it without restrictions
+            yield from _port_features(service.previous_spec)
+    if snapshot.cluster is not None:
+        yield from cluster_features(snapshot.cluster.spec)
     for network in snapshot.networks.values():
         yield from network_features(network.spec)
     if any(task.guest is not None for task in snapshot.tasks.values()):

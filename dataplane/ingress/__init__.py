@@ -1,8 +1,8 @@
 """The HTTPS proxy: terminates TLS or routes it by SNI, and load-balances across replicas.
 
 The proxy is a sidecar on each node (see `dataplane.sidecar`). The daemon opens the listening
-sockets and passes them to it, together with the routes and certificates. On a rootless node it also
-relays published TCP and UDP ports.
+sockets and passes them to it, together with the routes and certificates. It also relays published
+TCP and UDP ports for IPv6 clients, and for all clients of a rootless node.
 
     control: daemon's controller ── client ──► Unix socket ──► process ── proxy
     data:    client ──► acceptor ──► connector ──► relay ──► replica
@@ -20,10 +20,15 @@ Modules:
     connector: Connects clients to replicas, and fails over to the next on errors.
     controller: Keeps the node's HTTPS proxy process running, with the installed code and up-to-date
         routes.
-    datagrams: Relays UDP datagrams between clients and replicas on a rootless node.
+    datagrams: Relays UDP datagrams between clients and replicas, for IPv6 clients and on rootless
+        nodes.
     deadlines: Inactivity deadlines of established connections, as listed in `docs/guides/https.md`.
     http1: Adds forwarding headers to HTTP/1.1 requests and validates their framing (pure).
+    listening: Opens the proxy's listening sockets. This runs in the daemon, which may bind any
+        port.
     messages: JSON requests and replies between the daemon and the HTTPS proxy (pure).
+    packet_info: Finds the local address that a datagram was sent to, so that the reply can come
+        from it.
     process: Main loop of the HTTPS proxy: serves clients and the daemon's requests.
     proxy: The proxy's core: owns the listening sockets and dispatches events to each stage.
     proxy_protocol: Reads and writes PROXY protocol headers, which carry a client's original address

@@ -9,6 +9,7 @@ would not enforce the new context's client certificate requirement.
 from __future__ import annotations
 
 import socket
+from collections.abc import Mapping
 
 from dataplane.ingress.client_hello import (
     HANDSHAKE,
@@ -23,6 +24,7 @@ from dataplane.ingress.messages import Failure
 from dataplane.ingress.proxy_protocol import (
     HEADER_BYTES_MAX,
     MalformedProxyHeaderError,
+    ProxyHeader,
     read_proxy_header_untrusted,
 )
 from dataplane.ingress.relay import AGAIN, Relay
@@ -32,12 +34,13 @@ from dataplane.ingress.responses import (
     challenge_response,
     read_plain_untrusted,
 )
-from dataplane.ingress.routes import ProtocolMode
+from dataplane.ingress.routes import ProtocolMode, ProxyPort
 from dataplane.ingress.scheduler import Scheduler
 from dataplane.ingress.shares import holder_of
 from dataplane.ingress.table import RouteTable
 from dataplane.ingress.tls import TlsStream
 from dataplane.ingress.tls_contexts import TlsContexts
+from dataplane.sidecar.privileges import reset_connection
 
 ACCEPTS_MAX = 256
 """Maximum number of connections accepted per listener and event loop iteration."""
@@ -58,6 +61,7 @@ _ALERT = b"\x15\x03\x01\x00\x02\x02"
 """Prefix of a fatal TLS alert record (RFC 8446, 6)."""
 DECODE_ERROR, INTERNAL_ERROR = _ALERT + b"\x32", _ALERT + b"\x50"
 UNRECOGNIZED_NAME, NO_APPLICATION_PROTOCOL = _ALERT + b"\x70", _ALERT + b"\x78"
+ACCESS_DENIED = _ALERT + b"\x31"
 
 
 class Acceptor:
@@ -101,7 +105,7 @@ class Acceptor:
             except OSError:  # no pending connection, or it was aborted
                 return
             sock.setblocking(False)
-            is_balancer = table.is_balancer(address)
+            is_balancer = table.is_balancer(address) or self._is_other_proxy(address, table)
             client = Connection(sock, State.PROXY_HEADER if is_balancer else State.HELLO, table)
             connections.add(client)
             connections.charge(client, holder_of(address))
@@ -120,7 +124,10 @@ class Acceptor:
         """Read the client's address from a load balancer's PROXY header, once it is complete."""
         try:
             data = bytes(self._peek(balancer)[:HEADER_BYTES_MAX])
-            header = read_proxy_header_untrusted(data) if data else None
+            if data and data[0] == HANDSHAKE and not self._needs_header(balancer):
+                header = ProxyHeader(0, None)
+            else:
+                header = read_proxy_header_untrusted(data) if data else None
         except MalformedProxyHeaderError:
             answer = BAD_REQUEST if balancer.table.has_redirects else DECODE_ERROR
             self._refuse(balancer, Failure.PROXY_HEADER, answer)
@@ -128,7 +135,8 @@ class Acceptor:
         if header is None:
             self._connections.watch(balancer, IN | EDGE_TRIGGERED)
             return
-        balancer.sock.recv(header.size_bytes)
+        if header.size_bytes:
+            balancer.sock.recv(header.size_bytes)
         balancer.proxied_addresses, balancer.state = header.ends, State.HELLO
         if header.ends:
             self._connections.charge(balancer, holder_of(header.ends.client))
@@ -141,7 +149,10 @@ class Acceptor:
         """Read the ClientHello or plain HTTP request, and route the client once it is complete."""
         if client.table.plain is not None:
             client.target = client.table.plain
-            self._admit(client)
+            if client.is_admitted_by(client.target.route.access):
+                self._admit(client)
+            else:
+                self._deny(client)
             return
         data = self._peek(client)
         if not data:
@@ -197,6 +208,40 @@ class Acceptor:
                 self._connections.close(client)
         self._connections.release()
 
+    def close_denied(self, ports: Mapping[int, ProxyPort]) -> None:
+        """Reset the client connections that the current restrictions of `ports` do not admit.
+
+        This includes the clients of a port whose listening socket has been replaced or closed.
+        """
+        for client in list(self._connections.clients):
+            target = client.table.plain or client.table.find(client.server_name)
+            if target is None or not (client.table.plain or client.server_name):
+                continue  # it is checked when it gets a route
+            route, port = target.route, ports.get(client.table.port)
+            if port is not None and client.table.plain:
+                route = port.routes[0]
+            if not client.is_admitted_by(route.access):
+                self._deny(client)
+        self._connections.release()
+
+    def _deny(self, client: Connection) -> None:
+        client.target.failures[Failure.DENIED] += 1
+        reset_connection(client.sock)
+        self._connections.close(client)
+
+    def _is_other_proxy(self, address: str, table: RouteTable) -> bool:
+        """Return whether another node forwards this TLS connection, maybe with a PROXY header.
+
+        The header is optional, because only clients whose address matters get one. A client cannot
+        supply its own: the other node forwards only connections that start with a ClientHello.
+        """
+        tproxy = self._connector.transparency
+        is_tls = table.plain is None and not table.has_redirects
+        return is_tls and tproxy is not None and tproxy.is_proxy(address)
+
+    def _needs_header(self, client: Connection) -> bool:
+        return client.table.is_balancer(client.sock.getpeername()[0])
+
     def _exceeds_address_limit(self, client: Connection) -> bool:
         """Return whether the client's address has too many handshakes in progress."""
         if self._connections.handshaking.count(client.holder) <= ADDRESS_HANDSHAKES_MAX:
@@ -223,6 +268,9 @@ class Acceptor:
             return
         client.target, route = target, target.route
         client.server_name = hello.route
+        if not client.is_admitted_by(route.access):
+            self._refuse(client, Failure.DENIED, ACCESS_DENIED)
+            return
         if not route.credential:
             self._admit(client)
             return

@@ -14,7 +14,7 @@ from dataplane.ingress.messages import (
     decode_status,
     encode_request,
 )
-from dataplane.ingress.routes import Credential, ProxyPort, TproxyConfig, protocol_and_port
+from dataplane.ingress.routes import Credential, ProxyPort, TproxyConfig, socket_of
 from dataplane.sidecar.client import SidecarClient
 from dataplane.sidecar.ipc import DESCRIPTORS_MAX
 from dataplane.sidecar.spawn import code_version
@@ -23,8 +23,8 @@ SOCKET, LOG = "edge.sock", "edge.log"
 """File names of the control socket and the log in the run directory."""
 
 
-def proxy_ports(directory: Path) -> frozenset[tuple[str, int]]:
-    """Return the (protocol, port) pairs that a node's HTTPS proxy listens on.
+def proxy_ports(directory: Path) -> frozenset[tuple[str, int, int]]:
+    """Return the (protocol, port, IP version) triples that a node's HTTPS proxy listens on.
 
     `directory` is the node's run directory, which contains the proxy's control socket. The result
     is empty if no proxy is running.
@@ -36,7 +36,7 @@ def proxy_ports(directory: Path) -> frozenset[tuple[str, int]]:
     if proxy is None:
         return frozenset()
     with proxy:
-        return frozenset(map(protocol_and_port, proxy.ports()))
+        return frozenset(map(socket_of, proxy.ports()))
 
 
 class ProxyClient(SidecarClient[ProxyStatus]):
@@ -67,6 +67,8 @@ class ProxyClient(SidecarClient[ProxyStatus]):
         credentials: Sequence[Credential],
         listeners: Mapping[int, socket.socket],
         transparency: TproxyConfig | None = None,
+        *,
+        keeps_hostnames: bool = False,
     ) -> None:
         """Replace the proxy's ports and routes. Established connections are kept.
 
@@ -77,13 +79,19 @@ class ProxyClient(SidecarClient[ProxyStatus]):
                 proxy does not have yet. The proxy gets copies; the caller closes the originals.
             transparency: Selects the clients whose source address is preserved. If None, replicas
                 always see the proxy's address.
+            keeps_hostnames: Replace only the PLAIN ports, and keep the credentials.
         """
         new = list(listeners.items())
         for start in range(0, max(1, len(new)), DESCRIPTORS_MAX):
             part = new[start : start + DESCRIPTORS_MAX]
             numbers = tuple(port for port, _ in part)
             request = ProxyRequest(
-                Command.APPLY, tuple(ports), tuple(credentials), numbers, transparency
+                Command.APPLY,
+                tuple(ports),
+                tuple(credentials),
+                numbers,
+                transparency,
+                keeps_hostnames,
             )
             self._request(request, [listener.fileno() for _, listener in part])
 
@@ -110,7 +118,7 @@ class ProxyClient(SidecarClient[ProxyStatus]):
     def ports(self) -> frozenset[int]:
         """Return the port numbers that the proxy listens on.
 
-        A UDP port is returned as its number plus the constant `UDP` (65536).
+        The numbers include the flags of `ProxyPort.port`.
         """
         return self.status().ports
 

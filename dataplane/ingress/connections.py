@@ -18,6 +18,7 @@ from itertools import count
 from math import inf
 from time import monotonic
 
+from dataplane.access import Access
 from dataplane.ingress.http1 import RequestRewriter
 from dataplane.ingress.messages import Failure
 from dataplane.ingress.proxy_protocol import AddressPair
@@ -135,6 +136,16 @@ class Connection:
             self.sock.getsockname(),
         )
         return AddressPair(client, client_port, server, server_port)
+
+    def is_admitted_by(self, access: Access) -> bool:
+        """Return whether a client meets a route's restrictions. False if that cannot be checked."""
+        if not access.is_restricted:
+            return True
+        try:
+            ends = self.ends
+        except OSError:
+            return False
+        return access.admits(ends.client, ends.server)
 
     @property
     def has_tls(self) -> bool:

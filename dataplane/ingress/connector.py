@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import socket
-from ipaddress import IPv4Address
+from ipaddress import ip_address
 from time import monotonic
 
 from dataplane.ingress.connections import IN, OUT, Connection, Connections, State
@@ -46,8 +46,8 @@ class Connector:
         address = client.ends.client if client.target.route.is_sticky else ""
         candidates = client.target.candidates(monotonic(), address)
         if client.target.route.mode is ProtocolMode.FORWARD and self.transparency is not None:
-            source = IPv4Address(client.sock.getpeername()[0])
-            local = IPv4Address(client.sock.getsockname()[0])
+            source = ip_address(client.sock.getpeername()[0])
+            local = ip_address(client.sock.getsockname()[0])
             may_forward = self.transparency.may_forward
             candidates = tuple(it for it in candidates if may_forward(source, local, it.address))
         self._try(client, candidates)
@@ -93,8 +93,11 @@ class Connector:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         # Replies to the client's address return to this node only from within the gateway pool.
-        if self.transparency is not None and candidates[0].address in self.transparency.pool:
-            bind_to_client_address(sock, client.ends.client, self.transparency)
+        # Another node's proxy accepts a PROXY header only from this node's own address.
+        route, tproxy = client.target.route, self.transparency
+        is_introduced = route.mode is ProtocolMode.FORWARD and route.proxy_protocol
+        if tproxy is not None and candidates[0].address in tproxy.pool and not is_introduced:
+            bind_to_client_address(sock, client.ends.client, tproxy)
         replica = Connection(sock, State.CONNECTING, client.table)
         replica.candidates, replica.target = candidates, client.target
         replica.holder = client.holder

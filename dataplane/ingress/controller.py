@@ -11,19 +11,20 @@ import asyncio
 import logging
 import socket
 from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
 from dataplane.ingress.client import LOG, SOCKET, ProxyClient
+from dataplane.ingress.listening import has_ipv6, listen
 from dataplane.ingress.messages import RouteStats
-from dataplane.ingress.routes import UDP, Credential, ProxyPort, TproxyConfig
+from dataplane.ingress.routes import V6, Credential, ProxyPort, TproxyConfig, socket_of
 from dataplane.sidecar.controller import SidecarController
 
 logger = logging.getLogger(__name__)
 
-BACKLOG = 4096
-_DesiredState = tuple[Sequence[ProxyPort], Mapping[str, Credential], TproxyConfig | None]
+_DesiredState = tuple[Sequence[ProxyPort], Mapping[str, Credential], TproxyConfig | None, bool]
 
 
 class ProxyController(SidecarController):
@@ -43,14 +44,18 @@ class ProxyController(SidecarController):
         self._start = start
         self._unavailable: frozenset[int] = frozenset()
         """Ports that could not be bound, usually because another program uses them."""
-        self._desired: _DesiredState = ((), {}, None)
+        self._held: frozenset[int] = frozenset()
+        """Ports that the proxy listens on."""
+        self._desired: _DesiredState = ((), {}, None, False)
 
     async def apply(
         self,
         ports: Sequence[ProxyPort],
         credentials: Mapping[str, Credential],
         transparency: TproxyConfig | None,
-    ) -> None:
+        *,
+        keeps_hostnames: bool = False,
+    ) -> frozenset[int]:
         """Make the proxy serve exactly these ports, starting or stopping it as needed.
 
         A port that another program listens on is skipped, and tried again on the next call.
@@ -60,12 +65,18 @@ class ProxyController(SidecarController):
             credentials: Certificates and keys, by the name that the routes use for them.
             transparency: Selects the clients whose source address is preserved, or None for no
                 clients.
+            keeps_hostnames: Replace only the PLAIN ports, because the credentials are unavailable.
+
+        Returns:
+            The ports that the proxy listens on, as in `ProxyPort.port`.
 
         Raises:
             OSError: If the proxy cannot be started or does not reply.
         """
-        self._desired = ports, credentials, transparency
+        usable = [port for port in ports if not port.port & V6 or has_ipv6()]
+        self._desired = usable, credentials, transparency, keeps_hostnames
         await self._execute(self._reconcile)
+        return self._held
 
     async def stats(self) -> tuple[RouteStats, ...]:
         """Return each route's counters, or nothing if the proxy is absent or does not reply."""
@@ -84,8 +95,8 @@ class ProxyController(SidecarController):
 
     def _check(self) -> bool:
         """Restart the proxy if it has exited. The caller of `apply` retries other failures."""
-        ports, _, _ = self._desired
-        if not ports:
+        ports, *_ = self._desired
+        if not any(port.is_listening for port in ports):
             return True
         if (found := ProxyClient.find(self._directory)) is not None:
             found.close()
@@ -95,49 +106,53 @@ class ProxyController(SidecarController):
         return self._reconcile()
 
     def _reconcile(self) -> bool:
-        self._serve(*self._desired)
+        ports, _, _, keeps_hostnames = self._desired
+        is_needed = any(port.is_listening for port in ports)
+        found = ProxyClient.find(self._directory) if keeps_hostnames or not is_needed else None
+        if found is None:
+            self._held = self._serve() if is_needed else frozenset()
+        elif keeps_hostnames:
+            with found:
+                self._held, is_current = found.ports(), found.is_current()
+            if is_current:  # otherwise its successor would have no credentials
+                self._held = self._serve()
+        else:
+            found.stop()
+            self._held = frozenset()
         return True
 
-    def _serve(
-        self,
-        ports: Sequence[ProxyPort],
-        credentials: Mapping[str, Credential],
-        transparency: TproxyConfig | None,
-    ) -> None:
-        if not ports:
-            found = ProxyClient.find(self._directory)
-            if found is not None:
-                found.stop()
-            return
-        digests = {name: credential.digest for name, credential in credentials.items()}
+    def _serve(self) -> frozenset[int]:
+        """Start or update the proxy, and return the ports that it listens on."""
+        ports, credentials, transparency, keeps_hostnames = self._desired
+        served, keys = _with_digests(ports, credentials), list(credentials.values())
+        unavailable: dict[int, str] = {}
+
+        def missing(held: AbstractSet[int]) -> list[ProxyPort]:
+            known = held | unavailable.keys()
+            return [port for port in ports if port.is_listening and port.port not in known]
+
         with ExitStack() as opened:
             listeners = self._retire_old(opened)
             found = ProxyClient.find(self._directory)
             proxy = opened.enter_context(found or self._start(self._directory))
-            held = proxy.ports() | listeners.keys()
-            unavailable: dict[int, str] = {}
-            for port in (port.port for port in ports if port.port not in held):
-                try:
-                    listeners[port] = opened.enter_context(_listen(port))
-                except OSError as error:
-                    unavailable[port] = str(error)
-            if unavailable.keys() - self._unavailable:
-                logger.warning(
-                    "failed to bind ports for the HTTPS proxy, retrying: errors=%s", unavailable
-                )
-            self._unavailable = frozenset(unavailable)
-            served = [
-                replace(
-                    port,
-                    routes=tuple(
-                        replace(route, credential=digests.get(route.credential, route.credential))
-                        for route in port.routes
-                    ),
-                )
-                for port in ports
-                if port.port not in unavailable
-            ]
-            proxy.apply(served, list(credentials.values()), listeners, transparency)
+            held = proxy.ports().union(listeners)
+            # The proxy closes a socket whose address has changed. The second round replaces it.
+            for _ in range(2):
+                for port in missing(held):
+                    try:
+                        listeners[port.port] = opened.enter_context(listen(port))
+                    except OSError as error:
+                        unavailable[port.port] = str(error)
+                proxy.apply(served, keys, listeners, transparency, keeps_hostnames=keeps_hostnames)
+                while listeners:
+                    listeners.popitem()[1].close()
+                if not missing(held := proxy.ports()):
+                    break
+        if unavailable.keys() - self._unavailable:
+            errors = {_name(port): error for port, error in unavailable.items()}
+            logger.warning("failed to bind ports for the HTTPS proxy, retrying: errors=%s", errors)
+        self._unavailable = frozenset(unavailable)
+        return held
 
     def _retire_old(self, opened: ExitStack) -> dict[int, socket.socket]:
         """Retire a proxy of another version and return its listening sockets."""
@@ -159,16 +174,23 @@ class ProxyController(SidecarController):
         return {port: opened.enter_context(it) for port, it in listeners.items()}
 
 
-def _listen(port: int) -> socket.socket:
-    kind = socket.SOCK_DGRAM if port & UDP else socket.SOCK_STREAM
-    listener = socket.socket(socket.AF_INET, kind)
-    try:
-        if kind is socket.SOCK_STREAM:  # on UDP it would let other programs share the port
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.bind(("0.0.0.0", port % UDP))  # noqa: S104  (ports are published on all addresses)
-        if kind is socket.SOCK_STREAM:
-            listener.listen(BACKLOG)
-    except OSError:
-        listener.close()
-        raise
-    return listener
+def _with_digests(
+    ports: Sequence[ProxyPort], credentials: Mapping[str, Credential]
+) -> list[ProxyPort]:
+    """Return the ports with routes that refer to their credentials by digest instead of by name."""
+    digests = {name: credential.digest for name, credential in credentials.items()}
+    return [
+        replace(
+            port,
+            routes=tuple(
+                replace(route, credential=digests.get(route.credential, route.credential))
+                for route in port.routes
+            ),
+        )
+        for port in ports
+    ]
+
+
+def _name(port: int) -> str:
+    protocol, number, version = socket_of(port)
+    return f"{number}/{protocol} (IPv{version})"

@@ -1,6 +1,6 @@
-"""Relays UDP datagrams between clients and replicas on a rootless node.
+"""Relays UDP datagrams between clients and replicas, for IPv6 clients and on rootless nodes.
 
-On a rootless node the kernel cannot load-balance published ports, so the proxy does it. As with
+In these cases the kernel cannot load-balance published ports, so the proxy does it. As with
 conntrack, a client keeps the same replica for as long as datagrams flow in either direction. Each
 such client-to-replica association is a flow.
 
@@ -14,10 +14,17 @@ import select
 import socket
 from collections import OrderedDict
 from collections.abc import Iterator
+from ipaddress import ip_address
 from time import monotonic
 
 from dataplane.ingress.messages import Failure, RouteStats
-from dataplane.ingress.routes import ProxyBackend, ProxyPort, TproxyConfig
+from dataplane.ingress.packet_info import (
+    ANCILLARY_BYTES,
+    destination_of,
+    request_packet_info,
+    send_from,
+)
+from dataplane.ingress.routes import ProxyBackend, ProxyPort, ProxyRoute, TproxyConfig
 from dataplane.ingress.shares import Shares, holder_of
 from dataplane.ingress.table import Target
 from dataplane.ingress.transparent import bind_to_client_address
@@ -29,18 +36,21 @@ DATAGRAMS_MAX = 64
 _BYTES_MAX = 1 << 16
 
 _Client = tuple[str, int]
-"""A client's IP address and port."""
+"""A client's IP address and port. For IPv6, the flow label and the scope follow."""
 
 
 class _Flow:
     """One client's UDP flow, with the socket that is connected to its replica."""
 
-    __slots__ = ("active_at", "backend", "client", "port", "sock")
+    __slots__ = ("active_at", "backend", "client", "local", "port", "sock", "source")
 
     def __init__(
-        self, port: int, client: _Client, backend: ProxyBackend, sock: socket.socket
+        self, port: int, client: _Client, local: bytes, backend: ProxyBackend, sock: socket.socket
     ) -> None:
         self.port, self.client, self.backend, self.sock = port, client, backend, sock
+        self.local = local
+        """The packed address of the node that the client sends to."""
+        self.source = [send_from(local)]
         self.active_at = monotonic()
 
 
@@ -57,8 +67,8 @@ class UdpRelay:
         """Like `_listeners`, keyed by port."""
         self._ports: dict[int, int] = {}
         """The port of each listener, by descriptor."""
-        self._flows: OrderedDict[tuple[int, _Client], _Flow] = OrderedDict()
-        """Flows by port and client, least recently active first."""
+        self._flows: OrderedDict[tuple[int, _Client, bytes], _Flow] = OrderedDict()
+        """Flows by port, client and local address, least recently active first."""
         self._shares = Shares[_Flow]()
         self._by_fd: dict[int, _Flow] = {}
         self._buffer = memoryview(bytearray(_BYTES_MAX))
@@ -75,16 +85,19 @@ class UdpRelay:
     def listen(self, port: int, listener: socket.socket) -> None:
         """Take ownership of a bound UDP socket and start receiving on it."""
         listener.setblocking(False)
+        request_packet_info(listener)
         self._listeners[port], self._ports[listener.fileno()] = listener, port
         self._epoll.register(listener.fileno(), select.EPOLLIN)
 
     def apply(self, port: ProxyPort) -> None:
-        """Update a port's route, and close the flows to replicas that were removed."""
+        """Update a port's route, and close the flows that it denies or whose replica is gone."""
         (route,) = port.routes
         target = self._targets.setdefault(port.port, Target(route))
+        is_stricter = not route.access.covers(target.route.access)
         target.route = route
         for flow in [it for it in self._flows.values() if it.port == port.port]:
-            if flow.backend not in route.backends:
+            is_denied = is_stricter and not _admits(route, flow.client, flow.local)
+            if is_denied or flow.backend not in route.backends:
                 self._end(flow)
 
     def close(self, port: int) -> None:
@@ -123,10 +136,11 @@ class UdpRelay:
         listener = self._listeners[port]
         for _ in range(DATAGRAMS_MAX):
             try:
-                size, client = listener.recvfrom_into(self._buffer)
+                size, info, _, client = listener.recvmsg_into([self._buffer], ANCILLARY_BYTES)
             except OSError:  # no more datagrams
                 return
-            flow = self._flows.get((port, client)) or self._begin(port, client)
+            local = destination_of(info)
+            flow = self._flows.get((port, client, local)) or self._begin(port, client, local)
             if flow is None:
                 continue
             self._touch(flow)
@@ -149,13 +163,18 @@ class UdpRelay:
                 return
             self._touch(flow)
             try:
-                listener.sendto(self._buffer[:size], flow.client)
+                listener.sendmsg([self._buffer[:size]], flow.source, 0, flow.client)
             except OSError:
                 continue  # the client cannot be reached now
 
-    def _begin(self, port: int, client: _Client) -> _Flow | None:
+    def _begin(self, port: int, client: _Client, local: bytes) -> _Flow | None:
         """Create a flow to the next replica, or return None if that is not possible."""
         target = self._targets[port]
+        if not local:
+            return None
+        if not _admits(target.route, client, local):
+            target.failures[Failure.DENIED] += 1
+            return None
         candidates = target.candidates(monotonic(), client[0])
         if not candidates:
             target.failures[Failure.NO_REPLICA] += 1
@@ -179,8 +198,8 @@ class UdpRelay:
             target.eject(backend, monotonic())
             return None
         target.connections += 1
-        flow = _Flow(port, client, backend, sock)
-        self._flows[port, client] = self._by_fd[sock.fileno()] = flow
+        flow = _Flow(port, client, local, backend, sock)
+        self._flows[port, client, local] = self._by_fd[sock.fileno()] = flow
         self._shares.add(flow, holder_of(client[0]))
         self._epoll.register(sock.fileno(), select.EPOLLIN)
         return flow
@@ -188,7 +207,7 @@ class UdpRelay:
     def _touch(self, flow: _Flow) -> None:
         flow.active_at = monotonic()
         self._shares.touch(flow)
-        self._flows.move_to_end((flow.port, flow.client))
+        self._flows.move_to_end((flow.port, flow.client, flow.local))
 
     def _fail(self, flow: _Flow) -> None:
         """Eject an unreachable replica and close the flow, so that the client gets another."""
@@ -198,7 +217,11 @@ class UdpRelay:
         self._end(flow)
 
     def _end(self, flow: _Flow) -> None:
-        del self._flows[flow.port, flow.client], self._by_fd[flow.sock.fileno()]
+        del self._flows[flow.port, flow.client, flow.local], self._by_fd[flow.sock.fileno()]
         self._shares.discard(flow)
         self._epoll.unregister(flow.sock.fileno())
         flow.sock.close()
+
+
+def _admits(route: ProxyRoute, client: _Client, local: bytes) -> bool:
+    return not route.access.is_restricted or route.access.admits(client[0], str(ip_address(local)))

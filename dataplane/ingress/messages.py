@@ -11,9 +11,10 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Network, ip_network
 from typing import Any
 
+from dataplane.access import Access
 from dataplane.ingress.routes import (
     Credential,
     ProtocolMode,
@@ -32,6 +33,8 @@ class Failure(StrEnum):
     """A load balancer's connection had no valid PROXY protocol header."""
     MALFORMED_HELLO = "malformed_hello"
     UNKNOWN_NAME = "unknown_name"
+    DENIED = "denied"
+    """The port or hostname is restricted to other clients, or to other addresses of the node."""
     PROTOCOL = "protocol"
     """The client offered no ALPN protocol that the replica supports."""
     CREDENTIAL = "credential"
@@ -108,6 +111,8 @@ class ProxyRequest:
     """
     transparency: TproxyConfig | None = None
     """For APPLY, the transparent proxying settings. If None, replicas see the proxy's address."""
+    keeps_hostnames: bool = False
+    """For APPLY, whether to replace only the PLAIN ports, and to keep the credentials."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +140,7 @@ def encode_request(request: ProxyRequest) -> bytes:
             ],
             "listeners": request.listeners,
             "transparency": tproxy and [list(map(str, tproxy.nodes)), str(tproxy.pool)],
+            "keeps_hostnames": request.keeps_hostnames,
         }
     ).encode()
 
@@ -156,6 +162,7 @@ def decode_request(document: bytes) -> ProxyRequest:
             ),
             tuple(read["listeners"]),
             _transparency(read["transparency"]),
+            read.get("keeps_hostnames", False),
         )
     except (ValueError, LookupError, TypeError, AttributeError) as error:
         # The original error may quote the input, which contains private keys.
@@ -203,6 +210,8 @@ def _plain_port(port: ProxyPort) -> dict[str, object]:
         "routes": list(map(_plain, port.routes)),
         "balancers": list(map(str, port.balancers)),
         "proofs": port.key_authorizations,
+        "address": port.address,
+        "is_listening": port.is_listening,
     }
 
 
@@ -214,6 +223,7 @@ def _plain(route: ProxyRoute) -> dict[str, object]:
         "credential": route.credential,
         "proxy_protocol": route.proxy_protocol,
         "sticky": route.is_sticky,
+        "access": [route.access.addresses, route.access.sources],
     }
 
 
@@ -228,8 +238,10 @@ def _port(plain: Any) -> ProxyPort:  # noqa: ANN401  (JSON from `_plain_port`)
     return ProxyPort(
         plain["port"],
         tuple(map(_route, plain["routes"])),
-        tuple(map(IPv4Network, plain["balancers"])),
+        tuple(map(ip_network, plain["balancers"])),
         tuple(plain["proofs"]),
+        plain.get("address", ""),
+        plain.get("is_listening", True),
     )
 
 
@@ -242,4 +254,5 @@ def _route(plain: Any) -> ProxyRoute:  # noqa: ANN401  (JSON from `_plain`)
         plain["credential"],
         plain["proxy_protocol"],
         is_sticky=plain.get("sticky", False),
+        access=Access(*map(tuple, plain.get("access", ()))),
     )

@@ -104,7 +104,11 @@ class ProxyProcess:
             case Command.APPLY:
                 listeners = dict(zip(request.listeners, sockets, strict=True))
                 self._proxy.apply(
-                    request.ports, request.credentials, listeners, request.transparency
+                    request.ports,
+                    request.credentials,
+                    listeners,
+                    request.transparency,
+                    keeps_hostnames=request.keeps_hostnames,
                 )
             case Command.RETIRE:
                 attached = self._proxy.listeners()[:DESCRIPTORS_MAX]  # closed after the reply

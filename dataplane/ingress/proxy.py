@@ -13,6 +13,7 @@ import socket
 from collections.abc import Mapping, Sequence
 from time import monotonic
 
+from dataplane.access import Access
 from dataplane.ingress.acceptor import Acceptor
 from dataplane.ingress.connections import EVENTS_MAX, IN, Connection, Connections, State
 from dataplane.ingress.connector import Connector
@@ -68,12 +69,14 @@ class Proxy:
         """The port of each listener, by descriptor."""
         self._route_credentials: set[tuple[str, str]] = set()
         """Name and credential digest of each route."""
+        self._restrictions: set[tuple[int, str, Access]] = set()
+        """Port, name and access of each restricted route."""
 
     @property
     def ports(self) -> frozenset[int]:
         """The port numbers that the proxy listens on.
 
-        A UDP port appears as its number plus the constant `UDP` (65536).
+        The numbers include the flags of `ProxyPort.port`.
         """
         return frozenset(self._listeners) | self._datagrams.listeners.keys()
 
@@ -106,11 +109,13 @@ class Proxy:
         credentials: Sequence[Credential],
         listeners: Mapping[int, socket.socket],
         transparency: TproxyConfig | None = None,
+        *,
+        keeps_hostnames: bool = False,
     ) -> None:
         """Replace the proxy's ports, routes and TLS certificates.
 
-        Established connections are kept, with one exception. If a hostname's client CA has changed,
-        the connections that were not verified against it are closed.
+        Established connections are kept, unless a changed restriction denies them, or they were not
+        verified against a hostname's changed client CA.
 
         Args:
             ports: All ports to serve. A port without a listening socket is skipped.
@@ -119,23 +124,34 @@ class Proxy:
                 that it does not need.
             transparency: Selects the clients whose source IP address the replicas see. If None,
                 replicas always see the proxy's address.
+            keeps_hostnames: Replace only the PLAIN ports, and keep the credentials.
         """
-        self._contexts.set_credentials(credentials)
+        if not keeps_hostnames:
+            self._contexts.set_credentials(credentials)
         self._connector.transparency = self._datagrams.transparency = transparency
         desired = {port.port: port for port in ports}
-        for port in self.ports - desired.keys():
-            self._close(port)
+        kept = {port for port, it in self._tables.items() if keeps_hostnames and it.plain is None}
+        for port, listener in {**self._listeners, **self._datagrams.listeners}.items():
+            if port not in kept and not _is_wanted(listener, desired.get(port)):
+                self._close(port)
         for port, listener in listeners.items():
-            if port in desired and port not in self.ports:
+            if port not in self.ports and _is_wanted(listener, desired.get(port)):
                 self._listen(port, listener)
             else:
                 listener.close()
-        for port, table in self._tables.items():
-            table.apply(desired[port])
+        for port in self._tables.keys() & desired.keys():
+            self._tables[port].apply(desired[port])
         for port in self._datagrams.listeners:
             self._datagrams.apply(desired[port])
-        route_credentials = {(it.name, it.credential) for port in ports for it in port.routes}
-        if route_credentials != self._route_credentials:
+        routes = [(port.port, route) for port in ports for route in port.routes]
+        restrictions = {
+            (port, it.name, it.access) for port, it in routes if it.access.is_restricted
+        }
+        if restrictions - self._restrictions:
+            self._acceptor.close_denied(desired)
+        self._restrictions = restrictions
+        route_credentials = {(it.name, it.credential) for _, it in routes}
+        if not keeps_hostnames and route_credentials != self._route_credentials:
             self._route_credentials = route_credentials
             self._acceptor.close_unverified()
 
@@ -257,3 +273,9 @@ class Proxy:
         del self._tables[port], self._ports[listener.fileno()]
         self._connections.epoll.unregister(listener.fileno())
         listener.close()
+
+
+def _is_wanted(listener: socket.socket, port: ProxyPort | None) -> bool:
+    return (
+        port is not None and port.is_listening and port.address in ("", listener.getsockname()[0])
+    )

@@ -11,14 +11,34 @@ from enum import StrEnum
 from hashlib import blake2b
 from ipaddress import IPv4Address, IPv4Network
 
+from dataplane.access import IPV4, IPV6, OPEN, Access, IpNetwork
+from dataplane.addressing import Address, is_ingress_address
+
 _DIGEST_BYTES = 16
 UDP = 1 << 16
 """Flag that is added to a UDP port's number, so that one integer identifies protocol and port."""
+V6 = 1 << 17
+"""Flag that is added to the number of a port on which the proxy serves IPv6 instead of IPv4."""
 
 
 def protocol_and_port(number: int) -> tuple[str, int]:
     """Split a `ProxyPort.port` value into the protocol, `tcp` or `udp`, and the port number."""
-    return ("udp", number - UDP) if number & UDP else ("tcp", number)
+    return ("udp" if number & UDP else "tcp", number % UDP)
+
+
+def ip_version(number: int) -> int:
+    """Return the IP version, 4 or 6, of a `ProxyPort.port` value."""
+    return IPV6 if number & V6 else IPV4
+
+
+def socket_of(number: int) -> tuple[str, int, int]:
+    """Split a `ProxyPort.port` value into the protocol, the port number and the IP version."""
+    return (*protocol_and_port(number), ip_version(number))
+
+
+def wildcard(number: int) -> str:
+    """Return the address that stands for all addresses in the family of a `ProxyPort.port`."""
+    return "::" if number & V6 else "0.0.0.0"  # noqa: S104  (ports are public by default)
 
 
 class ProtocolMode(StrEnum):
@@ -86,6 +106,8 @@ class ProxyRoute:
     """Version of the PROXY protocol header to send to replicas, or 0 to send none."""
     is_sticky: bool = False
     """Whether the client's address selects the backend (see `dataplane.affinity`)."""
+    access: Access = OPEN
+    """The clients that may use the route, and the node's addresses at which they may."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,17 +117,22 @@ class ProxyPort:
     port: int
     """The port number. For a UDP port, the constant `UDP` (65536) is added to it.
 
+    Likewise, `V6` is added for IPv6. The two families of a port are separate `ProxyPort` objects.
     A UDP port has exactly one route, whose mode is `ProtocolMode.PLAIN`.
     """
     routes: tuple[ProxyRoute, ...]
     """Routes with unique names, sorted by name."""
-    balancers: tuple[IPv4Network, ...] = ()
+    balancers: tuple[IpNetwork, ...] = ()
     """Networks of trusted load balancers. Their connections must start with a PROXY protocol
     header, and other connections must not.
     """
     key_authorizations: tuple[str, ...] = ()
     """Responses to pending ACME HTTP-01 challenges, in the form `TOKEN.THUMBPRINT` (RFC 8555, 8.3).
     """
+    address: str = ""
+    """The address to bind. The proxy closes a socket that has another, unless this is empty."""
+    is_listening: bool = True
+    """False if the port admits no client of this family. Its open connections are then closed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +158,11 @@ class TproxyConfig:
         address = IPv4Address(client)
         return not address.is_loopback and address not in self.pool and address not in self.nodes
 
-    def may_forward(self, source: IPv4Address, local: IPv4Address, backend: IPv4Address) -> bool:
+    def is_proxy(self, client: str) -> bool:
+        """Return whether an address is that of a node on the ingress network."""
+        return ":" not in client and is_ingress_address(IPv4Address(client), self.pool)
+
+    def may_forward(self, source: Address, local: Address, backend: IPv4Address) -> bool:
         """Return whether this proxy may pass a client's TLS connection on to another node's proxy.
 
         A node without a hostname's private key forwards the connection to a node that should have

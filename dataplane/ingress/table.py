@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from copy import copy
-from ipaddress import IPv4Address, IPv4Network, ip_address
+from ipaddress import ip_address
 
+from dataplane.access import IpNetwork
 from dataplane.affinity import bucket_of, score
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
@@ -85,10 +86,13 @@ class RouteTable:
         "has_redirects",
         "key_authorizations",
         "plain",
+        "port",
         "unrouted",
     )
 
     def __init__(self) -> None:
+        self.port = 0
+        """The `ProxyPort.port` that the routes belong to."""
         self._targets: dict[str, Target] = {}
         self.unrouted = Target(ProxyRoute("", (), ProtocolMode.BYTES))
         """Placeholder target for clients that have no route yet."""
@@ -96,13 +100,13 @@ class RouteTable:
         """Whether the port responds to plain HTTP requests."""
         self.plain: Target | None = None
         """The target for all clients, if the port has a PLAIN route."""
-        self.balancers: tuple[IPv4Network, ...] = ()
+        self.balancers: tuple[IpNetwork, ...] = ()
         self.key_authorizations: dict[str, str] = {}
         """ACME HTTP-01 responses by token; see `ProxyPort`."""
 
     def apply(self, port: ProxyPort) -> None:
         """Replace the routes with those of `port`. Routes that remain keep their counters."""
-        routes, self.balancers = port.routes, port.balancers
+        self.port, routes, self.balancers = port.port, port.routes, port.balancers
         self.key_authorizations = {
             proof.partition(".")[0]: proof for proof in port.key_authorizations
         }
@@ -118,7 +122,7 @@ class RouteTable:
     def is_balancer(self, client: str) -> bool:
         """Return whether an IP address is a trusted load balancer that sends PROXY headers."""
         return bool(self.balancers) and any(
-            IPv4Address(client) in network for network in self.balancers
+            ip_address(client) in network for network in self.balancers
         )
 
     def find(self, name: str) -> Target | None:

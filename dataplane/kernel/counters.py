@@ -34,6 +34,7 @@ from dataplane.kernel.rules import nft
 from dataplane.plan import Network, NodePlan, Protocol
 
 _DEVICES = Path("/proc/thread-self/net/dev")
+_PROTOCOLS = {socket.IPPROTO_TCP: Protocol.TCP, socket.IPPROTO_SCTP: Protocol.SCTP}
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +143,7 @@ def _port_of(key: bytes) -> str:
 
     The key has the type `inet_proto . inet_service`, with each part padded to 4 bytes.
     """
-    protocol = Protocol.TCP if key[0] == socket.IPPROTO_TCP else Protocol.UDP
+    protocol = _PROTOCOLS.get(key[0], Protocol.UDP)
     return port_target(protocol, int.from_bytes(key[4:6]))
 
 

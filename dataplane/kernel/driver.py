@@ -35,6 +35,7 @@ from dataplane.diff import (
     RemoveEncryption,
     SetEncryption,
     endpoints,
+    forbidden_flows,
     operations,
 )
 from dataplane.driver import ApplyResult, Driver, DriverError, DriverStats, PathMtus, T, TunnelStats
@@ -44,15 +45,16 @@ from dataplane.kernel.deferred_flows import DeferredFlows
 from dataplane.kernel.executor import Executor, OperationFailures, subject
 from dataplane.kernel.features import detect_features
 from dataplane.kernel.guests.namespaces import inspect_target
-from dataplane.kernel.listeners import open_ports
+from dataplane.kernel.listeners import open_ports, own_listeners
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.observe import observe
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import find_nft
 from dataplane.kernel.uplink import device_mtu
 from dataplane.kernel.watch import Drift, DriftWatcher
+from dataplane.listener import Listener
 from dataplane.plan import IPV6_EXTRA_BYTES, OVERLAY_MTU, VXLAN_BYTES, NodePlan
-from dataplane.state import NodeState, Port, desired_state
+from dataplane.state import IngressRules, NodeState, Port, desired_state
 
 logger = logging.getLogger(__name__)
 
@@ -103,6 +105,8 @@ class KernelDriver:
         """The node's current state, or None if it must be read from the kernel."""
         self._stats = DriverStats()
         self._deferred = DeferredFlows()
+        self._enforced: IngressRules | None = None
+        """The rules whose restrictions all established connections are known to meet."""
         self._unchecked: list[str] = []
         """Sandboxes in which the previous daemon may not have completed its deferred cleanup."""
         self._is_due = asyncio.Event()
@@ -260,19 +264,18 @@ class KernelDriver:
         """
         return run_in_namespace(self.sandbox_path(sandbox_id), call)
 
-    def open_ports(self, sandbox_id: str | None) -> AbstractSet[tuple[str, int]]:
-        """Return the listening (protocol, port) pairs of a sandbox or of the node.
+    def host_listeners(self) -> AbstractSet[Listener]:
+        """Return the listening sockets of the host, or raise OSError."""
+        return own_listeners().keys()
 
-        The port of a sandbox's embedded DNS resolver is omitted.
+    def open_ports(self, sandbox_id: str) -> AbstractSet[tuple[str, int]]:
+        """Return the listening (protocol, port) pairs of a sandbox.
 
-        Args:
-            sandbox_id: The sandbox to inspect, or None for the node's own namespace.
+        The port of the sandbox's embedded DNS resolver is omitted.
 
         Raises:
             OSError: If the sandbox does not exist or its sockets cannot be listed.
         """
-        if sandbox_id is None:
-            return open_ports(None)
         found = open_ports(self.sandbox_path(sandbox_id))
         return {port for port in found if port[1] != names.RESOLVER_LISTENER[1]}
 
@@ -406,6 +409,10 @@ class KernelDriver:
             self._forwarding(forwarding6.restore)
         failures = self._prepare().execute(todo)
         if desired.rules is not None and not failures.node:
+            failures.node += (
+                self._prepare().execute(forbidden_flows(self._enforced, desired.rules)).node
+            )
+            self._enforced = None if failures.node else desired.rules
             before = None if found.rules is None else found.rules.host_forwarding
             if found.is_observed or before != desired.rules.host_forwarding:
                 corrected.extend(self._forwarding(forwarding.enable))

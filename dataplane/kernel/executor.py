@@ -65,6 +65,7 @@ SUBJECTS: dict[type[diff.Operation], str] = {
     diff.FlushFlows: "conntrack entries",
     diff.FlushRemovedBackends: "conntrack entries",
     diff.FlushUnbalanced: "conntrack entries",
+    diff.ResetForbidden: "conntrack entries",
 }
 _EXPECTED_ERRORS = (OSError, NftError, ValueError)
 """Exceptions with which the kernel or nftables rejects an operation. Any other indicates a bug."""
@@ -237,6 +238,8 @@ class Executor:
             case diff.FlushRemovedBackends(sandbox, flows):
                 run_in_namespace(self._sandbox_path(sandbox), lambda: resets.reset_flows(flows))
                 self.flushed_flows += len(flows)
+            case diff.ResetForbidden():
+                resets.reset_forbidden(operation)
             case diff.FlushUnbalanced():
                 self._flush_unbalanced(operation)
             case diff.SetServices() | diff.SetPolicy():

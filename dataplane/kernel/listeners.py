@@ -11,29 +11,35 @@ from __future__ import annotations
 import contextlib
 import os
 import struct
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
+from ipaddress import ip_address
 from pathlib import Path
 from socket import AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP
 
 from dataplane.kernel.netlink.channel import NETLINK_SOCK_DIAG, Channel
 from dataplane.kernel.netlink.codec import MalformedNetlinkError, Message, Received
 from dataplane.kernel.netns import run_in_namespace
+from dataplane.listener import Listener
 
 _SOCK_DIAG_BY_FAMILY = 20
 _REQUEST = struct.Struct("=BBBxI48x")
 """Layout of `inet_diag_req_v2`: family, protocol, extensions and states. The socket ID is unused.
 """
-_RESPONSE = struct.Struct("=BBBB2s62xI")
-"""Layout of `inet_diag_msg`: family, state, timer, retransmissions, port (big-endian) and inode."""
+_RESPONSE = struct.Struct("=BBBB2s2x16s44xI")
+"""Layout of `inet_diag_msg`: family, state, timer, retransmissions, port (big-endian), address and
+inode.
+"""
 _TCP_CLOSE, _TCP_LISTEN = 7, 10
 _KINDS = (("tcp", IPPROTO_TCP, _TCP_LISTEN), ("udp", IPPROTO_UDP, _TCP_CLOSE))
 """The (protocol name, protocol number, socket state) triples to query. The kernel reports
 unconnected UDP sockets as closed.
 """
+_SCTP_ENDPOINTS = Path("/proc/thread-self/net/sctp/eps")
+"""Lists SCTP sockets if the module is loaded. sock_diag would load it, even where it is unused."""
 
 
 def open_ports(namespace: Path | None) -> set[tuple[str, int]]:
-    """Return the (protocol, port) pairs of all listening TCP and unconnected UDP sockets.
+    """Return the (protocol, port) pairs of all listening and unconnected UDP sockets.
 
     Args:
         namespace: Path of the network namespace, or None for the caller's own.
@@ -41,13 +47,24 @@ def open_ports(namespace: Path | None) -> set[tuple[str, int]]:
     Raises:
         OSError: If the namespace does not exist, or the kernel lacks tcp_diag or udp_diag.
     """
-    return set(run_in_namespace(namespace, _own_open_ports))
+    return {(it.protocol, it.port) for it in run_in_namespace(namespace, own_listeners)}
 
 
-def listening_programs() -> dict[tuple[str, int], str]:
+def has_sctp() -> bool:
+    """Return whether the kernel has SCTP, or can load it. This does not load the module."""
+    modules = Path("/lib/modules", os.uname().release, "modules.dep")
+    with contextlib.suppress(OSError):
+        return _SCTP_ENDPOINTS.exists() or b"/sctp.ko" in modules.read_bytes()
+    return False
+
+
+def listening_programs(ignored: Container[tuple[str, int, int]] = ()) -> dict[tuple[str, int], str]:
     """Return the name of the program that listens on each of the node's ports.
 
     This scans all processes in /proc. The current process's ports are omitted.
+
+    Args:
+        ignored: The protocol, port and IP version of further sockets to omit.
 
     Returns:
         Program names by (protocol, port). A name is empty if the socket belongs to the kernel (as
@@ -56,7 +73,8 @@ def listening_programs() -> dict[tuple[str, int], str]:
     Raises:
         OSError: If the kernel lacks the tcp_diag or udp_diag module.
     """
-    ports = run_in_namespace(None, _own_open_ports)
+    found = run_in_namespace(None, own_listeners)
+    ports = {(it.protocol, it.port): found[it] for it in found if it.socket not in ignored}
     programs = _programs(set(ports.values()))
     own = str(os.getpid())
     return {
@@ -79,28 +97,45 @@ def _programs(inodes: set[int]) -> dict[int, tuple[str, str]]:
     return found
 
 
-def _own_open_ports() -> dict[tuple[str, int], int]:
-    """Return the socket inode for each listening (protocol, port) in the current namespace."""
-    found: dict[tuple[str, int], int] = {}
+def own_listeners() -> dict[Listener, int]:
+    """Return the listening sockets of the current namespace, each with its inode.
+
+    Raises:
+        OSError: If the kernel lacks the tcp_diag or udp_diag module.
+    """
+    found: dict[Listener, int] = {}
     with Channel(NETLINK_SOCK_DIAG) as channel:
         for protocol, number, state in _KINDS:
             for family in (AF_INET, AF_INET6):
                 body = _REQUEST.pack(family, number, 0, 1 << state)
                 dump = channel.dump(Message(_SOCK_DIAG_BY_FAMILY, 0, body), must_exist=True)
-                found |= {(protocol, port): inode for port, inode in read_ports(dump).items()}
+                found |= read_listeners(dump, protocol)
+    with contextlib.suppress(FileNotFoundError):
+        found |= read_sctp_listeners(_SCTP_ENDPOINTS.read_text())
     return found
 
 
-def read_ports(dump: Iterable[Received]) -> dict[int, int]:
-    """Parse a sock_diag dump into a mapping from local port to socket inode.
+def read_listeners(dump: Iterable[Received], protocol: str = "tcp") -> dict[Listener, int]:
+    """Parse a sock_diag dump into the sockets of `protocol`, each with its inode.
 
     Raises:
         MalformedNetlinkError: If a message is truncated.
     """
-    ports: dict[int, int] = {}
+    found: dict[Listener, int] = {}
     for received in dump:
         if len(received.body) < _RESPONSE.size:
             raise MalformedNetlinkError("truncated sock_diag message")
-        *_, port, inode = _RESPONSE.unpack_from(received.body)
-        ports[int.from_bytes(port, "big")] = inode
-    return ports
+        family, *_, port, packed, inode = _RESPONSE.unpack_from(received.body)
+        address = ip_address(packed if family == AF_INET6 else packed[:4])
+        found[Listener(protocol, int.from_bytes(port, "big"), address)] = inode
+    return found
+
+
+def read_sctp_listeners(text: str) -> dict[Listener, int]:
+    """Parse /proc/net/sctp/eps (net/sctp/proc.c) into listening sockets, each with its inode."""
+    found: dict[Listener, int] = {}
+    for line in text.splitlines()[1:]:
+        _, _, _, state, _, port, _, inode, *addresses = line.split()
+        for address in addresses if int(state) == _TCP_LISTEN else ():
+            found[Listener("sctp", int(port), ip_address(address.lstrip("*")))] = int(inode)
+    return found

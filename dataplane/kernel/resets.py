@@ -17,9 +17,10 @@ import errno
 import socket
 import struct
 from collections.abc import Collection, Iterable
+from itertools import product
 
 from dataplane.addressing import Address, Prefix
-from dataplane.diff import Flow
+from dataplane.diff import Flow, ResetForbidden
 from dataplane.kernel.names import REJECT_ADDRESSES
 from dataplane.kernel.netlink import conntrack
 from dataplane.kernel.netlink.channel import (
@@ -31,6 +32,7 @@ from dataplane.kernel.netlink.channel import (
 from dataplane.kernel.netlink.codec import Message, Received
 from dataplane.kernel.netlink.conntrack import Connection
 from dataplane.kernel.netlink.rtnetlink import family_of
+from dataplane.kernel.rules.family import node_families
 
 _SOCK_DIAG_BY_FAMILY, _SOCK_DESTROY = 20, 21
 _SOCKET_ID = struct.Struct("!BB6xHH16s16s4x")
@@ -92,6 +94,26 @@ def reset_inbound(sources: Collection[Address]) -> None:
                 ends = it.destination, it.destination_port, it.source, it.source_port
                 if not _abort_socket(sockets, Connection(*ends, it.source, is_open_tcp=True)):
                     _send_tickle_ack(it)
+
+
+def reset_forbidden(operation: ResetForbidden) -> None:
+    """Reset the connections to published ports that their restrictions do not admit.
+
+    Raises:
+        OSError: If conntrack entries cannot be listed or deleted.
+    """
+    base = operation.base
+    pools = [family.pooled_subnet(base.pool) for family in node_families(base)]
+    with Channel(NETLINK_NETFILTER) as channel:
+        for (protocol, port, access), pool in product(operation.ports, pools):
+            entries = [
+                entry
+                for entry in channel.dump(conntrack.list_published(protocol, port, family_of(pool)))
+                if (it := conntrack.read_connection(entry)).backend != it.destination
+                and it.backend in pool
+                and not access.admits(str(it.source), str(it.destination))
+            ]
+            _reset(channel, entries)
 
 
 def tracked_backends(vips: Collection[Address]) -> set[Address]:

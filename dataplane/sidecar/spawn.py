@@ -23,7 +23,14 @@ _CREDENTIALS = struct.Struct("3i")
 """Layout of SO_PEERCRED: PID, UID and GID (unix(7))."""
 _PROGRAM = Path(__file__).with_name("__main__.py")
 _IMPORT_ROOT = _PROGRAM.parents[2]
-_SHARED_SOURCES = ("__init__.py", "addressing.py", "libseccomp.py", "memfd.py", "sidecar/*.py")
+_SHARED_SOURCES = (
+    "__init__.py",
+    "access.py",
+    "addressing.py",
+    "libseccomp.py",
+    "memfd.py",
+    "sidecar/*.py",
+)
 
 
 def source_files(package: str) -> list[Path]:

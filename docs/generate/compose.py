@@ -72,7 +72,7 @@ _NOTES: Mapping[str, str] = {
     "services.*.mem_reservation": "`deploy.resources` takes precedence.",
     "services.*.oom_score_adj": _IMAGES_ONLY,
     "services.*.pids_limit": "`deploy.resources` takes precedence.",
-    "services.*.ports.host_ip": "Only `0.0.0.0` or `::`. Ports are published on all addresses.",
+    "services.*.ports.host_ip": "An address or a CIDR. Requires `published`.",
     "services.*.ports.protocol": "`tcp` or `udp`.",
     "services.*.read_only": _IMAGES_ONLY,
     "services.*.restart": "`deploy.restart_policy` takes precedence. `no` is ignored.",

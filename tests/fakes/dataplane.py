@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 from dataclasses import replace
+from ipaddress import IPv4Address
 from pathlib import Path
 
 from dataplane.addressing import Address
@@ -18,6 +19,7 @@ from dataplane.balance import RoundRobin
 from dataplane.diff import operations
 from dataplane.driver import ApplyResult, Driver, DriverStats, PathMtus, T, Tunnel, TunnelStats
 from dataplane.guests import GuestLink, GuestStatus, GuestTarget
+from dataplane.listener import Listener
 from dataplane.plan import NodePlan, Protocol
 from dataplane.state import NodeState, desired_state
 
@@ -114,12 +116,16 @@ class MemoryDriver:
             raise FileNotFoundError(f"no sandbox {sandbox_id}")
         return call()
 
-    def open_ports(self, sandbox_id: str | None) -> AbstractSet[tuple[str, int]]:
+    def open_ports(self, sandbox_id: str) -> AbstractSet[tuple[str, int]]:
         """See `Driver.open_ports`."""
-        found = self.taken if sandbox_id is None else self.listening
-        if found is None:
+        del sandbox_id
+        if self.listening is None:
             raise OSError("failed to list listening sockets")
-        return found
+        return self.listening
+
+    def host_listeners(self) -> AbstractSet[Listener]:
+        """See `Driver.host_listeners`."""
+        return {Listener(protocol, port, IPv4Address(0)) for protocol, port in self.taken}
 
     def inspect_guest(self, path: Path) -> GuestTarget:
         """See `Driver.inspect_guest`. Every path is an empty namespace."""

@@ -122,6 +122,7 @@ _BIND = under("task.mounts", kind="bind", source="/srv", target="/d")
 _NO_MOUNT_KEY = Unsupported("--mount does not have this key of Docker's yet")
 _NO_SUBPATH = Unsupported("the API rejects VolumeOptions.Subpath as not supported")
 _NOT_IN_DOCKER = Unsupported("Docker has a process limit, but no process reservation")
+_PORT_LABELS = {"hivewire.port.8080.address": "10.0.0.5", "hivewire.port.8080.from": "192.0.2.0/24"}
 _HTTPS = {"hivewire.https": "a.test", "hivewire.https.port": "80"}
 _HTTPS_OPTIONS = {
     "hivewire.https.tls": "site", "hivewire.https.client-ca": "ca", "hivewire.https.speaks": "h2",
@@ -485,6 +486,18 @@ ROWS = [
         Unsupported("`docker service create --publish` has no key for the name either"),
         "ports: [{name: http, target: 80, published: 8080}]",
         Reported("8080 ingress http -> 8080 ingress"),  # Docker's client rejects the key `name`
+    ),
+    Row(
+        {"labels": _PORT_LABELS}
+        | under("ports", protocol="tcp", target_port=80, published_port=8080)
+        | under("ports.access", addresses=("10.0.0.5/32",), sources=("192.0.2.0/24",)),
+        {"Labels": _PORT_LABELS, "EndpointSpec.Ports": [{"TargetPort": 80, "PublishedPort": 8080}]},
+        "--publish 10.0.0.5:8080:80 --label hivewire.port.8080.from=192.0.2.0/24",
+        "ports: ['10.0.0.5:8080:80'], deploy: {labels: {hivewire.port.8080.from: 192.0.2.0/24}}",
+    ),
+    labeled(
+        _HTTPS | {"hivewire.https.from": "192.0.2.0/24"},
+        under("https", names=("a.test",), port=80, is_automatic=True, sources=("192.0.2.0/24",)),
     ),
     labeled(_HTTPS, under("https", names=("a.test",), port=80, is_automatic=True)),
     labeled(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import sys
 
 import pytest
 
@@ -51,6 +52,48 @@ def test_encrypted_network_uses_kernel_wireguard(cluster: Cluster) -> None:
     assert "encrypted networks use kernel WireGuard" in found
     assert "bytes pass; WireGuard tunnel is up" in found
     docker(manager, "service", "rm", "safe")
+
+
+SCTP_SERVER = """
+import socket
+server = socket.socket(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_SCTP)
+server.bind(("0.0.0.0", 9000))
+server.listen()
+while True:
+    client, (address, _) = server.accept()
+    client.send(f"{address} {open('/proc/cmdline').read().split('machine=')[1]}".encode())
+    client.close()
+"""
+SCTP_CLIENT = """
+import socket, sys
+for _ in range(4):
+    client = socket.socket(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_SCTP)
+    client.settimeout(10)
+    client.connect((sys.argv[1], 9000))
+    print(client.recv(100).decode().strip())
+"""
+
+
+def test_sctp_port_is_balanced_and_restricted(cluster: Cluster) -> None:
+    manager, worker = cluster.manager, cluster.worker
+    python = [sys.executable, "-I", "-S", "-c"]
+    service = ["--name", "sctp", "--mode", "global", "-p", "9000:9000/sctp"]
+    docker(manager, "service", "create", "-q", "-d", *service, "host", *python, SCTP_SERVER)
+    request = shlex.join(["ip", "netns", "exec", "outside", *python, SCTP_CLIENT, worker.address])
+
+    def answers() -> set[tuple[str, ...]]:
+        status, output = manager.try_run(request)
+        return set() if status else {tuple(line.split()) for line in output.splitlines()}
+
+    cluster.wait_until("both replicas answer", lambda: len(answers()) == 2)
+    (client,) = {address for address, _ in answers()}
+    assert client in manager.run("ip -netns outside address")
+    assert "nothing listens" not in manager.run(f"curl -s --unix-socket {SOCKET} http://x/tasks")
+    for sources, count in (("192.0.2.99", 0), (f"192.0.2.99,{client}", 2)):
+        label = f"hivewire.port.9000.from={sources}"
+        docker(manager, "service", "update", "-q", "-d", "--label-add", label, "sctp")
+        cluster.wait_until(f"{label} applies", lambda count=count: len(answers()) == count)  # type: ignore[misc]
+    docker(manager, "service", "rm", "sctp")
 
 
 def test_kernel_table_limits_are_raised_and_monitored(cluster: Cluster) -> None:

@@ -72,6 +72,8 @@ class EngineInfo:
     labels: dict[str, str] = field(default_factory=dict[str, str])
     features: frozenset[Feature] = frozenset(Feature)
     """The features that the node's runtime supports."""
+    has_sctp: bool = False
+    """Whether the node can serve SCTP ports."""
     published_port_min: int = 1
     """The lowest published port that clients on the host can reach.
 

@@ -33,6 +33,7 @@ from cluster.model.conditions import describe_conditions
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.network import Network
 from cluster.model.node import Node, NodeState, node_name
+from cluster.model.port_access import describe_access
 from cluster.model.service import PublishMode, RestartCondition, Service, ServiceMode, UpdateState
 from cluster.model.task import Task, TaskState, is_ended
 from cluster.state.snapshot import Snapshot
@@ -252,6 +253,7 @@ def _service_row(
         ports=[
             f"{p.published_port or '*'}:{p.target_port}/{p.protocol}"
             + (" (host)" if p.mode is PublishMode.HOST else "")
+            + (f" {describe_access(p.access)}" if p.access.is_restricted else "")
             for p in (endpoint.ports if endpoint else ())
         ],
         hostnames=spec.https.names if spec.https else (),

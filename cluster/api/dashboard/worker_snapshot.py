@@ -101,7 +101,7 @@ def _attached(task: Task, network: NetworkId, record: EndpointRecord) -> Task:
 
 def _extended(known: Endpoint, network: NetworkId, record: EndpointRecord) -> Endpoint:
     ports = (
-        PortSpec(p.protocol.value, p.target, p.published)
+        PortSpec(p.protocol.value, p.target, p.published, access=record.access)
         for p in record.ports
         if p.published != PUBLISHED_BY_HOSTNAME
     )

@@ -70,7 +70,7 @@ def read_init(body: Json) -> InitRequest:
             f"unencrypted and encrypted networks cannot share port {data_path_port}: choose "
             "different values for DataPathPort and EncryptedPathPort"
         )
-    spec = read_cluster_spec(request.fields("Spec").raw(), ClusterSpec())
+    spec = read_cluster_spec(request.fields("Spec").raw(), ClusterSpec(serves_ipv6=True))
     if read_ca_rotation(request.fields("Spec").raw()) is not None:
         raise UnimplementedError(
             "setting the root CA during init is not supported: initialize the cluster, then "
@@ -159,6 +159,7 @@ def read_cluster_spec(body: Json, old: ClusterSpec) -> ClusterSpec:
     return replace(
         old,
         tls_constraints=constraints,
+        serves_ipv6=spec.flag("IPv6Clients") if spec.has("IPv6Clients") else old.serves_ipv6,
         labels=spec.text_map("Labels") if spec.has("Labels") else old.labels,
         task_history_limit=history,
         replacement_delay_s=delay_s,
@@ -296,6 +297,7 @@ def cluster_spec_view(spec: ClusterSpec) -> Json:
             "CACertificate": spec.acme.ca_certificate,
         },
         "TLSConstraints": list(spec.tls_constraints),
+        "IPv6Clients": spec.serves_ipv6,
         "TaskDefaults": as_object(sent.get("TaskDefaults")) or {},
         "EncryptionConfig": {"AutoLockManagers": spec.autolock},
     }

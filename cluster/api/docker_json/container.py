@@ -15,7 +15,7 @@ from cluster.images.image import Image, ImageConfig
 from cluster.model.assignment import Assignment
 from cluster.model.container import Mount, MountKind, NodeNetwork, is_container_image
 from cluster.model.health import Health, HealthReport
-from cluster.model.service import PublishMode
+from cluster.model.service import PortSpec, PublishMode
 from cluster.model.task import (
     Task,
     TaskState,
@@ -26,6 +26,7 @@ from cluster.model.task import (
     task_name,
 )
 from cluster.model.units import human_duration
+from dataplane.access import networks
 from dataplane.addressing import endpoint_mac
 
 
@@ -332,12 +333,13 @@ def _ports(container: Container) -> list[Json]:
         return []
     bound: list[Json] = [
         {
-            "IP": "0.0.0.0",  # noqa: S104  (only reported, not bound)
+            "IP": address,
             "PrivatePort": port.target_port,
             "PublicPort": port.published_port,
             "Type": port.protocol,
         }
         for port in container.task.host_ports or ()
+        for address in _host_addresses(port)
     ]
     return bound + [{"PrivatePort": n, "Type": protocol} for n, protocol in _open_ports(container)]
 
@@ -348,9 +350,15 @@ def _port_map(container: Container) -> Mapping[str, object]:
     }
     for port in container.task.host_ports or ():
         key = f"{port.target_port}/{port.protocol}"
-        binding: Json = {"HostIp": "0.0.0.0", "HostPort": str(port.published_port)}  # noqa: S104
-        found[key] = [*(found.get(key) or []), binding]
+        for address in _host_addresses(port):
+            binding: Json = {"HostIp": address, "HostPort": str(port.published_port)}
+            found[key] = [*(found.get(key) or []), binding]
     return found
+
+
+def _host_addresses(port: PortSpec) -> list[str]:
+    """Return a port's host addresses. Clients cannot parse a prefix, so its first one is used."""
+    return [str(it.network_address) for it in networks(port.access.addresses or ("0.0.0.0/0",))]
 
 
 def _mount(mount: Mount) -> Json:

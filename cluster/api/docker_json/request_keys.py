@@ -109,7 +109,7 @@ NETWORK_CREATE = KeyTree(
     Labels=ANY_KEYS,
 )
 SWARM_SPEC = KeyTree(
-    "Name TLSConstraints",
+    "Name TLSConstraints IPv6Clients",
     Labels=ANY_KEYS,
     Orchestration=KeyTree("TaskHistoryRetentionLimit ReplacementDelay"),
     Raft=KeyTree(

@@ -35,6 +35,7 @@ from cluster.model.service import (
 from cluster.model.task import TaskState, is_ended
 from cluster.state.https import missing_secret, secrets_by_name
 from cluster.state.snapshot import Snapshot
+from dataplane.access import shortened
 
 
 def meta_view(meta: Meta) -> Json:
@@ -195,6 +196,12 @@ def port_view(port: PortSpec) -> Json:
     return view
 
 
+def _access_view(port: PortSpec) -> Json:
+    """Return the keys that hivewire adds to a restricted port in `Endpoint.Ports`."""
+    lists = {"Addresses": port.access.addresses, "Sources": port.access.sources}
+    return {key: shortened(cidrs) for key, cidrs in lists.items() if cidrs}
+
+
 def _placement(spec: TaskSpec) -> Json:
     view: Json = {}
     if spec.placement.constraints:
@@ -243,7 +250,7 @@ def _endpoint(service: Service, snapshot: Snapshot) -> Json:
         spec["Ports"] = [port_view(p) for p in service.spec.ports]
     view: Json = {"Spec": spec}
     if endpoint.ports:
-        view["Ports"] = [port_view(p) for p in endpoint.ports]
+        view["Ports"] = [port_view(p) | _access_view(p) for p in endpoint.ports]
     if endpoint.virtual_addresses and service.spec.endpoint_mode is EndpointMode.VIP:
         view["VirtualIPs"] = [
             {"NetworkID": vip.network, "Addr": with_prefix(vip.address, vip.network, snapshot)}

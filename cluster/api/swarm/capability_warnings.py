@@ -95,7 +95,8 @@ def _taken_ports(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
             text = (
                 f"port {port.published_port}/{port.protocol} is in use on {_abbreviated(conflicts)}"
             )
-            found.append(f"{text}: those nodes will not serve the port until it is free")
+            where = " at its addresses" if port.access.addresses else ""
+            found.append(f"{text}: those nodes will not serve the port until it is free{where}")
     return found
 
 

@@ -40,6 +40,7 @@ from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
 from cluster.model.cluster import JoinTokens
 from cluster.model.errors import ConflictError, FailedPreconditionError
 from cluster.state.changes import PutCluster
+from cluster.state.features import cluster_features, require_upgraded
 
 LEAVE_WARNING = (
     "The only way to restore a swarm that has lost consensus is to reinitialize it with "
@@ -147,6 +148,7 @@ class SwarmRoutes:
         cluster = require_cluster(snapshot)
         check_version(cluster.meta, version)
         spec = read_cluster_spec(body, cluster.spec)
+        require_upgraded(snapshot, cluster_features(spec))
         check_acme(spec, snapshot)
         if spec.tls_constraints != cluster.spec.tls_constraints:
             check_tls_node_remains(snapshot, replace(snapshot, cluster=replace(cluster, spec=spec)))

@@ -34,6 +34,7 @@ from cluster.api.swarm.access_warnings import access_warnings
 from cluster.api.swarm.capability_warnings import capability_warnings
 from cluster.api.swarm.hostnames import certificate_warnings, check_hostnames
 from cluster.api.swarm.https_commit import commit_service
+from cluster.api.swarm.port_checks import check_reachable, port_warnings
 from cluster.api.swarm.rebalance import start_rebalance
 from cluster.api.swarm.registries import registry_auth
 from cluster.api.swarm.traefik import traefik_warnings
@@ -226,7 +227,13 @@ def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[
         *second_writer_warnings(spec, snapshot),
         *capability_warnings(spec, snapshot, facts),
         *certificate_warnings(spec, snapshot),
+        *port_warnings(spec, _current_spec(spec, snapshot), snapshot),
     ] or None
+
+
+def _current_spec(spec: ServiceSpec, snapshot: Snapshot) -> ServiceSpec | None:
+    """Return the spec that `spec` replaces, or None if the service is new."""
+    return next((it.spec for it in snapshot.services.values() if it.spec.name == spec.name), None)
 
 
 def _previous(service: Service) -> ServiceSpec:
@@ -291,6 +298,7 @@ def _check(
             )
     require_upgraded(snapshot, service_features(spec))
     check_ingress(spec, snapshot)
+    check_reachable(spec, _current_spec(spec, snapshot), snapshot)
     try:
         check_ports(spec, snapshot, service_id)
     except FailedPreconditionError as error:

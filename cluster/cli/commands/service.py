@@ -15,6 +15,7 @@ from cluster.cli.terminal.logs import LogStyle, print_logs
 from cluster.cli.terminal.options import client, detach_options, format_option, list_options
 from cluster.cli.terminal.output import Table, echo, image_name, short, show, show_objects
 from cluster.cli.terminal.progress import wait_until_converged
+from cluster.cli.terminal.publish import format_port
 from cluster.cli.terminal.target import find_task
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import Client, segment
@@ -67,11 +68,8 @@ def mode_of(item: JsonObject) -> str:
 
 
 def _ports(item: JsonObject) -> list[str]:
-    return [
-        f"*:{p.number('PublishedPort')}->{p.number('TargetPort')}/{p.text('Protocol')}"
-        for p in item.items("Endpoint.Ports")
-        if p.text("PublishMode") != "host"
-    ]
+    ports = (port for port in item.items("Endpoint.Ports") if port.text("PublishMode") != "host")
+    return [text for port in ports for text in format_port(port)]
 
 
 def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
@@ -157,7 +155,8 @@ def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
     "--publish",
     multiple=True,
     metavar="PORT",
-    help="Publish a port (8080:80, 53:53/udp, published=8080,target=80,mode=host) or "
+    help="Publish a port (8080:80, 53:53/udp, 10.0.0.5:8080:80, "
+    "published=8080,target=80,mode=host) or "
     "an HTTPS hostname (target=80,host=app.example.com).",
 )
 @click.option(

@@ -14,13 +14,13 @@ from typing import Any, TypeVar, cast
 import click
 
 from cluster.cli.terminal.hostnames import split_hostnames, with_hostnames, without_hostnames
+from cluster.cli.terminal.publish import read_publish, updated_port_labels
 from cluster.cli.terminal.values import (
     duration_ns,
     key_values,
     mounts,
     nano_cpus,
     networks,
-    ports,
     size_bytes,
 )
 from cluster.client.json_object import JsonObject
@@ -192,16 +192,17 @@ def new_spec(image: str, command: Sequence[str], options: Options) -> dict[str, 
     _put(spec, "TaskTemplate.ContainerSpec.Args", list(command))
     _put(spec, "Name", options["name"])
     published, names = split_hostnames(texts(options, "publish"))
+    ports, labels = read_publish(published, key_values(texts(options, "label")))
     spec["Mode"] = _mode(str(options["mode"]), options["replicas"], options["max_concurrent"])
     lists = {
-        _LABELS: with_hostnames(key_values(texts(options, "label")), names),
+        _LABELS: with_hostnames(labels, names),
         _CONTAINER_LABELS: key_values(texts(options, "container_label")),
         _ENV: _environment([*_env_files(texts(options, "env_file")), *texts(options, "env")]),
         _HOSTS: _hosts(texts(options, "host")),
         _CONSTRAINTS: texts(options, "constraint"),
         _PREFERENCES: _preferences(texts(options, "placement_pref")),
         _NETWORKS: networks(texts(options, "network")),
-        _PORTS: ports(published),
+        _PORTS: ports,
         _MOUNTS: mounts(texts(options, "mount")),
         **{path: options[kind] for kind, path in _FILES.items()},
     }
@@ -256,7 +257,7 @@ def changed_spec(spec: dict[str, object], options: Options) -> dict[str, object]
     _change_networks(spec, options)
     new_ports, added_names = split_hostnames(texts(options, "publish_add"))
     old_ports, removed_names = split_hostnames(texts(options, "publish_rm"))
-    _change_ports(spec, ports(new_ports), old_ports)
+    _change_ports(spec, new_ports, old_ports)
     _change_names(spec, added_names, removed_names)
     return spec
 
@@ -316,14 +317,13 @@ def _change_names(spec: dict[str, object], added: list[str], removed: list[str])
         _put(spec, _LABELS, with_hostnames(labels, added))
 
 
-def _change_ports(
-    spec: dict[str, object], added: list[dict[str, object]], removed: list[str]
-) -> None:
+def _change_ports(spec: dict[str, object], new: list[str], removed: list[str]) -> None:
+    added, _ = read_publish(new, {})
     if added or removed:
         gone = {(n.partition("/")[0], n.partition("/")[2] or "tcp") for n in removed}
         published = JsonObject(spec).items(_PORTS)
         _check_published(gone, published)
-        kept: list[object] = []
+        kept: list[JsonObject] = []
         for port in published:
             protocol = port.text("Protocol") or "tcp"
             is_gone = (str(port.number("TargetPort")), protocol) in gone
@@ -334,8 +334,11 @@ def _change_ports(
                 for a in added
             )
             if not is_gone and not is_replaced:
-                kept.append(port.raw())
-        _put(spec, _PORTS, [*kept, *added])
+                kept.append(port)
+        _put(spec, _PORTS, [*(port.raw() for port in kept), *added])
+        labels = {key: str(value) for key, value in JsonObject(spec).fields(_LABELS).items()}
+        if (changed := updated_port_labels(labels, kept, new)) != labels:
+            _put(spec, _LABELS, changed)
 
 
 def _check_published(gone: set[tuple[str, str]], published: Sequence[JsonObject]) -> None:

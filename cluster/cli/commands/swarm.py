@@ -175,6 +175,12 @@ def swarm() -> None:
 )
 @click.option("--autolock", is_flag=True, help="Require an unlock key to start a stopped manager.")
 @click.option(
+    "--ipv6-clients/--no-ipv6-clients",
+    default=True,
+    show_default=True,
+    help="Serve published ports and HTTPS hostnames to IPv6 clients too.",
+)
+@click.option(
     "--force-new-cluster",
     is_flag=True,
     help="Recover from a permanent loss of quorum: keep the current state, with this "
@@ -197,6 +203,7 @@ def init(
     dispatcher_heartbeat: int,
     cert_expiry: int,
     autolock: bool,
+    ipv6_clients: bool,
     force_new_cluster: bool,
     acme_directory: str | None,
     acme_mail: str | None,
@@ -222,6 +229,7 @@ def init(
             "Dispatcher": {"HeartbeatPeriod": dispatcher_heartbeat},
             "CAConfig": {"NodeCertExpiry": cert_expiry},
             "EncryptionConfig": {"AutoLockManagers": autolock},
+            "IPv6Clients": ipv6_clients,
             "ACME": _acme(
                 JsonObject({}), acme_directory, acme_mail, acme_ca, is_agreed=acme_agree
             ),
@@ -362,6 +370,11 @@ def join_token(role: str, *, quiet: bool, rotate: bool) -> None:
     help="Enable or disable requiring an unlock key to start a stopped manager.",
 )
 @click.option(
+    "--ipv6-clients/--no-ipv6-clients",
+    default=None,
+    help="Start or stop serving published ports and HTTPS hostnames to IPv6 clients.",
+)
+@click.option(
     "--tls-constraint",
     multiple=True,
     metavar="CONSTRAINT",
@@ -377,6 +390,7 @@ def update(
     cert_expiry: int | None,
     cert_renewal_grace: int | None,
     autolock: bool | None,
+    ipv6_clients: bool | None,
     tls_constraint: tuple[str, ...],
     acme_directory: str | None,
     acme_mail: str | None,
@@ -391,6 +405,7 @@ def update(
         ("CAConfig", "NodeCertExpiry", cert_expiry),
         ("CAConfig", "RenewalGrace", cert_renewal_grace),
         ("EncryptionConfig", "AutoLockManagers", autolock),
+        ("", "IPv6Clients", ipv6_clients),
     )
     has_acme = acme_agree or any(it is not None for it in (acme_directory, acme_mail, acme_ca))
     if not has_acme and not tls_constraint and all(value is None for _, _, value in changes):
@@ -400,7 +415,7 @@ def update(
     spec = cluster.fields("Spec")
     for part, key, value in changes:
         if value is not None:
-            spec[part] = {**JsonObject(spec).fields(part), key: value}
+            spec |= {part: {**JsonObject(spec).fields(part), key: value}} if part else {key: value}
     if tls_constraint:
         spec["TLSConstraints"] = [text for text in tls_constraint if text]
     if has_acme:

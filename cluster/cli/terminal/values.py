@@ -8,6 +8,7 @@ from contextlib import suppress
 import click
 
 from cluster.model.host_port import split_host_port
+from cluster.model.port_labels import split_short_port, without_brackets
 from cluster.model.units import parse_duration_ns, parse_nano_cpus, parse_size_bytes
 
 PORT_MAX = 65535
@@ -71,10 +72,25 @@ def filters(texts: Sequence[str]) -> dict[str, list[str]]:
 
 
 def ports(texts: Iterable[str]) -> list[dict[str, object]]:
-    """Parse `--publish` options into Engine API port objects.
+    """Parse `--publish` options like `bound_ports`, for commands that cannot bind an address.
 
-    The short syntax is `[published:]target[/protocol]`, with single ports or ranges of equal
-    length. The long syntax is `published=8080,target=80,protocol=tcp,mode=ingress`.
+    Raises:
+        click.UsageError: If an option is malformed or has a host address.
+    """
+    found = bound_ports(texts)
+    if address := next((address for _, address in found if address), ""):
+        raise click.UsageError(
+            f"invalid port: the host address {address} is supported only for services"
+        )
+    return [port for port, _ in found]
+
+
+def bound_ports(texts: Iterable[str]) -> list[tuple[dict[str, object], str]]:
+    """Parse `--publish` options into Engine API port objects, each with its host address or "".
+
+    The short syntax is `[[address:]published:]target[/protocol]`, with single ports or ranges of
+    equal length. The long syntax is
+    `published=8080,target=80,protocol=tcp,mode=ingress,address=10.0.0.5`.
 
     Raises:
         click.UsageError: If an option is malformed.
@@ -82,17 +98,12 @@ def ports(texts: Iterable[str]) -> list[dict[str, object]]:
     return [port for text in texts for port in _ports(text)]
 
 
-def _ports(text: str) -> list[dict[str, object]]:
+def _ports(text: str) -> list[tuple[dict[str, object], str]]:
     if "=" in text:
         return [_long_port(text)]
-    numbers, _, protocol = text.partition("/")
-    published, _, target = numbers.rpartition(":")
-    if ":" in published:
-        raise click.UsageError(
-            f"invalid port {text!r}: a host address is not supported, because services are "
-            "published "
-            f"on all addresses of every node; use {published.rpartition(':')[2]}:{target}"
-        )
+    address, published, target, protocol = split_short_port(text)
+    if not address and text.count(":") > 1:  # typically an unset variable
+        raise click.UsageError(f"invalid port {text!r}: the host address is empty")
     targets = _range(target, text)
     publisheds = _range(published, text) if published else [0] * len(targets)
     if len(targets) != len(publisheds):
@@ -100,8 +111,8 @@ def _ports(text: str) -> list[dict[str, object]]:
             f"invalid port {text!r}: the published and target ranges must have the same number of "
             "ports"
         )
-    return [_port(t, p, protocol or "tcp", "ingress") for t, p in zip(targets, publisheds,
-                                                                     strict=True)]  # fmt: skip
+    pairs = zip(targets, publisheds, strict=True)
+    return [(_port(t, p, protocol or "tcp", "ingress"), address) for t, p in pairs]
 
 
 def mounts(texts: Iterable[str]) -> list[dict[str, object]]:
@@ -148,20 +159,21 @@ def _mount_flag(name: str, value: str) -> bool:
     return value.lower() in ("1", "t", "true")
 
 
-def _long_port(text: str) -> dict[str, object]:
+def _long_port(text: str) -> tuple[dict[str, object], str]:
     options = key_values(text.split(","))
-    unknown = set(options) - {"published", "target", "protocol", "mode"}
-    if unknown or "target" not in options:
+    unknown = set(options) - {"published", "target", "protocol", "mode", "address"}
+    if unknown or "target" not in options or options.get("address") == "":
         raise click.UsageError(
-            f"invalid port {text!r}: expected published=…,target=…,protocol=…,mode=…"
+            f"invalid port {text!r}: expected published=…,target=…,protocol=…,mode=…,address=…"
         )
     published = _number(options["published"], text) if options.get("published") else 0
-    return _port(
+    port = _port(
         _number(options["target"], text),
         published,
         options.get("protocol", "tcp"),
         options.get("mode", "ingress"),
     )
+    return port, without_brackets(options.get("address", ""))
 
 
 def _port(target: int, published: int, protocol: str, mode: str) -> dict[str, object]:

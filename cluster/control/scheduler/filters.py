@@ -14,6 +14,7 @@ from cluster.control.stateful import is_bound_to, takes_bound_tasks, volume_node
 from cluster.model.conditions import Condition
 from cluster.model.ids import NodeId
 from cluster.model.node import Availability, Feature, can_start_tasks, go_architecture
+from cluster.model.service import publishes_sctp
 from cluster.model.task import Task
 from cluster.state.snapshot import Snapshot
 
@@ -48,6 +49,7 @@ class Filters:
             (partial(_has_feature, Feature.IMAGES), "crun or skopeo not installed on {nodes}"),
             (self._has_networks, "networks not supported on {nodes}"),
             (self._has_host_ports, "host-mode port already in use on {nodes}"),
+            (self._has_protocols, "SCTP not supported on {nodes}"),
             (_has_replicas_left, "max replicas per node limit exceed"),
             (self._has_share_left, "{nodes} waiting for other nodes to reboot"),
             (_has_gateway_host, "task limit reached on {nodes}"),
@@ -85,6 +87,12 @@ class Filters:
 
     def _has_host_ports(self, task: Task, candidate: Candidate) -> bool:
         return self.host_ports.choose(task, candidate.load.host_ports) is not None
+
+    def _has_protocols(self, task: Task, candidate: Candidate) -> bool:
+        if candidate.node.description.has_sctp:
+            return True
+        service = self._snapshot.services.get(task.service)
+        return service is None or not publishes_sctp(service.spec)
 
     def _has_share_left(self, task: Task, candidate: Candidate) -> bool:
         return candidate.load.active[task.service] < self._shares.replicas_max(task, candidate.node)

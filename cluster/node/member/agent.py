@@ -420,7 +420,7 @@ class Agent:
             on_yield=self._needs_registration.set,
         )
 
-    def _proxy_ports(self) -> frozenset[tuple[str, int]]:
+    def _proxy_ports(self) -> frozenset[tuple[str, int, int]]:
         """Return the ports of an HTTPS proxy that outlived the previous daemon, if it responds."""
         try:
             return proxy_ports(self._config.run_root)

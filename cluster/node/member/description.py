@@ -14,7 +14,7 @@ from cluster.model.version import VERSION
 from cluster.node.member.addresses import is_behind_nat
 from cluster.node.storage.config import NodeConfig
 from dataplane.ingress.client import proxy_ports
-from dataplane.kernel.listeners import listening_programs
+from dataplane.kernel.listeners import has_sctp, listening_programs
 from dataplane.kernel.uplink import node_addresses, own_addresses, own_networks
 
 _EPHEMERAL_PORT_MIN = 32768
@@ -43,6 +43,7 @@ def describe(config: NodeConfig, *, features: frozenset[Feature]) -> EngineInfo:
         published_port_min=config.published_port_min,
         api_listen=config.api_listen,
         allows_ui_actions=config.allows_ui_actions,
+        has_sctp=config.node_namespace is None and has_sctp(),
     )
 
 
@@ -73,19 +74,20 @@ def describe_node(engine: EngineInfo, run_root: Path, address: str = "") -> Node
         networks=tuple(map(str, widest)),
         addresses=tuple(sorted(chain(*interfaces.values())))[:MACHINE_FACTS_MAX],
         listening=_listening(run_root),
+        has_sctp=engine.has_sctp,
     )
 
 
 def _listening(run_root: Path) -> tuple[ListeningPort, ...]:
     """Return the ports that other programs on this host listen on, except ephemeral UDP ports."""
     try:
-        found, own = listening_programs(), proxy_ports(run_root)
+        found = listening_programs(ignored=proxy_ports(run_root))
     except OSError:
         return ()
     lasting = [
         ListeningPort(protocol, port, program)
         for (protocol, port), program in sorted(found.items(), key=lambda item: item[0][1])
-        if (protocol, port) not in own and (protocol == "tcp" or port < _EPHEMERAL_PORT_MIN)
+        if protocol == "tcp" or port < _EPHEMERAL_PORT_MIN
     ]
     return tuple(lasting[:MACHINE_FACTS_MAX])
 

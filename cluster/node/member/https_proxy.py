@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -20,7 +21,7 @@ from cluster.model.https import LABEL
 from dataplane.ingress.client import ProxyClient
 from dataplane.ingress.controller import ProxyController
 from dataplane.ingress.messages import Failure, RouteStats
-from dataplane.ingress.routes import Credential, ProtocolMode, ProxyPort
+from dataplane.ingress.routes import V6, Credential, ProtocolMode, ProxyPort
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.node import prepare_for_proxy
 
@@ -72,23 +73,31 @@ class HttpsProxy:
         self._warned: dict[tuple[str, Failure], float] = {}
         """Monotonic time of the last warning, by hostname and reason."""
 
-    async def apply(self, routes: HttpsRoutes, contents: Contents) -> None:
+    async def apply(self, routes: HttpsRoutes, contents: Contents) -> frozenset[int] | None:
         """Configure the proxy with the given routes. Does nothing if a required secret is missing.
 
         Args:
             routes: The desired ports and routes.
             contents: The secrets available on this node, which hold the certificates and keys.
 
+        Returns:
+            The ports that the proxy listens on, or None if it was left unchanged.
+
         Raises:
             OSError: If the proxy cannot be started or configured. The caller should retry.
         """
         if not secrets_named(routes.ports) <= contents.keys():
-            return  # the secrets were removed with their service; the next plan drops the route
-        if routes.ports:
+            return (
+                None  # the secrets were removed with their service; the next plan drops the route
+            )
+        if any(not port.port & V6 for port in routes.ports):
             run_in_namespace(self._node, prepare_for_proxy)
         found = credentials(routes.ports, contents)
-        await self._controller.apply(routes.ports, found, routes.transparency)
+        held = await self._controller.apply(
+            routes.ports, found, routes.transparency, keeps_hostnames=routes.keeps_hostnames
+        )
         self._ports, self._expiries = routes.ports, expiries(routes.ports, found)
+        return held
 
     async def run(self) -> None:
         """Supervise the proxy and poll its statistics until canceled."""
@@ -142,13 +151,11 @@ def new_failures(
     skipped.
     """
     known = {(route.port, route.name): route.failures for route in before}
-    found = {
-        (route.name, reason): route.failures.get(reason, 0)
-        - known.get((route.port, route.name), {}).get(reason, 0)
-        for route in after
-        for reason in _WARNINGS
-        if " " not in route.name and not route.name.startswith(":")
-    }
+    found = Counter[tuple[str, Failure]]()
+    for route in (it for it in after if " " not in it.name and not it.name.startswith(":")):
+        earlier = known.get((route.port, route.name), {})
+        for reason in _WARNINGS:
+            found[route.name, reason] += route.failures.get(reason, 0) - earlier.get(reason, 0)
     return {key: number for key, number in found.items() if number > 0}
 
 

@@ -105,6 +105,12 @@ WORKER: tuple[Metric[WorkerStats], ...] = (
     ),
     Metric(
         MetricKind.GAUGE,
+        "hivewire_worker_restricted_ports",
+        "Published ports that this node serves only at certain addresses or to certain clients.",
+        lambda s: s.plan.restricted_ports,
+    ),
+    Metric(
+        MetricKind.GAUGE,
         "hivewire_worker_records_malformed",
         "Gossip records from other nodes that cannot be decoded.",
         lambda s: s.plan.malformed,

@@ -37,9 +37,10 @@ _CTA_IP = {AF_INET: (1, 2), AF_INET6: (3, 4)}
 _CTA_PROTO_NUM, _CTA_PROTO_SRC_PORT, _CTA_PROTO_DST_PORT = 1, 2, 3
 _CTA_FILTER_ORIG_FLAGS, _CTA_FILTER_REPLY_FLAGS = 1, 2
 _MATCH_IP_SRC, _MATCH_IP_DST, _MATCH_PROTO_NUM, _MATCH_PROTO_SRC_PORT = 1, 2, 8, 16
+_MATCH_PROTO_DST_PORT = 32
 _HEADER = struct.Struct("=BB2x")
 """Layout of `nfgenmsg`: address family and version."""
-_NUMBERS = {Protocol.TCP: 6, Protocol.UDP: 17}
+_NUMBERS = {Protocol.TCP: 6, Protocol.UDP: 17, Protocol.SCTP: 132}
 _CTA_PROTOINFO, _CTA_PROTOINFO_TCP, _CTA_PROTOINFO_TCP_STATE = 4, 1, 1
 _OPEN_TCP_STATES = (b"\x03", b"\x04", b"\x05")
 """The conntrack TCP states ESTABLISHED, FIN_WAIT and CLOSE_WAIT."""
@@ -98,6 +99,21 @@ def list_datagrams(family: int = AF_INET) -> Message:
         _LIST,
         0,
         _HEADER.pack(family, 0) + nested(_CTA_TUPLE_REPLY, protocol) + nested(_CTA_FILTER, flags),
+    )
+
+
+def list_published(protocol: Protocol, port: int, family: int) -> Message:
+    """Build a dump request for the entries whose client has connected to this port."""
+    original = nested(
+        _CTA_TUPLE_PROTO,
+        attribute_u8(_CTA_PROTO_NUM, _NUMBERS[protocol]),
+        attribute(_CTA_PROTO_DST_PORT, struct.pack("!H", port)),
+    )
+    flags = attribute_u32(_CTA_FILTER_ORIG_FLAGS, _MATCH_PROTO_NUM | _MATCH_PROTO_DST_PORT)
+    return Message(
+        _LIST,
+        0,
+        _HEADER.pack(family, 0) + nested(_CTA_TUPLE_ORIG, original) + nested(_CTA_FILTER, flags),
     )
 
 

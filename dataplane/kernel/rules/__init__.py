@@ -1,6 +1,7 @@
 """Renders and applies nftables rules.
 
 Modules:
+    access_rules: Renders the restrictions of a published port as nftables rules (pure).
     encryption_rules: Renders the WireGuard namespace's nftables table, which enforces network
         membership (pure).
     family: The differences between IPv4 and IPv6 in nftables rules and ingress routes (pure).

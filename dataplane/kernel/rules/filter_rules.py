@@ -25,6 +25,7 @@ from dataplane.addressing import Prefix, ingress_address
 from dataplane.kernel.names import GATEWAY_DEVICE, INGRESS_DEVICE, INSIDE_GROUP, MARK, MARK_MASK
 from dataplane.kernel.rules import nft
 from dataplane.kernel.rules.family import Family
+from dataplane.plan import Protocol
 from dataplane.state import Base, IngressRules
 
 IS_MARKED = f"& {MARK_MASK:#x} == {MARK:#x}"
@@ -56,14 +57,15 @@ def sets(family: Family) -> dict[str, tuple[str, str]]:
     return {
         "ingress_targets": ("set", f"type {family.address_type} . inet_proto . inet_service"),
         "link_local_clients": ("set", f"type {family.address_type}"),
+        "restricted_targets": ("set", f"type {family.address_type} . inet_service"),
     }
 
 
 def elements(rules: IngressRules, family: Family) -> dict[str, frozenset[str]]:
     """Return the contents of the packet filter's nftables sets in nft syntax, by set name.
 
-    The sets list the task ports that other nodes may forward connections to, and the tasks that may
-    reach link-local addresses.
+    The sets list the task ports that other nodes may forward connections to, the tasks that may
+    reach link-local addresses, and the local backends of restricted TCP ports.
     """
     proxy = ingress_address(rules.base.index, rules.base.pool)
     return {
@@ -73,6 +75,13 @@ def elements(rules: IngressRules, family: Family) -> dict[str, frozenset[str]]:
             if not (family.is_ipv6 and address == proxy)  # proxies call each other over IPv4
         ),
         "link_local_clients": frozenset(str(family.pooled(a)) for a in rules.link_local_clients),
+        "restricted_targets": frozenset(
+            f"{family.pooled(backend.address)} . {backend.port}"
+            for port in rules.ports
+            if port.access.is_restricted and port.protocol is Protocol.TCP
+            for backend in port.backends
+            if backend.node_index == rules.base.index
+        ),
     }
 
 
@@ -165,6 +174,8 @@ def _forward(base: Base, family: Family) -> list[str]:
         f"{FROM_OUTSIDE} {family.ip} saddr {own_subnet(base, family)} drop",
         f"{TO_INSIDE} ct status dnat accept",
         _refuse_link_local(family),
+        # A server's next packet must not revive a connection that a new restriction has ended.
+        f"tcp flags & syn == 0 {family.ip} saddr . tcp sport @restricted_targets goto refuse",
         f"{FROM_SANDBOX} {TO_OUTSIDE} accept",
     ]
 

@@ -54,7 +54,7 @@ from dataplane.kernel.names import (
     TABLE,
     port_chain,
 )
-from dataplane.kernel.rules import filter_rules, nft
+from dataplane.kernel.rules import access_rules, filter_rules, nft
 from dataplane.kernel.rules.family import IPV4, Family, node_families
 from dataplane.kernel.rules.filter_rules import (
     FROM_INSIDE,
@@ -177,9 +177,12 @@ def _targets(rules: IngressRules, kernel: KernelFeatures, family: Family) -> tup
             buckets=bucket_table(tuple(b.address for b in port.backends))
             if port.is_sticky and len(port.backends) > 1
             else (),
+            guard=access_rules.guard(port.access, family),
         )
         for port in rules.ports
         if port.is_dual_stack or not family.is_ipv6
+        # Refusing would affect all addresses, also those at which the host's programs listen.
+        if port.backends or not port.access.addresses
     )
 
 
@@ -412,7 +415,8 @@ def _raw(rules: IngressRules, family: Family) -> list[str]:
         'iifname != "lo" ip6 saddr ::ffff:0:0/96 drop',
     ]
     return [
-        f"{FROM_INSIDE} {family.ip} daddr {family.loopback} drop",
+        # Routing would reject these too, but only after DNAT has replaced the destination.
+        f'{family.ip} daddr {family.loopback} iifname != "lo" drop',
         f"{FROM_SANDBOX} udp dport {port} drop",
         *(forged if family.is_ipv6 else vxlan),
         f"iifname {TUNNEL} ct original zone set ether saddr map @zones",

@@ -86,13 +86,15 @@ class Target:
     """For a sticky target, the expression for the client's address, such as `ip saddr`."""
     buckets: tuple[int, ...] = ()
     """For a sticky target with several backends, the index of each bucket's backend."""
+    guard: tuple[str, ...] = ()
+    """Rules that come first in the chain, and keep some connections from being load-balanced."""
 
     def rules(self, rotation: int) -> list[str]:
         """Return the DNAT rules of the target's chain, with the backends rotated by `rotation`."""
         count = len(self.backends)
         first = rotation % count
         rotated = (*self.backends[first:], *self.backends[:first])
-        rules = [NOTE_DATAGRAMS] if self.may_be_datagrams else []
+        rules = [*self.guard, NOTE_DATAGRAMS] if self.may_be_datagrams else [*self.guard]
         if self.buckets:
             entries = ", ".join(f"{n} : {self.backends[at]}" for n, at in enumerate(self.buckets))
             bucket = f"jhash {self.hashed} mod {BUCKETS} seed {SEED:#x}"
@@ -151,9 +153,10 @@ def generation_chain(name: str) -> str:
 
 
 def describe(targets: Iterable[Target]) -> Iterator[str]:
-    """Yield one `key=backends` line per target, as input for `digest`."""
+    """Yield the `key=backends` line and the guard of each target, as input for `digest`."""
     for target in targets:
         yield f"{target.key}={','.join(target.backends)}"
+        yield from target.guard
         if target.buckets:
             yield f"{target.hashed} {target.buckets}"
 

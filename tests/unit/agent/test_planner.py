@@ -20,6 +20,7 @@ from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from cluster.model.service import EndpointMode, PublishMode
 from cluster.model.task import short_id
 from dataplane.addressing import wireguard_address
+from dataplane.listener import Listener
 from dataplane.plan import (
     EncryptedPeer,
     IngressBackend,
@@ -181,7 +182,8 @@ def test_host_mode_answers_with_own_tasks_only() -> None:
 
 
 def test_published_port_is_skipped_when_a_host_program_uses_it() -> None:
-    made = plan(replace(view(), taken={("tcp", 8080), ("tcp", 22), ("udp", 8080)}))
+    ports = (("tcp", 8080), ("tcp", 22), ("udp", 8080))
+    made = plan(replace(view(), taken={Listener(*port, ip("0.0.0.0")) for port in ports}))
     assert made is not None
     assert made.plan.ports == ()
     assert made.yielded == {("tcp", 8080)}

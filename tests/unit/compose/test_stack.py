@@ -161,7 +161,7 @@ volums: {}
 services:
   web:
     build: .
-    ports: ["127.0.0.1:80:80"]
+    ports: [":80:80"]
     volumes: [data:/data]
     networks: [back]
     secrets: [s]

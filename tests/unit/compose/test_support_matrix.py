@@ -33,7 +33,7 @@ FILES = {
     "/s/other.yaml": "services: {other: {image: x, hostname: '${A:-b}', volumes: ['./a:/a']}}",
 }
 SCHEMAS = {path: schema for path, _, schema in schema_keys()}
-ONLY_DEFAULT = {"services.*.ports.host_ip", "networks.*.driver", "networks.*.ipam.driver"}
+ONLY_DEFAULT = {"networks.*.driver", "networks.*.ipam.driver"}
 """Supported keys that accept only their default value."""
 REJECTED_VALUES: dict[str, object] = {
     "services.*.deploy.resources.reservations.generic_resources": [

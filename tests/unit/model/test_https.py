@@ -43,7 +43,7 @@ def test_labels_are_parsed_into_https_settings() -> None:
         ({"tls": "pair", "port": "http"}, "'http'"),
         ({"proxy_protocol": "3"}, "'3': expected 1 or 2"),
         ({"balancers": "10.0.0.1/8"}, "10.0.0.1/8 has host bits set"),
-        ({"balancers": "2001:db8::/32"}, "expected IPv4 addresses"),
+        ({"balancers": "2001:db8::1/32"}, "expected IP addresses"),
         ({"balancers": ",".join(f"10.0.0.{n}" for n in range(101))}, "at most 100"),
         ({"tls": "passthrough", "client_ca": "ours"}, "has no effect"),
     ],

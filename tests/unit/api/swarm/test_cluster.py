@@ -208,6 +208,13 @@ async def test_tls_constraints_survive_an_update_from_the_docker_cli(api: Caller
         assert (await api.get("/swarm"))["Spec"]["TLSConstraints"] == constraints
 
 
+async def test_ipv6_clients_setting_survives_an_update_from_the_docker_cli(api: Caller) -> None:
+    for value in (True, False):
+        for spec in ({"IPv6Clients": value}, {"Labels": {"a": "b"}}):
+            await api.post("/swarm/update", spec, version=await version(api))
+            assert (await api.get("/swarm"))["Spec"]["IPv6Clients"] is value
+
+
 async def test_replacement_delay_survives_an_update_without_it(api: Caller) -> None:
     for orchestration in ({"ReplacementDelay": 0}, {"TaskHistoryRetentionLimit": 9}):
         version = str((await api.get("/swarm"))["Version"]["Index"])

@@ -240,7 +240,7 @@ REFUSED = [
     (_ports({"TargetPort": 0}), 400, "TargetPort must be between 1 and 65535"),
     (_ports({"PublishedPort": 80}), 400, "needs a target port"),
     (_ports({"TargetPort": 80, "PublishedPort": 70_000}), 400, "PublishedPort must be between"),
-    (_ports({"TargetPort": 80, "Protocol": "sctp"}), 501, "sctp"),
+    (_ports({"TargetPort": 80, "Protocol": "sctp"}), 400, "sctp kernel module"),
     (_ports({"TargetPort": 80, "Protocol": "icmp"}), 400, "protocol"),
     (_ports({"TargetPort": 80, "PublishMode": "all"}), 400, "invalid PublishMode"),
     (_ports({"TargetPort": 80}, mode="dnsrr"), 400, "dnsrr mode"),

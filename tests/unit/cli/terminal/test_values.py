@@ -81,8 +81,8 @@ def test_invalid_port_is_rejected(text: str) -> None:
         values.ports([text])
 
 
-def test_port_with_host_address_is_rejected_with_remedy() -> None:
-    with pytest.raises(click.UsageError, match=r"of every node; use 8098:80$"):
+def test_port_with_host_address_is_rejected_except_for_services() -> None:
+    with pytest.raises(click.UsageError, match="supported only for services"):
         values.ports(["127.0.0.1:8098:80"])
 
 

@@ -1,0 +1,124 @@
+"""The API rejects restrictions that would have no effect, and never drops one silently."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.control.orchestrator import _rollback_problem  # pyright: ignore[reportPrivateUsage]
+from cluster.model.address_lists import read_restriction
+from cluster.model.errors import InvalidArgumentError
+from cluster.model.ids import ServiceId
+from cluster.model.service import Endpoint, Service
+from cluster.state.changes import AllocateService, PutNode
+from dataplane.access import contains
+from tests.fakes.backend import MemoryBackend
+from tests.unit.api.caller import Caller, container, service_spec
+
+ADDRESS, FROM = "hivewire.port.8080.address", "hivewire.port.8080.from"
+OFFICE = {FROM: "203.0.113.0/28"}
+
+
+def publishing(labels: dict[str, str], port: int = 8080) -> dict[str, object]:
+    ports = [{"TargetPort": 80, "PublishedPort": port}]
+    return service_spec(Labels=labels, EndpointSpec={"Ports": ports})
+
+
+def stored(backend: MemoryBackend) -> Service:
+    (service,) = backend.snapshot().services.values()
+    return service
+
+
+async def update(api: Caller, spec: object, **query: str) -> Any:  # noqa: ANN401
+    version = str((await api.get("/services/web"))["Version"]["Index"])
+    return await api.post("/services/web/update", spec, version=version, **query)
+
+
+@pytest.mark.parametrize(
+    ("spec", "message"),
+    [
+        (publishing(OFFICE, 9090), "does not publish port 8080"),
+        (publishing(OFFICE, 0), "not random"),
+        (publishing({"hivewire.port.80.from": "10.0.0.1"}), "does not publish port 80."),
+        (publishing({"hivewire.port.08080.from": "10.0.0.1"}), "unknown label"),
+        (publishing({"hivewire.port.PORT.from": "10.0.0.1"}), "unknown label"),
+        (publishing({"hivewire.port.8080.form": "10.0.0.1"}), "unknown label"),
+        (publishing({FROM: " , "}), "remove the label"),
+        (publishing({FROM: "10.0.0.5/24"}), "host bits"),
+        (publishing({FROM: "::ffff:10.0.0.5"}), "IPv4-mapped"),
+        (publishing({ADDRESS: "fe80::1%eth0"}), "zone"),
+        (publishing({ADDRESS: ",".join(["10.0.0.1"] * 5)}), "at most 4"),
+        (publishing({ADDRESS: "10.0.0.5", FROM: "::1"}), "no address family in common"),
+        (service_spec(Labels={"hivewire.https.from": "10.0.0.1"}), "hostnames"),
+        (container(Labels=OFFICE), "expected it on a service"),
+        (container(Labels={"hivewire.https.from": "10.0.0.1"}), "expected it on a service"),
+    ],
+)
+async def test_ineffective_restriction_is_rejected(api: Caller, spec: object, message: str) -> None:
+    assert message in (await api.post("/services/create", spec, 400))["message"]
+
+
+async def test_ipv6_only_port_needs_ipv6_clients(api: Caller) -> None:
+    version = str((await api.get("/swarm"))["Version"]["Index"])
+    await api.post("/swarm/update", {"IPv6Clients": False}, version=version)
+    answer = await api.post("/services/create", publishing({ADDRESS: "2001:db8::5"}), 400)
+    assert "--ipv6-clients" in answer["message"]
+    answer = await api.post("/services/create", publishing({ADDRESS: "10.0.0.5,::1"}), 201)
+    assert "--ipv6-clients" in answer["Warnings"][0]
+
+
+async def test_restriction_is_rejected_during_an_upgrade(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    node = next(iter(backend.snapshot().nodes.values()))
+    old = replace(node, description=replace(node.description, engine_version="0.2.0"))
+    await backend.propose([PutNode(old, expect=node.meta.version)])
+    assert FROM in (await api.post("/services/create", publishing(OFFICE), 400))["message"]
+    version = str((await api.get("/swarm"))["Version"]["Index"])
+    await api.post("/swarm/update", {"IPv6Clients": True}, 400, version=version)
+
+
+async def test_restriction_applies_at_once_and_outlasts_the_ports_removal(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    service_id = ServiceId((await api.post("/services/create", publishing({}), 201))["ID"])
+    ports, version = stored(backend).spec.ports, stored(backend).meta.version
+    await backend.propose([AllocateService(service_id, Endpoint(ports), version)])
+    for spec in (publishing(OFFICE), service_spec()):  # the allocator does not run
+        assert not (await update(api, spec))["Warnings"]
+        (port,) = (await api.get("/services/web"))["Endpoint"]["Ports"]
+        assert port["Sources"] == [OFFICE[FROM]]
+
+
+@pytest.mark.parametrize(
+    "looser", [publishing({}), publishing({FROM: "203.0.113.0/24"}), publishing({}, 9090)]
+)
+async def test_loosening_is_reported_and_never_automatic(
+    api: Caller, backend: MemoryBackend, looser: dict[str, object]
+) -> None:
+    await api.post("/services/create", looser, 201)
+    await update(api, publishing(OFFICE))
+    assert "now denied" in str(_rollback_problem(backend.snapshot(), stored(backend)))
+    (warning,) = (await update(api, looser, rollback="previous"))["Warnings"]
+    assert "admits clients that the previous spec denied" in warning
+    assert _rollback_problem(backend.snapshot(), stored(backend)) is None
+
+
+@given(st.text("0123456789abf.:/,% ") | st.text())
+def test_list_is_rejected_or_never_empty(text: str) -> None:
+    with suppress(InvalidArgumentError):
+        assert read_restriction(FROM, text, 32)
+
+
+@given(st.lists(st.ip_addresses(network="10.0.0.0/28") | st.ip_addresses(network="fd00::/124"),
+                min_size=2, max_size=8, unique=True))  # fmt: skip
+def test_list_admits_exactly_its_addresses(addresses: list[object]) -> None:
+    other, *listed = map(str, addresses)
+    cidrs = read_restriction(FROM, ",".join(listed), 32)
+    assert all(contains(cidrs, address) for address in listed)
+    assert not contains(cidrs, other)
