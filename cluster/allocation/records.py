@@ -156,7 +156,7 @@ class _Wire(msgspec.Struct, array_like=True):
     token: Annotated[bytes, Meta(max_length=64)]
 
 
-class _Body(msgspec.Struct, array_like=True, omit_defaults=True):
+class _Body(msgspec.Struct, array_like=True):
     task: _Text
     task_name: _Text
     service: _Text
@@ -226,7 +226,7 @@ def unpack_untrusted(data: bytes, decoder: msgspec.msgpack.Decoder[_T]) -> _T:
 
 def encode_body(record: EndpointRecord) -> bytes:
     """Encode all fields of a record except its phase. The caller must enforce `BODY_BYTES_MAX`."""
-    return _encoder.encode(
+    return _pack(
         _Body(
             task=record.task,
             task_name=record.task_name,
@@ -323,6 +323,19 @@ def _unpack_networks(packed: _Networks) -> tuple[str, ...]:
         for at in range(0, len(data), size)
     )
     return tuple(str(ip_network(f"{ip_address(it[:-1])}/{it[-1]}")) for it in items)
+
+
+def _pack(wire: msgspec.Struct) -> bytes:
+    """Encode a struct as an array, without the trailing fields that have their default values.
+
+    A record that uses no newer feature is then the same as in earlier releases.
+    """
+    values = list(msgspec.structs.astuple(wire))
+    for default in reversed(wire.__struct_defaults__):
+        if values[-1] != default:
+            break
+        values.pop()
+    return _encoder.encode(values)
 
 
 def _packed(address: Address | None) -> bytes | None:

@@ -11,8 +11,10 @@ from hypothesis import strategies as st
 
 from cluster.allocation.records import EndpointRecord, Phase, RecordPort, encode_body
 from cluster.allocation.tokens import TOKEN_BYTES, Signer, Verifier, new_key
+from cluster.model.balance import Balance
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from cluster.model.service import EndpointMode
+from dataplane.access import Access
 from dataplane.plan import Protocol
 from tests.unit.agent.objects import CLUSTER, KEY, SIGNER, VERIFIER, A, B
 
@@ -44,6 +46,9 @@ OTHERS: dict[str, object] = {
     "hostname": "db",
     "gateway_address": IPv4Address("100.64.1.3"),
     "ports": (RecordPort(Protocol.TCP, 8080, 81),),
+    "is_guest": True,
+    "balance": Balance.LOCAL,
+    "access": Access(sources=("192.0.2.0/24",)),
 }
 TRUE = SIGNER.allocate(A, "net1", "t1", encode_body(RECORD))
 
