@@ -55,7 +55,7 @@ def bucket_of(client: IPv4Address | IPv6Address) -> int:
             a, b, c = b, (c + b) & _MASK, ((a - c) & _MASK) ^ _rotated(c, bits)
     for bits in (14, 11, 25, 16, 4, 14, 24):  # __jhash_final
         a, b, c = b, ((c ^ b) - _rotated(b, bits)) & _MASK, a
-    return b * BUCKETS >> 32
+    return int(b) * BUCKETS >> 32
 
 
 def _rotated(word: int, bits: int) -> int:

@@ -430,7 +430,7 @@ class PlanLoop:
             conflicts=self._conflicts,
             live_nodes=len(self._watcher.reading.live),
             restricted=sum(it.policy is not None for it in plan.sandboxes),
-            sticky=sum(it.is_sticky for it in (*plan.ports, *vips)),
+            sticky=sum(it.is_sticky for it in plan.ports) + sum(it.is_sticky for it in vips),
             start_timeouts=self._start_timeouts,
             restricted_ports=sum(it.access.is_restricted for it in (self.plan or NodePlan()).ports),
         )

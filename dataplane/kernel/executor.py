@@ -198,7 +198,8 @@ class Executor:
         """Update the load-balancing rules, or else the policies, of several sandboxes."""
         services = [o for o in operations if isinstance(o, diff.SetServices)]
         policies = [o for o in operations if isinstance(o, diff.SetPolicy)]
-        todo = {o.sandbox: o for o in (*services, *policies)}
+        updates: list[diff.SetServices | diff.SetPolicy] = [*services, *policies]
+        todo = {o.sandbox: o for o in updates}
         if services:
             errors = self._rules.set_services(services)
         else:

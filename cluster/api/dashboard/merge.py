@@ -17,6 +17,7 @@ from cluster.model.service import Endpoint, PublishMode
 from cluster.state.snapshot import Snapshot
 from dataplane.addressing import gateway_subnet
 from dataplane.driver import port_target, vip_target
+from dataplane.plan import Protocol
 
 VARIANTS_MAX = 8
 """The maximum number of backend lists checked for one VIP or published port on one node.
@@ -108,7 +109,7 @@ def service_tables(
     balancers: dict[str, BalancerRow] = {}
     for target in targets_of(found.endpoint if found else None):
         by_address = _tasks_by_address(target, tasks, snapshot, pool)
-        is_narrowed = balance is Balance.CLIENT_IP and target.partition("/")[0] in snapshot.networks
+        is_narrowed = balance is Balance.CLIENT_IP and target.partition("/")[0] not in set(Protocol)
         compared, row = None, None
         for node, report in reports.items():
             if backends := report.backends.get(target):

@@ -22,7 +22,7 @@ from dataplane.affinity import BUCKETS, bucket_of, bucket_table
 from dataplane.ingress.messages import Command, ProxyRequest, decode_request, encode_request
 from dataplane.ingress.routes import ProxyRoute
 from dataplane.ingress.table import Target
-from dataplane.plan import Protocol
+from dataplane.plan import Protocol, PublishedPort, VirtualService
 from dataplane.state import desired_state
 from tests.unit.agent import objects
 from tests.unit.agent.objects import NET, WEB, A, B, ingress_record, record, task
@@ -73,7 +73,11 @@ def routes(result: PlanResult) -> list[ProxyRoute]:
 def test_method_applies_to_every_path(balance: Balance, phase: Phase, backends: int) -> None:
     result = planned(balance, phase)
     (network,) = result.plan.networks
-    balancers = [network.services[0], result.plan.ports[0], *routes(result)]
+    balancers: list[VirtualService | PublishedPort | ProxyRoute] = [
+        *network.services,
+        *result.plan.ports,
+        *routes(result),
+    ]
     found = [(len(it.backends), it.is_sticky) for it in balancers]
     assert found == [(backends, balance is Balance.CLIENT_IP)] * 4
     names = {name.name: name.addresses for name in network.names}

@@ -136,6 +136,17 @@ def test_balancers_are_compared_and_foreign_replica_reports_ignored() -> None:
     assert not tables["replicas"]
 
 
+@pytest.mark.parametrize(("balance", "missing"), [("client-ip", []), ("local", ["web.2"])])
+def test_expected_backends_depend_on_the_balancing_method(balance: str, missing: list[str]) -> None:
+    service = replace(SERVICE, spec=replace(SERVICE.spec, labels={"hivewire.balance": balance}))
+    remote = replace(task(3, slot=3), node=NodeId("n2"))
+    snapshot = cluster(task(1), task(2, slot=2), remote, service=service)
+    reports = {NODE: ServiceReport({"net/10.0.0.99": [["10.0.0.1"]]}, {}, [], None)}
+    rows = task_rows(snapshot.tasks.values(), (), 0)
+    (row,) = service_tables(WEB, rows, reports, snapshot, GATEWAY_POOL)["balancers"].values()
+    assert row == BalancerRow(NODE, "net/10.0.0.99", 1 + len(missing), ["web.1"], missing, [])
+
+
 def test_rates_survive_resets_and_missed_readings() -> None:
     before: Totals = {("sent", "t1", "net"): 100, ("received", "t1", "net"): 900}
     after: Totals = {
