@@ -35,6 +35,8 @@ from cluster.model.guest import GuestKind, GuestSpec, check_guest
 from cluster.model.ids import NetworkId, NodeId, TaskId, is_same_name
 from cluster.model.labels import PUBLISH_LABEL, check_container_labels
 from cluster.model.network import Network
+from cluster.model.port_access import with_access
+from cluster.model.port_labels import split_port_label
 from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode, TaskSpec
 from cluster.model.task import Task, TaskState, is_ended
 from cluster.state.changes import Change, PutGuest
@@ -97,7 +99,8 @@ def decide(
         task = new_task(snapshot, node, CreateContainer(request.id, request.name, spec), now)
     else:
         task = _unchanged(old, request, target.target)
-    ports = tuple(_numbered(snapshot, request.guest.ports, guest_ports(task)))
+    restricted = with_access(request.guest.ports, request.labels)
+    ports = tuple(_numbered(snapshot, restricted, guest_ports(task)))
     _check_ports(snapshot, task, snapshot.networks[target.target], ports)
     revision = 1 if task.guest is None else task.guest.revision + 1
     guest = structs.replace(request.guest, ports=ports, revision=revision)
@@ -125,7 +128,8 @@ def check_request(request: AttachGuest) -> None:
         raise InvalidArgumentError(
             f"invalid labels: expected at most {LABELS_LENGTH_MAX} characters in all"
         )
-    check_container_labels(request.labels)
+    check_container_labels({k: v for k, v in request.labels.items() if not split_port_label(k)})
+    with_access(request.guest.ports, request.labels)
 
 
 def _check_new(snapshot: Snapshot, node: NodeId, request: AttachGuest, network: NetworkId) -> None:

@@ -156,7 +156,7 @@ class SnapshotDraft:
                     task = replace(change.task, meta=self._stamp(change.task.meta))
                     self._tasks.put(task)
             case c.PutGuest():
-                task = merged_guest(self.snapshot(), change.task)
+                task = merged_guest(self.snapshot(), change.task, self._index)
                 self._tasks.put(replace(task, meta=self._stamp(task.meta)))
             case c.DeleteTask():
                 if (gone := self._tasks.get(change.id)) is not None:

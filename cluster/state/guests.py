@@ -58,8 +58,8 @@ def guest_port_error(snapshot: Snapshot, ports: Iterable[PortSpec]) -> str:
     return ""
 
 
-def merged_guest(snapshot: Snapshot, task: Task) -> Task:
-    """Return the task to store for a new or repeated attachment.
+def merged_guest(snapshot: Snapshot, task: Task, index: int) -> Task:
+    """Return the task to store for a new or repeated attachment, at Raft index `index`.
 
     Raises:
         ClusterError: If it conflicts with another attachment, or is being removed.
@@ -77,6 +77,7 @@ def merged_guest(snapshot: Snapshot, task: Task) -> Task:
         old,
         spec=task.spec,
         guest=task.guest,
+        allocation=index,  # the records with the new ports and restrictions supersede the old ones
         host_ports=task.host_ports,
         is_removed_at_end=task.is_removed_at_end,
         attachments=tuple(

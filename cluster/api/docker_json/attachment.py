@@ -8,6 +8,7 @@ from ipaddress import IPv4Address, IPv4Network
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.formats import check_dns_name
 from cluster.api.docker_json.service_spec import read_ports
+from cluster.api.docker_json.service_view import access_view
 from cluster.control.guests import AttachGuest, check_request
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.guest import GuestKind, GuestSpec
@@ -95,6 +96,7 @@ def attachment_view(
                 "TargetPort": port.target_port,
                 "PublishedPort": port.published_port,
                 "PublishMode": port.mode,
+                **access_view(port),
             }
             for port in guest.ports
         ],

@@ -196,7 +196,7 @@ def port_view(port: PortSpec) -> Json:
     return view
 
 
-def _access_view(port: PortSpec) -> Json:
+def access_view(port: PortSpec) -> Json:
     """Return the keys that hivewire adds to a restricted port in `Endpoint.Ports`."""
     lists = {"Addresses": port.access.addresses, "Sources": port.access.sources}
     return {key: shortened(cidrs) for key, cidrs in lists.items() if cidrs}
@@ -250,7 +250,7 @@ def _endpoint(service: Service, snapshot: Snapshot) -> Json:
         spec["Ports"] = [port_view(p) for p in service.spec.ports]
     view: Json = {"Spec": spec}
     if endpoint.ports:
-        view["Ports"] = [port_view(p) | _access_view(p) for p in endpoint.ports]
+        view["Ports"] = [port_view(p) | access_view(p) for p in endpoint.ports]
     if endpoint.virtual_addresses and service.spec.endpoint_mode is EndpointMode.VIP:
         view["VirtualIPs"] = [
             {"NetworkID": vip.network, "Addr": with_prefix(vip.address, vip.network, snapshot)}

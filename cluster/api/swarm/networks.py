@@ -155,7 +155,7 @@ class NetworkRoutes:
             view["Attachments"] = attachments
         return json_response({**view, "Containers": containers})
 
-    def _attachments(self, network: Network) -> list[Json]:
+    def _attachments(self, network: Network) -> Sequence[Json]:
         """Return this node's attachments to a network."""
         local = self._backend.local_tasks() if self._shows_containers else None
         tasks = () if local is None else local.with_guests.tasks.values()

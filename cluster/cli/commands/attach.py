@@ -9,6 +9,7 @@ import click
 from cluster.cli.terminal import values
 from cluster.cli.terminal.options import client, format_option
 from cluster.cli.terminal.output import Table, echo, show
+from cluster.cli.terminal.publish import format_port, read_publish
 from cluster.client.api import segment
 from cluster.client.errors import for_each
 from cluster.client.json_object import JsonObject
@@ -71,15 +72,16 @@ def attach(
     chosen = [kind for kind, is_chosen in kinds.items() if is_chosen]
     if len(chosen) != 1:
         raise click.UsageError(f"expected exactly one of {', '.join(f'--{it}' for it in kinds)}")
+    ports, port_labels = read_publish(publish, values.key_values(labels))
     response = client().post(_PATH, body={
         "Name": name,
         "Network": network,
         "Kind": chosen[0],
         "Aliases": list(aliases),
-        "Labels": values.key_values(labels),
+        "Labels": port_labels,
         "Path": _daemon_path(netns),
         "Interface": interface,
-        "Ports": values.ports(publish),
+        "Ports": ports,
         "AutoRemove": auto_remove,
     })  # fmt: skip
     echo(response.text("Address").partition("/")[0])
@@ -133,11 +135,10 @@ def _row(item: JsonObject) -> dict[str, str]:
         **{key: item.text(key) for key in texts},
         "Address": item.text("Address").partition("/")[0],
         "Aliases": ", ".join(item.texts("Aliases")),
-        "Ports": ", ".join(map(_port, item.items("Ports"))),
+        "Ports": ", ".join(text for port in item.items("Ports") for text in _port(port)),
     }
 
 
-def _port(port: JsonObject) -> str:
-    scope = "*:" if port.text("PublishMode") == "ingress" else ""
-    numbers = f"{port.number('PublishedPort')}->{port.number('TargetPort')}"
-    return f"{scope}{numbers}/{port.text('Protocol')}"
+def _port(port: JsonObject) -> list[str]:
+    note = " (host)" if port.text("PublishMode") == "host" else ""
+    return [text + note for text in format_port(port)]

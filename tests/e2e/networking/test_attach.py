@@ -58,6 +58,11 @@ def test_namespace_uses_names_and_vips_and_is_reached_by_name(layout: Layout) ->
         assert neighbor.fetch(worker, 5433) == {"task": "db", "client": manager}
         assert lab.wait_until("egress works", lambda: guest.fetch(manager, 81))["client"] == worker
 
+        limit = ("--label", f"hivewire.port.5433.from={worker}")
+        attach(layout, WORKER, "shop", "db", "--netns", str(guest.namespace), *options, *limit)
+        assert Place(layout, WORKER).fetch(worker, 5433)["task"] == "db"
+        assert neighbor.fetch(worker, 5433) == {}
+
     guest.run("ip address add 10.77.0.200/24 dev eth0")
     assert guest.fetch(vip, source="10.77.0.200") == {}
     assert "db" not in hivewire(layout, WORKER, "ps", "-a").stdout.split()
