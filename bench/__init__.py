@@ -22,6 +22,8 @@ Modules:
     https: Performance of the HTTPS proxy, compared with HAProxy in HTTP mode.
     idle: Memory and CPU usage of an idle node.
     ingress: Throughput and connection rate of a published port, compared with HAProxy in TCP mode.
+    ipv6: Throughput and connection rate over IPv6, compared with IPv4 on the same dual-stack
+        network.
     joins: Time for 61 gossip processes that join simultaneously to discover each other, compared
         with Serf.
     lifeguard: Simulated false failure reports while some members are slow, with and without

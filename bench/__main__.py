@@ -16,6 +16,7 @@ NAMES = (
     "policy",
     "ingress",
     "guest",
+    "ipv6",
     "orchestration",
     "containers",
     "idle",

@@ -267,6 +267,14 @@ class Driver(Protocol):
         """
         ...
 
+    def task_listeners(self, sandbox_id: str) -> AbstractSet[Listener]:
+        """Return the listening sockets of a sandbox, with their addresses. This blocks briefly.
+
+        Raises:
+            OSError: If the sandbox does not exist or its sockets cannot be listed.
+        """
+        ...
+
     def host_listeners(self) -> AbstractSet[Listener]:
         """Return the listening sockets of the host. This blocks briefly.
 

@@ -8,7 +8,7 @@ Invariant: a plan is complete. Anything that it does not list must not exist on 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from ipaddress import IPv4Network, IPv6Network
 
@@ -147,6 +147,11 @@ class VirtualService:
     """Endpoint addresses in sorted order, excluding those that are draining or unhealthy."""
     is_sticky: bool = False
     """Whether each sandbox always uses the same backend, instead of all in round-robin order."""
+
+    def to_ipv6(self, pair: SubnetPair) -> VirtualService:
+        """Return the service's IPv6 counterpart on a dual-stack network."""
+        backends = tuple(map(pair.to_ipv6, self.backends))
+        return replace(self, vip=pair.to_ipv6(self.vip), backends=backends)
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from ipaddress import IPv4Network, IPv6Address, IPv6Interface, IPv6Network
 
 from dataplane.addressing import (
@@ -298,7 +299,7 @@ def desired_state(
         underlay.ingress_mtu,
         pool6=underlay.pool6,
     )
-    networks = {network.id: _with_ipv6(network) for network in plan.networks}
+    networks = {network.id: network for network in plan.networks}
     known = NodeState() if previous is None else previous
     services = _ServicesByNetworks(networks, known)
     peers = frozenset(peer for peer in plan.peers if peer.index != underlay.index)
@@ -339,19 +340,18 @@ def desired_state(
     )
 
 
-def _with_ipv6(network: Network) -> Network:
-    """Add the IPv6 counterpart of each remote endpoint and each VIP of a dual-stack network."""
-    if network.dual_stack is None:
-        return network
-    to_ipv6 = network.dual_stack.to_ipv6
-    remotes = (replace(remote, address=to_ipv6(remote.address)) for remote in network.remotes)
-    services = (
-        replace(service, vip=to_ipv6(service.vip), backends=tuple(map(to_ipv6, service.backends)))
-        for service in network.services
-    )
-    return replace(
-        network, remotes=(*network.remotes, *remotes), services=(*network.services, *services)
-    )
+def _dual_stack(sandbox: Sandbox, network: Network) -> SubnetPair | None:
+    """Return the subnets if the sandbox has an IPv6 address in the network. A guest has none."""
+    return network.dual_stack if sandbox.guest is None else None
+
+
+def _policy(sandbox: Sandbox, networks: Mapping[str, Network]) -> Policy | None:
+    """Return the sandbox's policy, extended to the IPv6 addresses of its callers."""
+    pairs = [_dual_stack(sandbox, networks[it.network]) for it in sandbox.interfaces]
+    if sandbox.policy is None or not any(pairs):
+        return sandbox.policy
+    callers = zip(sandbox.policy.callers, pairs, strict=True)
+    return replace(sandbox.policy, callers=tuple(with_ipv6(it, pair) for it, pair in callers))
 
 
 def _avoided(plan: NodePlan, base: Base) -> frozenset[Address]:
@@ -409,47 +409,32 @@ class _ServicesByNetworks:
         """Return the services that the sandbox can reach by VIP."""
         networks = tuple(interface.network for interface in sandbox.interfaces)
         chosen = {
-            service.vip: _sticky_backend(
-                service, interface.address, self._networks[interface.network]
-            )
+            service.vip: min(service.backends, key=partial(score, int(interface.address)))
             for interface in sandbox.interfaces
             for service in self._sticky[interface.network]
         }
-        key = (networks, *chosen.values())
+        key = (networks, sandbox.guest is None, *chosen.values())
         if key not in self._known:
             services = tuple(
                 replace(it, backends=(chosen[it.vip],)) if it.is_sticky and it.backends else it
                 for network in networks
                 for it in self._networks[network].services
             )
+            pairs = filter(None, (_dual_stack(sandbox, self._networks[it]) for it in networks))
+            services += tuple(it.to_ipv6(p) for p in pairs for it in services if it.vip in p.ipv4)
             before = self._previous.get(sandbox.id)
             is_equal = before is not None and before.services == services
             self._known[key] = (before.services or ()) if before and is_equal else services
         return self._known[key]
 
 
-def _sticky_backend(service: VirtualService, client: Address, network: Network) -> Address:
-    """Return a client's backend, which is the same task in both address families."""
-    pair = network.dual_stack
-    return min(
-        service.backends, key=lambda it: score(int(client), (pair and pair.to_ipv4(it)) or it)
-    )
-
-
-def _policy(sandbox: Sandbox, networks: Mapping[str, Network]) -> Policy | None:
-    if sandbox.policy is None:
-        return None
-    pairs = zip(sandbox.policy.callers, sandbox.interfaces, strict=True)
-    callers = (with_ipv6(found, networks[it.network].dual_stack) for found, it in pairs)
-    return replace(sandbox.policy, callers=tuple(callers))
-
-
 def _source_filter(network: Network, sandboxes: Iterable[Sandbox]) -> SourceFilter | None:
-    def addresses(own: Address) -> tuple[Address, ...]:
-        return (own,) if network.dual_stack is None else (own, network.dual_stack.to_ipv6(own))
+    def own(sandbox: Sandbox, address: Address) -> tuple[Address, ...]:
+        pair = _dual_stack(sandbox, network)
+        return (address,) if pair is None else (address, pair.to_ipv6(address))
 
     ports = frozenset(
-        BridgePort(sandbox.id, number, it.mac, addresses(it.address), it.source_check)
+        BridgePort(sandbox.id, number, it.mac, own(sandbox, it.address), it.source_check)
         for sandbox in sandboxes
         for number, it in enumerate(sandbox.interfaces)
         if it.network == network.id
@@ -459,6 +444,8 @@ def _source_filter(network: Network, sandboxes: Iterable[Sandbox]) -> SourceFilt
 
 def _shared_remotes(network: Network, previous: NodeState) -> frozenset[RemoteEndpoint]:
     remotes = frozenset(network.remotes)
+    if (pair := network.dual_stack) is not None:
+        remotes |= {replace(it, address=pair.to_ipv6(it.address)) for it in network.remotes}
     before = previous.networks.get(network.id)
     return before.remotes if before is not None and before.remotes == remotes else remotes
 
@@ -492,6 +479,7 @@ def _interfaces(
     for number, interface in enumerate(sandbox.interfaces):
         network = networks[interface.network]
         own = (network.subnet_of(interface.address) or network.subnets[0]).prefix
+        pair = _dual_stack(sandbox, network)
         found[number] = Port(
             network.id,
             interface.address,
@@ -499,12 +487,16 @@ def _interfaces(
             interface.mac,
             _network_mtu(network, base),
             routes=frozenset(subnet.prefix for subnet in network.subnets) - {own},
-            address6=network.dual_stack and network.dual_stack.interface(interface.address),
+            address6=None if pair is None else pair.interface(interface.address),
         )
     if sandbox.gateway_address is not None:
         gateway = gateway_address(base.index, base.pool)
         attached = (networks[interface.network] for interface in sandbox.interfaces)
-        pools = base.pools if any(n.subnet6 and not n.internal for n in attached) else None
+        pools = (
+            base.pools
+            if any(_dual_stack(sandbox, n) and not n.internal for n in attached)
+            else None
+        )
         found[len(sandbox.interfaces)] = Uplink(
             sandbox.gateway_address,
             gateway,

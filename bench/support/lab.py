@@ -15,12 +15,13 @@ import subprocess
 import sys
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Network
 from pathlib import Path
 
-from dataplane.addressing import GATEWAY_POOL, endpoint_mac, gateway_subnet
+from dataplane.addressing import GATEWAY_POOL, Address, endpoint_mac, gateway_subnet
+from dataplane.dual_stack import SubnetPair, gateway_pool6
 from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.netns import (
     create_namespace,
@@ -51,6 +52,8 @@ _VNI = 4200
 _LAYOUT: dict[int, tuple[str, ...]] = {1: ("c1",), 2: ("s1", "s2", "s3")}
 """Sandbox names by node index: one client and three servers."""
 CLIENT_ADDRESS = IPv4Address("198.18.9.100")
+OVERLAY = SubnetPair(_SUBNET, IPv6Network("fd00:99::/64"))
+UNDERLAY = SubnetPair(IPv4Network("198.18.9.0/24"), IPv6Network("2001:db8:9::/64"))
 
 
 def node_address(index: int) -> IPv4Address:
@@ -122,6 +125,19 @@ def lab_plan(index: int) -> NodePlan:
     )
 
 
+def _dual_stack_plan(index: int) -> NodePlan:
+    """Return the plan with IPv6, and with only `s1` as a backend, as iperf3 requires."""
+    plan = lab_plan(index)
+    (network,), (port,) = plan.networks, plan.ports
+    services = (VirtualService(VIP, (sandbox_address("s1"),)),)
+    return replace(
+        plan,
+        underlay=Underlay(index, node_address(index), pool6=gateway_pool6(_NETWORK)),
+        networks=(replace(network, subnet6=OVERLAY.ipv6, services=services),),
+        ports=(replace(port, backends=port.backends[:1], is_dual_stack=True),),
+    )
+
+
 @dataclass(frozen=True, slots=True)
 class Lab:
     """The namespaces of a running test network."""
@@ -159,15 +175,18 @@ def inside(path: Path, *command: str) -> tuple[str, ...]:
     return ("nsenter", f"--net={path}", *command)
 
 
-async def tcp_gigabits(client: Path, address: IPv4Address, seconds: int) -> float:
+async def tcp_gigabits(client: Path, address: Address, seconds: int, port: int = 5201) -> float:
     """Return the throughput of one TCP stream in Gb/s.
 
     Args:
         client: Path of the network namespace in which the iperf3 client runs.
         address: Address of the iperf3 server.
         seconds: Duration of the measurement.
+        port: Port of the iperf3 server.
     """
-    command = inside(client, "iperf3", "-c", str(address), "-t", str(seconds), "-J")
+    command = inside(
+        client, "iperf3", "-c", str(address), "-p", str(port), "-t", str(seconds), "-J"
+    )
     process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
     output, _ = await process.communicate()
     return float(json.loads(output)["end"]["sum_received"]["bits_per_second"]) / 1e9
@@ -181,7 +200,7 @@ def ip_batch(path: Path | None, lines: Sequence[str]) -> None:
 
 
 @asynccontextmanager
-async def lab(directory: Path) -> AsyncGenerator[Lab]:
+async def lab(directory: Path, *, is_dual_stack: bool = False) -> AsyncGenerator[Lab]:
     """Create the test network in `directory`, and remove it on exit."""
     testbed = Lab(directory)
     switch = directory / "switch"
@@ -189,10 +208,10 @@ async def lab(directory: Path) -> AsyncGenerator[Lab]:
     try:
         for path in namespaces:
             create_namespace(path)
-        _wire(testbed, switch)
+        _wire(testbed, switch, is_dual_stack=is_dual_stack)
         async with contextlib.AsyncExitStack() as stack:
             for index in _LAYOUT:
-                await stack.enter_async_context(_node(testbed, index))
+                await stack.enter_async_context(_node(testbed, index, is_dual_stack=is_dual_stack))
             yield testbed
     finally:
         for index in _LAYOUT:
@@ -203,7 +222,7 @@ async def lab(directory: Path) -> AsyncGenerator[Lab]:
             delete_namespace(path)
 
 
-def _wire(testbed: Lab, switch: Path) -> None:
+def _wire(testbed: Lab, switch: Path, *, is_dual_stack: bool) -> None:
     ends = {"client": (testbed.client, CLIENT_ADDRESS)}
     ends |= {f"node{i}": (testbed.node(i), node_address(i)) for i in _LAYOUT}
     ip_batch(switch, ["link add br0 type bridge", "link set br0 up", "link set lo up"])
@@ -216,10 +235,12 @@ def _wire(testbed: Lab, switch: Path) -> None:
             ],
         )
         ip_batch(path, ["link set lo up", f"addr add {address}/24 dev eth0", "link set eth0 up"])
+        if is_dual_stack:
+            ip_batch(path, [f"addr add {UNDERLAY.interface(address)} dev eth0 nodad"])
 
 
 @asynccontextmanager
-async def _node(testbed: Lab, index: int) -> AsyncGenerator[None]:
+async def _node(testbed: Lab, index: int, *, is_dual_stack: bool) -> AsyncGenerator[None]:
     command = inside(
         testbed.node(index),
         sys.executable,
@@ -227,6 +248,7 @@ async def _node(testbed: Lab, index: int) -> AsyncGenerator[None]:
         "bench.support.lab",
         str(testbed.directory),
         str(index),
+        *(["dual-stack"] if is_dual_stack else []),
     )
     process = await asyncio.create_subprocess_exec(
         *command, stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -243,9 +265,9 @@ async def _node(testbed: Lab, index: int) -> AsyncGenerator[None]:
         await process.wait()
 
 
-async def _run_node(directory: Path, index: int) -> None:
+async def _run_node(directory: Path, index: int, *, is_dual_stack: bool) -> None:
     driver = KernelDriver(directory / f"run{index}")
-    await driver.apply(lab_plan(index))
+    await driver.apply(_dual_stack_plan(index) if is_dual_stack else lab_plan(index))
     sys.stdout.write("ready\n")
     sys.stdout.flush()
     await asyncio.to_thread(sys.stdin.read)
@@ -254,4 +276,6 @@ async def _run_node(directory: Path, index: int) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(_run_node(Path(sys.argv[1]), int(sys.argv[2])))
+    asyncio.run(
+        _run_node(Path(sys.argv[1]), int(sys.argv[2]), is_dual_stack="dual-stack" in sys.argv)
+    )

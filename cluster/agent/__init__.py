@@ -11,6 +11,7 @@ Modules:
     drain: Determines whether every node has stopped sending new connections to a task (pure).
     drain_acks: Encodes the `applied` gossip record, with which a node acknowledges draining tasks
         (pure).
+    dual_stack: Decides where the tasks of dual-stack networks are offered over IPv6 (pure).
     endpoints: Builds this node's endpoint records from the managers' allocations and task phases
         (pure).
     gossip_view: Decodes and verifies the endpoint records that other nodes publish in gossip
@@ -22,11 +23,14 @@ Modules:
         failed host.
     https_routes: Plans the routes of this node's HTTPS proxy: hostnames and their backend replicas
         (pure).
+    listener_monitor: Polls the listening sockets of the tasks on dual-stack networks (see
+        `dual_stack`).
     network_plan: Plans one overlay network of a node: remote endpoints, VIPs and DNS names (pure).
     plan_cache: Memoizes pure functions from one data plane plan to the next.
     plan_loop: Reconciles the node's data plane and its gossip records with the desired state.
     planner: Computes a node's data plane plan from its assignment, gossip records and liveness
         (pure).
+    port_access: Decides which restriction applies to each published port of a node (pure).
     port_conflicts: Detects ports on which other programs on this host listen, so that services do
         not take them.
     publisher: Publishes and withdraws this node's gossip records to match the desired set.

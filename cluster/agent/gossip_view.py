@@ -432,10 +432,12 @@ class RecordReader:
         if known is not None and known.proof == proof:
             meaning = known.meaning
             if isinstance(meaning, EndpointRecord):
-                meaning = replace(meaning, phase=signed.phase)
+                meaning = replace(meaning, phase=signed.phase, serves_ipv6=signed.serves_ipv6)
             return _Read(value, meaning, proof)
         scope, owner, key = key_path
         record = decode_body_untrusted(signed.body, signed.phase)
+        if signed.serves_ipv6:
+            record = replace(record, serves_ipv6=True)
         if self.verifier.is_allocated_untrusted(owner, scope, key, *proof):
             return _Read(value, record, proof)
         return _Read(value, RejectReason.UNSIGNED, proof)

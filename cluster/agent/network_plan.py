@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Network
 
 from cluster.agent.conflicts import ResolvedEndpoints
 from cluster.agent.gossip_view import Endpoint
@@ -53,6 +53,7 @@ def plan_network(
         if (address := endpoint.record.address) is not None and _is_assignable(address, subnets)
     }
     names = _names(resolved, endpoints)
+    services = _services(resolved, (e.record for e in endpoints.values()), backends, subnets)
     return Network(
         id=network.id,
         name=name,
@@ -65,13 +66,23 @@ def plan_network(
             for a, e in sorted({**stranded_endpoints, **endpoints}.items())
             if e.owner in tunnels
         ),
-        services=_services(resolved, (e.record for e in endpoints.values()), backends, subnets),
+        services=services,
         names=tuple(names[n] for n in sorted(names)),
         pointers=_pointers(resolved, {a: e.record for a, e in endpoints.items()}, names, name),
         mtu=network.spec.mtu,
         internal=network.spec.internal,
         is_encrypted=network.spec.is_encrypted,
+        subnet6=IPv6Network(network.subnet6) if network.subnet6 else None,
+        ipv4_only=_ipv4_only(endpoints, services) if network.subnet6 else frozenset(),
     )
+
+
+def _ipv4_only(
+    endpoints: Mapping[Address, Endpoint], services: Iterable[VirtualService]
+) -> frozenset[Address]:
+    tasks = frozenset(a for a, endpoint in endpoints.items() if not endpoint.record.serves_ipv6)
+    # Nothing is known about a service without backends, and some clients resolve names only once.
+    return tasks.union(it.vip for it in services if not it.backends or tasks & {*it.backends})
 
 
 def _is_assignable(address: Address, subnets: Sequence[Subnet]) -> bool:

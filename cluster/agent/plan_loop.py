@@ -26,11 +26,13 @@ from cluster.agent import planner
 from cluster.agent.access_plan import restricted_networks
 from cluster.agent.drain import ScopeMember, unacknowledged
 from cluster.agent.drain_acks import APPLIED_KEY, KNOWN_KEY, encode_applied
+from cluster.agent.dual_stack import PortsByTask, is_dual_stack
 from cluster.agent.endpoints import endpoint_values
 from cluster.agent.gossip_view import DecodedRecords, GossipView
 from cluster.agent.gossip_watcher import GossipWatcher
 from cluster.agent.host_probe import HostProbe
 from cluster.agent.https_routes import HttpsRoutes, secrets_of
+from cluster.agent.listener_monitor import ListenerMonitor
 from cluster.agent.plan_cache import PlanCache
 from cluster.agent.port_conflicts import HostPortMonitor, Port, ProxySocket
 from cluster.agent.publisher import Gossip, Publication, Publisher
@@ -128,6 +130,8 @@ class PlanStats:
     """The number of addresses, names, VIPs and ports that several tasks or services claim."""
     live_nodes: int
     """The number of live nodes other than this one."""
+    ipv4_only: int
+    """The number of tasks on dual-stack networks that listen on some port only over IPv4."""
     restricted: int
     """The number of sandboxes that have an access policy."""
     sticky: int
@@ -215,6 +219,7 @@ class PlanLoop:
         self._has_predecessor = has_predecessor
         self._changed = asyncio.Event()
         self._taken = HostPortMonitor(self._list_host_ports, self._changed.set)
+        self._listeners = ListenerMonitor(driver.task_listeners, self._on_listeners_change)
         self._proxy_ports = proxy_ports
         """The HTTPS proxy's own ports, which do not count as conflicts."""
         self._skipped_ports: frozenset[Port] = frozenset()
@@ -347,6 +352,9 @@ class PlanLoop:
         waits = self._start_deadlines.items()
         self._start_deadlines = {task: at for task, at in waits if task in local.phases}
         self._watcher.trust(local.info)
+        tasks = filter(None, map(local.assignment.tasks.get, local.phases))
+        dual_stack = (task.id for task in tasks if is_dual_stack(task, local.assignment))
+        self._listeners.watch({task: local.phases[task] for task in dual_stack})
         self._publish()
         self._changed.set()
 
@@ -400,6 +408,7 @@ class PlanLoop:
         self._taken.poll()
         async with TaskGroup() as group:
             group.create_task(self._taken.run())
+            group.create_task(self._listeners.run())
             group.create_task(self._watcher.run())
             group.create_task(
                 reconcile(
@@ -428,6 +437,7 @@ class PlanLoop:
             malformed=self._watcher.reading.malformed,
             unsigned=sum(self._watcher.reading.unsigned.values()),
             conflicts=self._conflicts,
+            ipv4_only=sum(bool(it.ipv4_only) for it in self._listeners.ports.values()),
             live_nodes=len(self._watcher.reading.live),
             restricted=sum(it.policy is not None for it in plan.sandboxes),
             sticky=sum(it.is_sticky for it in plan.ports) + sum(it.is_sticky for it in vips),
@@ -438,6 +448,10 @@ class PlanLoop:
     def _list_host_ports(self) -> AbstractSet[Listener]:
         return {it for it in self._driver.host_listeners() if it.socket not in self._proxy_ports}
 
+    def _on_listeners_change(self) -> None:
+        self._publish()
+        self._changed.set()
+
     def _on_gossip_change(self) -> None:
         self._changed.set()
         self._on_change()
@@ -446,7 +460,9 @@ class PlanLoop:
         local = self._local
         if local is None or all(node.id != self._node for node in local.info.nodes):
             return
-        desired = _publication(local, self._applied, has_predecessor=self._has_predecessor)
+        desired = _publication(
+            local, self._applied, self._listeners.ports, has_predecessor=self._has_predecessor
+        )
         self._publisher.sync(desired)
         self._watcher.listen(desired.scopes)
 
@@ -466,6 +482,7 @@ class PlanLoop:
             phases=local.phases,
             reading=self._watcher.reading,
             taken=self._taken.ports,
+            listening=self._listeners.ports,
             has_reachable_ports=self._driver.has_reachable_ports,
         )
         planned = planner.plan(view, self._cache)
@@ -572,7 +589,7 @@ def _task_of(key: RecordKey) -> str:
 
 
 def _publication(
-    local: LocalState, applied: _DesiredState | None, *, has_predecessor: bool
+    local: LocalState, applied: _DesiredState | None, ports: PortsByTask, *, has_predecessor: bool
 ) -> Publication:
     """Return the records to publish: this node's endpoints and its acknowledgments.
 
@@ -583,7 +600,7 @@ def _publication(
     scopes = frozenset({INGRESS_SCOPE, *attachments})
     records = {
         key: value
-        for key, value in endpoint_values(local.assignment, local.phases).items()
+        for key, value in endpoint_values(local.assignment, local.phases, ports).items()
         if key.scope in scopes
     }
     draining = frozenset[tuple[str, TaskId]]() if applied is None else applied.draining

@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from cluster.agent import access_plan
 from cluster.agent.conflicts import ResolvedEndpoints, resolve_conflicts, supersede
+from cluster.agent.dual_stack import PortsByTask, TaskPorts, ipv6_targets, pool6, with_ipv6_dnat
 from cluster.agent.endpoints import endpoint_records
 from cluster.agent.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.guest_plan import plan_guest
@@ -79,6 +80,7 @@ class PlanInputs:
 
     If it cannot, as on a rootless node, the userspace HTTPS proxy forwards those ports instead.
     """
+    listening: PortsByTask = field(default_factory=dict[TaskId, TaskPorts])
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,6 +173,7 @@ def plan(view: PlanInputs, cache: PlanCache | None = None) -> PlanResult | None:
             pool,
             view.info.is_ingress_encrypted,
             ingress_mtu=view.info.ingress_mtu,
+            pool6=pool6(view.info, view.assignment),
         ),
         peers=tuple(peers),
         networks=tuple(_networks(node, sandboxes, cache)),
@@ -248,7 +251,7 @@ def _endpoints(
     found.update((network, []) for network in view.assignment.directory)
     # A task's names are in the same plan as its sandbox, so that it resolves itself from the start.
     phases = {**dict.fromkeys(view.sandboxes, Phase.STARTING), **view.phases}
-    for place, record in endpoint_records(view.assignment, phases).items():
+    for place, record in endpoint_records(view.assignment, phases, view.listening).items():
         found[place.scope].append(Endpoint(view.node, record))
     # A removed node can keep publishing records, but its allocations are no longer valid.
     members = {owner for owner in view.reading.live if owner in statuses}
@@ -396,7 +399,13 @@ def _ports(node: _Node, pool: IPv4Network, cache: PlanCache) -> tuple[PublishedP
         *cache.call("", announced, ingress.endpoints, ingress.resolved),
         *assigned(node.view.assignment, node.view.phases, node.subnet),
     ]
-    return with_restrictions(ports, statements)
+    ports, view = with_restrictions(ports, statements), node.view
+    if not (view.info.serves_ipv6 and view.info.has_dual_stack):
+        return ports
+    records = (endpoint.record for endpoint in ingress.endpoints)
+    return with_ipv6_dnat(
+        ports, ipv6_targets(records, view.assignment, view.listening, node.subnet)
+    )
 
 
 def _with_backends(

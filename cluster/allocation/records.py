@@ -123,6 +123,11 @@ class EndpointRecord:
     balance: Balance = Balance.ROUND_ROBIN
     access: Access = OPEN
     """The restrictions of all `ports`. Ports with other restrictions are in other records."""
+    serves_ipv6: bool = False
+    """Whether clients may be sent to the task over IPv6 (see `cluster.agent.dual_stack`).
+
+    Like `phase`, it is set by the task's node and is not signed.
+    """
 
     @property
     def is_standalone(self) -> bool:
@@ -137,6 +142,7 @@ class SignedRecord:
     phase: Phase
     body: bytes
     token: bytes
+    serves_ipv6: bool = False
 
 
 _Text = Annotated[str, Meta(max_length=191)]
@@ -154,6 +160,7 @@ class _Wire(msgspec.Struct, array_like=True):
     phase: Phase
     body: bytes
     token: Annotated[bytes, Meta(max_length=64)]
+    serves_ipv6: bool = False
 
 
 class _Body(msgspec.Struct, array_like=True):
@@ -181,15 +188,16 @@ _decoder = msgspec.msgpack.Decoder(_Wire)
 _body_decoder = msgspec.msgpack.Decoder(_Body)
 
 
-def encode(phase: Phase, body: bytes, token: bytes) -> bytes:
+def encode(phase: Phase, body: bytes, token: bytes, *, serves_ipv6: bool = False) -> bytes:
     """Encode an endpoint record for publication in gossip.
 
     Args:
         phase: The task's current lifecycle phase.
         body: The record's body, from `encode_body`.
         token: The managers' signature of the body.
+        serves_ipv6: See `EndpointRecord.serves_ipv6`.
     """
-    return _encoder.encode(_Wire(_KIND, phase, body, token))
+    return _encoder.encode(_Wire(_KIND, phase, body, token, serves_ipv6))
 
 
 def decode_untrusted(data: bytes) -> SignedRecord:
@@ -205,7 +213,7 @@ def decode_untrusted(data: bytes) -> SignedRecord:
         raise MalformedRecordError(
             f"invalid endpoint record from another node: type is {wire.kind}, expected {_KIND}"
         )
-    return SignedRecord(wire.phase, wire.body, wire.token)
+    return SignedRecord(wire.phase, wire.body, wire.token, wire.serves_ipv6)
 
 
 def unpack_untrusted(data: bytes, decoder: msgspec.msgpack.Decoder[_T]) -> _T:

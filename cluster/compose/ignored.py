@@ -86,7 +86,7 @@ ADVICE: Mapping[str, str] = {
     "services.*.isolation": "it applies only to Windows",
     "services.*.label_file": "use `labels`",
     "services.*.networks.*.ipv4_address": "addresses are dynamic; connect to the service name",
-    "services.*.networks.*.ipv6_address": "overlay networks support only IPv4",
+    "services.*.networks.*.ipv6_address": "a task's IPv6 address is derived from its IPv4 address",
     "services.*.networks.*.mac_address": "the cluster assigns MAC addresses",
     "services.*.volumes.consistency": "it applies only to Docker Desktop",
     "networks.*.enable_ipv4": "IPv4 is always enabled",

@@ -9,6 +9,7 @@ from __future__ import annotations
 from ipaddress import IPv4Address, IPv4Network
 
 from cluster.control.ipam.addresses import capacity, parse_subnet
+from cluster.control.ipam.ipv6 import validate_dual_stack
 from cluster.model.errors import ConflictError, FailedPreconditionError, InvalidArgumentError
 from cluster.model.ids import ServiceId
 from cluster.model.network import NetworkSpec, SubnetSpec
@@ -52,6 +53,7 @@ def validate_network(spec: NetworkSpec, snapshot: Snapshot) -> None:
         _check_reserved_addresses(config, subnet)
         _check_reserved(subnet, snapshot)
         _check_overlap(subnet, snapshot)
+    validate_dual_stack(spec, snapshot)
 
 
 def check_ports(spec: ServiceSpec, snapshot: Snapshot, service_id: ServiceId) -> None:
@@ -134,8 +136,6 @@ def _subnet(text: str) -> IPv4Network:
     Raises:
         InvalidArgumentError: If it is malformed, too small or in a reserved range.
     """
-    if ":" in text:
-        raise InvalidArgumentError(f"subnet {text}: IPv6 is not supported yet")
     try:
         subnet = IPv4Network(text, strict=False)
     except ValueError:

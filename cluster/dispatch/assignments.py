@@ -324,6 +324,7 @@ def cluster_info(snapshot: Snapshot) -> ClusterInfo:
         if https or proofs or any(node.is_rootless for node in nodes)
         else (),
         gateway_pool=cluster.gateway_pool,
+        has_dual_stack=any(network.subnet6 for network in snapshot.networks.values()),
         heartbeat_period_s=cluster.spec.heartbeat_period_s,
         ca=cluster.trusted_roots,
         issuer=sha256(cluster.signer.certificate).digest(),

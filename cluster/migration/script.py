@@ -126,6 +126,7 @@ def _ingress(network: Fields, swarm: Fields) -> str:
 
 def _create_network(network: Fields) -> str:
     words = [f"--{k.lower()}" for k in ("Attachable", "Internal", "Ingress") if network.flag(k)]
+    words += ["--ipv6"] if network.flag("EnableIPv6") else []
     options = {"--subnet": "Subnet", "--gateway": "Gateway", "--ip-range": "IPRange"}
     for config in network.fields("IPAM").items("Config"):
         for option, key in options.items():

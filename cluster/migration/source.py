@@ -103,7 +103,11 @@ def supported(network: Fields) -> Fields:
         {key: config.text(key) for key in ("Subnet", "Gateway", "IPRange")}
         | non_empty(AuxiliaryAddresses=config.text_map("AuxiliaryAddresses"))
         for config in network.fields("IPAM").items("Config")
-        if ":" not in config.text("Subnet")
     ]
+    ipv4 = [config for config in subnets if ":" not in str(config["Subnet"])]
+    # Only the IPv6 subnet itself can be kept, because its addresses are derived from IPv4.
+    ipv6 = [{"Subnet": it["Subnet"]} for it in subnets if it not in ipv4]
+    is_dual_stack = network.flag("EnableIPv6") and max(len(ipv4), len(ipv6)) <= 1
+    subnets = [*ipv4, *ipv6] if is_dual_stack else ipv4
     ipam = {"Driver": network.fields("IPAM").text("Driver") and "default", "Config": subnets}
-    return Fields({**network.raw(), "EnableIPv6": False, "Options": options, "IPAM": ipam})
+    return Fields({**network.raw(), "EnableIPv6": is_dual_stack, "Options": options, "IPAM": ipam})

@@ -104,6 +104,7 @@ class StackFile:
         ]
         definition = non_empty(
             **renamed(network, attachable="Attachable", internal="Internal", driver_opts="Options"),
+            **renamed(network, enable_ipv6="EnableIPv6"),
             ipam=non_empty(config=subnets),
             labels=user_labels(network),
         )

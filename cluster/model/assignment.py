@@ -224,6 +224,8 @@ class ClusterInfo:
     """
     serves_ipv6: bool = False
     """Whether IPv6 clients reach published ports and HTTPS hostnames (see `ClusterSpec`)."""
+    has_dual_stack: bool = False
+    """Whether any network is dual-stack. Only then does the ingress network carry IPv6."""
     ingress: Network | None = None
     """The ingress network. None if there is none, or if the manager runs release 0.2."""
 

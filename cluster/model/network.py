@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Interface, IPv6Network
 
 from cluster.model.ids import NetworkId
 from cluster.model.meta import Meta
+from dataplane.dual_stack import SubnetPair
 from dataplane.plan import OVERLAY_MTU, VXLAN_BYTES, WIREGUARD_OVERHEAD_BYTES
 
 INGRESS_NETWORK_NAME = "ingress"
@@ -54,6 +55,10 @@ class NetworkSpec:
     """The creation request as the Docker client sent it, in JSON."""
     has_ingress_mtu: bool = False
     """Whether `MTU_OPTION` applies to this ingress network. Release 0.2 ignored it there."""
+    is_dual_stack: bool = False
+    """Whether the network has IPv6 in addition to IPv4."""
+    subnet6: SubnetSpec | None = None
+    """The IPv6 subnet. If None, a dual-stack network gets one from the cluster's prefix."""
 
     @property
     def is_encrypted(self) -> bool:
@@ -94,6 +99,16 @@ class Network:
     """The first subnet in CIDR notation. Empty until it is allocated."""
     gateway: str = ""
     meta: Meta = Meta()
+    subnet6: str = ""
+    """The IPv6 subnet of a dual-stack network in CIDR notation, once it is allocated."""
+
+    def address6(self, address: str) -> IPv6Interface | None:
+        """Return the IPv6 counterpart of an IPv4 address in this network, if it is dual-stack."""
+        if not self.subnet6 or not address:
+            return None
+        pair = SubnetPair(IPv4Network(self.subnet), IPv6Network(self.subnet6))
+        return pair.interface(IPv4Address(address))
+
     has_anti_spoofing: bool = False
     """Whether tasks may send only from their own addresses, even without an access policy.
 

@@ -375,6 +375,7 @@ class SnapshotDraft:
                     vni=change.vni,
                     subnet=change.subnet,
                     gateway=change.gateway,
+                    subnet6=change.subnet6,
                     meta=self._stamp(network.meta),
                 ),
             }

@@ -157,6 +157,7 @@ class AllocateNetwork:
     vni: int
     subnet: str
     gateway: str
+    subnet6: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -66,6 +66,8 @@ def network_features(spec: NetworkSpec) -> Iterator[str]:
         yield "several subnets in one network"
     if any(subnet.aux_addresses for subnet in spec.subnets):
         yield "auxiliary addresses"
+    if spec.is_dual_stack:
+        yield "dual-stack networks"
     if spec.has_ingress_mtu:
         yield "the MTU option on the ingress network"
 

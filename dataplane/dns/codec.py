@@ -1,4 +1,4 @@
-"""Parses DNS queries with one question, and encodes responses with A or PTR records (pure).
+"""Parses DNS queries with one question, and encodes A, AAAA or PTR records (pure).
 
 Forwarded queries are passed on as raw bytes, so features that this module does not parse (DNSSEC,
 other record types, EDNS options) still work.
@@ -7,16 +7,17 @@ Invariants: `decode_query_untrusted` raises only `MalformedQueryError`. An encod
 exceeds the given size. It repeats the question byte for byte, including the letter case, which some
 resolvers use as a nonce.
 
-Source: RFC 1035 section 4, RFC 6891 (EDNS), RFC 9619 (one question per query).
+Source: RFC 1035 section 4, RFC 3596 (IPv6), RFC 6891 (EDNS), RFC 9619 (one question per query).
 """
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, IPv6Address
 
 from dataplane.addressing import Address
 
@@ -42,6 +43,7 @@ _RECORD_TAIL = struct.Struct(">HHIH")
 _ANSWER_TO_QUESTION = b"\xc0\x0c"
 """Compression pointer to the question's name, which directly follows the header."""
 _OPT_BYTES = 11
+_IPV6_POINTER = re.compile(r"((?:[0-9a-f]\.){32})ip6\.arpa")
 
 
 class MalformedQueryError(Exception):
@@ -53,6 +55,7 @@ class Type(IntEnum):
 
     A = 1
     PTR = 12
+    AAAA = 28
     OPT = 41
 
 
@@ -108,7 +111,7 @@ class AnswerRecords:
     """The answer section of a response: records for the question's name, with one TTL."""
 
     data: tuple[Address | str, ...] = ()
-    """Addresses are encoded as A records, and names (without the trailing dot) as PTR records."""
+    """Addresses are encoded as A or AAAA records, and names (no trailing dot) as PTR records."""
     ttl_s: int = 0
 
 
@@ -180,7 +183,9 @@ def rcode_of_untrusted(response: bytes) -> int | None:
 
 
 def reverse_address(name: str) -> Address | None:
-    """Return the IPv4 address in a name like `4.3.2.1.in-addr.arpa`, or None for other names."""
+    """Return the address in a name under `in-addr.arpa` or `ip6.arpa`, or None for other names."""
+    if match := _IPV6_POINTER.fullmatch(name):
+        return IPv6Address(int(match[1].replace(".", "")[::-1], 16))
     digits, dot, suffix = name.partition(".in-addr.arpa")
     parts = digits.split(".")
     if not dot or suffix or len(parts) != 4:  # noqa: PLR2004  (bytes of an IPv4 address)
@@ -250,7 +255,7 @@ def _encode_record(value: Address | str, ttl_s: int) -> bytes:
     if isinstance(value, str):
         type_, data = Type.PTR, _encode_name(value)
     else:
-        type_, data = Type.A, value.packed
+        type_, data = Type.A if isinstance(value, IPv4Address) else Type.AAAA, value.packed
     return _ANSWER_TO_QUESTION + _RECORD_TAIL.pack(type_, CLASS_IN, ttl_s, len(data)) + data
 
 

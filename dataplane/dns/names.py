@@ -31,6 +31,7 @@ def names_of(plan: NodePlan, previous: Mapping[str, NetworkNames]) -> Names:
             has_upstream=sandbox.gateway_address is not None and not _is_host(sandbox),
             upstreams=tuple((str(address), _PORT) for address in sandbox.resolvers),
             addresses=frozenset(interface.address for interface in sandbox.interfaces),
+            has_ipv6=sandbox.guest is None,
         )
         for sandbox in plan.sandboxes
     }
@@ -52,5 +53,7 @@ def names_in(network: Network) -> NetworkNames:
         standalone=frozenset(name.name for name in network.names if name.is_standalone),
         starting={name.name: name.starting for name in network.names if name.starting},
         subnet=network.subnet,
+        dual_stack=network.dual_stack,
+        ipv4_only=network.ipv4_only,
         other_subnets=tuple(subnet.prefix for subnet in network.other_subnets),
     )

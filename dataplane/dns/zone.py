@@ -18,6 +18,8 @@ Deliberate differences from Swarm:
 - A service's names exist even without tasks. A name without addresses gets an empty answer.
   Negative answers carry no SOA record, so resolvers do not cache them (RFC 2308, section 5).
 - A task that is not serving yet finds itself and its starting peers under their shared names.
+- A name has AAAA records only while all its servers listen on IPv6. They always get `TASK_TTL_S`,
+  because an update can change that.
 - Reverse lookups within the sandbox's own subnets are never forwarded.
 - A sandbox with only internal networks has no upstream, because DNS would be an egress channel.
 
@@ -36,6 +38,7 @@ from random import Random
 
 from dataplane.addressing import Address
 from dataplane.dns.codec import CLASS_IN, AnswerRecords, Query, Rcode, Type, reverse_address
+from dataplane.dual_stack import SubnetPair
 
 VIP_TTL_S = 600
 """TTL of records for VIPs, the same as in Swarm."""
@@ -80,6 +83,16 @@ class NetworkNames:
     """
     subnet: IPv4Network | IPv6Network | None = None
     other_subnets: tuple[IPv4Network | IPv6Network, ...] = ()
+    dual_stack: SubnetPair | None = None
+    """The subnets of a dual-stack network, from which its IPv6 records are derived."""
+    ipv4_only: frozenset[Address] = frozenset()
+    """The addresses whose names have no AAAA records (`Network.ipv4_only`)."""
+
+    def ipv6_addresses(self, addresses: tuple[Address, ...]) -> tuple[Address, ...]:
+        """Return the AAAA records of a name that has these A records."""
+        if self.dual_stack is None or not self.ipv4_only.isdisjoint(addresses):
+            return ()
+        return tuple(map(self.dual_stack.to_ipv6, addresses))
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +107,8 @@ class View:
     """Address and port of each custom resolver. If empty, the host's resolvers are used."""
     addresses: frozenset[Address] = frozenset()
     """The sandbox's own addresses."""
+    has_ipv6: bool = True
+    """Whether the sandbox gets the AAAA records of its dual-stack networks. A guest does not."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +126,7 @@ class Names:
         if view is None:
             return Zone(has_upstream=False)
         networks = tuple(self.networks[id_] for id_ in view.networks)
-        return Zone(networks, view.has_upstream, view.addresses)
+        return Zone(networks, view.has_upstream, view.addresses, view.has_ipv6)
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +138,7 @@ class Zone:
     has_upstream: bool = True
     """Whether queries for unknown names may be forwarded."""
     own_addresses: frozenset[Address] = frozenset()
+    has_ipv6: bool = True
 
     def answer(self, query: Query, rng: Random) -> Reply | Forward:
         """Return the local reply to a query, or `Forward`. Addresses are shuffled with `rng`."""
@@ -135,7 +151,9 @@ class Zone:
         if found is None:
             return self._unknown(query)
         names, addresses = found
-        if query.type != Type.A or not addresses:
+        if query.type == Type.AAAA:
+            addresses = names.ipv6_addresses(addresses) if self.has_ipv6 else ()
+        if query.type not in {Type.A, Type.AAAA} or not addresses:
             # The name exists but has no records of this type. An upstream would wrongly return
             # NXDOMAIN.
             return Reply(Rcode.NOERROR)
@@ -166,8 +184,13 @@ class Zone:
                 if tail == names.network and head in names.addresses:
                     yield names, head
 
-    def _answer_pointer(self, query: Query, address: Address) -> Reply | Forward:
+    def _answer_pointer(self, query: Query, asked: Address) -> Reply | Forward:
         for names in self.networks:
+            address = asked
+            if names.dual_stack is not None and asked in names.dual_stack.ipv6:
+                if (ipv4 := names.dual_stack.to_ipv4(asked)) is None:
+                    return Reply(Rcode.NXDOMAIN)
+                address = ipv4
             if address in names.pointers:
                 ttl_s = VIP_TTL_S if address in names.vips else TASK_TTL_S
                 return Reply(Rcode.NOERROR, AnswerRecords((names.pointers[address],), ttl_s))

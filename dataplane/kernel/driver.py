@@ -268,6 +268,10 @@ class KernelDriver:
         """Return the listening sockets of the host, or raise OSError."""
         return own_listeners().keys()
 
+    def task_listeners(self, sandbox_id: str) -> AbstractSet[Listener]:
+        """Return the listening sockets of a sandbox (see `Driver.task_listeners`)."""
+        return self.run_in_sandbox(sandbox_id, own_listeners).keys()
+
     def open_ports(self, sandbox_id: str) -> AbstractSet[tuple[str, int]]:
         """Return the listening (protocol, port) pairs of a sandbox.
 

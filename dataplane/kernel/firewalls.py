@@ -20,6 +20,7 @@ from dataplane.kernel.names import INGRESS_DEVICE, INSIDE_GROUP, PORT_PREFIX, TA
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netlink.dumps import Chain
+from dataplane.kernel.netlink.rtnetlink import AF_INET6
 
 _DEVICES = (INGRESS_DEVICE, f"{PORT_PREFIX}+")
 _IPTABLES_MATCHES = (
@@ -38,7 +39,7 @@ _NFT_MATCHES = (
 TAILSCALE_CHAIN = "ts-input"
 """Tailscale's input chain. Its rules do not affect forwarding; see the `tailscale` module."""
 _FIREWALLD_TABLE = "firewalld"
-_CHAINS = {"DOCKER-USER": "Docker", "ufw-user-forward": "ufw"}
+_CHAINS = {"DOCKER-USER": "Docker", "ufw-user-forward": "ufw", "ufw6-user-forward": "ufw"}
 """The program that owns a table, by a chain that identifies it. Docker is listed first because its
 chain is evaluated first.
 """
@@ -56,6 +57,8 @@ def find_conflicts() -> list[str]:
     try:
         with Channel(NETLINK_NETFILTER) as channel:
             chains = dumps.read_all_chains(channel.dump(dumps.list_chains()))
+            has_ipv6 = any((it.family, it.table) == (AF_INET6, TABLE) for it in chains)
+            chains = [chain for chain in chains if has_ipv6 or chain.family != AF_INET6]
             blocking = [chain for chain in chains if _is_blocking(chain)]
             # A host may have thousands of rules, so read them only if a chain could block traffic.
             rules = channel.dump(dumps.list_rules()) if blocking else []
@@ -63,7 +66,10 @@ def find_conflicts() -> list[str]:
         return []
     allowed = dumps.tables_mentioning(rules, INGRESS_DEVICE, ignored_chain=TAILSCALE_CHAIN)
     found = [
-        _describe_chain(chain, {other.name for other in chains if other.table == chain.table})
+        _describe_chain(
+            chain,
+            {it.name for it in chains if (it.family, it.table) == (chain.family, chain.table)},
+        )
         for chain in blocking
         if (chain.family, chain.table) not in allowed
     ]
@@ -95,7 +101,7 @@ def _describe_chain(chain: Chain, siblings: Collection[str]) -> str:
         remedy = f"firewall-cmd --permanent --zone=trusted {devices} && firewall-cmd --reload"
         return _finding("firewalld", remedy)
     if chain.name == "FORWARD":
-        return _describe_iptables("iptables", siblings)
+        return _describe_iptables("ip6tables" if chain.family == AF_INET6 else "iptables", siblings)
     location = f"{chain.family_name} {chain.table} {chain.name}"
     remedy = " && ".join(f"nft 'insert rule {location} {match} accept'" for match in _NFT_MATCHES)
     return _finding(f"the nftables chain {location}", remedy)
@@ -107,8 +113,9 @@ def _describe_iptables(command: str, chains: Collection[str]) -> str:
     )
     if owner == "ufw":
         # `ufw route` cannot match the state of a connection.
-        rule = "-A ufw-before-forward $m -j ACCEPT"
-        do = f'sed -i "/^# End required lines/a {rule}" /etc/ufw/before.rules'
+        six = "6" if command == "ip6tables" else ""
+        rule = f"-A ufw{six}-before-forward $m -j ACCEPT"
+        do = f'sed -i "/^# End required lines/a {rule}" /etc/ufw/before{six}.rules'
     else:
         do = f"{command} -I {chain} $m -j ACCEPT"
     reload = "; ufw reload" if owner == "ufw" else ""

@@ -54,7 +54,6 @@ _REJECTED: Mapping[str, str] = {
     "services.*.deploy.resources.reservations.generic_resources": "Use a placement constraint.",
     "services.*.networks.*.driver_opts": "",
     "services.*.volumes.volume.subpath": "",
-    "networks.*.enable_ipv6": "Overlay networks support only IPv4. `false` is accepted.",
     "secrets.*.driver": "Use `file` or `environment`.",
 }
 """Notes on the keys that are translated, but that the daemon rejects."""

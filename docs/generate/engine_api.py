@@ -92,7 +92,7 @@ _PARTIAL: Mapping[str, str] = {
     "POST /auth": "No identity tokens.",
     "GET /system/df": "Reports images and volumes.",
     "POST /volumes/create": "Only the `local` driver.",
-    "POST /networks/create": "Only IPv4 overlay networks.",
+    "POST /networks/create": "Only overlay networks. IPv4 cannot be disabled.",
     "POST /networks/prune": "Only the `label` filter.",
     "GET /plugins": "The list is always empty.",
     "GET /plugins/{name}/json": "No plugin is ever found.",

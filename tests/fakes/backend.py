@@ -27,6 +27,7 @@ from cluster.api.backend.local_node import LocalGossip, LocalTasks, LocalTunnels
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
 from cluster.api.backend.node_context import EngineInfo, LocalState, ManagerPeer, Membership
 from cluster.control.guests import StandaloneRequest, decide
+from cluster.control.ipam.ipv6 import allocate_subnet6
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.dispatch.http_client import StreamedResponse
 from cluster.images.store import ImageStore
@@ -323,8 +324,11 @@ class MemoryBackend:
             if not network.vni:
                 subnets = network.spec.subnets or (SubnetSpec(f"10.0.{number}.0/24"),)
                 first = subnets[0].with_gateway()
+                subnet6 = ""
+                if network.spec.is_dual_stack and state.cluster is not None:
+                    subnet6 = str(allocate_subnet6(network.spec, state.cluster, (), state))
                 changes.append(
-                    AllocateNetwork(network.id, 4096 + number, first.subnet, first.gateway)
+                    AllocateNetwork(network.id, 4096 + number, first.subnet, first.gateway, subnet6)
                 )
         for service in state.services.values():
             changes += self._reconcile_service(service, state)

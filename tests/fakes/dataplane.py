@@ -123,6 +123,10 @@ class MemoryDriver:
             raise OSError("failed to list listening sockets")
         return self.listening
 
+    def task_listeners(self, sandbox_id: str) -> AbstractSet[Listener]:
+        """See `Driver.task_listeners`. Tasks listen only on IPv4."""
+        return {Listener(*port, IPv4Address(0)) for port in self.open_ports(sandbox_id)}
+
     def host_listeners(self) -> AbstractSet[Listener]:
         """See `Driver.host_listeners`."""
         return {Listener(protocol, port, IPv4Address(0)) for protocol, port in self.taken}

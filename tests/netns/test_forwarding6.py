@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from dataplane.addressing import GATEWAY_POOL
-from dataplane.kernel import netns
+from dataplane.kernel import firewalls, netns
 from dataplane.plan import NodePlan
 from tests.netns import test_forwarding as ipv4
 from tests.netns.lab import Lab
@@ -35,6 +35,7 @@ from tests.netns.test_forwarding import (
     namespace,
 )
 from tests.netns.world import CLIENT, POOL6, PUBLISHED, SUBNET6, underlay
+from tests.prerequisites import program, requires
 
 site = ipv4.site
 PRIVATE_HOST = IPv6Address("2001:db8:1::2")
@@ -172,6 +173,19 @@ async def test_ipv6_transit_opens_when_another_program_enables_forwarding(site6:
 
     await node.apply(NodePlan())
     check_transit(site6, is_routed=True)
+
+
+@requires(program("ip6tables"))
+async def test_ipv6_firewall_is_reported_only_with_a_dual_stack_network(site6: Lab) -> None:
+    node = site6.nodes[1].namespace
+    shell(node, "ip6tables -P FORWARD DROP")
+    assert netns.run_in_namespace(node, firewalls.find_conflicts) == []
+
+    await join(site6)
+    (advice,) = netns.run_in_namespace(node, firewalls.find_conflicts)
+    shell(node, advice.partition("As root: ")[2])
+    assert netns.run_in_namespace(node, firewalls.find_conflicts) == []
+    check(site6, DESTINATIONS)
 
 
 def advertise(place: Path, device: str, lifetime_s: int) -> None:

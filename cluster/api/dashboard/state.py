@@ -93,7 +93,7 @@ def node_row(node: Node, leader: NodeId | None, gossip_state: str) -> NodeRow:
 def network_row(network: Network) -> NetworkRow:
     """Return a network's row, including its address capacity."""
     spec = network.spec
-    subnets = ", ".join(it.subnet for it in network.subnets)
+    subnets = ", ".join(filter(None, (*(it.subnet for it in network.subnets), network.subnet6)))
     size = sum(map(capacity, network.subnets))
     return NetworkRow(spec.name, subnets, size, network.vni, spec.is_encrypted)
 

@@ -15,6 +15,7 @@ from cluster.images.image import Image, ImageConfig
 from cluster.model.assignment import Assignment
 from cluster.model.container import Mount, MountKind, NodeNetwork, is_container_image
 from cluster.model.health import Health, HealthReport
+from cluster.model.network import Network
 from cluster.model.service import PortSpec, PublishMode
 from cluster.model.task import (
     Task,
@@ -263,6 +264,7 @@ def endpoints_of(container: Container) -> dict[str, Json]:
         subnet = network.subnet_of(attachment.address)
         found[network.spec.name] = {
             **_endpoint(container, network.id, attachment.address, subnet.gateway, subnet.subnet),
+            **({} if task.guest else _ipv6_endpoint(network, attachment.address)),
             "IPAMConfig": {"IPv4Address": attachment.address},
             "Aliases": [*attachment.aliases],
             "DNSNames": [task_name(task), hostname(task)],
@@ -295,6 +297,17 @@ def _endpoint(
         "GlobalIPv6PrefixLen": 0,
         "MacAddress": endpoint_mac(ip_address(address)) if address else "",
         "DriverOpts": None,
+    }
+
+
+def _ipv6_endpoint(network: Network, address: str) -> Json:
+    own, gateway = network.address6(address), network.address6(network.gateway)
+    if own is None or gateway is None:
+        return {}
+    return {
+        "IPv6Gateway": str(gateway.ip),
+        "GlobalIPv6Address": str(own.ip),
+        "GlobalIPv6PrefixLen": own.network.prefixlen,
     }
 
 

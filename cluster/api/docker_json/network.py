@@ -56,6 +56,10 @@ def read_network_spec(
     if name in _PREDEFINED:
         raise ForbiddenError(f"operation is not permitted on predefined {name} network")
     _check_kind(request)
+    subnets = _subnets(request.fields("IPAM"))
+    ipv6 = [it for it in subnets if ":" in it.subnet]
+    if len(ipv6) > 1:
+        raise InvalidArgumentError(f"network {name} can have only one IPv6 subnet")
     spec = NetworkSpec(
         name=name,
         labels=request.text_map("Labels"),
@@ -63,7 +67,9 @@ def read_network_spec(
         attachable=request.flag("Attachable"),
         internal=request.flag("Internal"),
         ingress=request.flag("Ingress"),
-        subnets=_subnets(request.fields("IPAM")),
+        subnets=tuple(it for it in subnets if it not in ipv6),
+        is_dual_stack=request.flag("EnableIPv6"),
+        subnet6=next(iter(ipv6), None),
         docker=msgspec.json.encode(value).decode(),
     )
     if spec.ingress and (spec.attachable or spec.internal):
@@ -120,8 +126,6 @@ def _check_kind(request: Fields) -> None:
         )
     if request.flag("ConfigOnly") or request.fields("ConfigFrom").text("Network"):
         raise UnimplementedError("configuration-only networks are not supported")
-    if request.flag("EnableIPv6"):
-        raise UnimplementedError("IPv6 overlay networks are not supported yet")
     if not request.flag("EnableIPv4", default=True):
         raise InvalidArgumentError("IPv4 cannot be disabled on an overlay network")
 
@@ -190,7 +194,7 @@ def network_view(
         "Scope": "swarm",
         "Driver": spec.driver,
         "EnableIPv4": True,
-        "EnableIPv6": False,
+        "EnableIPv6": spec.is_dual_stack,
         "IPAM": {"Driver": "default", "Options": None, "Config": _ipam(network)},
         "Internal": spec.internal,
         "Attachable": spec.attachable,
@@ -217,6 +221,8 @@ def network_view(
 
 
 def _ipam(network: Network) -> list[Json]:
+    gateway6 = network.address6(network.gateway)
+    ipv6 = () if gateway6 is None else (SubnetSpec(network.subnet6, str(gateway6.ip)),)
     return [
         {
             "Subnet": it.subnet,
@@ -224,7 +230,7 @@ def _ipam(network: Network) -> list[Json]:
             "Gateway": it.gateway,
             **({"AuxiliaryAddresses": it.aux_addresses} if it.aux_addresses else {}),
         }
-        for it in network.subnets
+        for it in (*network.subnets, *ipv6)
     ]
 
 

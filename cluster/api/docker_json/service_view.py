@@ -255,6 +255,11 @@ def _endpoint(service: Service, snapshot: Snapshot) -> Json:
         view["VirtualIPs"] = [
             {"NetworkID": vip.network, "Addr": with_prefix(vip.address, vip.network, snapshot)}
             for vip in endpoint.virtual_addresses
+        ] + [
+            {"NetworkID": vip.network, "Addr": str(address6)}
+            for vip in endpoint.virtual_addresses
+            if (network := snapshot.networks.get(vip.network))
+            and (address6 := network.address6(vip.address))
         ]
     return view
 

@@ -42,15 +42,17 @@ class TaskViews:
         view = _view(task, known[1], self._snapshot)
         if task.attachments:
             attached = (a for a in task.attachments if a.network in self._snapshot.networks)
-            view["NetworksAttachments"] = list(map(self._attachment, attached))
+            view["NetworksAttachments"] = [self._attachment(it, task) for it in attached]
         return view
 
-    def _attachment(self, attachment: Attachment) -> Json:
+    def _attachment(self, attachment: Attachment, task: Task) -> Json:
         network = attachment.network
         if network not in self._networks:
             self._networks[network] = attached_network_view(self._snapshot.networks[network])
         address = with_prefix(attachment.address, network, self._snapshot)
-        return {"Network": self._networks[network], "Addresses": [address]}
+        address6 = self._snapshot.networks[network].address6(attachment.address)
+        addresses = [address] if address6 is None or task.guest else [address, str(address6)]
+        return {"Network": self._networks[network], "Addresses": addresses}
 
 
 def _view(task: Task, spec: Json, snapshot: Snapshot) -> Json:

@@ -49,6 +49,7 @@ def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
         "Scope": item.text("Scope"),
         "Subnet": ", ".join(config.text("Subnet") for config in item.items("IPAM.Config")),
         "Encrypted": "yes" if NetworkSpec("", options=options).is_encrypted else "no",
+        "IPv6": str(item.flag("EnableIPv6")).lower(),
         "Internal": str(item.flag("Internal")).lower(),
         "CreatedAt": item.text("Created"),
     }
@@ -108,6 +109,7 @@ def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
     is_flag=True,
     help="Restrict external access: the network provides no outbound route.",
 )
+@click.option("--ipv6", is_flag=True, help="Give tasks and services IPv6 addresses as well.")
 @click.option(
     "--ingress",
     is_flag=True,
@@ -125,6 +127,7 @@ def create(
     options: tuple[str, ...],
     attachable: bool,
     internal: bool,
+    ipv6: bool,
     ingress: bool,
 ) -> None:
     """Create a network and print its ID."""
@@ -135,6 +138,7 @@ def create(
         "Attachable": attachable,
         "Internal": internal,
         "Ingress": ingress,
+        "EnableIPv6": ipv6,
         "IPAM": {"Driver": "default", "Config": config},
         "Options": key_values(options),
         "Labels": key_values(labels),

@@ -6,4 +6,5 @@ Modules:
     addresses: Allocates IPv4 subnets from pools, and addresses from subnets (pure).
     allocator: Allocates cluster-wide unique resources: VNIs, subnets, IP addresses and published
         ports (pure).
+    ipv6: Validates and allocates the IPv6 subnets of dual-stack networks (pure).
 """

@@ -21,10 +21,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import cached_property
-from ipaddress import IPv4Network
+from ipaddress import IPv4Network, IPv6Network
 
 from cluster.control.ipam.address_usage import UsageIndex
 from cluster.control.ipam.addresses import AddressPool, find_free_subnet, parse_subnet
+from cluster.control.ipam.ipv6 import allocate_subnet6
 from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.cluster import Cluster
 from cluster.model.ids import NetworkId, ServiceId, TaskId
@@ -90,7 +91,7 @@ def decide(
     addresses = _Addresses(snapshot, networks, index or UsageIndex())
     endpoints = _Endpoints(snapshot, addresses)
     changes: list[Change] = [
-        AllocateNetwork(n.id, n.vni, n.subnet, n.gateway) for n in new_networks
+        AllocateNetwork(n.id, n.vni, n.subnet, n.gateway, n.subnet6) for n in new_networks
     ]
     new_tasks = snapshot.tasks.by_node.get(None, NO_TASKS).derive(_unallocated_tasks)
     if services is not None:
@@ -218,6 +219,7 @@ def _allocate_networks(snapshot: Snapshot, cluster: Cluster) -> list[Network]:
     avoided = [reserved, *allocated, *chosen, *_node_addresses(snapshot)]
     in_use = _host_networks(snapshot)
     pools = [p for p in map(parse_subnet, cluster.address_pool) if p]
+    allocated6 = [IPv6Network(n.subnet6) for n in snapshot.networks.values() if n.subnet6]
     made: list[Network] = []
     for network in sorted(waiting, key=lambda n: not n.spec.subnets):
         subnets = _chosen_subnets(network)
@@ -233,12 +235,26 @@ def _allocate_networks(snapshot: Snapshot, cluster: Cluster) -> list[Network]:
             if free is None:
                 continue
             subnets = [free]
+        subnet6 = None
+        if network.spec.is_dual_stack:
+            subnet6 = allocate_subnet6(network.spec, cluster, allocated6, snapshot)
+            if subnet6 is None:
+                continue
+            allocated6.append(subnet6)
         vni = INGRESS_VNI if network.spec.ingress else _lowest_free(vnis)
         allocated += subnets
         avoided += subnets
         vnis.add(vni)
         first = next(iter(network.spec.subnets), SubnetSpec(str(subnets[0]))).with_gateway()
-        made.append(replace(network, vni=vni, subnet=str(subnets[0]), gateway=first.gateway))
+        made.append(
+            replace(
+                network,
+                vni=vni,
+                subnet=str(subnets[0]),
+                gateway=first.gateway,
+                subnet6=str(subnet6 or ""),
+            )
+        )
     return made
 
 

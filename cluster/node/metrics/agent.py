@@ -132,6 +132,13 @@ WORKER: tuple[Metric[WorkerStats], ...] = (
     ),
     Metric(
         MetricKind.GAUGE,
+        "hivewire_worker_tasks_ipv4_only",
+        "Tasks on dual-stack networks that have no AAAA records, because they listen on a port "
+        "only over IPv4.",
+        lambda s: s.plan.ipv4_only,
+    ),
+    Metric(
+        MetricKind.GAUGE,
         "hivewire_worker_sandboxes_broken",
         "Task network namespaces that could not be configured.",
         lambda s: s.plan.broken,

@@ -12,10 +12,11 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from ipaddress import ip_address, ip_network
+from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import Any
 
 from dataplane.dns.zone import Names, NetworkNames, View
+from dataplane.dual_stack import SubnetPair
 from dataplane.sidecar import replies
 
 
@@ -108,7 +109,13 @@ def encode_names(names: Names, known: Mapping[str, NetworkNames]) -> bytes:
         for id_, network in names.networks.items()
     }
     views = {
-        id_: [view.networks, view.has_upstream, view.upstreams, sorted(map(int, view.addresses))]
+        id_: [
+            view.networks,
+            view.has_upstream,
+            view.upstreams,
+            sorted(map(int, view.addresses)),
+            view.has_ipv6,
+        ]
         for id_, view in names.views.items()
     }
     return json.dumps({"networks": networks, "views": views}).encode()
@@ -137,8 +144,9 @@ def _names(read: Any, known: Mapping[str, NetworkNames]) -> Names:  # noqa: ANN4
             has_upstream,
             tuple((host, port) for host, port in upstreams),
             frozenset(map(ip_address, own)),
+            has_ipv6,
         )
-        for id_, (seen, has_upstream, upstreams, own) in read["views"].items()
+        for id_, (seen, has_upstream, upstreams, own, has_ipv6) in read["views"].items()
     }
     return Names(networks, views)
 
@@ -153,6 +161,8 @@ def _plain(names: NetworkNames) -> dict[str, object]:
         "starting": {name: [int(a) for a in found] for name, found in names.starting.items()},
         "subnet": None if names.subnet is None else str(names.subnet),
         "other_subnets": list(map(str, names.other_subnets)),
+        "subnet6": None if names.dual_stack is None else str(names.dual_stack.ipv6),
+        "ipv4_only": [int(address) for address in names.ipv4_only],
     }
 
 
@@ -166,4 +176,8 @@ def _network(plain: Any) -> NetworkNames:  # noqa: ANN401  (JSON from `_plain`)
         starting={name: tuple(map(ip_address, a)) for name, a in plain["starting"].items()},
         subnet=None if plain["subnet"] is None else ip_network(plain["subnet"]),
         other_subnets=tuple(map(ip_network, plain.get("other_subnets", ()))),
+        dual_stack=SubnetPair(IPv4Network(plain["subnet"]), IPv6Network(plain["subnet6"]))
+        if plain.get("subnet6")
+        else None,
+        ipv4_only=frozenset(map(ip_address, plain.get("ipv4_only", ()))),
     )

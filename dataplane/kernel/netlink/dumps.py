@@ -108,14 +108,14 @@ class Chain:
     table: str
     name: str
     is_forward: bool = False
-    """Whether this is a base chain on the forward hook that processes IPv4 packets."""
+    """Whether this is a base chain on the forward hook that processes IP packets."""
     is_drop: bool = False
     """Whether the chain's default policy is `drop`."""
 
     @property
     def family_name(self) -> str:
         """The name of the chain's address family in nft(8) syntax, such as `inet`."""
-        return FAMILY_NAMES.get(self.family, str(self.family))
+        return {**FAMILY_NAMES, rt.AF_INET6: "ip6"}.get(self.family, str(self.family))
 
 
 @dataclass(frozen=True, slots=True)
@@ -302,7 +302,7 @@ def read_all_chains(dump: Iterable[Received]) -> list[Chain]:
                 family,
                 text(attributes.get(_NFTA_CHAIN_TABLE, b"")),
                 text(attributes.get(_NFTA_CHAIN_NAME, b"")),
-                is_forward=family in FAMILY_NAMES
+                is_forward=family in {*FAMILY_NAMES, rt.AF_INET6}
                 and int.from_bytes(hook.get(_NFTA_HOOK_HOOKNUM, b""), "big") == _NF_INET_FORWARD,
                 is_drop=policy is not None and int.from_bytes(policy, "big") == _NF_DROP,
             )

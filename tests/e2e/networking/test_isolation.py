@@ -51,7 +51,7 @@ for address in addresses:
             if time.monotonic() >= until:
                 break
             time.sleep(0.05)
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
+    with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, 2) as udp:
         udp.settimeout(0.3)
         try:
             udp.sendto(b"who?", (address, 80))
@@ -195,3 +195,42 @@ def test_policy_admits_only_listed_services(layout: Layout) -> None:
     set_label({})
     _, reached, _ = probe(layout, "after", ("green",), [], targets, wait_s=5)
     assert all(reached.values())
+
+
+LISTENER = """
+import socket, time
+server = socket.create_server(("::", 80), family=socket.AF_INET6, dualstack_ipv6=True)
+time.sleep(600)
+"""
+
+
+def test_dual_stack_networks_are_isolated_and_restricted_in_both_families(layout: Layout) -> None:
+    api = Api(layout.socket(layout.nodes[0]))
+    for network in ("six", "other-six"):
+        api.call("POST", "/networks/create", {"Name": network, "EnableIPv6": True})
+    lab.create_web(api, replicas=1, port=0, name="ipv4-only", network="six")
+    container = {"Image": "host", "Command": [sys.executable, "-I", "-S", "-c", LISTENER]}
+    spec = {
+        "Name": "both",
+        "Labels": {"hivewire.allow": "friend"},
+        "TaskTemplate": {"ContainerSpec": container, "Networks": [{"Target": "six"}]},
+        "Mode": {"Global": {}},
+    }
+    api.call("POST", "/services/create", spec)
+    lab.wait_until("replicas run", lambda: len(api.running("both")) == 2)
+    vips = json.loads(api.call("GET", "/services/both"))["Endpoint"]["VirtualIPs"]
+    filters = urllib.parse.quote(json.dumps({"service": ["both"]}))
+    tasks = json.loads(api.call("GET", f"/tasks?filters={filters}"))
+    own = [a for task in tasks for n in task["NetworksAttachments"] for a in n["Addresses"]]
+    targets = [address.partition("/")[0] for address in (*(it["Addr"] for it in vips), *own)]
+    assert sum(":" in address for address in targets) == 3
+
+    _, reached, _ = probe(layout, "friend", ("six",), [], targets, wait_s=20)
+    assert reached == dict.fromkeys(targets, True)
+    names = ["both", "tasks.both", "ipv4-only"]
+    found, reached, _ = probe(layout, "denied", ("six",), names, targets[:2])
+    assert not any(reached.values())
+    assert {*found["both"], *found["tasks.both"]} == set(targets)
+    assert [":" in address for address in found["ipv4-only"]] == [False]
+    _, reached, _ = probe(layout, "foreign", ("other-six",), [], targets[1::2])
+    assert not any(reached.values())

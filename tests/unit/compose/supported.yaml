@@ -88,6 +88,7 @@ networks:
     driver_opts: {encrypted: "true"}
     attachable: true
     internal: true
+    enable_ipv6: true
     labels: {a: b}
     ipam:
       driver: default

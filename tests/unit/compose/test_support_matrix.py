@@ -41,7 +41,6 @@ REJECTED_VALUES: dict[str, object] = {
     ],
     "services.*.networks.*.driver_opts": {"a": "b"},
     "services.*.volumes.volume.subpath": "a",
-    "networks.*.enable_ipv6": True,
     "secrets.*.driver": "vault",
 }
 

@@ -58,7 +58,6 @@ def test_valid_network_is_accepted(requested: NetworkSpec) -> None:
         (spec("10.3.0.0"), "too small"),
         (spec("10.3.0.0/30"), "subnet 10.3.0.0/30 is too small: use /29 or larger"),
         (spec("10.3.0.5/24"), "has host bits set: did you mean 10.3.0.0/24?"),
-        (spec("fd00::/64"), "IPv6 is not supported"),
         (spec("127.0.0.0/24"), "overlaps the reserved range 127.0.0.0/8"),
         (spec("0.0.0.0/0"), "overlaps the reserved range"),
         (spec("10.3.0.0/24", "10.4.0.1"), "gateway '10.4.0.1': expected a host address"),

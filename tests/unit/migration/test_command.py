@@ -25,8 +25,8 @@ def test_import_writes_files_and_lists_differences(tmp_path: Path) -> None:
     assert last.startswith("Wrote imported.yml, st.yml.")
     assert "differs  service web: Name: web -> imported_web" in lines
     assert [line.removeprefix("differs  ") for line in lines if "Name:" not in line] == [
-        "network ov6: EnableIPv6: true -> (none)",
         "network ov6: IPAM.Config: - Subnet=fd00:32::/64 Gateway=fd00:32::1",
+        "network ov6: IPAM.Config: + Subnet=fd00:32::/64",
         "service full: volume v1 starts empty: copy its data",
         "service full: Networks.ov2.DriverOpts.x: y -> (none)",
         "service full: requires `hivewire stack deploy`: the Docker CLI does not support dns_opt",

@@ -25,6 +25,25 @@ async def create(api: Caller, name: str, **changes: object) -> str:
     return str(answer["Id"])
 
 
+def dual_stack(*subnets: str, **config: str) -> dict[str, object]:
+    ipam = {"Config": [{"Subnet": subnet, **config} for subnet in subnets]}
+    return {"Name": "n", "EnableIPv6": True, "IPAM": ipam}
+
+
+async def test_dual_stack_networks_get_distinct_ipv6_subnets(api: Caller) -> None:
+    await api.post("/networks/create", dual_stack("fd00:1::/64", Gateway="fd00:1::1"), 201)
+    overlapping = dual_stack("fd00:1::/48") | {"Name": "m"}
+    assert "overlaps network n" in await api.refused("POST", "/networks/create", 409, overlapping)
+    for name in ("a", "b"):
+        await create(api, name, EnableIPv6=True)
+
+    chosen, *allocated = [await api.get(f"/networks/{name}") for name in "nab"]
+    assert chosen["EnableIPv6"] is True
+    assert chosen["IPAM"]["Config"][1] == {"Subnet": "fd00:1::/64", "Gateway": "fd00:1::1"}
+    subnets = [it["IPAM"]["Config"][1]["Subnet"] for it in allocated]
+    assert [subnet.split(":", 3)[3] for subnet in subnets] == ["1::/64", "2::/64"]
+
+
 async def test_create_accepts_docker_cli_request(api: Caller) -> None:
     network_id = await create(
         api, "net1", Driver="overlay", Scope="",
@@ -90,7 +109,18 @@ async def test_unknown_field_produces_warning(api: Caller) -> None:
         ({"Name": "n", "Options": {"com.docker.network.driver.mtu": "x"}}, 400, "invalid MTU"),
         ({"Name": "n", "Options": {"com.docker.network.driver.mtu": "9" * 5000}}, 400, "MTU"),
         ({"Name": "n", "Options": {"other": "1"}}, 501, "'other' is not supported"),
-        ({"Name": "n", "EnableIPv6": True}, 501, "IPv6"),
+        (dual_stack("fd00::/64") | {"EnableIPv6": False}, 400, "requires --ipv6"),
+        (dual_stack("fd00::/64", "fd01::/64"), 400, "only one IPv6 subnet"),
+        (dual_stack("10.1.0.0/24", "10.2.0.0/24"), 400, "several IPv4 subnets"),
+        (dual_stack("fd00::1/64"), 400, "without host bits"),
+        (dual_stack("fd00::%eth0/64"), 400, "invalid subnet"),
+        (dual_stack("fe80::/64"), 400, "unique local"),
+        (dual_stack("::/0"), 400, "unique local"),
+        (dual_stack("fd00::/8"), 400, "reserves"),
+        (dual_stack("fd00::/121"), 400, "use /120 or larger"),
+        (dual_stack("fd00::/64", Gateway="fd00::2"), 400, "expected fd00::1"),
+        (dual_stack("fd00::/64", IPRange="fd00::/80"), 400, "cannot have an IP range"),
+        (dual_stack() | {"Options": {MTU_OPTION: "1329"}}, 400, "at least 1330"),
         ({"Name": "n", "EnableIPv4": False}, 400, "IPv4"),
         ({"Name": "n", "ConfigOnly": True}, 501, "configuration-only"),
         ({"Name": "n", "IPAM": {"Driver": "mine"}}, 400, "IPAM driver"),

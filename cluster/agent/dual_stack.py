@@ -1,0 +1,142 @@
+"""Decides where the tasks of dual-stack networks are offered over IPv6 (pure).
+
+Clients prefer IPv6, but many servers listen only on 0.0.0.0. A task is therefore announced as an
+IPv6 server only on the evidence of its listening sockets. Without that, its names get no AAAA
+records, and the proxy serves IPv6 clients of its published ports over IPv4.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Mapping
+from dataclasses import dataclass, replace
+from ipaddress import IPv4Network, IPv6Address, IPv6Network
+
+from cluster.allocation.build import gateway_address
+from cluster.allocation.records import (
+    INGRESS_SCOPE,
+    PUBLISHED_BY_HOSTNAME,
+    EndpointRecord,
+    Phase,
+    decode_body,
+)
+from cluster.model.assignment import Allocation, Assignment, ClusterInfo
+from cluster.model.ids import TaskId
+from cluster.model.task import Task
+from dataplane.addressing import Address
+from dataplane.dual_stack import gateway_pool6
+from dataplane.listener import Listener
+from dataplane.plan import PublishedPort
+
+_EPHEMERAL_PORT_MIN = 32768
+"""UDP sockets from this port on are taken for those of clients (see `ip_local_port_range`)."""
+
+
+@dataclass(frozen=True, slots=True)
+class TaskPorts:
+    """The (protocol, port) pairs on which a task can be reached, by address family."""
+
+    ipv6: frozenset[tuple[str, int]] = frozenset()
+    """The ports with a listener on all IPv6 addresses."""
+    ipv4_only: frozenset[tuple[str, int]] = frozenset()
+    """The ports with an IPv4 listener but no IPv6 listener."""
+
+
+PortsByTask = Mapping[TaskId, TaskPorts]
+"""The ports of this node's tasks on dual-stack networks. A task is missing until they are known."""
+Target = tuple[Address | None, str, int]
+"""A task's IPv4 gateway address, a protocol and a port."""
+
+
+def task_ports(listeners: Iterable[Listener]) -> TaskPorts:
+    """Summarize the listening sockets of a task's network namespace."""
+    ipv4, ipv6, wildcard = (set[tuple[str, int]]() for _ in range(3))
+    for listener in listeners:
+        port, address = (listener.protocol, listener.port), listener.address
+        if isinstance(address, IPv6Address):
+            address = address.ipv4_mapped or address
+        is_client = listener.protocol == "udp" and listener.port >= _EPHEMERAL_PORT_MIN
+        if address.is_loopback:
+            continue
+        if isinstance(address, IPv6Address):
+            (wildcard if address.is_unspecified else ipv6).add(port)
+        elif not is_client:
+            ipv4.add(port)
+    return TaskPorts(frozenset(wildcard), frozenset(ipv4 - ipv6 - wildcard))
+
+
+def pool6(info: ClusterInfo, assignment: Assignment) -> IPv6Network | None:
+    """Return the IPv6 gateway pool, or None if the cluster has no dual-stack network."""
+    # The assignment can arrive before the cluster info that announces its network.
+    is_needed = info.has_dual_stack or any(n.subnet6 for n in assignment.networks.values())
+    return gateway_pool6(info.cluster) if is_needed else None
+
+
+def is_dual_stack(task: Task, assignment: Assignment, *, is_routed: bool = False) -> bool:
+    """Return whether a task is on a dual-stack network; with `is_routed`, one that is external."""
+    if task.guest is not None:  # guests have only IPv4
+        return False
+    networks = filter(None, (assignment.networks.get(it.network) for it in task.attachments))
+    return any(it.subnet6 and not (is_routed and it.spec.internal) for it in networks)
+
+
+def serves_ipv6(
+    task: TaskId, allocation: Allocation, assignment: Assignment, known: PortsByTask
+) -> bool:
+    """Return the value of `EndpointRecord.serves_ipv6` for one of a task's records."""
+    if task not in known:
+        return False
+    if allocation.scope != INGRESS_SCOPE:
+        return not known[task].ipv4_only
+    ports = decode_body(allocation.body, Phase.SERVING).ports
+    targets = {(it.protocol, it.target) for it in ports if it.published != PUBLISHED_BY_HOSTNAME}
+    return targets <= _routed_ports(task, assignment, known)
+
+
+def ipv6_targets(
+    records: Iterable[EndpointRecord],
+    assignment: Assignment,
+    known: PortsByTask,
+    subnet: IPv4Network,
+) -> set[Target]:
+    """Return the task ports to which IPv6 clients can be sent by DNAT.
+
+    Args:
+        records: All nodes' records in the ingress scope.
+        assignment: This node's assignment, whose tasks may also have host-mode ports.
+        known: The ports on which those tasks listen.
+        subnet: This node's gateway subnet.
+    """
+    found: set[Target] = {
+        (record.gateway_address, port.protocol, port.target)
+        for record in records
+        if record.serves_ipv6
+        for port in record.ports
+        if port.published != PUBLISHED_BY_HOSTNAME
+    }
+    for task in filter(None, map(assignment.tasks.get, known)):
+        address = gateway_address(task, assignment.networks, subnet)
+        found.update((address, *port) for port in _routed_ports(task.id, assignment, known))
+    return found
+
+
+def with_ipv6_dnat(
+    ports: Iterable[PublishedPort], targets: Container[Target]
+) -> tuple[PublishedPort, ...]:
+    """Return the ports, with those marked as dual-stack whose backends are all in `targets`."""
+    return tuple(
+        replace(port, is_dual_stack=True)
+        if port.backends
+        and all((it.address, port.protocol, it.port) in targets for it in port.backends)
+        else port
+        for port in ports
+    )
+
+
+def _routed_ports(
+    task: TaskId, assignment: Assignment, known: PortsByTask
+) -> frozenset[tuple[str, int]]:
+    """Return the ports that are open at a task's IPv6 gateway address, if it has one."""
+    found = assignment.tasks.get(task)
+    if found is None or not is_dual_stack(found, assignment, is_routed=True):
+        return frozenset()
+    return known[task].ipv6
