@@ -10,8 +10,6 @@ Modules:
     shutdown: The `/hivewire/shutdown` routes, which prepare this node for a host shutdown or cancel
         that.
     users: The `/hivewire/users` routes, which manage the users of the API's TCP port.
-    volume_client: The HTTP client with which a manager calls the source and target nodes of a
-        volume move.
     volume_moves: The `/hivewire/volume-moves` route, with which a manager copies volumes between
         nodes.
     volume_transfers: The routes that a manager calls on the source and target nodes of a volume

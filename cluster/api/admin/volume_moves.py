@@ -24,10 +24,10 @@ import msgspec
 from aiohttp import web
 
 from cluster.aio.task_group import TaskGroup, causes
-from cluster.api.admin.volume_client import VolumePeer
 from cluster.api.admin.volume_transfers import EXPORT_PATH, IMAGE_PATH, STAGING_PATH, ImageRequest
 from cluster.api.backend.interfaces import StoreAndRemote
 from cluster.api.http.lookup import find_node
+from cluster.api.http.node_api import NodeApi
 from cluster.api.http.request import Route, fresh_snapshot
 from cluster.api.http.streaming import Write, stream_written
 from cluster.control.slots import is_live, should_run
@@ -67,6 +67,14 @@ class MoveProgress(msgspec.Struct, rename="pascal", omit_defaults=True):
     total_bytes: int = 0
     done: bool = False
     error: str = ""
+
+
+class _Named(msgspec.Struct, rename="pascal"):
+    name: str
+
+
+class _Listing(msgspec.Struct, rename="pascal"):
+    volumes: list[_Named]
 
 
 class VolumeMoveRoutes:
@@ -111,7 +119,7 @@ class _Mover:
     ) -> None:
         self._backend = backend
         self._name = name
-        self._source, self._target = VolumePeer(backend, source), VolumePeer(backend, target)
+        self._source, self._target = NodeApi(backend, source), NodeApi(backend, target)
         self._write = write
         self._move = VolumeMove(
             new_id(backend.rng), (name,), source.id, target.id, self._target.name
@@ -183,7 +191,7 @@ class _Mover:
 
     async def _plan(self) -> dict[str, int]:
         """Check the move without stopping anything, and return each volume's size in bytes."""
-        present, taken = await self._source.volumes(), await self._target.volumes()
+        present, taken = await _volumes(self._source), await _volumes(self._target)
         names = volume_group(self._backend.snapshot(), self._name, self._source.id, present - taken)
         self._move = replace(self._move, volumes=names)
         self._check_target(taken)
@@ -275,7 +283,7 @@ class _Mover:
     async def _install(self) -> None:
         names = self._move.volumes
         entries = {it: await self._source.get(f"{EXPORT_PATH}/{it}", Volume) for it in names}
-        self._check_target(await self._target.volumes())
+        self._check_target(await _volumes(self._target))
         await self._advance(MoveStep.INSTALL)
         for name, entry in entries.items():
             await self._target.post(f"{self._staging}/{name}", entry)
@@ -342,3 +350,8 @@ def _starting(snapshot: Snapshot, users: Sequence[Task]) -> list[Task]:
         and should_run(task)
         and task.status.state not in (TaskState.RUNNING, TaskState.COMPLETE)
     ]
+
+
+async def _volumes(node: NodeApi) -> set[str]:
+    """Return the names of a node's volumes."""
+    return {it.name for it in (await node.get("/volumes", _Listing)).volumes}

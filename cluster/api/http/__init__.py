@@ -6,6 +6,7 @@ Modules:
     filters: Parses and evaluates the `filters` query parameter (pure).
     forwarding: Forwards a worker's read requests for cluster objects to a manager.
     lookup: Resolves an ID, name or ID prefix to an object, as Docker does (pure).
+    node_api: A manager's client for the JSON routes of another node's API.
     node_client: An HTTP client for a single request from a manager to another node's API.
     patterns: Regular expressions in API filters, matched with RE2 (pure).
     request: Helpers for route handlers: bodies, query parameters, responses and preconditions.

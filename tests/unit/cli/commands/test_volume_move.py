@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.aio.reconcile import reconcile
-from cluster.api.admin.volume_client import VolumePeer
+from cluster.api.http.node_api import NodeApi
 from cluster.api.server import serve
 from cluster.cli.commands.volume import show_move
 from cluster.cli.terminal.console import progress_bars
@@ -87,14 +87,14 @@ async def test_move_needs_one_source_and_never_overwrites(
 async def test_move_fails_if_the_source_changes(
     shell: Shell, target: VolumeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    get = VolumePeer.get
+    get = NodeApi.get
 
-    async def write_first(peer: VolumePeer, path: str, kind: type[object]) -> object:
+    async def write_first(peer: NodeApi, path: str, kind: type[object]) -> object:
         if path.endswith("/digest"):
             (data_directory(tmp_path / "n1", "data") / "late").touch()
         return await get(peer, path, kind)
 
-    monkeypatch.setattr(VolumePeer, "get", write_first)
+    monkeypatch.setattr(NodeApi, "get", write_first)
     assert "differs" in await shell.run("volume", "move", "data", "w1", code=1)
     assert not await target.volumes()
     assert not shell.backend.snapshot().moves
@@ -165,4 +165,4 @@ async def test_any_response_of_a_node_is_decoded_or_rejected(start: bytes, rest:
         yield start + rest
 
     with suppress(UnavailableError):
-        await VolumePeer(MemoryBackend(), WORKER).decode_untrusted(body(), Volume)
+        await NodeApi(MemoryBackend(), WORKER).decode_untrusted(body(), Volume)

@@ -1,7 +1,6 @@
-"""The HTTP client with which a manager calls the source and target nodes of a volume move.
+"""A manager's client for the JSON routes of another node's API.
 
-The module `volume_transfers` serves these calls. The nodes are untrusted, so their responses are
-validated.
+Nodes are untrusted, so their responses are bounded and decoded with type checks.
 """
 
 from __future__ import annotations
@@ -28,16 +27,8 @@ class _ErrorBody(msgspec.Struct):
     message: str
 
 
-class _Named(msgspec.Struct, rename="pascal"):
-    name: str
-
-
-class _Listing(msgspec.Struct, rename="pascal"):
-    volumes: list[_Named]
-
-
-class VolumePeer:
-    """A client for the source or target node of a volume move.
+class NodeApi:
+    """A client for one node's API.
 
     Methods raise `ClusterError`, possibly inside an exception group.
     """
@@ -47,10 +38,6 @@ class VolumePeer:
         self.name = node_name(node)
         self._backend = backend
 
-    async def volumes(self) -> set[str]:
-        """Return the names of the node's volumes."""
-        return {it.name for it in (await self.get("/volumes", _Listing)).volumes}
-
     async def get(self, path: str, kind: type[_T]) -> _T:
         """Send a GET request, and return the JSON response decoded as `kind`."""
         async with self.request("GET", path) as body:
@@ -58,12 +45,19 @@ class VolumePeer:
 
     async def post(self, path: str, value: object) -> None:
         """Send a POST request with `value` as its JSON body."""
-
-        async def body() -> AsyncIterator[bytes]:
-            yield msgspec.json.encode(value)
-
-        async with self.request("POST", path, body(), "application/json"):
+        async with self.request("POST", path, _json_body(value), "application/json"):
             pass
+
+    async def call(self, path: str, value: object, kind: type[_T]) -> _T:
+        """Send a POST request with a JSON body, and return the JSON response.
+
+        Args:
+            path: The percent-encoded path and query string.
+            value: The request body.
+            kind: The type as which the response is decoded.
+        """
+        async with self.request("POST", path, _json_body(value), "application/json") as body:
+            return await self.decode_untrusted(body, kind)
 
     @asynccontextmanager
     async def request(
@@ -126,3 +120,7 @@ class VolumePeer:
         return UnavailableError(
             f"lost the connection to node {self.name}: see that node's daemon log for the cause"
         )
+
+
+async def _json_body(value: object) -> AsyncIterator[bytes]:
+    yield msgspec.json.encode(value)
