@@ -163,12 +163,15 @@ class Meter(Protocol):
         """Return the counters of the access policies and the anti-spoofing rules."""
         ...
 
-    async def backends(self, targets: Collection[str]) -> Mapping[str, set[frozenset[str]]]:
+    async def backends(
+        self, targets: Collection[str], sandbox_id: str | None = None
+    ) -> Mapping[str, set[frozenset[str]]]:
         """Return the backend addresses in the installed rules for each VIP or published port.
 
         Every task has its own copy of the load-balancing rules for VIPs. The result holds one set
         of addresses per distinct copy, so more than one set means that the tasks' rules differ. A
-        VIP is omitted if no task on this node is attached to its network.
+        VIP is omitted if no task on this node is attached to its network. With `sandbox_id`, only
+        that task's copy is read.
         """
         ...
 

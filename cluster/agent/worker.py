@@ -349,6 +349,10 @@ class Worker:
         """Return the most recently applied data plane plan, or None if there is none yet."""
         return self._plans.plan
 
+    def sandbox(self, task: TaskId) -> Path | None:
+        """Return the path of a task's network namespace, or None if it is not ready."""
+        return self._plans.sandbox(task)
+
     def reading(self) -> DecodedRecords:
         """Return the other nodes' verified gossip records."""
         return self._plans.reading

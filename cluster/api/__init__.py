@@ -9,6 +9,7 @@ Modules:
     backend: The interfaces through which the API reaches its node.
     dashboard: The web dashboard, and the tables of cluster status that it and `hivewire top`
         display.
+    diagnose: `hivewire network diagnose`: finds the reason why one task cannot reach a destination.
     docker_json: Converts between the Docker Engine API's JSON and the cluster model (pure).
     engine: Engine API routes that concern one node: containers, images, volumes and events.
     http: HTTP support for all routes: requests, errors, filters, streaming and forwarding.

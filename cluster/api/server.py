@@ -36,6 +36,7 @@ from cluster.api.admin.volume_moves import VolumeMoveRoutes
 from cluster.api.admin.volume_transfers import VolumeTransferRoutes
 from cluster.api.backend.interfaces import Backend, StoreLocalAndRemote
 from cluster.api.dashboard.routes import DashboardRoutes
+from cluster.api.diagnose.routes import DiagnoseRoutes
 from cluster.api.engine.archives import ArchiveRoutes
 from cluster.api.engine.attach import AttachRoutes
 from cluster.api.engine.attachments import AttachmentRoutes
@@ -153,6 +154,7 @@ def _routes(backend: Backend, events: EventRoutes, requests: RequestStats) -> li
         MetricsRoutes(backend, requests),
         GossipRoutes(backend),
         DoctorRoutes(backend),
+        DiagnoseRoutes(backend),
         VolumeRoutes(backend),
         RegistryRoutes(backend),
         ImageRoutes(backend),

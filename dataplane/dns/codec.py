@@ -14,10 +14,10 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from ipaddress import IPv4Address, IPv6Address
+from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from dataplane.addressing import Address
 
@@ -72,6 +72,8 @@ class Rcode(IntEnum):
 
 
 CLASS_IN = 1
+_ADDRESS_RECORDS = ((Type.A, 4), (Type.AAAA, 16))
+"""The record types that hold an address, each with its size in bytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,6 +177,38 @@ def encode_response(
     )
 
 
+def encode_query(id_: int, name: str, type_: Type) -> bytes:
+    """Encode a recursive query that accepts a response of any size.
+
+    Args:
+        id_: The 16-bit query ID.
+        name: A valid DNS name without the trailing dot.
+        type_: The record type.
+    """
+    question = _encode_name(name) + _QUESTION_TAIL.pack(type_, CLASS_IN)
+    return HEADER.pack(id_, RD, 1, 0, 0, 1) + question + _encode_opt(Rcode.NOERROR)
+
+
+def decode_answer_untrusted(response: bytes) -> tuple[int, list[IPv4Address | IPv6Address]]:
+    """Return a response's code and the addresses in its A and AAAA answers.
+
+    Raises:
+        MalformedQueryError: If the data is not a complete response to one question.
+    """
+    rcode = rcode_of_untrusted(response)
+    if rcode is None:
+        raise MalformedQueryError("DNS message is not a response")
+    _, _, questions, answers, _, _ = HEADER.unpack_from(response)
+    if questions != 1:
+        raise MalformedQueryError("DNS response does not have exactly one question")
+    records = _read_records(
+        response, _skip_name(response, HEADER_BYTES) + _QUESTION_TAIL.size, answers
+    )
+    return rcode, [
+        ip_address(data) for type_, _, _, data in records if (type_, len(data)) in _ADDRESS_RECORDS
+    ]
+
+
 def rcode_of_untrusted(response: bytes) -> int | None:
     """Return the response code of an upstream's response, or None if it is not a DNS response."""
     if len(response) < HEADER_BYTES or not response[2] & 0x80:
@@ -222,7 +256,15 @@ def _label_text(label: bytes) -> str:
 
 def _find_edns(data: bytes, at: int, records: int) -> tuple[int, int] | None:
     """Return the payload size and version of the OPT record among the next records, if any."""
-    for _ in range(records):
+    for type_, class_, ttl, _ in _read_records(data, at, records):
+        if type_ == Type.OPT:
+            return class_, ttl >> 16 & 0xFF
+    return None
+
+
+def _read_records(data: bytes, at: int, count: int) -> Iterator[tuple[int, int, int, bytes]]:
+    """Yield the type, class, TTL and data of the `count` records that start at offset `at`."""
+    for _ in range(count):
         at = _skip_name(data, at)
         if at + _RECORD_TAIL.size > len(data):
             raise MalformedQueryError("DNS record is truncated")
@@ -230,9 +272,7 @@ def _find_edns(data: bytes, at: int, records: int) -> tuple[int, int] | None:
         at += _RECORD_TAIL.size + length
         if at > len(data):
             raise MalformedQueryError("DNS record is truncated")
-        if type_ == Type.OPT:
-            return class_, ttl >> 16 & 0xFF
-    return None
+        yield type_, class_, ttl, data[at - length : at]
 
 
 def _skip_name(data: bytes, at: int) -> int:

@@ -13,7 +13,7 @@ import contextlib
 import socket
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
@@ -59,16 +59,18 @@ class KernelMeter:
         directory = self.run_directory / names.NETNS_DIRECTORY
         return await asyncio.to_thread(_read_filtered, directory, self.plan)
 
-    async def backends(self, targets: Collection[str]) -> dict[str, set[frozenset[str]]]:
+    async def backends(
+        self, targets: Collection[str], sandbox_id: str | None = None
+    ) -> dict[str, set[frozenset[str]]]:
         """Return the backend addresses installed in nftables for each VIP or published port.
 
         Each task's network namespace has its own copy of a VIP's rules, and the copies can differ.
         The result therefore holds one set of addresses for each distinct copy. A VIP is omitted if
-        no local task is attached to its network.
+        no local task is attached to its network. With `sandbox_id`, only that task's copy is read.
         """
-        read = partial(
-            _read_backends, self.run_directory / names.NETNS_DIRECTORY, self.plan, targets
-        )
+        sandboxes = tuple(it for it in self.plan.sandboxes if sandbox_id in (None, it.id))
+        plan = replace(self.plan, sandboxes=sandboxes)
+        read = partial(_read_backends, self.run_directory / names.NETNS_DIRECTORY, plan, targets)
         return await asyncio.to_thread(run_in_namespace, self.node, read)
 
 

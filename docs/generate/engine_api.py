@@ -112,6 +112,7 @@ _OWN: Mapping[str, str] = {
     "POST /hivewire/configs/{id}/rollback": "Restore the previous version of a config.",
     "POST /hivewire/secrets/{id}/replace": "Replace a secret's data in all services that use it.",
     "POST /hivewire/secrets/{id}/rollback": "Restore the previous version of a secret.",
+    "POST /hivewire/diagnose": "Find out why a task cannot reach a destination.",
     "GET /hivewire/doctor": "Run the node's diagnostic checks.",
     "GET /hivewire/gossip/members": "List the gossip members known to the node.",
     "GET /hivewire/gossip/tables": "Summarize the node's gossip logs.",
@@ -135,6 +136,7 @@ _OWN: Mapping[str, str] = {
 }
 _INTERNAL: Mapping[str, str] = {
     "/hivewire/challenges": "Verifies the identity of a host that is being added.",
+    "/hivewire/probes/": "Runs the probes of a diagnosis in a task's network namespace.",
     "/hivewire/report": "Streams a node's statistics for the dashboard.",
     "/hivewire/task-logs": "Transfers task logs from a node to a manager.",
     "/hivewire/ui/": "Serves the dashboard, its event streams and its actions.",

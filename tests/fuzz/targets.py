@@ -299,7 +299,8 @@ def _join_token(data: bytes) -> None:
 
 
 def _dns_query(data: bytes) -> None:
-    dns.rcode_of_untrusted(data)
+    with contextlib.suppress(dns.MalformedQueryError):
+        dns.decode_answer_untrusted(data)
     with contextlib.suppress(dns.MalformedQueryError):
         query = dns.decode_query_untrusted(data)
         reply = Zone().answer(query, Random(1))

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from ipaddress import IPv4Network
+from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from cluster.api.backend.agent_view import AgentView
@@ -87,6 +88,8 @@ class LocalTasks:
     """
     guests: LocalGuests | None = None
     """The node's attachments. They are not containers, so `assignment` leaves them out."""
+    sandbox: Callable[[TaskId], Path | None] = lambda _: None
+    """Returns the path of a task's network namespace, or None if it has none."""
 
     @property
     def with_guests(self) -> Assignment:

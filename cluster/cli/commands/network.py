@@ -11,7 +11,7 @@ from cluster.cli.terminal.output import Table, echo, short, show, show_objects
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.cli.terminal.values import key_values
 from cluster.client.api import segment
-from cluster.client.errors import ApiError, for_each
+from cluster.client.errors import EXIT_ERROR, ApiError, for_each
 from cluster.client.json_object import JsonObject
 from cluster.model.network import NetworkSpec
 
@@ -19,6 +19,7 @@ _HEADERS = {
     "ID": "NETWORK ID", "Name": "NAME", "Driver": "DRIVER", "Scope": "SCOPE", "Subnet": "SUBNET",
     "Encrypted": "ENCRYPTED",
 }  # fmt: skip
+_STEP_HEADERS = {"Check": "STEP", "Result": "RESULT", "Text": "FINDING"}
 
 
 @click.group()
@@ -205,3 +206,37 @@ def prune(*, force: bool) -> None:
     deleted = client().post("/networks/prune").texts("NetworksDeleted")
     if deleted:
         echo("Deleted Networks:\n" + "\n".join(deleted))
+
+
+@network.command()
+@click.argument(
+    "source",
+    help="A service (its first running replica), a slot such as web.2, a task ID or a container.",
+)
+@click.argument(
+    "destination",
+    metavar="DESTINATION[:PORT[/udp]]",
+    help="The name or address to which the source connects, inside or outside the cluster.",
+)
+@format_option
+def diagnose(*, source: str, destination: str, style: str) -> None:
+    """Find out why a task cannot reach a destination.
+
+    From the source task's own network namespace, checks the shared network, DNS, the VIP, the
+    access policy, the tunnel, the path MTU and each replica's listener. Stops at the first step
+    that fails, prints its remedy, and exits with code 1. Run this command on a manager.
+    """
+    question = {"Source": source, "Destination": destination}
+    report = client().post("/hivewire/diagnose", body=question)
+    rows = [
+        {name: step.text(name) for name in (*_STEP_HEADERS, "Remedy")}
+        for step in report.items("Steps")
+    ]
+    if not style:
+        echo(f"From {report.text('Source')} on node {report.text('Node')} to {destination}:\n")
+    show(Table(_STEP_HEADERS, rows), style)
+    for row in rows:
+        if row["Remedy"] and not style:
+            echo(f"\nRemedy ({row['Check']}): {row['Remedy']}")
+    if any(row["Result"] == "failed" for row in rows):
+        raise SystemExit(EXIT_ERROR)

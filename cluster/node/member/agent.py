@@ -357,6 +357,7 @@ class Agent:
             worker.execute,
             worker.subnet,
             LocalGuests(guests, self.driver, worker.guest_status),
+            worker.sandbox,
         )
 
     # Callbacks of the manager session.

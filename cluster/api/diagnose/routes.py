@@ -1,0 +1,187 @@
+"""The routes of a diagnosis: one that a manager serves to users, and one that runs probes.
+
+Both require the admin role, because the probes open connections with a task's identity.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+import msgspec
+from aiohttp import web
+
+from cluster.aio.task_group import TaskGroup, causes
+from cluster.api.admin import doctor
+from cluster.api.backend.interfaces import StoreLocalAndRemote
+from cluster.api.diagnose import steps
+from cluster.api.diagnose.case import Case, display_name, parse_target_untrusted, resolve_case
+from cluster.api.diagnose.messages import DoctorFinding, ProbeRequest, ProbeResult, Step, StepResult
+from cluster.api.diagnose.probes import run_probes
+from cluster.api.http.node_api import NodeApi
+from cluster.api.http.request import Route, json_response, read_body_untrusted, require_manager
+from cluster.model.errors import (
+    ClusterError,
+    ConflictError,
+    InvalidArgumentError,
+    NotFoundError,
+    UnavailableError,
+)
+from cluster.model.ids import TaskId
+from cluster.model.node import NodeState, node_name, runs_release
+from cluster.model.task import Task
+from cluster.state.features import PREVIOUS_RELEASE
+from dataplane.driver import vip_target
+from dataplane.kernel.netns import run_in_namespace
+
+DIAGNOSE_PATH = "/hivewire/diagnose"
+PROBE_PATH = "/hivewire/probes"
+NODE_TIMEOUT_S = 30.0
+"""Maximum wait for one node's probes or `doctor` report."""
+PROBES_MAX = 2
+"""Maximum number of probe requests that a node runs at once. Each occupies a thread."""
+INSPECTED_REPLICAS_MAX = 4
+"""Maximum number of unreachable replicas whose own sockets are inspected."""
+_T = TypeVar("_T")
+
+
+class _Question(msgspec.Struct, rename="pascal"):
+    source: str
+    destination: str
+
+
+class DiagnoseRoutes:
+    """The handlers behind `hivewire network diagnose`."""
+
+    def __init__(self, backend: StoreLocalAndRemote) -> None:
+        self._backend = backend
+        self._probes = asyncio.Semaphore(PROBES_MAX)
+
+    def routes(self) -> list[Route]:
+        """Return the `/hivewire/diagnose` and `/hivewire/probes` routes."""
+        return [
+            Route("POST", DIAGNOSE_PATH, self.diagnose),
+            Route("POST", PROBE_PATH + "/{task}", self.probe),
+        ]
+
+    async def diagnose(self, request: web.Request) -> web.Response:
+        """Check the path from `Source` to `Destination`, and respond with the `Steps`.
+
+        This uses the manager's own copy of the state, so that it also works without a quorum.
+
+        Raises:
+            NodeRoleError: If this node is not a manager.
+            ClusterError: If the request is invalid, or the source is not running or cannot be
+                probed.
+        """
+        question = await _read_untrusted(request, _Question)
+        require_manager(self._backend.membership())
+        target = parse_target_untrusted(question.destination)
+        case = resolve_case(self._backend.snapshot(), question.source, target)
+        report = {
+            "Source": display_name(case.source),
+            "Node": case.node_name(case.source),
+            "Steps": msgspec.to_builtins(await self._steps(case)),
+        }
+        return json_response(report)
+
+    async def probe(self, request: web.Request) -> web.Response:
+        """Run the probes of a `ProbeRequest` in a local task's namespace.
+
+        Raises:
+            InvalidArgumentError: If the request is malformed.
+            NotFoundError: If the task has no network namespace on this node.
+            ConflictError: If the probes cannot be run.
+        """
+        probes = await _read_untrusted(request, ProbeRequest)
+        task = TaskId(request.match_info["task"])
+        local, view = self._backend.local_tasks(), self._backend.agent_view()
+        namespace = local.sandbox(task) if local else None
+        if namespace is None or view is None:
+            raise NotFoundError(f"task {task} has no network namespace on this node")
+        try:
+            async with self._probes:
+                run = partial(run_probes, probes)
+                result = await asyncio.to_thread(run_in_namespace, namespace, run)
+            installed = await view.meter.backends([probes.vip] if probes.vip else [], task)
+        except (OSError, ValueError) as error:
+            raise ConflictError(f"failed to probe from task {task}: {error}") from error
+        backends = tuple(sorted(it for copy in installed.get(probes.vip, ()) for it in copy))
+        return json_response(
+            msgspec.to_builtins(msgspec.structs.replace(result, backends=backends))
+        )
+
+    async def _steps(self, case: Case) -> list[Step]:
+        first = steps.check_network(case)
+        if first.result is StepResult.FAILED:
+            return [first]
+        if case.source.guest is not None:
+            return steps.explain_without_probes(case)
+        target, network = case.target, case.network
+        request = ProbeRequest(
+            name="" if target.is_address else target.host,
+            ping=tuple(case.replicas),
+            connect=(*case.replicas, *([target.host] if target.is_address else [])),
+            port=target.port,
+            protocol=target.protocol,
+            vip=vip_target(network.id, case.vip) if network and case.vip else "",
+        )
+        source = await self._probe_from(case, case.source, request)
+        replicas: dict[str, ProbeResult] = {}
+        findings: list[DoctorFinding] = []
+
+        async def inspect(address: str, task: Task) -> None:
+            own = ProbeRequest(
+                connect=(address, "127.0.0.1", "::1"), port=target.port, protocol=target.protocol
+            )
+            with suppress(ClusterError):
+                replicas[address] = await self._probe_from(case, task, own)
+
+        async def consult_doctor() -> None:
+            with suppress(ClusterError):
+                node = self._node_of(case, case.source)
+                findings.extend(await _response(node, node.get(doctor.PATH, list[DoctorFinding])))
+
+        async with TaskGroup() as group:
+            failed = [it for it in steps.unaccepted(case, source).items() if it[1].guest is None]
+            for address, task in failed[:INSPECTED_REPLICAS_MAX]:
+                group.create_task(inspect(address, task))
+            if steps.needs_doctor(case, source):
+                group.create_task(consult_doctor())
+        return steps.explain(case, steps.Evidence(source, replicas, findings))
+
+    async def _probe_from(self, case: Case, task: Task, request: ProbeRequest) -> ProbeResult:
+        node = self._node_of(case, task)
+        return await _response(node, node.call(f"{PROBE_PATH}/{task.id}", request, ProbeResult))
+
+    def _node_of(self, case: Case, task: Task) -> NodeApi:
+        node = case.node(task.node)
+        if node is None or node.state is NodeState.DOWN:
+            raise UnavailableError(f"the node of {display_name(task)} is down")
+        if runs_release(node.description, PREVIOUS_RELEASE):
+            raise UnavailableError(
+                f"node {node_name(node)} runs release {PREVIOUS_RELEASE}, which cannot run probes: "
+                "upgrade it first"
+            )
+        return NodeApi(self._backend, node)
+
+
+async def _response(node: NodeApi, call: Awaitable[_T]) -> _T:
+    """Await a call to a node with a timeout, and raise its `ClusterError` outside any group."""
+    try:
+        async with asyncio.timeout(NODE_TIMEOUT_S):
+            return await call
+    except TimeoutError:
+        raise UnavailableError(f"node {node.name} did not finish its probes in time") from None
+    except ExceptionGroup as group:
+        raise causes(group)[0] from None
+
+
+async def _read_untrusted(request: web.Request, kind: type[_T]) -> _T:
+    try:
+        return msgspec.convert(await read_body_untrusted(request), kind)
+    except msgspec.ValidationError as error:
+        raise InvalidArgumentError(f"invalid request body: {error}") from None

@@ -1,0 +1,136 @@
+"""Name resolution of a diagnosis, and its report for arbitrary results from untrusted nodes."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.api.diagnose.case import Case, Target, parse_target_untrusted, resolve_case
+from cluster.api.diagnose.messages import (
+    ConnectResult,
+    DnsResult,
+    DoctorFinding,
+    ProbeResult,
+    StepResult,
+)
+from cluster.api.diagnose.steps import Evidence, explain
+from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
+from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.network import Network, NetworkSpec
+from cluster.model.node import NodeState, Role
+from cluster.model.service import (
+    Endpoint,
+    NetworkAttachmentSpec,
+    Service,
+    ServiceSpec,
+    TaskSpec,
+    VirtualAddress,
+)
+from cluster.model.task import Attachment, Task, TaskState, TaskStatus
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import tasks_of
+from tests.fakes.backend import make_node
+
+SHOP, BLOG = NetworkId("shop"), NetworkId("blog")
+A, B = NodeId("a"), NodeId("b")
+VIP, REPLICA = "10.0.0.3", "10.0.0.103"
+
+
+def cluster() -> Snapshot:
+    """Return two stacks whose databases have the same alias."""
+    services: dict[ServiceId, Service] = {}
+    tasks: list[Task] = []
+    rows = (("blog_db", BLOG, B), ("shop_web", SHOP, A), ("shop_db", SHOP, B))
+    for number, (name, network, node) in enumerate(rows, start=1):
+        spec = TaskSpec("nginx", networks=(NetworkAttachmentSpec(network, (name[5:],)),))
+        endpoint = Endpoint(virtual_addresses=(VirtualAddress(network, f"10.0.0.{number}"),))
+        service = Service(ServiceId(name), ServiceSpec(name, spec), endpoint=endpoint)
+        services[service.id] = service
+        task = Task(TaskId(f"t{number}"), service.id, name, spec, slot=1, node=node)
+        attached = (Attachment(network, f"10.0.0.{100 + number}"),)
+        tasks.append(replace(task, status=TaskStatus(TaskState.RUNNING), attachments=attached))
+    return Snapshot(
+        nodes={it: make_node(it, it, Role.WORKER) for it in (A, B)},
+        networks={it: Network(it, NetworkSpec(it)) for it in (SHOP, BLOG)},
+        services=services,
+        tasks=tasks_of(tasks),
+    )
+
+
+def case_for(destination: str) -> Case:
+    return resolve_case(cluster(), "shop_web", parse_target_untrusted(destination))
+
+
+@pytest.mark.parametrize(
+    ("text", "target"),
+    [
+        ("DB.", Target("db")),
+        ("shop_db:5432", Target("shop_db", 5432)),
+        ("10.0.0.1:53/udp", Target("10.0.0.1", 53, "udp")),
+        ("fd00:0::1", Target("fd00::1")),
+        ("[fd00::1]:80/tcp", Target("fd00::1", 80)),
+    ],
+)
+def test_target_is_parsed(text: str, target: Target) -> None:
+    assert parse_target_untrusted(text) == target
+
+
+@pytest.mark.parametrize("text", ["", "db:0", "db:65536", "a..b", "[1]:80", "db/udp", "fe80::1%lo"])
+def test_malformed_target_is_rejected(text: str) -> None:
+    with pytest.raises(InvalidArgumentError, match="invalid destination"):
+        parse_target_untrusted(text)
+
+
+@given(st.text() | st.text("ab_.:[]/019udp"))
+def test_any_target_is_resolved_or_rejected(text: str) -> None:
+    with suppress(InvalidArgumentError):
+        assert case_for(text).target.host.isascii()
+
+
+@pytest.mark.parametrize(
+    ("destination", "vip"),
+    [("db", VIP), ("db.shop", VIP), (VIP, VIP), ("tasks.db", ""), ("shop_db.1", ""), (REPLICA, "")],
+)
+def test_destination_is_found_on_the_sources_network(destination: str, vip: str) -> None:
+    case = case_for(destination)
+    assert (case.vip, list(case.replicas)) == (vip, [REPLICA])
+
+
+def test_source_must_exist_and_run_on_an_available_node() -> None:
+    snapshot = cluster()
+    with pytest.raises(NotFoundError):
+        resolve_case(snapshot, "absent", Target("db"))
+    nodes = {**snapshot.nodes, A: replace(snapshot.nodes[A], state=NodeState.DOWN)}
+    with pytest.raises(ConflictError, match="not running on any available node"):
+        resolve_case(replace(snapshot, nodes=nodes), "shop_web", Target("db"))
+
+
+ADDRESSES = st.sampled_from([VIP, REPLICA, "fd00::1"])
+SIZES = st.sampled_from([0, 576, 1450])
+RESULTS = st.builds(
+    ProbeResult,
+    dns=st.none() | st.builds(DnsResult, st.integers(0, 5), st.lists(ADDRESSES).map(tuple)),
+    backends=st.lists(ADDRESSES).map(tuple),
+    mtu=SIZES,
+    pings=st.dictionaries(ADDRESSES, SIZES),
+    connections=st.dictionaries(ADDRESSES, st.sampled_from(ConnectResult)),
+    listening=st.sampled_from([(), ("80/tcp",)]),
+)
+FINDINGS = st.builds(
+    DoctorFinding, st.just("b"), st.sampled_from(["data", "gossip"]), st.just("trouble"), st.text()
+)
+
+
+@given(
+    st.sampled_from(["db", "db:80", "tasks.db:80/udp", "example.com:80", "[fd00::1]:80"]),
+    st.builds(Evidence, RESULTS, st.dictionaries(ADDRESSES, RESULTS), st.lists(FINDINGS)),
+)
+def test_report_is_printable_and_ends_at_the_first_failure(text: str, evidence: Evidence) -> None:
+    *earlier, last = steps = explain(case_for(text), evidence)
+    assert all(step.result is not StepResult.FAILED for step in earlier)
+    assert last.remedy if last.result is StepResult.FAILED else last.check == "connection"
+    assert all((step.text + step.remedy).isprintable() for step in steps)
