@@ -41,6 +41,7 @@ TARGET, UNPUBLISHED, HOST_TARGET = PORT, 5001, 5002
 PUBLISHED_REMOTE, PUBLISHED_HOST = 8081, 8082
 NODE, GATEWAY = underlay(1), IPv4Address("100.64.1.1")
 INGRESS, PROXY_PORT = IPv4Address("100.64.1.254"), 443
+PROTOCOLS = (Protocol.TCP, Protocol.UDP)
 PRIVATE_HOST = IPv4Address("192.0.2.2")
 METADATA, NODE_LINK_LOCAL = IPv4Address("169.254.169.254"), IPv4Address("169.254.170.2")
 OTHER_METADATA = tuple(map(IPv4Address, ("100.100.100.200", "168.63.129.16", "192.0.0.192")))
@@ -105,7 +106,7 @@ DESTINATIONS = {
 
 def plan(node: int, *, is_open: bool = True) -> NodePlan:
     """Return a node's plan. Without `is_open`, no task has ingress ports or link-local access."""
-    targets = tuple((protocol, PUBLISHED, TARGET) for protocol in Protocol if is_open)
+    targets = tuple((protocol, PUBLISHED, TARGET) for protocol in PROTOCOLS if is_open)
     blue = World(2, (WEB, REMOTE_WEB), ports=targets).plan(node)
     red = World(2, (TASK, LABELED_TASK, REMOTE_TASK), ports=()).plan(node)
     others = (
@@ -124,14 +125,14 @@ def plan(node: int, *, is_open: bool = True) -> NodePlan:
         )
         for row in DESTINATIONS.values()
         if row.address == underlay(node) and isinstance(row.server, Replica)
-        for protocol in Protocol
+        for protocol in PROTOCOLS
     )
     return replace(
         blue,
         networks=(*blue.networks, replace(red.networks[0], id="red", name="red", vni=VNI + 1)),
         sandboxes=(*blue.sandboxes, *others),
         ports=tuple(ports),
-        proxy_ports=frozenset((protocol, PROXY_PORT) for protocol in Protocol),
+        proxy_ports=frozenset((protocol, PROXY_PORT) for protocol in PROTOCOLS),
     )
 
 
@@ -229,7 +230,7 @@ def check(site: Lab, table: Mapping[str, Destination], sources: Source = EVERYON
         for source in sources:
             place = namespace(site, SOURCES[source])
             for name, row in table.items():
-                tcp, udp = (f"{source.name} -> {name} ({protocol})" for protocol in Protocol)
+                tcp, udp = (f"{source.name} -> {name} ({protocol})" for protocol in PROTOCOLS)
                 if source in row.allowed:
                     expected |= {tcp, udp}
                 client = netns.open_socket_in(place, family, socket.SOCK_STREAM)
