@@ -18,8 +18,14 @@ from cluster.api.http.lookup import find_node, find_service
 from cluster.api.http.request import fresh_snapshot
 from cluster.api.swarm.https_commit import commit_service
 from cluster.api.swarm.services import update_change
-from cluster.model.errors import ConflictError, ForbiddenError, InvalidArgumentError
+from cluster.model.errors import (
+    ConflictError,
+    FailedPreconditionError,
+    ForbiddenError,
+    InvalidArgumentError,
+)
 from cluster.model.node import Availability
+from cluster.model.port_access import loosened
 from cluster.model.service import Service, ServiceMode
 from cluster.state.changes import Change, PutNode, PutService
 from cluster.state.snapshot import Snapshot
@@ -76,7 +82,13 @@ def _change(action: DashboardAction, snapshot: Snapshot, now: float) -> Change:
             f"service {service.spec.name} has changed in the meantime: review it and try again"
         )
     body = None if action.action == "rollback" else _edited(service, action)
-    return update_change(service, body, snapshot, now)
+    change = update_change(service, body, snapshot, now)
+    if subjects := loosened(service.spec, change.service.spec):  # the page shows no warnings
+        raise FailedPreconditionError(
+            f"{subjects[0]} would admit clients that are now denied: use "
+            f"`hivewire service rollback {service.spec.name}`"
+        )
+    return change
 
 
 def _edited(service: Service, action: DashboardAction) -> Json:
