@@ -222,6 +222,8 @@ class PlanLoop:
         self._listeners = ListenerMonitor(driver.task_listeners, self._on_listeners_change)
         self._proxy_ports = proxy_ports
         """The HTTPS proxy's own ports, which do not count as conflicts."""
+        self._served: tuple[HttpsRoutes | None, float] = (None, 0.0)
+        """The routes that are completely in effect in the proxy, and when they were sent."""
         self._skipped_ports: frozenset[Port] = frozenset()
         self._on_yield = on_yield
         self._local: LocalState | None = None
@@ -558,10 +560,16 @@ class PlanLoop:
 
     async def _configure_proxy(self, routes: HttpsRoutes) -> None:
         """Apply the proxy's routes, and keep its own sockets from counting as conflicts."""
-        self._proxy_ports |= {socket_of(port.port) for port in routes.ports if port.is_listening}
+        now, (served, served_at) = asyncio.get_running_loop().time(), self._served
+        if routes == served and now - served_at < REAPPLY_AFTER_S:
+            return  # most plans change nothing that concerns the proxy
+        wanted = {port.port for port in routes.ports if port.is_listening}
+        self._served = None, now
+        self._proxy_ports |= set(map(socket_of, wanted))
         held = await self._apply_routes(routes)
         if held is not None:
             self._proxy_ports = frozenset(map(socket_of, held))
+            self._served = (routes if wanted <= held else None), now
 
     def _take(self, outcome: ApplyResult) -> None:
         """Record the parts of a plan that failed, and log each new failure once."""
