@@ -176,9 +176,8 @@ def swarm() -> None:
 @click.option("--autolock", is_flag=True, help="Require an unlock key to start a stopped manager.")
 @click.option(
     "--ipv6-clients/--no-ipv6-clients",
-    default=True,
-    show_default=True,
-    help="Serve published ports and HTTPS hostnames to IPv6 clients too.",
+    default=None,
+    help="Serve published ports and HTTPS hostnames to IPv6 clients too. Enabled by default.",
 )
 @click.option(
     "--force-new-cluster",
@@ -203,7 +202,7 @@ def init(
     dispatcher_heartbeat: int,
     cert_expiry: int,
     autolock: bool,
-    ipv6_clients: bool,
+    ipv6_clients: bool | None,
     force_new_cluster: bool,
     acme_directory: str | None,
     acme_mail: str | None,
@@ -229,7 +228,7 @@ def init(
             "Dispatcher": {"HeartbeatPeriod": dispatcher_heartbeat},
             "CAConfig": {"NodeCertExpiry": cert_expiry},
             "EncryptionConfig": {"AutoLockManagers": autolock},
-            "IPv6Clients": ipv6_clients,
+            **({} if ipv6_clients is None else {"IPv6Clients": ipv6_clients}),
             "ACME": _acme(
                 JsonObject({}), acme_directory, acme_mail, acme_ca, is_agreed=acme_agree
             ),
