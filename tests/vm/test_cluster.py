@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 import shlex
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -76,8 +77,9 @@ for _ in range(4):
 
 def test_sctp_port_is_balanced_and_restricted(cluster: Cluster) -> None:
     manager, worker = cluster.manager, cluster.worker
-    python = [sys.executable, "-I", "-S", "-c"]
+    python = [str(Path(sys.executable).resolve()), "-I", "-S", "-c"]
     service = ["--name", "sctp", "--mode", "global", "-p", "9000:9000/sctp"]
+    service += ["--mount", f"type=bind,src={sys.base_prefix},dst={sys.base_prefix},readonly"]
     docker(manager, "service", "create", "-q", "-d", *service, "host", *python, SCTP_SERVER)
     request = shlex.join(["ip", "netns", "exec", "outside", *python, SCTP_CLIENT, worker.address])
 

@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Generator, Iterable
 from itertools import product
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -51,7 +52,11 @@ def add_addresses(pid: int, beside: str, addresses: Iterable[str]) -> None:
 
 
 def hivewire(layout: Layout, *arguments: str) -> str:
-    host = f"unix://{layout.socket(layout.nodes[0])}"
+    return hivewire_at(layout.socket(layout.nodes[0]), *arguments)
+
+
+def hivewire_at(socket: Path, *arguments: str) -> str:
+    host = f"unix://{socket}"
     result = CliRunner().invoke(main, ["--host", host, *arguments], catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return result.output

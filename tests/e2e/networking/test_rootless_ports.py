@@ -1,0 +1,85 @@
+"""The proxy of a rootless node enforces the restrictions of ports in both address families."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Generator
+from itertools import product
+from pathlib import Path
+
+import pytest
+
+from cluster.local import whoami
+from tests.e2e import lab
+from tests.e2e.networking.test_published_ports import (
+    PROTOCOLS,
+    expect,
+    hivewire_at,
+    publish,
+)
+from tests.prerequisites import LOCAL_CLUSTER, USER_NAMESPACES, program, requires
+
+pytestmark = [
+    requires(LOCAL_CLUSTER, USER_NAMESPACES, program("pasta"), program("ip")),
+    pytest.mark.timeout(120),
+]
+IPV4, IPV6 = ("192.0.2.1", "192.0.2.2"), ("2001:db8::1", "2001:db8::2")
+_HOST = f"""
+mount -t sysfs sysfs /sys
+ip link set lo up
+ip link add lan up type veth peer name other && ip link set other up
+for address in {" ".join(IPV4)}; do ip address add $address/24 dev lan; done
+for address in {" ".join(IPV6)}; do ip address add $address/64 dev lan nodad; done
+ip route add default via 192.0.2.254
+unshare --map-user=1000 --map-group=1000 "$@"
+"""
+"""Sets up a host in a new network namespace, and runs a command there as an unprivileged user."""
+
+
+@pytest.fixture
+def node() -> Generator[tuple[int, Path]]:
+    """Yield a process in the network namespace of a rootless daemon, and the daemon's socket."""
+    home = lab.short_directory()
+    socket = home / ".local/state/hivewire/run/hivewire/hivewire.sock"
+    environment = {k: v for k, v in os.environ.items() if not k.startswith("XDG_")}
+    isolate = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
+    isolate += ["--map-root-user"] if os.geteuid() else []
+    daemon = [sys.executable, "-m", "cluster.cli.main", "daemon"]
+    host = subprocess.Popen(
+        [*isolate, "sh", "-ec", _HOST, "sh", *daemon], env={**environment, "HOME": str(home)}
+    )
+    try:
+        lab.wait_until("the API listens", socket.exists)
+        yield host.pid, socket
+    finally:
+        host.kill()
+        host.wait()
+        shutil.rmtree(home, ignore_errors=True)
+
+
+def test_rootless_node_admits_only_the_listed_clients(node: tuple[int, Path]) -> None:
+    host, socket = node
+    hivewire_at(socket, "swarm", "init", "--advertise-addr", IPV4[0])
+    hivewire_at(
+        socket, "service", "create", "--detach", "--name=web",
+        *publish("8080:80", "127.0.0.1:8081:80", "192.0.2.0/24:8082:80", "8083:80"),
+        f"--label=hivewire.port.8083.from={IPV4[1]},{IPV6[1]}",
+        # A host task sees neither the checkout nor a Python that is installed in a home directory.
+        f"--mount=type=bind,src={sys.base_prefix},dst={sys.base_prefix},readonly",
+        "host", str(Path(sys.executable).resolve()), "-c", Path(whoami.__file__).read_text(), "80",
+    )  # fmt: skip
+    ends = (*product(IPV4, IPV4), *product(IPV6, IPV6), ("", "127.0.0.1"), ("", "::1"))
+    cases = product(PROTOCOLS, ends, range(8080, 8084))
+    expect(
+        host,
+        [(protocol, *pair, port) for protocol, pair, port in cases],
+        lambda source, destination, port: {
+            8080: True,
+            8081: destination == "127.0.0.1",
+            8082: destination in IPV4,
+            8083: source in (IPV4[1], IPV6[1]),
+        }[port],
+    )
