@@ -10,6 +10,7 @@ Modules:
     access: The service labels that restrict callers and control anti-spoofing (pure).
     acme_certificate: Certificates for HTTPS hostnames that the cluster obtains automatically
         through ACME (pure).
+    address_lists: Parses the labels whose value is a list of IP addresses and CIDRs (pure).
     assignment: The state that managers send to a node: its assignment and cluster-wide information
         (pure).
     balance: The service label that selects how connections are distributed among replicas (pure).
@@ -32,6 +33,9 @@ Modules:
     meta: The version and timestamps of a replicated object (pure).
     network: Overlay networks and their specs (pure).
     node: Nodes: the hosts that are members of the cluster (pure).
+    port_access: Parses the restrictions of published ports from a service's `hivewire.port.*`
+        labels (pure).
+    port_labels: Names the `hivewire.port.*` labels, and derives them from host addresses (pure).
     secret_config: Secrets and configs: data that the cluster stores and mounts into tasks as files
         (pure).
     service: Services, their specs and the state of their updates (pure).

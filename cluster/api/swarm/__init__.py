@@ -15,6 +15,8 @@ Modules:
     networks: Handles `/networks`: overlay networks and the predefined node-local networks.
     node_logs: Transfers the logs of many tasks from one node to a manager, over one connection.
     nodes: Handles `/nodes`: listing, updating and removing cluster nodes.
+    port_checks: Checks that the cluster can serve a service's published ports as they are
+        specified.
     rebalance: Handles `/hivewire/services/{id}/rebalance`, which spreads a service's replicas
         evenly.
     registries: Handles `/distribution` and `/auth`, for which this node contacts a registry.

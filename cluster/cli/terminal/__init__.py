@@ -9,6 +9,8 @@ Modules:
     options: Options and the API client that several commands share.
     output: Prints lists and objects as tables, JSON, templates or bare IDs.
     progress: Waits for a service to converge, and reports progress with Docker's messages.
+    publish: Parses `--publish` options into Engine API ports and the labels for their addresses
+        (pure).
     target: Resolves a service name, slot (`web.2`), task ID or container name to a container.
     template: The subset of Go's text/template that `--format` supports (pure).
     values: Parses option values: durations, sizes, addresses, ports, mounts and `key=value` pairs
