@@ -571,7 +571,7 @@ def _removals(found: NodeState, desired: NodeState) -> tuple[list[Operation], li
         interface.address
         for name, sandbox in desired.sandboxes.items()
         for interface in sandbox.interfaces.values()
-        if name not in found.sandboxes
+        if name not in found.sandboxes or found.sandboxes[name].interfaces != sandbox.interfaces
     }
     vnis = {
         network.segment.vni

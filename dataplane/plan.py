@@ -8,6 +8,7 @@ Invariant: a plan is complete. Anything that it does not list must not exist on 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from ipaddress import IPv4Network, IPv6Network
@@ -234,7 +235,7 @@ class Sandbox:
     id: str
     """The task's ID."""
     interfaces: tuple[Interface, ...] = ()
-    """The overlay interfaces, in the order eth0, eth1 and so on."""
+    """The overlay interfaces, by default in the order eth0, eth1 and so on."""
     gateway_address: Address | None = None
     """The task's own IP address on the interface that connects it to the host.
 
@@ -251,6 +252,14 @@ class Sandbox:
     """
     allows_link_local: bool = False
     """Whether the task may connect to 169.254.0.0/16, where clouds serve instance metadata."""
+    numbers: tuple[int, ...] = ()
+    """The result of `interface_numbers`, or empty for consecutive numbers."""
+
+    @property
+    def interface_numbers(self) -> Sequence[int]:
+        """The N of ethN for each of `interfaces`, and finally for the interface to the host."""
+        return self.numbers or range(len(self.interfaces) + 1)
+
     policy: Policy | None = None
     """The inbound connections that the task accepts, or None if it accepts all."""
     guest: Guest | None = None

@@ -108,7 +108,7 @@ class SandboxState:
     """The interfaces and the load-balancing rules of one sandbox."""
 
     interfaces: Mapping[int, Port | Uplink] = field(default_factory=dict[int, Port | Uplink])
-    """Interfaces by number, where 0 is eth0. The uplink, if there is one, comes last."""
+    """Interfaces by number, where 0 is eth0."""
     services: tuple[VirtualService, ...] | None = None
     """The services whose VIPs are load-balanced by the rules in this task's network namespace.
 
@@ -436,7 +436,7 @@ def _source_filter(network: Network, sandboxes: Iterable[Sandbox]) -> SourceFilt
     ports = frozenset(
         BridgePort(sandbox.id, number, it.mac, own(sandbox, it.address), it.source_check)
         for sandbox in sandboxes
-        for number, it in enumerate(sandbox.interfaces)
+        for number, it in zip(sandbox.interface_numbers, sandbox.interfaces, strict=False)
         if it.network == network.id
     )
     return SourceFilter(ports) if any(it.check is not SourceCheck.OFF for it in ports) else None
@@ -476,7 +476,8 @@ def _interfaces(
     sandbox: Sandbox, networks: Mapping[str, Network], base: Base
 ) -> dict[int, Port | Uplink]:
     found: dict[int, Port | Uplink] = {}
-    for number, interface in enumerate(sandbox.interfaces):
+    *numbers, uplink_number = sandbox.interface_numbers
+    for number, interface in zip(numbers, sandbox.interfaces, strict=True):
         network = networks[interface.network]
         own = (network.subnet_of(interface.address) or network.subnets[0]).prefix
         pair = _dual_stack(sandbox, network)
@@ -497,7 +498,7 @@ def _interfaces(
             if any(_dual_stack(sandbox, n) and not n.internal for n in attached)
             else None
         )
-        found[len(sandbox.interfaces)] = Uplink(
+        found[uplink_number] = Uplink(
             sandbox.gateway_address,
             gateway,
             base.ingress_mtu,

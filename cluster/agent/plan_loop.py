@@ -40,10 +40,12 @@ from cluster.agent.start_gate import START_WAIT_S_MAX, unaware_nodes
 from cluster.agent.tasks.stack_start import StackStart
 from cluster.aio.reconcile import reconcile
 from cluster.aio.task_group import TaskGroup
+from cluster.allocation.build import gateway_address
 from cluster.allocation.records import INGRESS_SCOPE, Phase, RecordKey
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import FileId, NodeId, TaskId
 from cluster.model.task import Task, TaskState
+from dataplane.addressing import gateway_subnet
 from dataplane.driver import ApplyResult, Driver, DriverError
 from dataplane.guests import GuestStatus
 from dataplane.ingress.routes import socket_of
@@ -308,6 +310,20 @@ class PlanLoop:
                 ",".join(sorted(unaware)),
             )
         return self._start_deadlines[task.id] is None
+
+    def has_networks(self, task: Task) -> bool:
+        """Return whether a task's interfaces match its networks, and are ready for traffic."""
+        plan, local = self.plan, self._local
+        if plan is None or plan.underlay is None or local is None or task.id not in self._sandboxes:
+            return False
+        subnet = gateway_subnet(plan.underlay.index, plan.underlay.pool)
+        uplink = gateway_address(task, local.assignment.networks, subnet)
+        addresses = [attachment.address for attachment in task.attachments]
+        return self.has_names(task) and any(
+            (it.id, it.gateway_address) == (task.id, uplink)
+            and [str(interface.address) for interface in it.interfaces] == addresses
+            for it in plan.sandboxes
+        )
 
     def _is_encrypted(self, task: Task) -> bool:
         if self._local is not None and self._local.info.is_ingress_encrypted:

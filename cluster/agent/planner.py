@@ -37,6 +37,7 @@ from cluster.allocation.records import (
     RecordPort,
 )
 from cluster.model.assignment import Assignment, ClusterInfo, DirectoryEntry, NodeInfo
+from cluster.model.container import NodeNetwork
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.service import PublishMode
 from cluster.model.task import Attachment, Task
@@ -294,6 +295,7 @@ def _sandboxes(node: _Node, cache: PlanCache) -> Iterator[Sandbox]:
             gateway_address=gateway_address(task, assignment.networks, node.subnet),
             resolvers=tuple(map(ip_address, task.spec.options.dns.servers)),
             ingress_ports=frozenset((port.protocol, port.target) for port in ports),
+            numbers=_interface_numbers(task),
             allows_link_local=service is not None and service.allows_link_local,
             policy=_policy(node, task, cache),
             guest=plan_guest(task, assignment),
@@ -315,6 +317,11 @@ def _policy(node: _Node, task: Task, cache: PlanCache) -> Policy | None:
         for key in (attachment.network for attachment in task.attachments)
     )
     return Policy(tuple(callers), access_plan.published_targets(task, service))
+
+
+def _interface_numbers(task: Task) -> tuple[int, ...]:
+    networks = (*(it.network for it in task.attachments), NodeNetwork.BRIDGE.value)
+    return tuple(map(task.interfaces.index, networks)) if task.interfaces else ()
 
 
 def _is_allocated(assignment: Assignment, attachment: Attachment) -> bool:

@@ -353,6 +353,10 @@ class Worker:
         """Return the path of a task's network namespace, or None if it is not ready."""
         return self._plans.sandbox(task)
 
+    def has_networks(self, task: Task) -> bool:
+        """Return whether a task's interfaces match its networks, and are ready for traffic."""
+        return self._plans.has_networks(task)
+
     def reading(self) -> DecodedRecords:
         """Return the other nodes' verified gossip records."""
         return self._plans.reading

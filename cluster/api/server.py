@@ -41,6 +41,7 @@ from cluster.api.engine.archives import ArchiveRoutes
 from cluster.api.engine.attach import AttachRoutes
 from cluster.api.engine.attachments import AttachmentRoutes
 from cluster.api.engine.container_create import ContainerCreateRoutes
+from cluster.api.engine.container_networks import ContainerNetworkRoutes
 from cluster.api.engine.containers import ContainerRoutes
 from cluster.api.engine.disk_usage import DiskUsageRoutes
 from cluster.api.engine.events import EventRoutes
@@ -171,6 +172,7 @@ def _routes(backend: Backend, events: EventRoutes, requests: RequestStats) -> li
         AttachRoutes(backend),
         ContainerCreateRoutes(backend),
         AttachmentRoutes(backend),
+        ContainerNetworkRoutes(backend),
         BackupRoutes(backend),
         UserRoutes(backend),
         ArchiveRoutes(backend),

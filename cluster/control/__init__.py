@@ -17,6 +17,8 @@ Modules:
     certificates: Control loops for certificates and signing keys (pure).
     clock: Deadline checks that also record when a control loop must run again (pure).
     constraints: Parses and evaluates placement constraints such as `node.role == manager` (pure).
+    container_networks: Validates a node's requests to connect or disconnect a container's networks
+        (pure).
     guests: Handles a node's requests to attach a guest to a network (pure).
     incremental: Runs the control loops only for services whose inputs have changed (pure, except
         for a cache).

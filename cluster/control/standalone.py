@@ -14,6 +14,7 @@ from collections.abc import Container, Iterable
 from dataclasses import dataclass, fields, replace
 from typing import assert_never
 
+from cluster.control import container_networks
 from cluster.control.slots import stop
 from cluster.model.errors import (
     ConflictError,
@@ -29,6 +30,7 @@ from cluster.model.service import NetworkAttachmentSpec, TaskSpec
 from cluster.model.task import Task, TaskState, TaskStatus, container_id, is_standalone
 from cluster.state.changes import Change, PutTask, SetDesiredState
 from cluster.state.snapshot import Snapshot
+from cluster.state.task_networks import BRIDGE
 from cluster.state.volume_moves import locked_nodes
 
 CONTAINERS_MAX = 100
@@ -62,7 +64,27 @@ class RemoveContainer:
     id: TaskId
 
 
-ContainerRequest = CreateContainer | StartContainer | RemoveContainer
+@dataclass(frozen=True, slots=True)
+class ConnectContainer:
+    """A node's request to connect one of its standalone containers to another network."""
+
+    id: TaskId
+    network: NetworkAttachmentSpec
+    """The name or ID of an overlay network, or `bridge`."""
+
+
+@dataclass(frozen=True, slots=True)
+class DisconnectContainer:
+    """A node's request to disconnect one of its standalone containers from a network."""
+
+    id: TaskId
+    network: str
+    """The name or ID of an overlay network, or `bridge`."""
+
+
+ContainerRequest = (
+    CreateContainer | StartContainer | RemoveContainer | ConnectContainer | DisconnectContainer
+)
 
 
 def decide(snapshot: Snapshot, node: NodeId, request: ContainerRequest, now: float) -> list[Change]:
@@ -71,7 +93,7 @@ def decide(snapshot: Snapshot, node: NodeId, request: ContainerRequest, now: flo
     Args:
         snapshot: The cluster state.
         node: The node that sent the request.
-        request: The request to create, start or remove a container.
+        request: The request to create, start, connect, disconnect or remove a container.
         now: Unix time in seconds.
 
     Raises:
@@ -86,6 +108,15 @@ def decide(snapshot: Snapshot, node: NodeId, request: ContainerRequest, now: flo
             ]
         case RemoveContainer():
             return stop(_own_container(snapshot, node, request.id), TaskState.REMOVE, now)
+        case ConnectContainer(network=requested):
+            task = _own_container(snapshot, node, request.id)
+            if requested.target != BRIDGE:
+                (requested,) = resolve_networks(snapshot, [requested])
+            return [container_networks.connect(snapshot, task, requested)]
+        case DisconnectContainer(network=name):
+            task = _own_container(snapshot, node, request.id)
+            network = BRIDGE if name == BRIDGE else _find_network(snapshot, name).id
+            return [container_networks.disconnect(snapshot, task, network)]
         case _:
             assert_never(request)
 

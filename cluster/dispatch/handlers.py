@@ -32,7 +32,7 @@ from cluster.ca.certificates import PeerIdentity
 from cluster.ca.errors import CertificateError
 from cluster.ca.tls import identity_of
 from cluster.control.guests import decide
-from cluster.control.standalone import CreateContainer
+from cluster.control.standalone import ConnectContainer, CreateContainer
 from cluster.control.volume_removal import VolumeRemoval, decide_removal
 from cluster.dispatch.admission import Admission
 from cluster.dispatch.channel import CLOSE_S, WebSocketChannel
@@ -130,8 +130,8 @@ class Handlers:
 
     Raises ClusterError if they cannot be committed.
     """
-    validate_container: Callable[[CreateContainer], None]
-    """Checks a node's request to create a standalone container; raises ClusterError if invalid.
+    validate_container: Callable[[CreateContainer | ConnectContainer], None]
+    """Checks a node's request to create or connect a container; raises ClusterError if invalid.
 
     The node's Engine API checks the request first, but the manager does not trust nodes.
     """
@@ -185,19 +185,22 @@ class Handlers:
         return _response(RenewResponse(await self.admission.renew(identity, body.csr)))
 
     async def _containers(self, request: web.Request) -> web.Response:
-        """Create, start or remove a standalone container on the calling node."""
+        """Create, change or remove a standalone container on the calling node."""
         identity = self._identity(request)
         body = await _body(request, ContainerCall, REQUEST_BYTES_MAX)
-        operation = body.make or body.start or body.remove or body.attach
+        operation = (
+            body.make or body.start or body.remove or body.attach or body.connect or body.disconnect
+        )
         if operation is None:
             raise MalformedMessageError("invalid container request: no operation is set")
         budget = self.sessions.write_budget
         await budget.spend(identity.node, len(encode_body(body)))
-        # Concurrent creations would all pass the checks of the container limit and of names.
-        async with budget.lock(identity.node) if body.make or body.attach else nullcontext():
+        # Concurrent requests would all pass the checks of limits and of names.
+        is_addition = body.make or body.attach or body.connect
+        async with budget.lock(identity.node) if is_addition else nullcontext():
             await self.read_barrier()
             self.admission.member(identity)
-            if isinstance(operation, CreateContainer):
+            if isinstance(operation, CreateContainer | ConnectContainer):
                 self.validate_container(operation)
             await self.propose(
                 decide(self.replica.snapshot(), identity.node, operation, self.clock())

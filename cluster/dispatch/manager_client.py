@@ -12,7 +12,9 @@ from typing import TypeVar, assert_never
 from cluster.ca.tls import TlsContexts
 from cluster.control.guests import AttachGuest, StandaloneRequest
 from cluster.control.standalone import (
+    ConnectContainer,
     CreateContainer,
+    DisconnectContainer,
     RemoveContainer,
     StartContainer,
 )
@@ -179,7 +181,7 @@ class ManagerClient:
     async def change_container(
         self, managers: Sequence[ManagerAddress], request: StandaloneRequest
     ) -> None:
-        """Create, start or remove a standalone container of this node, through any manager.
+        """Create, change or remove a standalone container of this node, through any manager.
 
         Raises:
             ClusterError: If no manager responds, or the request is rejected.
@@ -193,6 +195,10 @@ class ManagerClient:
                 body = ContainerCall(remove=request)
             case AttachGuest():
                 body = ContainerCall(attach=request)
+            case ConnectContainer():
+                body = ContainerCall(connect=request)
+            case DisconnectContainer():
+                body = ContainerCall(disconnect=request)
             case _:
                 assert_never(request)
         await self._call_any(managers, CONTAINERS_PATH, body)

@@ -8,7 +8,13 @@ from typing import TypeVar, cast
 import msgspec
 
 from cluster.control.guests import AttachGuest
-from cluster.control.standalone import CreateContainer, RemoveContainer, StartContainer
+from cluster.control.standalone import (
+    ConnectContainer,
+    CreateContainer,
+    DisconnectContainer,
+    RemoveContainer,
+    StartContainer,
+)
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
 from cluster.dispatch.messages import (
     DECODE_ERRORS,
@@ -152,12 +158,14 @@ class LogPage:
 
 @dataclass(frozen=True, slots=True)
 class ContainerCall:
-    """A node's request to create, start or remove a standalone container. One field must be set."""
+    """A node's request to create, change or remove a container. One field must be set."""
 
     make: CreateContainer | None = None
     start: StartContainer | None = None
     remove: RemoveContainer | None = None
     attach: AttachGuest | None = None
+    connect: ConnectContainer | None = None
+    disconnect: DisconnectContainer | None = None
 
 
 @dataclass(frozen=True, slots=True)

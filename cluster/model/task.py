@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from hashlib import sha256
 
+from cluster.model.container import NodeNetwork
 from cluster.model.guest import GuestSpec
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.meta import Meta
@@ -165,6 +166,17 @@ class Task:
     """
     guest: GuestSpec | None = None
     """Set if the task is an attachment: a standalone task with one network and no process."""
+    interfaces: tuple[str, ...] = ()
+    """The result of `interface_layout`, once a container's networks have changed."""
+
+
+def interface_layout(task: Task) -> tuple[str, ...]:
+    """Return the network of each interface of a task, starting with eth0.
+
+    An entry is an overlay network's ID, `bridge` for the interface to the node, or empty for an
+    unused number. The `bridge` entry is present even while the task has no such interface.
+    """
+    return task.interfaces or (*(it.network for it in task.attachments), NodeNetwork.BRIDGE.value)
 
 
 def sanitized_status(status: TaskStatus) -> TaskStatus:

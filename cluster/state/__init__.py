@@ -16,6 +16,8 @@ Modules:
     secrets_configs: Applies changes to secrets and configs, with Docker-compatible error messages
         (pure).
     snapshot: All replicated objects at one Raft index (pure).
+    task_networks: Applies `network connect` and `disconnect` to a standalone container (pure,
+        deterministic).
     tasks: The copy-on-write table of all tasks, indexed by ID, service and node (pure).
     volume_moves: The transitions of a volume move, and the tasks that it affects (pure).
     volumes: Queries on the table of volume bindings (pure).

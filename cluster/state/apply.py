@@ -37,6 +37,7 @@ from cluster.state.guests import guest_port_error, merged_guest
 from cluster.state.ports import can_roll_back, clashing_port
 from cluster.state.secrets_configs import changed_files, check_references
 from cluster.state.snapshot import Snapshot
+from cluster.state.task_networks import with_network_change
 from cluster.state.tasks import NO_TASKS, TasksDraft
 from cluster.state.volume_moves import apply_move
 
@@ -167,6 +168,8 @@ class SnapshotDraft:
                 self._allocate_service(change)
             case c.AllocateTask() | c.AssignTask() | c.SetDesiredState() | c.ReportStatus():
                 self._merge_task(change)
+            case c.ConnectTask() | c.AttachTask() | c.DisconnectTask():
+                self._change_networks(change)
             case c.SetNodeState() | c.DescribeNode():
                 self._merge_node(change)
             case c.PutFile() | c.RelabelFile() | c.DeleteFile():
@@ -407,6 +410,12 @@ class SnapshotDraft:
             spec = self._services[task.service].spec
             merged = replace(merged, host_ports=with_access_of(merged.host_ports or (), spec))
         self._tasks.put(merged)
+
+    def _change_networks(self, change: c.ConnectTask | c.AttachTask | c.DisconnectTask) -> None:
+        if (task := self._tasks.get(change.id)) is not None:
+            changed = with_network_change(task, change, self._networks, self._index)
+            if changed is not task:
+                self._tasks.put(replace(changed, meta=self._stamp(task.meta)))
 
     def _merge_node(self, change: c.SetNodeState | c.DescribeNode) -> None:
         node = self._nodes.get(change.id)

@@ -21,7 +21,7 @@ from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network
 from cluster.model.node import Absence, Node, NodeDescription, NodeState
 from cluster.model.secret_config import SecretOrConfig
-from cluster.model.service import Endpoint, PortSpec, Service, UpdateStatus
+from cluster.model.service import Endpoint, NetworkAttachmentSpec, PortSpec, Service, UpdateStatus
 from cluster.model.task import Attachment, Task, TaskState, TaskStatus
 from cluster.model.volume import VolumeBinding, VolumeMove
 
@@ -180,6 +180,31 @@ class AllocateTask:
     id: TaskId
     attachments: tuple[Attachment, ...]
     timestamp: float
+
+
+@dataclass(frozen=True, slots=True)
+class ConnectTask:
+    """Add a network to a standalone container's spec. The allocator follows with `AttachTask`."""
+
+    id: TaskId
+    network: NetworkAttachmentSpec
+    """An overlay network or `bridge`. The latter needs no address and takes effect at once."""
+
+
+@dataclass(frozen=True, slots=True)
+class AttachTask:
+    """Store the address that was allocated after `ConnectTask`, if it is still requested."""
+
+    id: TaskId
+    attachment: Attachment
+
+
+@dataclass(frozen=True, slots=True)
+class DisconnectTask:
+    """Remove an overlay network or `bridge` from a standalone container, if it has it."""
+
+    id: TaskId
+    network: NetworkId
 
 
 @dataclass(frozen=True, slots=True)
@@ -360,6 +385,7 @@ Change = (
     | RollBackService | PutFile | RelabelFile | DeleteFile | PutCertificate | DeleteCertificate
     | PutVolumeBinding | ReleaseVolume
     | BeginMove | AdvanceMove | ForgetStaleCopy | PutGuest
+    | ConnectTask | AttachTask | DisconnectTask
 )  # fmt: skip
 
 CHANGES: tuple[type[Change], ...] = (
@@ -369,5 +395,6 @@ CHANGES: tuple[type[Change], ...] = (
     PutFile, RelabelFile, DeleteFile, PutCertificate, DeleteCertificate, PutVolumeBinding,
     ReleaseVolume,
     BeginMove, AdvanceMove, ForgetStaleCopy, PutGuest,
+    ConnectTask, AttachTask, DisconnectTask,
 )  # fmt: skip
 """All change types. The position of a type is its tag on the wire, so only append to this tuple."""

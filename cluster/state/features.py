@@ -29,6 +29,7 @@ from cluster.model.service import ServiceSpec, publishes_sctp
 from cluster.state.snapshot import Snapshot
 
 PREVIOUS_RELEASE = "0.2"
+NETWORK_CONNECT = "`network connect` and `network disconnect`"
 
 
 def service_features(spec: ServiceSpec) -> Iterator[str]:
@@ -94,6 +95,8 @@ def features_in_use(snapshot: Snapshot) -> Iterator[str]:
         yield from network_features(network.spec)
     if any(task.guest is not None for task in snapshot.tasks.values()):
         yield "network attachments"
+    if any(task.interfaces for task in snapshot.tasks.values()):
+        yield NETWORK_CONNECT
 
 
 def is_upgraded(snapshot: Snapshot) -> bool:

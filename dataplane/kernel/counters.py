@@ -78,7 +78,11 @@ def _read_counters(directory: Path, plan: NodePlan) -> Counters:
     networks = {network.id: network for network in plan.networks}
     sandboxes: dict[str, NamespaceCounters] = {}
     for sandbox in plan.sandboxes:
-        read = partial(_read_sandbox, [networks[i.network] for i in sandbox.interfaces])
+        read = partial(
+            _read_sandbox,
+            [networks[i.network] for i in sandbox.interfaces],
+            sandbox.interface_numbers,
+        )
         path = names.sandbox_path(directory, sandbox.id)
         with contextlib.suppress(OSError, ValueError):  # a task with NET_ADMIN can forge keys
             sandboxes[sandbox.id] = run_in_namespace(path, read)
@@ -122,7 +126,7 @@ def _read_backends(
     return found
 
 
-def _read_sandbox(networks: Sequence[Network]) -> NamespaceCounters:
+def _read_sandbox(networks: Sequence[Network], numbers: Sequence[int]) -> NamespaceCounters:
     def target_of(key: bytes) -> str:
         vip = ip_address(key)
         # Connections of both families count for the IPv4 VIP.
@@ -133,7 +137,7 @@ def _read_sandbox(networks: Sequence[Network]) -> NamespaceCounters:
     devices = _read_devices()
     transfers = {
         network: devices.get(names.interface_name(number), Transfer())
-        for number, network in enumerate([*(n.id for n in networks), ""])
+        for number, network in zip(numbers, [*(n.id for n in networks), ""], strict=True)
     }
     return NamespaceCounters(
         transfers, *_read_sets(target_of, has_ipv6=any(n.subnet6 for n in networks))

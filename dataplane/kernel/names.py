@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Collection
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 
@@ -127,6 +128,15 @@ def port_name(sandbox: str, number: int) -> str:
 def interface_name(number: int) -> str:
     """Return the name of interface `number` inside its sandbox, such as `eth0`."""
     return f"eth{number}"
+
+
+def port_names(sandbox: str, devices: Collection[str]) -> set[str]:
+    """Return the names that the peers of a sandbox's `devices` can have.
+
+    Interface numbers may have gaps, and a task with NET_ADMIN may have renamed its devices.
+    """
+    named = (int(match[1]) for it in devices if (match := re.fullmatch("eth([0-9]+)", it)))
+    return {port_name(sandbox, number) for number in (*range(len(devices)), *named)}
 
 
 def vip_chain(vip: str) -> str:

@@ -485,10 +485,10 @@ def _node_sysctls(desired: NodeState) -> Sysctls:
 
 def _remove_strays(directory: Path, views: _Views) -> list[str]:
     known = {
-        names.port_name(name, number)
+        port
         for name, view in views.sandboxes.items()
         if view is not None
-        for number in range(len(view.links))
+        for port in names.port_names(name, view.links)
     }
     removed = _remove_ports(None, views.node, known)
     for name, view in views.networks.items():

@@ -27,6 +27,7 @@ from dataplane.kernel.names import (
     interface_name,
     network_path,
     port_name,
+    port_names,
     sandbox_path,
 )
 from dataplane.kernel.netlink import rtnetlink as rt
@@ -196,7 +197,7 @@ def remove_sandboxes(directory: Path, operation: RemoveSandboxes) -> None:
             # If the namespace cannot be entered, the names of its veth pairs are unknown.
             with contextlib.suppress(OSError):
                 links = run_in_namespace(path, socket.if_nameindex)
-                far |= {port_name(sandbox, number) for number in range(len(links))}
+                far |= port_names(sandbox, [name for _, name in links])
                 if any(name == GUEST_DEVICE for _, name in links):
                     _remove_interface(path, GUEST_DEVICE)
     for other in (None, *directory.glob("n-*")):

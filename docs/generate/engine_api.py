@@ -55,7 +55,6 @@ programs.
 """
 _BUILD = "Use `podman build` or `buildah`."
 _ARCHIVE = "Use `skopeo copy`."
-_CONNECT = "Use `docker run --network`, or update the service."
 _REJECTED: Mapping[str, str] = {
     "GET /containers/{id}/changes": "",
     "GET /containers/{id}/export": "Copy files with `docker cp`.",
@@ -70,11 +69,11 @@ _REJECTED: Mapping[str, str] = {
     "GET /images/{name}/get": _ARCHIVE,
     "GET /images/get": _ARCHIVE,
     "POST /images/load": _ARCHIVE,
-    "POST /networks/{id}/connect": _CONNECT,
-    "POST /networks/{id}/disconnect": _CONNECT,
 }
 """The alternative to each endpoint that responds with status 501."""
 _PARTIAL: Mapping[str, str] = {
+    "POST /networks/{id}/connect": "Only standalone containers. No endpoint settings but aliases.",
+    "POST /networks/{id}/disconnect": "Only standalone containers.",
     "GET /containers/json": "`size` has no effect.",
     "GET /containers/{id}/json": "`size` has no effect.",
     "POST /containers/create": "No published ports or restart policy. Use a service.",

@@ -20,6 +20,7 @@ from cluster.model.assignment import Assignment
 from cluster.model.finding import Finding
 from cluster.model.health import HealthReport
 from cluster.model.ids import NodeId, TaskId
+from cluster.model.task import Task
 from cluster.runtime.base import Exec, ExecSpec, Runtime
 from cluster.volumes.store import VolumeStore
 from dataplane.driver import Tunnel
@@ -90,6 +91,8 @@ class LocalTasks:
     """The node's attachments. They are not containers, so `assignment` leaves them out."""
     sandbox: Callable[[TaskId], Path | None] = lambda _: None
     """Returns the path of a task's network namespace, or None if it has none."""
+    has_networks: Callable[[Task], bool] = lambda _: True
+    """Returns whether a task's interfaces match its networks, and are ready for traffic."""
 
     @property
     def with_guests(self) -> Assignment:
@@ -156,7 +159,7 @@ class LocalNode(NodeContext, Protocol):
         ...
 
     async def change_container(self, request: StandaloneRequest) -> None:
-        """Create, start or remove a standalone container on this node.
+        """Create, change or remove a standalone container on this node.
 
         Raises:
             UnavailableError: If no manager is available.

@@ -27,6 +27,7 @@ from cluster.model.task import (
     task_name,
 )
 from cluster.model.units import human_duration
+from cluster.state.task_networks import is_on_bridge
 from dataplane.access import networks
 from dataplane.addressing import endpoint_mac
 
@@ -254,7 +255,7 @@ def _network_mode(container: Container) -> str:
 
 
 def endpoints_of(container: Container) -> dict[str, Json]:
-    """Return the container's endpoints by network name. Without overlays, it has a local one."""
+    """Return the container's endpoints by network name."""
     task, assignment = container.task, container.assignment
     found: dict[str, Json] = {}
     for attachment in task.attachments:
@@ -270,7 +271,9 @@ def endpoints_of(container: Container) -> dict[str, Json]:
             "DNSNames": [task_name(task), hostname(task)],
         }
     own = str(task.spec.options.network or NodeNetwork.BRIDGE)
-    return found or {own: gateway_endpoint(container)}
+    if not found or (is_standalone(task) and is_on_bridge(task)):
+        return {own: gateway_endpoint(container), **found}
+    return found
 
 
 def gateway_endpoint(container: Container) -> Json:

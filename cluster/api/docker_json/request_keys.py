@@ -108,6 +108,7 @@ NETWORK_CREATE = KeyTree(
     Options=ANY_KEYS,
     Labels=ANY_KEYS,
 )
+NETWORK_CONNECT = KeyTree("Container Force", EndpointConfig=ANY_KEYS)
 SWARM_SPEC = KeyTree(
     "Name TLSConstraints IPv6Clients",
     Labels=ANY_KEYS,

@@ -9,11 +9,12 @@ request is rejected.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import msgspec
 
+from cluster.allocation.records import ALIASES_MAX
 from cluster.api.docker_json.canonical import canonical, unknown_key_warnings
 from cluster.api.docker_json.container_spec import read_container_spec
 from cluster.api.docker_json.fields import Fields, Json, as_list, as_object
@@ -22,7 +23,7 @@ from cluster.api.docker_json.log_driver import read_log_driver
 from cluster.api.docker_json.node_network import split_networks
 from cluster.api.docker_json.request_keys import CONTAINER_CREATE
 from cluster.api.docker_json.service_view import task_spec_view
-from cluster.control.standalone import CreateContainer
+from cluster.control.standalone import ConnectContainer, CreateContainer
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.model.ids import NetworkId
 from cluster.model.service import NetworkAttachmentSpec, Resources, TaskSpec
@@ -89,7 +90,7 @@ def run_warnings(body: Json) -> list[str]:
     return warnings
 
 
-def validate_container(request: CreateContainer) -> None:
+def validate_container(request: CreateContainer | ConnectContainer) -> None:
     """Validate a container spec that an untrusted node has sent to a manager.
 
     The spec may contain only settings that `docker run` could have produced. To check this, it is
@@ -101,6 +102,9 @@ def validate_container(request: CreateContainer) -> None:
         InvalidArgumentError: If a field is invalid or cannot be set by `docker run`.
         UnimplementedError: If the spec uses an unsupported feature.
     """
+    if isinstance(request, ConnectContainer):
+        _check_aliases(request.network.aliases)
+        return
     check_dns_name("--name", request.name)
     spec, limits = request.spec, request.spec.limits
     view = Fields(task_spec_view(spec))
@@ -220,10 +224,30 @@ def _networks(config: Fields, host: Fields) -> tuple[NetworkAttachmentSpec, ...]
             continue
         if name.startswith("container:"):
             raise UnimplementedError("--network container:… is not supported")
-        endpoint = endpoints.fields(name)
-        _reject_unsupported(endpoint, {"Aliases", "DNSNames"})
-        aliases = tuple(dict.fromkeys(endpoint.texts("Aliases")))
-        for alias in aliases:
-            check_dns_name("--network-alias", alias)
-        networks.append(NetworkAttachmentSpec(NetworkId(name), aliases))
+        networks.append(read_endpoint(name, endpoints.fields(name)))
     return tuple(networks)
+
+
+def read_endpoint(network: str, endpoint: Fields) -> NetworkAttachmentSpec:
+    """Parse a container's `EndpointSettings` for a network, which is given by name or ID.
+
+    Raises:
+        InvalidArgumentError: If an alias is invalid.
+        UnimplementedError: If a setting other than aliases is used.
+    """
+    if not _is_unset(endpoint.raw().get("IPAMConfig")):
+        raise UnimplementedError(
+            f"--ip, --ip6 and --link-local-ip ({endpoint.path('IPAMConfig')}) are not supported: "
+            "reach the container by its name or an alias"
+        )
+    _reject_unsupported(endpoint, {"Aliases", "DNSNames"})
+    aliases = tuple(dict.fromkeys(endpoint.texts("Aliases")))
+    _check_aliases(aliases)
+    return NetworkAttachmentSpec(NetworkId(network), aliases)
+
+
+def _check_aliases(aliases: Sequence[str]) -> None:
+    if len(aliases) > ALIASES_MAX:
+        raise InvalidArgumentError(f"too many network aliases: expected at most {ALIASES_MAX}")
+    for alias in aliases:
+        check_dns_name("network alias", alias)

@@ -8,6 +8,8 @@ Modules:
         and workers.
     container_create: The `docker run` routes, which create, start and prune standalone containers.
     container_events: Derives Docker's container events from two states of a node's tasks (pure).
+    container_networks: The routes of `network connect` and `disconnect`, for this node's standalone
+        containers.
     containers: The `/containers` routes, which present this node's tasks as Docker containers.
     disk_usage: The `/system/df` route, which reports the disk usage of this node's images and
         volumes.

@@ -21,6 +21,7 @@ from cluster.api.docker_json.container import (
     container_state,
     container_summary,
     container_view,
+    endpoints_of,
     labels_of,
 )
 from cluster.api.docker_json.formats import read_time_ns_untrusted, signal_name
@@ -29,7 +30,6 @@ from cluster.api.http.request import Handler, Route, json_response, query_flag, 
 from cluster.api.http.streaming import stream
 from cluster.api.swarm.logs import FRAME_HEADER_BYTES, content_type, frame, read_options_untrusted
 from cluster.control.standalone import RemoveContainer
-from cluster.model.container import NodeNetwork
 from cluster.model.errors import (
     ConflictError,
     InvalidArgumentError,
@@ -311,10 +311,8 @@ def container_of(local: LocalTasks, task: Task) -> Container:
 
 
 def _matches(container: Container, filters: Filters) -> bool:
-    task, assignment = container.task, container.assignment
-    networks = [assignment.networks.get(a.network) for a in task.attachments]
-    names = [name for network in networks if network for name in (network.id, network.spec.name)]
-    names = names or [str(task.spec.options.network or NodeNetwork.BRIDGE)]
+    task, endpoints = container.task, endpoints_of(container)
+    names = [*endpoints, *(str(it["NetworkID"]) for it in endpoints.values())]
     exited = container.state is ContainerState.EXITED
     return (
         filters.prefix("id", container_id(task.id))

@@ -86,8 +86,6 @@ class NetworkRoutes:
             Route("POST", "/networks/prune", self.prune),
             Route("GET", "/networks/{id}", self.inspect),
             Route("DELETE", "/networks/{id}", self.delete),
-            Route("POST", "/networks/{id}/connect", self.connect),
-            Route("POST", "/networks/{id}/disconnect", self.connect),
         ]
 
     async def list(self, request: web.Request) -> web.Response:
@@ -263,19 +261,6 @@ class NetworkRoutes:
         except (FailedPreconditionError, NotFoundError):
             return False
         return True
-
-    async def connect(self, request: web.Request) -> web.Response:
-        """Reject `network connect` and `disconnect`, because a container's networks are fixed.
-
-        Raises:
-            UnimplementedError: Always, if the network exists.
-        """
-        await read_body_untrusted(request)
-        find_network(await fresh_snapshot(self._backend), request.match_info["id"])
-        raise UnimplementedError(
-            "changing the networks of an existing container is not supported: use `docker "
-            "run --network`"
-        )
 
 
 def _check_encryption(spec: NetworkSpec, snapshot: Snapshot) -> None:

@@ -166,6 +166,30 @@ def inspect(*, names: tuple[str, ...], verbose: bool, style: str) -> None:
     show_objects([daemon.get(f"/networks/{segment(name)}", query) for name in names], style)
 
 
+@network.command()
+@click.argument("name", metavar="NETWORK", help="Name or ID of an attachable network.")
+@click.argument("container", help="Name or ID of a standalone container on this node.")
+@click.option(
+    "--alias",
+    "aliases",
+    multiple=True,
+    metavar="NAME",
+    help="Add a DNS name for the container on this network.",
+)
+def connect(*, name: str, container: str, aliases: tuple[str, ...]) -> None:
+    """Connect a container to a network."""
+    body = {"Container": container, "EndpointConfig": {"Aliases": list(aliases)}}
+    client().post(f"/networks/{segment(name)}/connect", body=body)
+
+
+@network.command()
+@click.argument("name", metavar="NETWORK", help="Network name or ID.")
+@click.argument("container", help="Name or ID of a standalone container on this node.")
+def disconnect(*, name: str, container: str) -> None:
+    """Disconnect a container from a network."""
+    client().post(f"/networks/{segment(name)}/disconnect", body={"Container": container})
+
+
 @network.command("rm")
 @click.argument(
     "names", nargs=-1, required=True, metavar="NETWORK...", help="Network names or IDs."

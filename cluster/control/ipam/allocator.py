@@ -5,6 +5,7 @@ One pass works in dependency order:
 1. Networks get a VNI, a subnet and a gateway.
 2. Services get their published ports and a VIP on each network.
 3. NEW tasks get an address on each network, and become PENDING.
+4. Standalone containers get an address on each network that was connected to them later.
 
 A failed allocation is retried in every pass, and the waiting tasks report the reason in their
 status.
@@ -18,7 +19,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
 from ipaddress import IPv4Network, IPv6Network
@@ -44,12 +45,15 @@ from cluster.state.changes import (
     AllocateNetwork,
     AllocateService,
     AllocateTask,
+    AttachTask,
     Change,
+    DisconnectTask,
     ReportStatus,
 )
 from cluster.state.features import is_upgraded
 from cluster.state.ports import used_ports
 from cluster.state.snapshot import Snapshot
+from cluster.state.task_networks import unattached_networks
 from cluster.state.tasks import NO_TASKS, Group
 from dataplane.addressing import INGRESS_VNI
 
@@ -113,6 +117,10 @@ def decide(
     for task in new_tasks:
         with barrier(task.id):
             changes += _allocate_task(task, failures.get(task.service), addresses, now)
+    for key in snapshot.tasks.by_service if services is None else services:
+        if (container := snapshot.tasks.get(TaskId(key))) is not None:
+            with barrier(container.id):
+                changes += _attach_container(container, addresses)
     return changes
 
 
@@ -177,6 +185,16 @@ def _allocate_task(
         return []
     status = replace(task.status, timestamp=now, message="waiting for addresses", error=got.error)
     return [ReportStatus(task.id, task.node, status)]
+
+
+def _attach_container(task: Task, addresses: _Addresses) -> Iterator[Change]:
+    """Yield an address for each newly connected network, or undo the connect if there is none."""
+    for requested in unattached_networks(task):
+        address = None if is_ended(task.status.state) else addresses.take(requested.target)
+        if isinstance(address, str):
+            yield AttachTask(task.id, Attachment(requested.target, address, requested.aliases))
+        else:
+            yield DisconnectTask(task.id, requested.target)
 
 
 def _attachments(task: Task, addresses: _Addresses) -> tuple[Attachment, ...] | AllocationFailure:

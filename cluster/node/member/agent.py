@@ -358,6 +358,7 @@ class Agent:
             worker.subnet,
             LocalGuests(guests, self.driver, worker.guest_status),
             worker.sandbox,
+            has_networks=worker.has_networks,
         )
 
     # Callbacks of the manager session.

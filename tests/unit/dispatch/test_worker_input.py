@@ -43,7 +43,13 @@ from cluster.cli.commands import top
 from cluster.control import standalone
 from cluster.control.batch import decide_all
 from cluster.control.certificates import allocation_key
-from cluster.control.standalone import CreateContainer, RemoveContainer, StartContainer
+from cluster.control.standalone import (
+    ConnectContainer,
+    CreateContainer,
+    DisconnectContainer,
+    RemoveContainer,
+    StartContainer,
+)
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.dispatch import messages as m
 from cluster.dispatch import requests as r
@@ -114,6 +120,8 @@ SAMPLES: list[Any] = [
     r.ContainerCall(make=CreateContainer(NEW, "new", SPEC)),
     r.ContainerCall(start=StartContainer(CONTAINER)),
     r.ContainerCall(remove=RemoveContainer(CONTAINER)),
+    r.ContainerCall(connect=ConnectContainer(CONTAINER, NetworkAttachmentSpec(NETWORK, ("db",)))),
+    r.ContainerCall(disconnect=DisconnectContainer(CONTAINER, "bridge")),
     VolumeRemoval("data", is_done=True),
     reports.NodeReport(
         reports.Load(0.5, 0.5, 1.0, 1.0, {NETWORK: 1.0}),

@@ -264,10 +264,29 @@ async def test_ingress_lists_all_nodes_as_peers(api: Caller) -> None:
     assert peer["IP"] == "10.9.0.1"
 
 
-async def test_connect_is_not_supported(api: Caller) -> None:
-    await create(api, "shop")
-    await api.refused("POST", "/networks/shop/connect", 501, {"Container": "c1"})
-    await api.refused("POST", "/networks/nope/connect", 404, {"Container": "c1"})
+@pytest.mark.parametrize(
+    ("path", "body", "status", "message"),
+    [
+        ("shop/connect", {"Container": "nope"}, 404, "No such container"),
+        ("nope/connect", {}, 404, "network nope not found"),
+        ("inner/connect", {}, 403, "not manually attachable"),
+        ("host/connect", {}, 400, "cannot be connected or disconnected"),
+        ("shop/connect", {"Container": "web.1"}, 403, "--network-add"),
+        ("shop/connect", {"EndpointConfig": {"Aliases": ["a b"]}}, 400, "alias"),
+        ("shop/connect", {"EndpointConfig": {"Links": ["a:b"]}}, 501, "Links"),
+        ("shop/connect", {"EndpointConfig": {"IPAMConfig": {"IPv4Address": "1"}}}, 501, "--ip"),
+        ("shop/disconnect", {}, 400, "is not connected to the network shop"),
+    ],
+)
+async def test_invalid_connect_or_disconnect_is_rejected(
+    api: Caller, path: str, body: dict[str, object], status: int, message: str
+) -> None:
+    await create(api, "shop", Attachable=True)
+    await create(api, "inner")
+    await api.post("/services/create", service_spec(), 201)
+    await api.post("/containers/create", {"Image": "host", "Cmd": ["true"]}, 201, name="box")
+    sent = {"Container": "box", **body}
+    assert message in await api.refused("POST", f"/networks/{path}", status, sent)
 
 
 @pytest.mark.parametrize("how", ["delete", "prune"])

@@ -1,0 +1,129 @@
+"""The routes of `network connect` and `disconnect`, for this node's standalone containers.
+
+The managers change the container's networks (see `control.container_networks`). A response is sent
+only after this node has configured the container's interfaces.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+from aiohttp import web
+
+from cluster.api.backend.interfaces import StoreAndLocal
+from cluster.api.docker_json.canonical import canonical
+from cluster.api.docker_json.fields import Fields
+from cluster.api.docker_json.request_keys import NETWORK_CONNECT
+from cluster.api.docker_json.run_spec import read_endpoint
+from cluster.api.engine.containers import POLL_S, find_container
+from cluster.api.http.lookup import find_network
+from cluster.api.http.request import Route, fresh_snapshot, read_body_untrusted
+from cluster.control.standalone import ConnectContainer, DisconnectContainer
+from cluster.model.container import NodeNetwork
+from cluster.model.errors import (
+    ClusterError,
+    ForbiddenError,
+    InvalidArgumentError,
+    NotFoundError,
+    UnavailableError,
+)
+from cluster.model.ids import TaskId
+from cluster.model.task import Task, is_ended, is_standalone, task_name
+from cluster.state.snapshot import Snapshot
+from cluster.state.task_networks import BRIDGE, is_on_bridge
+
+APPLY_TIMEOUT_S = 30.0
+"""The time allowed for allocating an address and changing the container's interfaces."""
+
+
+class ContainerNetworkRoutes:
+    """Handlers that connect standalone containers to networks, and disconnect them."""
+
+    def __init__(self, backend: StoreAndLocal) -> None:
+        self._backend = backend
+
+    def routes(self) -> list[Route]:
+        """Return the connect and disconnect routes of networks."""
+        return [
+            Route("POST", "/networks/{id}/connect", self.connect),
+            Route("POST", "/networks/{id}/disconnect", self.disconnect),
+        ]
+
+    async def connect(self, request: web.Request) -> web.Response:
+        """Connect a created or running container to an attachable network or to `bridge`.
+
+        Raises:
+            UnavailableError: If the interface is not ready in time. The connect is then undone.
+            ClusterError: If the request is invalid, or the managers reject it.
+        """
+        body, task, network = await self._read(request)
+        requested = read_endpoint(network, body.fields("EndpointConfig"))
+        await self._backend.change_container(ConnectContainer(task.id, requested))
+        try:
+            await self._wait(task.id, network, is_connected=True)
+        except UnavailableError:
+            with contextlib.suppress(ClusterError):
+                await self._backend.change_container(DisconnectContainer(task.id, network))
+            raise
+        return web.Response()
+
+    async def disconnect(self, request: web.Request) -> web.Response:
+        """Disconnect a container from a network.
+
+        `Force` changes nothing, because an endpoint never outlives its container.
+
+        Raises:
+            UnavailableError: If the interface is not removed in time.
+            ClusterError: If the request is invalid, or the managers reject it.
+        """
+        _, task, network = await self._read(request)
+        await self._backend.change_container(DisconnectContainer(task.id, network))
+        await self._wait(task.id, network, is_connected=False)
+        return web.Response()
+
+    async def _read(self, request: web.Request) -> tuple[Fields, Task, str]:
+        """Return the request's body, its container, and the ID or else the name of its network."""
+        body = Fields(canonical(await read_body_untrusted(request), NETWORK_CONNECT))
+        local, task = find_container(self._backend, body.text("Container"))
+        if not is_standalone(task):
+            raise ForbiddenError(
+                f"container {task_name(task)} is a task of a service: use `docker service update "
+                "--network-add` or `--network-rm`"
+            )
+        network = request.match_info["id"]
+        if network in (NodeNetwork.HOST, NodeNetwork.NONE):
+            raise InvalidArgumentError(
+                f"network {network} cannot be connected or disconnected: choose it with `docker "
+                "run --network`"
+            )
+        if network == BRIDGE:
+            return body, task, network
+        if self._backend.membership().is_manager:
+            return body, task, find_network(await fresh_snapshot(self._backend), network).id
+        with contextlib.suppress(NotFoundError):  # a worker knows only the networks of its tasks
+            network = find_network(Snapshot(networks=local.assignment.networks), network).id
+        return body, task, network
+
+    async def _wait(self, task_id: TaskId, network: str, *, is_connected: bool) -> None:
+        try:
+            async with asyncio.timeout(APPLY_TIMEOUT_S):
+                while not self._is_applied(task_id, network, is_connected=is_connected):  # noqa: ASYNC110
+                    await asyncio.sleep(POLL_S)
+        except TimeoutError:
+            raise UnavailableError(
+                f"the container's interfaces have not changed after {APPLY_TIMEOUT_S:g} s: see "
+                "the daemon's log"
+            ) from None
+
+    def _is_applied(self, task_id: TaskId, network: str, *, is_connected: bool) -> bool:
+        local = self._backend.local_tasks()
+        task = None if local is None else local.assignment.tasks.get(task_id)
+        if local is None or task is None:
+            return True  # it was removed in the meantime
+        known = (local.assignment.networks.get(it.network) for it in task.attachments)
+        names = {name for it in known if it is not None for name in (it.id, it.spec.name)}
+        is_listed = is_on_bridge(task) if network == BRIDGE else network in names
+        if is_ended(task.status.state):
+            return is_connected or not is_listed
+        return is_listed == is_connected and local.has_networks(task)

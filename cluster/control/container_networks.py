@@ -1,0 +1,98 @@
+"""Validates a node's requests to connect or disconnect a container's networks (pure).
+
+`control.standalone` has already checked that the container belongs to the node, and that a network
+to connect is attachable. Messages match Docker's where it has one.
+"""
+
+from __future__ import annotations
+
+from cluster.control.ipam.address_usage import UsageIndex
+from cluster.control.ipam.addresses import AddressPool
+from cluster.model.container import NodeNetwork
+from cluster.model.errors import FailedPreconditionError, ForbiddenError, InvalidArgumentError
+from cluster.model.ids import NetworkId
+from cluster.model.network import Network
+from cluster.model.node import Feature
+from cluster.model.service import NetworkAttachmentSpec
+from cluster.model.task import Task, TaskState, container_id, is_ended
+from cluster.state.changes import ConnectTask, DisconnectTask
+from cluster.state.features import NETWORK_CONNECT, require_upgraded
+from cluster.state.snapshot import Snapshot
+from cluster.state.task_networks import is_connected
+
+NETWORKS_MAX = 32
+"""Limit on the overlay networks of a container, up to which more can be connected."""
+
+
+def connect(snapshot: Snapshot, task: Task, requested: NetworkAttachmentSpec) -> ConnectTask:
+    """Return the change that connects a container to an overlay network or to `bridge`.
+
+    Raises:
+        ClusterError: If the container is already connected, or cannot be.
+    """
+    _check_container(snapshot, task)
+    network = snapshot.networks.get(requested.target)
+    if is_connected(task, requested.target):
+        raise ForbiddenError(
+            f"endpoint with name {task.service_name} already exists in network "
+            f"{_name(snapshot, requested.target)}"
+        )
+    if is_ended(max(task.status.state, task.desired_state)):
+        raise FailedPreconditionError(f"container {task.service_name} has exited or is stopping")
+    if network is not None:
+        _check_overlay(snapshot, task, network)
+    elif requested.aliases:
+        raise InvalidArgumentError(
+            "network-scoped aliases are only supported for user-defined networks"
+        )
+    return ConnectTask(task.id, requested)
+
+
+def disconnect(snapshot: Snapshot, task: Task, network: NetworkId) -> DisconnectTask:
+    """Return the change that disconnects a container from an overlay network or from `bridge`.
+
+    Raises:
+        ClusterError: If the container is not connected, or cannot be disconnected.
+    """
+    _check_container(snapshot, task)
+    if not is_connected(task, network):
+        raise FailedPreconditionError(
+            f"container {container_id(task.id)} is not connected to the network "
+            f"{_name(snapshot, network)}"
+        )
+    return DisconnectTask(task.id, network)
+
+
+def _name(snapshot: Snapshot, network: NetworkId) -> str:
+    return snapshot.networks[network].spec.name if network in snapshot.networks else network
+
+
+def _check_container(snapshot: Snapshot, task: Task) -> None:
+    require_upgraded(snapshot, [NETWORK_CONNECT])
+    if task.guest is not None:
+        raise InvalidArgumentError(f"{task.service_name} is an attachment, which has one network")
+    if task.spec.options.network is NodeNetwork.HOST:
+        raise InvalidArgumentError(
+            "container sharing network namespace with another container or host cannot be "
+            "connected to any other network"
+        )
+    if task.status.state < TaskState.ASSIGNED:
+        raise FailedPreconditionError(f"container {task.service_name} is still being created")
+
+
+def _check_overlay(snapshot: Snapshot, task: Task, network: Network) -> None:
+    name = network.spec.name
+    if len(task.spec.networks) >= NETWORKS_MAX:
+        raise FailedPreconditionError(
+            f"container {task.service_name} has reached the limit of {NETWORKS_MAX} networks"
+        )
+    node = snapshot.nodes.get(task.node) if task.node else None
+    needed = Feature.ENCRYPTION if network.spec.is_encrypted else Feature.CLEAR_NETWORKS
+    if node is None or needed not in node.description.features:
+        kind = "encrypted" if network.spec.is_encrypted else "unencrypted"
+        raise FailedPreconditionError(
+            f"failed to connect network {name}: this node does not support {kind} networks"
+        )
+    held = UsageIndex().usage(snapshot, network.id).held
+    if network.vni and AddressPool(network.subnets, held, 0).take() is None:
+        raise FailedPreconditionError(f"no available IPv4 addresses on network {name}")

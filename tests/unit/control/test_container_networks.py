@@ -1,0 +1,137 @@
+"""Tests of connecting standalone containers to networks, and of disconnecting them."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import replace
+from ipaddress import IPv4Network
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from cluster.allocation.build import gateway_address
+from cluster.control.standalone import (
+    ConnectContainer,
+    ContainerRequest,
+    DisconnectContainer,
+    decide,
+)
+from cluster.model.errors import ClusterError
+from cluster.model.ids import NetworkId
+from cluster.model.network import Network, NetworkSpec, SubnetSpec
+from cluster.model.service import NetworkAttachmentSpec
+from cluster.model.task import Task, interface_layout
+from cluster.state.apply import apply
+from cluster.state.changes import DeleteNetwork, PutNetwork, PutNode
+from cluster.state.features import NETWORK_CONNECT, features_in_use
+from cluster.state.snapshot import Snapshot
+from tests.unit.control.test_standalone import ME, OTHER, after, make
+from tests.unit.control.world import World
+
+BOX = make().id
+ONE_ADDRESS = (SubnetSpec("10.9.0.0/24", ip_range="10.9.0.2/32"),)
+SPECS = (
+    NetworkSpec("a", attachable=True),
+    NetworkSpec("b", attachable=True),
+    NetworkSpec("vault", attachable=True, internal=True),
+    NetworkSpec("tiny", attachable=True, subnets=ONE_ADDRESS),
+    NetworkSpec("closed"),
+)
+NAMES = ("a", "b", "vault", "bridge")
+
+
+def with_box(*networks: str) -> Snapshot:
+    world = World()
+    world.handle("cluster\nnode n1\nnode n2")
+    snapshot = after(world.snapshot, *(PutNetwork(Network(NetworkId(s.name), s)) for s in SPECS))
+    return requested(snapshot, make(1, "box", *networks))
+
+
+def requested(snapshot: Snapshot, request: ContainerRequest) -> Snapshot:
+    return after(snapshot, *decide(snapshot, ME, request, 9.0))
+
+
+def connect(network: str, *aliases: str) -> ConnectContainer:
+    return ConnectContainer(BOX, NetworkAttachmentSpec(NetworkId(network), aliases))
+
+
+def has_egress(snapshot: Snapshot) -> bool:
+    subnet = IPv4Network("100.64.1.0/24")
+    return gateway_address(snapshot.tasks[BOX], snapshot.networks, subnet) is not None
+
+
+def numbers(task: Task) -> dict[str, int]:
+    return {network: number for number, network in enumerate(interface_layout(task)) if network}
+
+
+def test_connect_allocates_an_address_that_outranks_its_previous_owner() -> None:
+    before = with_box("a")
+    snapshot = requested(before, connect("tiny", "db"))
+    task = snapshot.tasks[BOX]
+    assert (task.attachments[1].address, task.attachments[1].aliases) == ("10.9.0.2", ("db",))
+    assert task.allocation > before.index
+    assert list(features_in_use(snapshot)) == [NETWORK_CONNECT]
+
+
+@settings(deadline=None, max_examples=60)
+@given(
+    st.lists(st.sampled_from(NAMES[:3]), unique=True),
+    st.lists(st.tuples(st.booleans(), st.sampled_from(NAMES)), max_size=10),
+)
+def test_interfaces_keep_their_numbers_and_egress_follows_the_networks(
+    first: list[str], steps: list[tuple[bool, str]]
+) -> None:
+    snapshot, expected = with_box(*first), set(first or ["bridge"])
+    for is_connect, name in steps:
+        request = connect(name) if is_connect else DisconnectContainer(BOX, name)
+        is_valid = is_connect != (name in expected)
+        changes = []
+        with contextlib.nullcontext() if is_valid else pytest.raises(ClusterError):
+            changes = decide(snapshot, ME, request, 9.0)
+            expected ^= {name}
+        old, waiting = numbers(snapshot.tasks[BOX]), apply(snapshot, changes, snapshot.index + 1)
+        snapshot = after(waiting)
+        task = snapshot.tasks[BOX]
+        assert has_egress(snapshot) == bool(expected - {"vault"})
+        assert has_egress(waiting) <= has_egress(snapshot)
+        assert {it.network for it in task.attachments} == expected - {"bridge"}
+        assert numbers(task).keys() == expected | {"bridge"}
+        assert all(old.get(network, number) == number for network, number in numbers(task).items())
+
+
+@pytest.mark.parametrize(
+    ("request_", "message"),
+    [
+        (connect("closed"), "not manually attachable"),
+        (connect("host"), "network host not found"),
+        (connect("a"), "already exists in network a"),
+        (connect("tiny"), "no available IPv4 addresses"),
+        (connect("bridge", "db"), "only supported for user-defined networks"),
+        (DisconnectContainer(BOX, "b"), "is not connected to the network b"),
+    ],
+)
+def test_invalid_request_is_rejected(request_: ContainerRequest, message: str) -> None:
+    snapshot = requested(with_box("a"), make(2, "other", "tiny"))
+    with pytest.raises(ClusterError, match=message):
+        decide(snapshot, ME, request_, 9.0)
+
+
+@pytest.mark.parametrize("request_", [connect("b"), DisconnectContainer(BOX, "a")])
+def test_request_is_rejected_from_another_node_or_during_an_upgrade(
+    request_: ContainerRequest,
+) -> None:
+    snapshot = with_box("a")
+    with pytest.raises(ClusterError, match="No such container"):
+        decide(snapshot, OTHER, request_, 9.0)
+    node = snapshot.nodes[OTHER]
+    old = replace(node, description=replace(node.description, engine_version="0.2.0"))
+    with pytest.raises(ClusterError, match="finish the upgrade first"):
+        decide(after(snapshot, PutNode(old)), ME, request_, 9.0)
+
+
+def test_connect_is_undone_if_the_network_is_deleted_before_the_allocation() -> None:
+    snapshot = with_box("a")
+    changes = decide(snapshot, ME, connect("b"), 9.0)
+    task = after(snapshot, *changes, DeleteNetwork(NetworkId("b"))).tasks[BOX]
+    assert task.spec == snapshot.tasks[BOX].spec
