@@ -20,6 +20,7 @@ Deliberate differences from Swarm:
 - A task that is not serving yet finds itself and its starting peers under their shared names.
 - A name has AAAA records only while all its servers listen on IPv6. They always get `TASK_TTL_S`,
   because an update can change that.
+- Every name also exists below `SEARCH_DOMAIN`, whose names are never forwarded.
 - Reverse lookups within the sandbox's own subnets are never forwarded.
 - A sandbox with only internal networks has no upstream, because DNS would be an egress channel.
 
@@ -40,6 +41,12 @@ from dataplane.addressing import Address
 from dataplane.dns.codec import CLASS_IN, AnswerRecords, Query, Rcode, Type, reverse_address
 from dataplane.dual_stack import SubnetPair
 
+SEARCH_DOMAIN = "hivewire.internal"
+"""The search domain of guests. systemd-resolved, for example, never queries a single label.
+
+The network's name is not used, because a mistyped name would then reach a public domain such as
+`.shop` or `.dev`. ICANN reserves `.internal` for private use.
+"""
 VIP_TTL_S = 600
 """TTL of records for VIPs, the same as in Swarm."""
 TASK_TTL_S = 5
@@ -147,9 +154,10 @@ class Zone:
             return Reply(refusal)
         if query.type == Type.PTR and (address := reverse_address(query.name)) is not None:
             return self._answer_pointer(query, address)
-        found = self._find(query.name)
+        name = query.name.removesuffix(f".{SEARCH_DOMAIN}")
+        found = self._find(name)
         if found is None:
-            return self._unknown(query)
+            return self._unknown(query) if name == query.name else Reply(Rcode.NXDOMAIN)
         names, addresses = found
         if query.type == Type.AAAA:
             addresses = names.ipv6_addresses(addresses) if self.has_ipv6 else ()

@@ -98,6 +98,12 @@ def test_name_resolves_with_network_suffix() -> None:
     assert found("in-red", "a.b.rednet") == found("in-red", "a.b") == {address(9)}
 
 
+def test_names_below_search_domain_resolve_and_are_never_forwarded() -> None:
+    assert found("in-red", "web.hivewire.internal") == {address(2)}
+    assert found("in-both", "web.bluenet.hivewire.internal") == {address(102)}
+    assert ask("in-red", "db.hivewire.internal") == Reply(Rcode.NXDOMAIN)
+
+
 def test_first_interface_wins_when_name_is_in_two_networks() -> None:
     assert found("in-both", "web") == {address(102)}
     assert found("in-red", "web") == {address(2)}
