@@ -6,9 +6,11 @@ standard protocol and interoperates with kernel WireGuard.
 
     daemon: client ──► Unix socket ──► process ── device ── peer ── session, noise, macs, timers
 
-Invariants: the private key is generated in the process and never leaves it. An upgrade therefore
-does not replace the process, because the new key would interrupt traffic. All modules except
-`client`, `process` and `udp` are pure.
+Each WireGuard guest has a process of its own (see `dataplane.kernel.guest_tunnels`).
+
+Invariants: the node's private key is generated in the process and never leaves it. An upgrade
+therefore does not replace the process, because the new key would interrupt traffic. All modules
+except `client`, `process` and `udp` are pure.
 
 Modules:
     client: The daemon's connection to the WireGuard sidecar.

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Self
 
 from dataplane.sidecar.client import SidecarClient
 from dataplane.wireguard.messages import (
@@ -46,6 +48,18 @@ class WireGuardClient(SidecarClient[WireGuardStatus]):
             OSError: If the process fails to start.
         """
         return cls.start_at(directory / SOCKET, [str(tunnel), str(udp)], (tunnel, udp))
+
+    @classmethod
+    def start_with_key(cls, directory: Path, tunnel: int, udp: int, private_key: bytes) -> Self:
+        """Start a sidecar like `start`, but with the given key, which is passed through a pipe."""
+        reader, writer = os.pipe()
+        try:
+            with os.fdopen(writer, "wb") as pipe:
+                pipe.write(private_key)
+            descriptors = (tunnel, udp, reader)
+            return cls.start_at(directory / cls.socket_name, [*map(str, descriptors)], descriptors)
+        finally:
+            os.close(reader)
 
     def public_key(self) -> bytes:
         """Return the sidecar's 32-byte WireGuard public key."""

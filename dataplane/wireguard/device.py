@@ -4,8 +4,8 @@ The caller invokes `send` for packets from the TUN device, `receive_untrusted` f
 and `tick` at `wake_at`. After each call, `take_outgoing` returns the datagrams to send.
 
 `now` is in monotonic seconds, and is also used for handshake timestamps. These must increase only
-for the lifetime of the private key, which is that of the process, so setting the system clock back
-does no harm.
+for the lifetime of the private key. For a generated key, that is the lifetime of the process, so
+setting the system clock back does no harm.
 
 Invariants: a packet is sent only to the peer that owns its destination address, and accepted only
 from the peer that owns its source address. Invalid datagrams change nothing but counters.
@@ -58,13 +58,19 @@ _IPV4_HEADER_BYTES = 20
 class Device:
     """The WireGuard protocol state of one interface, without any I/O."""
 
-    def __init__(self, random_bytes: Callable[[int], bytes]) -> None:
-        """Generate a private key.
+    def __init__(
+        self, random_bytes: Callable[[int], bytes], private_key: bytes = b"", epoch: float = 0.0
+    ) -> None:
+        """Create an interface without peers.
 
         Args:
             random_bytes: Returns the given number of cryptographically secure random bytes.
+            private_key: The 32-byte private key. If empty, one is generated.
+            epoch: The Unix time at which `now` was 0. A key that outlives a reboot needs it:
+                peers reject handshake timestamps that are older than one they have seen.
         """
-        self._shared = DeviceState(Identity(random_bytes(KEY_BYTES)), random_bytes)
+        identity = Identity(private_key or random_bytes(KEY_BYTES))
+        self._shared = DeviceState(identity, random_bytes, epoch)
         self._checker = CookieChecker(self.public_key, random_bytes)
         self._limiter = HandshakeLimiter()
         self._peers: dict[bytes, Peer] = {}

@@ -87,6 +87,8 @@ class DeviceState:
 
     identity: Identity
     random_bytes: Callable[[int], bytes]
+    epoch: float = 0.0
+    """Offset in seconds from monotonic time to handshake timestamps."""
     sessions: dict[int, tuple[Peer, Session]] = field(
         default_factory=dict[int, "tuple[Peer, Session]"]
     )
@@ -336,7 +338,7 @@ class Peer:
             self.key,
             index=shared.new_index(),
             ephemeral=shared.random_bytes(32),
-            stamp=tai64n(now),
+            stamp=tai64n(shared.epoch + now),
         )
         shared.handshakes[self._initiation.index] = self
         self._initiated_at = now

@@ -14,7 +14,7 @@ import os
 import select
 import socket
 from collections.abc import Callable, Sequence
-from time import monotonic
+from time import CLOCK_REALTIME, clock_gettime, monotonic
 
 from dataplane.sidecar.privileges import WIREGUARD, drop_privileges
 from dataplane.sidecar.server import ORPHAN_CHECK_S, ControlServer, log, prepare_process
@@ -38,29 +38,39 @@ def run(listening: socket.socket, arguments: Sequence[str]) -> None:
 
     Args:
         listening: The listening control socket.
-        arguments: The descriptor numbers of the TUN device and of the UDP socket.
+        arguments: The descriptor numbers of the TUN device, of the UDP socket and, optionally, of
+            a pipe that contains the private key.
     """
-    tunnel, udp = map(int, arguments)
+    tunnel, udp, *key_pipe = map(int, arguments)
     prepare_process(FILE_BYTES_MAX)
-    process = WireGuardProcess(listening, tunnel, UdpSocket(socket.socket(fileno=udp)))
+    device = _device_with_key(*key_pipe) if key_pipe else Device(os.urandom)
+    process = WireGuardProcess(listening, device, tunnel, UdpSocket(socket.socket(fileno=udp)))
     drop_privileges(WIREGUARD)
     gc.collect()
     gc.freeze()
     process.run()
 
 
+def _device_with_key(key_pipe: int) -> Device:
+    with os.fdopen(key_pipe, "rb") as pipe:
+        return Device(os.urandom, pipe.read(), clock_gettime(CLOCK_REALTIME) - monotonic())
+
+
 class WireGuardProcess:
     """Runs a `Device` in an event loop and applies the daemon's requests to it."""
 
-    def __init__(self, listening: socket.socket, tunnel: int, udp: UdpSocket) -> None:
-        """Generate a private key and take ownership of the descriptors.
+    def __init__(
+        self, listening: socket.socket, device: Device, tunnel: int, udp: UdpSocket
+    ) -> None:
+        """Take ownership of the descriptors.
 
         Args:
             listening: The listening control socket.
+            device: The protocol state.
             tunnel: Descriptor of the TUN device.
             udp: The socket that reaches the other nodes.
         """
-        self._device = Device(os.urandom)
+        self._device = device
         self._control = ControlServer(listening, self._handle_request)
         self._tunnel, self._udp = tunnel, udp
         self._check_at = 0.0
