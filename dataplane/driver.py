@@ -59,7 +59,7 @@ class DriverStats:
 
 @dataclass(frozen=True, slots=True)
 class Tunnel:
-    """Status of the WireGuard tunnel to one other node."""
+    """Status of the WireGuard tunnel to one other node, or to a guest."""
 
     key: bytes
     """The peer's WireGuard public key."""
@@ -67,6 +67,16 @@ class Tunnel:
     """Unix time of the latest handshake, or None if the peer has never responded."""
     received_bytes: int
     sent_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class GuestTunnel:
+    """Status of the WireGuard tunnel between a sandbox and its guest."""
+
+    public_key: bytes
+    """The public key of the sandbox's end."""
+    peer: Tunnel
+    is_kernel: bool
 
 
 @dataclass(frozen=True, slots=True)

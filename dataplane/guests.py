@@ -20,6 +20,9 @@ from dataplane.addressing import Address
 HOST_DEVICE_PREFIX = "hwg-"
 """Name prefix of the interfaces through which the node's own host is a guest."""
 INTERFACE_NAME_LENGTH_MAX = 15
+WIREGUARD_PORT = 51820
+WIREGUARD_MTU = 1280
+"""MTU of a guest's tunnel. It leaves room for the ingress network and for an unknown uplink."""
 _HASH_DIGITS = 5
 
 
@@ -41,7 +44,20 @@ class HostDevice:
     interface: str
 
 
-GuestDevice = NamespaceDevice | HostDevice
+@dataclass(frozen=True, slots=True)
+class TapDevice:
+    """A persistent tap device, which a VM's hypervisor opens."""
+
+
+@dataclass(frozen=True, slots=True)
+class WireGuardDevice:
+    """A WireGuard device that listens on `WIREGUARD_PORT`, and whose only peer is the guest."""
+
+    peer_key: bytes
+    """The guest's 32-byte public key."""
+
+
+GuestDevice = NamespaceDevice | HostDevice | TapDevice | WireGuardDevice
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,9 +5,17 @@ from __future__ import annotations
 from typing import assert_never
 
 from cluster.model.assignment import Assignment
-from cluster.model.guest import GuestKind
+from cluster.model.guest import GuestKind, is_tunnel_port
 from cluster.model.task import Task
-from dataplane.guests import Guest, GuestDevice, HostDevice, NamespaceDevice, host_interface
+from dataplane.guests import (
+    Guest,
+    GuestDevice,
+    HostDevice,
+    NamespaceDevice,
+    TapDevice,
+    WireGuardDevice,
+    host_interface,
+)
 
 
 def plan_guest(task: Task, assignment: Assignment) -> Guest | None:
@@ -22,7 +30,23 @@ def plan_guest(task: Task, assignment: Assignment) -> Guest | None:
             device = NamespaceDevice(spec.path, spec.namespace, spec.interface)
         case GuestKind.HOST:
             device = HostDevice(host_interface(network.spec.name))
+        case GuestKind.TAP:
+            device = TapDevice()
+        case GuestKind.WIREGUARD:
+            device = WireGuardDevice(spec.public_key)
         case _:
             assert_never(spec.kind)
-    ports = frozenset((port.protocol, port.target_port) for port in spec.ports)
+    ports = frozenset(
+        (port.protocol, port.target_port) for port in spec.ports if not is_tunnel_port(spec, port)
+    )
     return Guest(device, spec.has_default_route, ports, spec.revision)
+
+
+def reserved_ports(assignment: Assignment) -> frozenset[tuple[str, int]]:
+    """Return the (protocol, port) pairs that guests' runtimes bind only to reserve them."""
+    return frozenset(
+        (port.protocol, port.published_port)
+        for task in assignment.tasks.values()
+        if task.guest is not None and task.guest.has_reserved_ports
+        for port in task.host_ports or ()
+    )

@@ -30,6 +30,7 @@ from cluster.agent.dual_stack import PortsByTask, is_dual_stack
 from cluster.agent.endpoints import endpoint_values
 from cluster.agent.gossip_view import DecodedRecords, GossipView
 from cluster.agent.gossip_watcher import GossipWatcher
+from cluster.agent.guest_plan import reserved_ports
 from cluster.agent.host_probe import HostProbe
 from cluster.agent.https_routes import HttpsRoutes, secrets_of
 from cluster.agent.listener_monitor import ListenerMonitor
@@ -352,6 +353,8 @@ class PlanLoop:
 
     def port_conflict(self, task: Task) -> str:
         """Return an error if one of a task's host-mode ports is in use, or an empty string."""
+        if task.guest is not None and task.guest.has_reserved_ports:
+            return ""
         for port in task.host_ports or ():
             if any(
                 (it.protocol, it.port) == (port.protocol, port.published_port)
@@ -499,7 +502,7 @@ class PlanLoop:
             sandboxes=local.sandboxes,
             phases=local.phases,
             reading=self._watcher.reading,
-            taken=self._taken.ports,
+            taken=self._taken.ports - reserved_ports(local.assignment),
             listening=self._listeners.ports,
             has_reachable_ports=self._driver.has_reachable_ports,
         )

@@ -40,7 +40,7 @@ from cluster.agent.tasks.table import TaskTable
 from cluster.aio.task_group import TaskGroup
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.health import HealthReport
-from cluster.model.ids import ClusterId, NodeId, TaskId
+from cluster.model.ids import ClusterId, FileId, NodeId, TaskId
 from cluster.model.task import (
     NODE_RESTARTED,
     NODE_SHUT_DOWN,
@@ -309,6 +309,11 @@ class Worker:
         if runner is None:
             raise TaskRuntimeError(f"task {task_id} is not on this node")
         return await runner.execute(spec)
+
+    def tunnel_key(self, task_id: str) -> bytes:
+        """Return a WireGuard attachment's private key, or empty bytes until a manager sends it."""
+        content = self._contents.get(FileId(task_id))
+        return b"" if content is None else content.data
 
     async def guest_status(self, task: Task) -> GuestStatus | None:
         """Return the state of a guest, or None until the attachment's settings are in effect."""

@@ -9,6 +9,7 @@ Modules:
     commands: The commands of `hivewire`, one module per command group.
     config_option: The `--config` option of `hivewire daemon`, which reads option defaults from a
         TOML file.
+    guests: The client's side of attaching a VM or a WireGuard peer to a network.
     main: Entry point of `hivewire`, which imports each command on first use.
     provision: Installs hivewire on remote hosts over SSH.
     stack: Deploys a stack and reports its progress.

@@ -115,6 +115,10 @@ def check_request(request: AttachGuest) -> None:
         InvalidArgumentError: If a name, a label or a setting of the guest is invalid.
     """
     check_guest(request.guest)
+    if request.is_removed_at_end and request.guest.kind in (GuestKind.TAP, GuestKind.WIREGUARD):
+        raise InvalidArgumentError(
+            f"--rm is not supported with --{request.guest.kind}, whose device outlives its guest"
+        )
     names = (request.name, *request.aliases)
     if len(request.aliases) > ALIASES_MAX or sum(map(len, names)) > NAMES_LENGTH_MAX:
         raise InvalidArgumentError(
@@ -184,7 +188,8 @@ def _check_ports(
 ) -> None:
     if ports and network.spec.internal:
         raise InvalidArgumentError(
-            f"network {network.spec.name} is internal, so its attachments cannot publish ports"
+            f"network {network.spec.name} is internal, so its attachments cannot publish ports "
+            "or use WireGuard"
         )
     if any(port.mode is PublishMode.INGRESS for port in ports):
         _check_ingress(snapshot, task.node)

@@ -25,6 +25,7 @@ from operator import is_
 from typing import TypeVar
 
 from cluster.allocation.issue import Issuer
+from cluster.control.certificates import guest_key
 from cluster.control.certificates.tls_nodes import terminates_tls
 from cluster.dispatch import directory
 from cluster.dispatch.messages import AssignmentDiff, FullAssignment, ManagerAddress, Removed
@@ -212,7 +213,7 @@ def assignment_of(
         tasks=tasks,
         networks={i: networks[i] for i in network_ids if i in networks},
         directory={i: view.directory[i] for i in network_ids if i in view.directory},
-        files=_files(tasks.values(), view, node),
+        files={**_files(tasks.values(), view, node), **_tunnel_keys(tasks.values(), view)},
         services={
             **{i: services[i] for i in service_ids if i in services},
             **{t.service: _own_service(t) for t in tasks.values() if is_standalone(t)},
@@ -456,6 +457,12 @@ def _files(tasks: Iterable[Task], view: SnapshotView, node: NodeId) -> dict[File
         i: ordered.get(i) or FileContent(files[i].data, files[i].is_template)
         for i in sorted(needed & (files.keys() | ordered.keys()))
     }
+
+
+def _tunnel_keys(tasks: Iterable[Task], view: SnapshotView) -> dict[FileId, FileContent]:
+    """Return the private key of each WireGuard attachment, as a secret with the attachment's ID."""
+    keys = ((task, guest_key.private_key(view.snapshot.cluster, task)) for task in tasks)
+    return {FileId(task.id): FileContent(key) for task, key in keys if key}
 
 
 def _ordered(snapshot: Snapshot) -> dict[FileId, FileContent]:

@@ -169,6 +169,8 @@ class Cluster:
 
     Read `effective_backup_key` instead, which works in both cases.
     """
+    guest_key: bytes = field(default=b"", repr=False)
+    """The secret from which the keys of WireGuard attachments are derived. Empty until needed."""
 
     @property
     def effective_backup_key(self) -> bytes:

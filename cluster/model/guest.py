@@ -16,10 +16,12 @@ from msgspec import Struct
 
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.service import PortSpec
+from dataplane.guests import WIREGUARD_PORT
 
 PORTS_MAX = 48
 PATH_LENGTH_MAX = 1024
 _IDENTITY_LENGTH_MAX = 128
+_KEY_BYTES = 32
 _PORT_MAX = 65_535
 _PROTOCOLS = ("tcp", "udp")
 _INTERFACE = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,14}")
@@ -30,6 +32,8 @@ class GuestKind(StrEnum):
 
     NETNS = "netns"
     HOST = "host"
+    TAP = "tap"
+    WIREGUARD = "wireguard"
 
 
 class GuestSpec(Struct, frozen=True, omit_defaults=True):
@@ -47,6 +51,19 @@ class GuestSpec(Struct, frozen=True, omit_defaults=True):
     """The published ports. In a stored task, all of them have a number."""
     revision: int = 1
     """The number of times that the attachment was requested. Managers set it."""
+    public_key: bytes = b""
+    """The WireGuard public key of the guest."""
+    has_reserved_ports: bool = False
+    """Whether the guest's runtime binds the host-mode ports on the host, only to reserve them.
+
+    podman does that. Those sockets then do not count as a conflict with another program.
+    """
+
+
+def is_tunnel_port(guest: GuestSpec, port: PortSpec) -> bool:
+    """Return whether a port leads to the guest's WireGuard device rather than to the guest."""
+    target = (port.protocol, port.target_port)
+    return guest.kind is GuestKind.WIREGUARD and target == ("udp", WIREGUARD_PORT)
 
 
 def check_guest(guest: GuestSpec) -> None:
@@ -65,6 +82,22 @@ def check_guest(guest: GuestSpec) -> None:
         )
     if guest.kind is GuestKind.HOST and guest.has_default_route:
         raise InvalidArgumentError("invalid attachment: the host keeps its own default route")
+    if guest.kind is GuestKind.WIREGUARD:
+        _check_tunnel(guest)
+    elif guest.public_key:
+        raise InvalidArgumentError(f"invalid attachment of kind {guest.kind}: it has no public key")
+
+
+def _check_tunnel(guest: GuestSpec) -> None:
+    if len(guest.public_key) != _KEY_BYTES:
+        raise InvalidArgumentError(
+            "invalid WireGuard public key: expected the output of `wg pubkey`"
+        )
+    if guest.has_default_route or not any(is_tunnel_port(guest, it) for it in guest.ports):
+        raise InvalidArgumentError(
+            f"invalid WireGuard attachment: expected port {WIREGUARD_PORT}/udp to be published, "
+            "and no default route"
+        )
 
 
 def _check_namespace(guest: GuestSpec) -> None:

@@ -1,7 +1,9 @@
 """The embedded DNS server: resolves service and task names, and forwards all other queries.
 
 Modules:
-    codec: Parses DNS queries with one question, and encodes responses with A or PTR records (pure).
+    codec: Parses DNS queries with one question, and encodes A, AAAA or PTR records (pure).
+    dhcp: The DHCP server that configures virtual machines. It runs in the DNS sidecar, which is
+        confined.
     forwarder: Forwards DNS queries to the upstream resolvers from the process's own network
         namespace.
     listener: Serves DNS on the UDP and the TCP socket of one sandbox.

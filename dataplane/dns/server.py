@@ -36,6 +36,9 @@ class DnsStats:
     malformed: int = 0
     upstream_failures: int = 0
     in_flight: int = 0
+    dhcp_replies: int = 0
+    """Like `dhcp_malformed`, this is a counter of the DHCP server in the same sidecar."""
+    dhcp_malformed: int = 0
 
 
 class DnsServer:

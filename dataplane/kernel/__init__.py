@@ -35,6 +35,7 @@ Modules:
     sandboxes: Manages sandboxes: one network namespace per task, with its interfaces.
     tables: Sizes and reads the kernel's conntrack table and IPv4 neighbor (ARP) table.
     tailscale: Detects when Tailscale's anti-spoofing rule drops the cluster's own packets.
+    tuntap: Creates and opens TUN and TAP devices in the calling thread's network namespace.
     uplink: Reads the addresses, routes and MTUs of the host's own network interfaces.
     watch: Detects changes that other programs make to hivewire's network configuration (drift).
 """

@@ -9,18 +9,16 @@ If the kernel lacks WireGuard, the WireGuard sidecar (`dataplane.wireguard`) imp
 on a TUN device. In both cases the private key is never written to disk, so a node has a new key
 after each reboot.
 
-Source: wg(8), linux/if_tun.h.
+Source: wg(8).
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 import secrets
 import socket
-import struct
 import tempfile
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -31,6 +29,7 @@ from pathlib import Path
 from dataplane.addressing import wireguard_address
 from dataplane.diff import SetEncryption
 from dataplane.driver import Tunnel, TunnelStats
+from dataplane.kernel import tuntap
 from dataplane.kernel.names import WIREGUARD_DEVICE, wireguard_path
 from dataplane.kernel.netlink import dumps, wireguard
 from dataplane.kernel.netlink import rtnetlink as rt
@@ -73,16 +72,12 @@ DEFAULT_UNDERLAY = UnderlayConfig()
 SYSCTLS = (("net/ipv6/conf/default/disable_ipv6", "1"),)
 _DEFAULT_ROUTE = IPv4Network("0.0.0.0/0")
 _KEY_BYTES = 32
-_TUN = Path("/dev/net/tun")
-_TUNSETIFF = 0x400454CA
-_IFF_TUN, _IFF_NO_PI = 0x0001, 0x1000
-_REQUEST = struct.Struct("16sH22x")
 _QUEUE_LENGTH = 2000
 """Transmit queue length in packets. With the TUN default of 500, the sidecar causes heavy TCP loss.
 """
 _DISCARD_PORT = 9
 """The discard port (RFC 863). The peer's firewall drops packets sent to it."""
-_UNKNOWN_KIND = (errno.EOPNOTSUPP, errno.ENODEV)
+UNKNOWN_KIND = (errno.EOPNOTSUPP, errno.ENODEV)
 """Error numbers with which a kernel reports that it does not support a device type."""
 
 
@@ -164,7 +159,7 @@ def set_encryption(
     """
     path, after = wireguard_path(directory), operation.after
     ensure_namespace(path, SYSCTLS, lambda: nft.run(encryption_rules.full(after)))
-    kind = _kind(path)
+    kind = link_kind(path)
     if not kind:
         kind = _create_device(directory, after, underlay_config)
     if kind == "wireguard":
@@ -194,7 +189,7 @@ def public_key(directory: Path) -> bytes:
     path = wireguard_path(directory)
     if not is_namespace(path):
         return b""
-    if _kind(path) == "wireguard":
+    if link_kind(path) == "wireguard":
         return run_in_namespace(path, _read_public_key)
     if (sidecar := WireGuardClient.find(directory.parent)) is None:
         return b""
@@ -217,7 +212,7 @@ def read_tunnels(directory: Path, now: float) -> TunnelStats | None:
     path = wireguard_path(directory)
     if not is_namespace(path):
         return None
-    if _kind(path) == "wireguard":
+    if link_kind(path) == "wireguard":
         return TunnelStats(is_kernel=True, tunnels=run_in_namespace(path, _read_peers))
     if (sidecar := WireGuardClient.find(directory.parent)) is None:
         return None
@@ -225,7 +220,7 @@ def read_tunnels(directory: Path, now: float) -> TunnelStats | None:
         status = sidecar.status()
     finally:
         sidecar.close()
-    tunnels = tuple(_tunnel(peer, now) for peer in status.peers)
+    tunnels = tuple(tunnel_of(peer, now) for peer in status.peers)
     return TunnelStats(is_kernel=False, tunnels=tunnels, dropped=status.dropped)
 
 
@@ -240,19 +235,20 @@ def probe_peers(directory: Path, peers: Iterable[EncryptedPeer]) -> None:
                 sender.sendto(b"", (str(wireguard_address(peer.index)), _DISCARD_PORT))
 
 
-def _tunnel(peer: PeerState, now: float) -> Tunnel:
+def tunnel_of(peer: PeerState, now: float) -> Tunnel:
+    """Convert the status of a sidecar's peer. `now` is the Unix time in seconds."""
     ago_s = peer.last_handshake_s_ago
     handshake_at = None if ago_s is None else now - ago_s
     return Tunnel(peer.key, handshake_at, peer.received_bytes, peer.sent_bytes)
 
 
-def _kind(path: Path) -> str:
-    """Return the WireGuard device's link type (`wireguard` or `tun`), or "" if it is missing."""
+def link_kind(path: Path, name: str = WIREGUARD_DEVICE) -> str:
+    """Return the type of a namespace's link (`wireguard` or `tun`), or "" if it is missing."""
 
     def read() -> str:
         with Channel() as channel:
             links = dumps.read_links(channel.dump(rt.list_links()))
-        return next((link.kind for link in links if link.name == WIREGUARD_DEVICE), "")
+        return next((link.kind for link in links if link.name == name), "")
 
     return run_in_namespace(path, read)
 
@@ -270,7 +266,7 @@ def _create_device(directory: Path, state: EncryptionState, underlay_config: Und
             request = rt.create_wireguard(WIREGUARD_DEVICE, mtu=state.mtu, namespace=namespace)
             channel.request(request)
     except NetlinkError as error:
-        if error.errno not in _UNKNOWN_KIND:
+        if error.errno not in UNKNOWN_KIND:
             raise
         _start_sidecar(directory, state, partial(open_udp_socket, is_ipv6=state.is_over_ipv6))
         return "tun"
@@ -283,7 +279,7 @@ def _create_device(directory: Path, state: EncryptionState, underlay_config: Und
 def _generate_key() -> None:
     with Channel(NETLINK_GENERIC) as channel:
         key = secrets.token_bytes(_KEY_BYTES)
-        channel.request(wireguard.set_key(_family(channel), WIREGUARD_DEVICE, key))
+        channel.request(wireguard.set_key(wireguard_family(channel), WIREGUARD_DEVICE, key))
 
 
 def _start_sidecar(directory: Path, state: EncryptionState, open_socket: SocketFactory) -> None:
@@ -297,14 +293,7 @@ def _start_sidecar(directory: Path, state: EncryptionState, open_socket: SocketF
 
 
 def _open_tun() -> int:
-    descriptor = os.open(_TUN, os.O_RDWR | os.O_CLOEXEC)
-    request = _REQUEST.pack(WIREGUARD_DEVICE.encode(), _IFF_TUN | _IFF_NO_PI)
-    try:
-        fcntl.ioctl(descriptor, _TUNSETIFF, request)
-    except OSError:
-        os.close(descriptor)
-        raise
-    return descriptor
+    return tuntap.open_device(WIREGUARD_DEVICE, tuntap.Mode.TUN)
 
 
 def _configure_kernel(path: Path, operation: SetEncryption, keepalive_s: int) -> None:
@@ -315,7 +304,7 @@ def _configure_kernel(path: Path, operation: SetEncryption, keepalive_s: int) ->
 
     def configure() -> None:
         with Channel(NETLINK_GENERIC) as channel:
-            family = _family(channel)
+            family = wireguard_family(channel)
             messages = [wireguard.set_port(family, WIREGUARD_DEVICE, after.port)]
             if before is None:
                 messages.append(wireguard.remove_all_peers(family, WIREGUARD_DEVICE))
@@ -374,10 +363,11 @@ def _read_peers() -> tuple[Tunnel, ...]:
 
 def _read_device() -> Sequence[Received]:
     with Channel(NETLINK_GENERIC) as channel:
-        return channel.dump(wireguard.get_device(_family(channel), WIREGUARD_DEVICE))
+        return channel.dump(wireguard.get_device(wireguard_family(channel), WIREGUARD_DEVICE))
 
 
-def _family(channel: Channel) -> int:
+def wireguard_family(channel: Channel) -> int:
+    """Return WireGuard's generic netlink family ID, or raise `NetlinkError` if it has none."""
     family = wireguard.read_family(channel.dump(wireguard.list_families()))
     if family is None:
         raise NetlinkError(errno.ENODEV, "the kernel does not support WireGuard")

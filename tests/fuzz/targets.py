@@ -81,6 +81,7 @@ from gossip.messages import (
     Update,
 )
 from tests.unit.consensus.test_messages import EXAMPLES as RAFT_MESSAGES
+from tests.unit.dataplane.dns import test_dhcp as dhcp
 from tests.unit.dataplane.ingress import test_http1 as web
 from tests.unit.dataplane.ingress.test_client_hello import hello_of, in_records
 from tests.unit.dataplane.ingress.test_proxy_protocol import V4, V6, check_any_cut
@@ -476,6 +477,10 @@ TARGETS: Mapping[str, Target] = MappingProxyType(
         "certificate": Target(_certificate, (_ROOT.certificate, _REQUEST.csr)),
         "join_token": Target(_join_token, (new_token(_ROOT.certificate).encode(),)),
         "dns_query": Target(_dns_query, (_QUERY,)),
+        "dhcp_request": Target(
+            dhcp.check_any_request,
+            (dhcp.request(1, b"\x3d\2id"), dhcp.request(3, b"\x32\4" + dhcp.OWN, dhcp.OWN)),
+        ),
         "netlink": Target(_netlink, (_ROUTE,)),
         "node_report": Target(
             _node_report,

@@ -43,6 +43,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Generator[Machine]:
     try:
         made.power_on()
         made.wait_until_booted()
+        made.run("modprobe tun")
         made.run("modprobe wireguard")  # without it, the tests would silently use the sidecar
         yield made
     finally:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from cluster.model.ids import TaskId
 from cluster.model.task import Task
-from dataplane.driver import Driver
+from dataplane.driver import Driver, GuestTunnel
 from dataplane.guests import GuestStatus
 
 
@@ -20,3 +20,5 @@ class LocalGuests:
     driver: Driver
     status: Callable[[Task], Awaitable[GuestStatus | None]]
     """Returns the state of a guest, or None until the attachment's settings are in effect."""
+    tunnels: Mapping[str, GuestTunnel]
+    """The working tunnels of WireGuard attachments, by ID."""

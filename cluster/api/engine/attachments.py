@@ -18,7 +18,7 @@ from msgspec import structs
 
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.local_guests import LocalGuests
-from cluster.api.docker_json.attachment import attachment_view, read_attachment
+from cluster.api.docker_json.attachment import attachment_view, read_attachment, tunnel_view
 from cluster.api.docker_json.fields import Json
 from cluster.api.engine.containers import POLL_S, REMOVAL_TIMEOUT_S, remove_container
 from cluster.api.http.request import Route, fresh_snapshot, json_response, read_body_untrusted
@@ -136,6 +136,9 @@ class AttachmentRoutes:
         view = attachment_view(task, task.guest, networks, hostname)
         if local.guests is not None and task.id in local.guests.tasks:
             view["Sandbox"] = str(local.guests.driver.sandbox_path(task.id))
+            if (tunnel := local.guests.tunnels.get(task.id)) is not None:
+                address = self._backend.membership().address
+                view["Tunnel"] = tunnel_view(task.guest, tunnel, address)
         return view
 
     async def _inspect(self, path: Path) -> GuestTarget:
@@ -178,6 +181,10 @@ class AttachmentRoutes:
             raise InvalidArgumentError(f"failed to attach {task.service_name}: {reason}")
         if guest is None or guest.link is GuestLink.MISSING:
             return False
+        if task.guest is not None and task.guest.kind is GuestKind.WIREGUARD:
+            tunnel = self._local().tunnels.get(task.id)
+            if tunnel is None or tunnel.peer.key != task.guest.public_key:
+                return False
         is_down = guest.link is GuestLink.DOWN
         return status.state is TaskState.RUNNING and status.is_opening == is_down
 

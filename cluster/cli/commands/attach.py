@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import click
 
+from cluster.cli.guests import wg_quick
 from cluster.cli.terminal import values
 from cluster.cli.terminal.options import client, format_option
 from cluster.cli.terminal.output import Table, echo, show
@@ -23,6 +25,9 @@ _HEADERS = {
 
 @click.command()
 @click.argument("network", help="Name or ID of an attachable network.")
+@click.argument(
+    "command", nargs=-1, metavar="[-- COMMAND...]", help="With --tap, the hypervisor to run."
+)
 @click.option("--name", required=True, help="Name of the attachment, which is also its DNS name.")
 @click.option("--alias", "aliases", multiple=True, metavar="NAME", help="Add a DNS name.")
 @click.option(
@@ -49,11 +54,25 @@ _HEADERS = {
 )
 @click.option("--host", "is_host", is_flag=True, help="Attach the daemon's host.")
 @click.option(
+    "--tap",
+    "is_tap",
+    is_flag=True,
+    help="Attach a VM: run COMMAND with a tap device as file descriptor 3, and serve DHCP there.",
+)
+@click.option(
+    "--wireguard",
+    "public_key",
+    default="",
+    metavar="PUBLIC_KEY",
+    help="Attach the WireGuard peer with this key, and print its wg-quick configuration.",
+)
+@click.option(
     "--rm", "auto_remove", is_flag=True, help="Detach automatically when the guest disappears."
 )
 def attach(
     *,
     network: str,
+    command: tuple[str, ...],
     name: str,
     aliases: tuple[str, ...],
     publish: tuple[str, ...],
@@ -61,6 +80,8 @@ def attach(
     netns: str,
     interface: str,
     is_host: bool,
+    is_tap: bool,
+    public_key: str,
     auto_remove: bool,
 ) -> None:
     """Attach a workload that hivewire does not run to a network, and print its address.
@@ -68,12 +89,15 @@ def attach(
     The attachment lasts until it is detached. Repeating the command with the same name replaces its
     settings and keeps its address.
     """
-    kinds = {"netns": bool(netns), "host": is_host}
+    kinds = {"netns": bool(netns), "host": is_host, "tap": is_tap, "wireguard": bool(public_key)}
     chosen = [kind for kind, is_chosen in kinds.items() if is_chosen]
     if len(chosen) != 1:
         raise click.UsageError(f"expected exactly one of {', '.join(f'--{it}' for it in kinds)}")
     ports, port_labels = read_publish(publish, values.key_values(labels))
-    response = client().post(_PATH, body={
+    if is_tap != bool(command):
+        raise click.UsageError("expected --tap and a command together: --tap -- COMMAND...")
+    daemon = client()
+    post = partial(daemon.post, _PATH, body={
         "Name": name,
         "Network": network,
         "Kind": chosen[0],
@@ -81,10 +105,18 @@ def attach(
         "Labels": port_labels,
         "Path": _daemon_path(netns),
         "Interface": interface,
+        "PublicKey": public_key,
         "Ports": ports,
         "AutoRemove": auto_remove,
     })  # fmt: skip
-    echo(response.text("Address").partition("/")[0])
+    if is_tap:
+        from cluster.cli.guests.tap import run_hypervisor  # noqa: PLC0415  (needs Linux)
+
+        run_hypervisor(daemon, f"{_PATH}/{segment(name)}", post, command)
+    elif public_key:
+        echo(wg_quick.configuration(post()))
+    else:
+        echo(post().text("Address").partition("/")[0])
 
 
 def _daemon_path(path: str) -> str:

@@ -5,6 +5,7 @@ Modules:
     allocation_key: Generates the key pair that signs endpoint records if the cluster has none
         (pure).
     ca_rotation: Rotates the cluster's root CA (pure).
+    guest_key: Derives the private keys of the cluster's ends of guests' WireGuard tunnels (pure).
     tls_nodes: Selects the nodes that terminate TLS, and therefore receive HTTPS private keys
         (pure).
 """

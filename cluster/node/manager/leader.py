@@ -13,7 +13,7 @@ from cluster.aio.reconcile import RETRY_AFTER_S, reconcile
 from cluster.aio.task_group import TaskGroup
 from cluster.allocation.tokens import SECRET_BYTES
 from cluster.ca.authority import new_join_tokens
-from cluster.control.certificates import allocation_key, ca_rotation
+from cluster.control.certificates import allocation_key, ca_rotation, guest_key
 from cluster.control.incremental import IncrementalBatch
 from cluster.control.liveness import LivenessInputs, LivenessMonitor
 from cluster.control.volume_moves import MoveLeases
@@ -168,4 +168,4 @@ class Leader:
         missing = allocation_key.decide(snapshot, self._rng.randbytes(SECRET_BYTES))
         if missing:
             logger.info("created the cluster's key for signing network address allocations")
-        return missing
+        return missing or guest_key.decide(snapshot, self._rng.randbytes(SECRET_BYTES))

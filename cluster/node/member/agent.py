@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import logging
 import platform
+import socket
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
 
@@ -48,10 +49,12 @@ from dataplane.dns.server import (
     open_listening_sockets,
 )
 from dataplane.dns.sidecar.controller import DnsController
-from dataplane.driver import DriverStats
+from dataplane.driver import DriverStats, GuestTunnel
 from dataplane.ingress.client import proxy_ports
 from dataplane.kernel.counters import KernelMeter
 from dataplane.kernel.driver import KernelDriver
+from dataplane.kernel.guests.devices import open_dhcp_socket
+from dataplane.kernel.guests.tunnels import GuestTunnels
 from dataplane.kernel.names import RESOLVER_LISTENER
 from dataplane.kernel.uplink import node_addresses
 from dataplane.plan import NodePlan
@@ -98,6 +101,8 @@ class AgentStats:
     None too.
     """
     worker: WorkerStats | None
+    guest_tunnels: dict[str, GuestTunnel] = field(default_factory=dict[str, GuestTunnel])
+    """The tunnels of this node's WireGuard attachments, by name."""
 
 
 class Agent:
@@ -162,7 +167,15 @@ class Agent:
             on_new_key=self._needs_registration.set,
         )
         self._gossip_keys = gossip_keys.load(keystore)
-        self._dns = DnsController(config.run_root, self._open_resolver)
+        self._dns = DnsController(
+            config.run_root, self._open_resolver, open_dhcp_socket=self._open_dhcp_socket
+        )
+        self._guest_tunnels = GuestTunnels(
+            config.run_root,
+            self.driver.sandbox_path,
+            lambda task: b"" if self.worker is None else self.worker.tunnel_key(task),
+            self._clock,
+        )
         self._proxy = HttpsProxy(config.run_root, config.node_namespace)
         self._info: asyncio.Future[ClusterInfo] = asyncio.get_running_loop().create_future()
         saved = StateFile(self._worker_directory).load()
@@ -214,6 +227,7 @@ class Agent:
             self.peer, self.worker = peer, worker
             self._apply_cluster_info(info)
             group.create_task(self._dns.run())
+            group.create_task(self._guest_tunnels.run())
             group.create_task(self._proxy.run())
             group.create_task(worker.run())
             group.create_task(self.runtime.watch_disk())
@@ -293,6 +307,7 @@ class Agent:
             conditions=self.monitor.stats,
             gossip=None if self.peer is None else self.peer.stats(),
             worker=None if self.worker is None else self.worker.stats(),
+            guest_tunnels=self._tunnels_by_name(),
         )
 
     async def tunnels(self) -> LocalTunnels | None:
@@ -356,7 +371,7 @@ class Agent:
             worker.health,
             worker.execute,
             worker.subnet,
-            LocalGuests(guests, self.driver, worker.guest_status),
+            LocalGuests(guests, self.driver, worker.guest_status, self._guest_tunnels.tunnels),
             worker.sandbox,
             has_networks=worker.has_networks,
         )
@@ -446,6 +461,16 @@ class Agent:
 
     async def _apply_names(self, plan: NodePlan, *, is_early: bool) -> None:
         await self._dns.apply(plan, is_early=is_early)
+        if not is_early:
+            await self._guest_tunnels.apply(plan)
+
+    def _open_dhcp_socket(self, sandbox_id: str) -> tuple[socket.socket, int]:
+        return self.driver.run_in_sandbox(sandbox_id, open_dhcp_socket)
+
+    def _tunnels_by_name(self) -> dict[str, GuestTunnel]:
+        tunnels = self._guest_tunnels.tunnels
+        tasks = self.worker.assignment().tasks if tunnels and self.worker is not None else {}
+        return {task.service_name: tunnels[key] for key, task in tasks.items() if key in tunnels}
 
     def _open_resolver(self, sandbox_id: str) -> Sockets:
         """Open the DNS sockets in a sandbox, whose nftables rules redirect queries to them."""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from cluster.agent.worker import WorkerStats
 from cluster.api.backend.exposition import Metric, MetricKind
 from cluster.dispatch.client import ClientStats
 from cluster.model.task import TaskState
 from dataplane.dns.server import DnsStats
-from dataplane.driver import DriverStats, FilteredPackets
+from dataplane.driver import DriverStats, FilteredPackets, GuestTunnel
 
 SESSION: tuple[Metric[ClientStats], ...] = (
     Metric(
@@ -274,5 +276,27 @@ DNS: tuple[Metric[DnsStats], ...] = (
         "hivewire_dns_in_flight",
         "Forwarded DNS queries that are waiting for a response.",
         lambda s: s.in_flight,
+    ),
+    Metric(
+        MetricKind.COUNTER,
+        "hivewire_dhcp_replies_total",
+        "DHCP replies sent to attached VMs.",
+        lambda s: s.dhcp_replies,
+    ),
+    Metric(
+        MetricKind.COUNTER,
+        "hivewire_dhcp_malformed_total",
+        "Packets from attached VMs that were not valid DHCP requests.",
+        lambda s: s.dhcp_malformed,
+    ),
+)
+
+GUEST_TUNNELS: tuple[Metric[Mapping[str, GuestTunnel]], ...] = (
+    Metric(
+        MetricKind.GAUGE,
+        "hivewire_attachment_handshake_timestamp_seconds",
+        "Unix time of the latest handshake with each WireGuard attachment, or 0 if there was none.",
+        lambda s: {name: it.peer.handshake_at or 0 for name, it in s.items()},
+        ("attachment",),
     ),
 )

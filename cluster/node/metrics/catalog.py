@@ -14,7 +14,7 @@ from cluster.api.backend.exposition import Metric, MetricFamily, collect
 from cluster.api.backend.local_node import LocalTunnels
 from cluster.node.manager.runner import ManagerStats
 from cluster.node.member.agent import AgentStats
-from cluster.node.metrics.agent import DNS, DRIVER, FILTERS, SESSION, WORKER
+from cluster.node.metrics.agent import DNS, DRIVER, FILTERS, GUEST_TUNNELS, SESSION, WORKER
 from cluster.node.metrics.conditions import CONDITIONS
 from cluster.node.metrics.gossip import GOSSIP
 from cluster.node.metrics.https_proxy import HTTPS_PROXY
@@ -28,7 +28,7 @@ CATALOG: tuple[tuple[str, Sequence[Metric[Any]]], ...] = (
     ("Node conditions", CONDITIONS),
     ("Gossip", GOSSIP),
     ("Session with a manager", SESSION),
-    ("Tasks and data plane", (*WORKER, *FILTERS, *DRIVER)),
+    ("Tasks and data plane", (*WORKER, *FILTERS, *DRIVER, *GUEST_TUNNELS)),
     ("Tunnels of encrypted networks", TUNNELS),
     ("DNS", DNS),
     ("HTTPS proxy", HTTPS_PROXY),
@@ -75,6 +75,7 @@ def families(
         found += collect(SESSION, agent.session)
         found += collect(DRIVER, agent.driver)
         found += collect(DNS, agent.dns)
+        found += collect(GUEST_TUNNELS, agent.guest_tunnels)
         found += collect(HTTPS_PROXY, agent.proxy)
         found += [] if agent.gossip is None else collect(GOSSIP, agent.gossip)
         found += [] if agent.worker is None else collect(WORKER, agent.worker)

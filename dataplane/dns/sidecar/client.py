@@ -6,12 +6,14 @@ import socket
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from dataplane.dns.dhcp.codec import Lease
 from dataplane.dns.resolv_conf import ResolvConf
 from dataplane.dns.sidecar.messages import (
     Command,
     DnsRequest,
     DnsStatus,
     decode_status,
+    encode_lease,
     encode_names,
     encode_request,
 )
@@ -57,6 +59,10 @@ class DnsClient(SidecarClient[DnsStatus]):
     def serve(self, sandbox_id: str, sockets: Sequence[socket.socket]) -> None:
         """Pass a sandbox's UDP and TCP socket to the sidecar. The caller closes its own copies."""
         self._request(Command.SERVE, sandbox_id, sockets=sockets)
+
+    def serve_dhcp(self, sandbox_id: str, lease: Lease, udp: socket.socket) -> None:
+        """Pass a VM's lease and DHCP socket to the sidecar. The caller closes its own copy."""
+        self._request(Command.SERVE_DHCP, sandbox_id, names=encode_lease(lease), sockets=[udp])
 
     def sockets(self, sandbox_id: str) -> list[socket.socket]:
         """Return copies of a sandbox's UDP and TCP socket, or an empty list if it is not served."""

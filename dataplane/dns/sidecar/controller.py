@@ -9,12 +9,14 @@ network namespace.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+import socket
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import ExitStack
-from dataclasses import fields
+from dataclasses import fields, replace
 from pathlib import Path
 
+from dataplane.dns.dhcp.leases import PlannedLease, leases_of
 from dataplane.dns.names import names_of
 from dataplane.dns.server import DnsStats, Sockets
 from dataplane.dns.sidecar.client import DnsClient, socket_path
@@ -35,6 +37,7 @@ class DnsController(SidecarController):
         directory: Path,
         open_sockets: Callable[[str], Sockets],
         *,
+        open_dhcp_socket: Callable[[str], tuple[socket.socket, int]] | None = None,
         version: str | None = None,
     ) -> None:
         """Initialize the controller. A sidecar from a previous daemon is left alone until `apply`.
@@ -43,12 +46,17 @@ class DnsController(SidecarController):
             directory: Run directory, which holds the control sockets and the log.
             open_sockets: Given a sandbox ID, returns the UDP socket and the listening TCP socket
                 that receive the sandbox's queries, or raises OSError. Called in a worker thread.
+            open_dhcp_socket: Like `open_sockets`, but returns the DHCP socket on a sandbox's tap
+                device, and that device's MTU. If None, DHCP is not served.
             version: Overrides the sidecar's code version, for tests.
         """
         path = socket_path(directory, version or code_version(DnsClient.package))
         super().__init__(DnsClient.name, path, directory / DnsClient.log_name)
         self._directory = directory
         self._open_sockets = open_sockets
+        self._open_dhcp_socket = open_dhcp_socket
+        self._leases: Mapping[str, PlannedLease] = {}
+        self._sent_leases: Mapping[str, PlannedLease] = {}
         self._desired: tuple[Names | None, bool] = (None, False)
         """The records to serve, and `is_early`. One value, because a worker thread reads it."""
         self._sent: Names | None = None
@@ -68,6 +76,7 @@ class DnsController(SidecarController):
                 already serves every task in the plan.
         """
         previous, _ = self._desired
+        self._leases = leases_of(plan)
         self._desired = names_of(plan, {} if previous is None else previous.networks), is_early
         await self._attempt(self._reconcile)
 
@@ -92,7 +101,8 @@ class DnsController(SidecarController):
             client, sent = DnsClient.start_at(self._socket_path), None
         with client:
             self._update(client, names, sent)
-        self._sent = names
+            self._sent = names
+            self._update_dhcp(client)
         return not self._unserved
 
     def _update(self, client: DnsClient, names: Names, sent: Names | None) -> None:
@@ -108,6 +118,26 @@ class DnsController(SidecarController):
             self._serve(client, sorted(missing))
             status = client.status()
         self._status = status
+
+    def _update_dhcp(self, client: DnsClient) -> None:
+        """Send the leases that the sidecar lacks. Raise the first error after trying all."""
+        if self._open_dhcp_socket is None:
+            return
+        sent: dict[str, PlannedLease] = {}
+        failure: OSError | None = None
+        for sandbox_id, planned in self._leases.items():
+            if sandbox_id not in self._status.dhcp or self._sent_leases.get(sandbox_id) != planned:
+                try:
+                    udp, mtu = self._open_dhcp_socket(sandbox_id)
+                except OSError as error:
+                    failure = failure or OSError(f"no DHCP in sandbox {sandbox_id}: {error}")
+                    continue
+                with udp:
+                    client.serve_dhcp(sandbox_id, replace(planned.lease, mtu=mtu), udp)
+            sent[sandbox_id] = planned
+        self._sent_leases = sent
+        if failure is not None:
+            raise failure
 
     def _running(self, exclude: Path | None = None) -> Iterator[DnsClient]:
         """Connect to the running sidecars of any version, and delete stale control sockets."""

@@ -10,11 +10,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field
 from enum import StrEnum
-from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Network, ip_address, ip_network
 from typing import Any
 
+from dataplane.dns.dhcp.codec import Lease
 from dataplane.dns.zone import Names, NetworkNames, View
 from dataplane.dual_stack import SubnetPair
 from dataplane.sidecar import replies
@@ -35,6 +36,8 @@ class Command(StrEnum):
     """Replace all DNS records, and stop answering the tasks that the request no longer lists."""
     SERVE = "serve"
     """Start answering one task's DNS queries on the UDP and TCP sockets attached to the request."""
+    SERVE_DHCP = "dhcp"
+    """Start offering a lease to one sandbox's VM, on the UDP socket attached to the request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +50,7 @@ class DnsRequest:
     """Address and port of the host's resolvers. Every request carries them, because the confined
     process cannot read resolv.conf."""
     names: bytes = b""
-    """For NAMES, the DNS records as encoded by `encode_names`."""
+    """The result of `encode_names` for NAMES, or of `encode_lease` for SERVE_DHCP."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +61,8 @@ class DnsStatus:
     """IDs of the sandboxes that the sidecar serves."""
     dns: Mapping[str, int] = field(default_factory=dict[str, int])
     """The sidecar's counters, keyed by the field names of `DnsStats`."""
+    dhcp: frozenset[str] = frozenset()
+    """IDs of the sandboxes in which the sidecar serves DHCP."""
 
 
 def encode_request(request: DnsRequest) -> bytes:
@@ -84,7 +89,9 @@ def decode_request(packet: bytes) -> DnsRequest:
 
 def encode_status(status: DnsStatus) -> bytes:
     """Encode the sidecar's status as JSON."""
-    return json.dumps({"sandboxes": sorted(status.sandboxes), "dns": dict(status.dns)}).encode()
+    optional = {"dhcp": sorted(status.dhcp)} if status.dhcp else {}
+    plain = {"sandboxes": sorted(status.sandboxes), "dns": dict(status.dns), **optional}
+    return json.dumps(plain).encode()
 
 
 def decode_status(packet: bytes) -> DnsStatus:
@@ -96,10 +103,33 @@ def decode_status(packet: bytes) -> DnsStatus:
     try:
         read = json.loads(packet)
         return DnsStatus(
-            frozenset(map(replies.text, read["sandboxes"])), replies.counters(read["dns"])
+            frozenset(map(replies.text, read["sandboxes"])),
+            replies.counters(read["dns"]),
+            frozenset(map(replies.text, read.get("dhcp", ()))),
         )
     except replies.DECODE_ERRORS as error:
         raise ValueError(f"invalid status reply from the DNS sidecar: {error!r:.200}") from error
+
+
+def encode_lease(lease: Lease) -> bytes:
+    """Encode a VM's DHCP lease as JSON."""
+    return json.dumps(astuple(lease), default=str).encode()
+
+
+def decode_lease(content: bytes) -> Lease:
+    """Decode the result of `encode_lease`.
+
+    Raises:
+        ValueError: If the content is malformed.
+    """
+    try:
+        address, gateway, mtu, domain, has_default_route, routes = json.loads(content)
+        subnets = tuple(map(IPv4Network, routes))
+        return Lease(
+            IPv4Interface(address), IPv4Address(gateway), mtu, domain, has_default_route, subnets
+        )
+    except replies.DECODE_ERRORS as error:
+        raise ValueError(f"invalid DHCP lease: {error!r}") from error
 
 
 def encode_names(names: Names, known: Mapping[str, NetworkNames]) -> bytes:

@@ -7,13 +7,15 @@ import contextlib
 import gc
 import socket
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from random import SystemRandom
 
+from dataplane.dns.dhcp.server import DhcpServer
 from dataplane.dns.server import DnsServer
 from dataplane.dns.sidecar.messages import (
     Command,
     DnsStatus,
+    decode_lease,
     decode_names,
     decode_request,
     encode_status,
@@ -41,13 +43,14 @@ def run(listening: socket.socket, _arguments: Sequence[str]) -> None:
 
 
 class DnsSidecar:
-    """Runs a `DnsServer` and applies the daemon's requests to it."""
+    """Runs a `DnsServer` and a `DhcpServer`, and applies the daemon's requests to them."""
 
     def __init__(self, listening: socket.socket) -> None:
         """Take ownership of the listening control socket."""
         self._control = ControlServer(listening, self._handle_request, inline=True)
         self._upstreams: tuple[Upstream, ...] = ()
         self._dns = DnsServer(lambda: self._upstreams, SystemRandom())
+        self._dhcp = DhcpServer()
         self._new_sandboxes: list[tuple[str, socket.socket, socket.socket]] = []
         """Sandboxes to start serving before the next request is read."""
         self._is_stopping = False
@@ -67,6 +70,7 @@ class DnsSidecar:
                 except (OSError, ValueError) as error:
                     log(f"failed to serve DNS: sandbox={sandbox_id} error={error!r}")
         self._dns.retire()
+        self._dhcp.close()
         self._control.close()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_TIMEOUT_S):
@@ -91,6 +95,10 @@ class DnsSidecar:
         match request.command:
             case Command.NAMES:
                 self._dns.set_names(decode_names(request.names, self._dns.names.networks))
+                self._dhcp.retain(self._dns.names.views)
+            case Command.SERVE_DHCP:
+                (udp,) = sockets
+                self._dhcp.serve(request.sandbox, decode_lease(request.names), udp)
             case Command.SERVE:
                 udp, tcp = sockets
                 self._new_sandboxes.append((request.sandbox, udp, tcp))
@@ -101,5 +109,7 @@ class DnsSidecar:
                 self._is_stopping = True
             case Command.STATUS:
                 pass
-        status = DnsStatus(frozenset(self._dns.sandboxes), asdict(self._dns.stats()))
+        dhcp = self._dhcp
+        stats = replace(self._dns.stats(), dhcp_replies=dhcp.replies, dhcp_malformed=dhcp.malformed)
+        status = DnsStatus(frozenset(self._dns.sandboxes), asdict(stats), dhcp.sandboxes)
         return encode_status(status), attached

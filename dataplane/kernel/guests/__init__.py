@@ -8,4 +8,5 @@ Modules:
     router: Turns a sandbox into the router of its guest.
     rules: Renders the nftables tables that confine a guest (pure).
     tables: Installs and deletes the nftables tables of guests, in the calling thread's namespace.
+    tunnels: Keeps the WireGuard devices of guests configured with their keys.
 """

@@ -12,14 +12,25 @@ from __future__ import annotations
 import errno
 import os
 import socket
+from collections.abc import Callable
 from ipaddress import IPv4Network
 from itertools import product
 from pathlib import Path
 from typing import assert_never
 
 from dataplane.addressing import endpoint_mac
-from dataplane.guests import GuestState, GuestUnavailableError, HostDevice, NamespaceDevice
-from dataplane.kernel.guests import namespaces, resolved, rules, tables
+from dataplane.dns.dhcp import server as dhcp
+from dataplane.guests import (
+    WIREGUARD_MTU,
+    GuestState,
+    GuestUnavailableError,
+    HostDevice,
+    NamespaceDevice,
+    TapDevice,
+    WireGuardDevice,
+)
+from dataplane.kernel import tuntap
+from dataplane.kernel.guests import namespaces, resolved, rules, tables, tunnels
 from dataplane.kernel.names import GUEST_DEVICE, UPLINK_MAC
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
@@ -45,6 +56,10 @@ def ensure_device(sandbox: Path, state: GuestState, nft: Nft) -> None:
                 _ensure_namespace(sandbox, state, device)
             case HostDevice(interface):
                 _ensure_host(sandbox, state, interface, nft)
+            case TapDevice():
+                _ensure_persistent(sandbox, _create_tap, state.mtu)
+            case WireGuardDevice():
+                _ensure_persistent(sandbox, tunnels.create_device, min(state.mtu, WIREGUARD_MTU))
             case other:
                 assert_never(other)
     except GuestUnavailableError:
@@ -63,6 +78,36 @@ def remove_device() -> None:
     """Delete the guest device of the calling thread's sandbox, if it exists."""
     with Channel() as channel:
         channel.request(rt.remove_link(GUEST_DEVICE), ignore=(errno.ENODEV,))
+
+
+def open_dhcp_socket() -> tuple[socket.socket, int]:
+    """Return a DHCP socket on the tap device of the calling thread's sandbox, and its MTU.
+
+    Raises:
+        OSError: If the device is missing.
+    """
+    if (link := read_device()) is None:
+        raise OSError(errno.ENODEV, "the tap device is missing")
+    return dhcp.open_socket(GUEST_DEVICE), link.mtu
+
+
+def _create_tap() -> None:
+    tuntap.create_persistent(GUEST_DEVICE, tuntap.Mode.TAP)
+
+
+def _ensure_persistent(sandbox: Path, create: Callable[[], None], mtu: int) -> None:
+    """Create a device that, unlike a veth pair, is kept when the guest is attached again."""
+
+    def ensure() -> None:
+        if read_device() is None:
+            try:
+                create()
+            except OSError as error:
+                raise GuestUnavailableError(f"failed to create the device: {error}") from error
+        with Channel() as channel:
+            channel.request(rt.set_link(socket.if_nametoindex(GUEST_DEVICE), mtu=mtu))
+
+    run_in_namespace(sandbox, ensure)
 
 
 def _ensure_namespace(sandbox: Path, state: GuestState, device: NamespaceDevice) -> None:

@@ -102,6 +102,16 @@ def set_peers(
     return _set_device(family, name, nested(_DEVICE_PEERS, *packed))
 
 
+def set_only_peer(family: int, name: str, key: bytes, address: Address) -> Message:
+    """Build a request that replaces all peers by one, which may use only the IPv4 `address`.
+
+    The peer has no endpoint until it starts a handshake.
+    """
+    peer = nested(0, attribute(_PEER_PUBLIC_KEY, key), _allowed(address))
+    flags = attribute_u32(_DEVICE_FLAGS, _DEVICE_F_REPLACE_PEERS)
+    return _set_device(family, name, flags + nested(_DEVICE_PEERS, peer))
+
+
 def remove_peers(family: int, name: str, keys: Iterable[bytes]) -> Message:
     """Build a request that removes the peers with the given public `keys` from the device `name`.
 
@@ -162,13 +172,18 @@ def _peer(peer: EncryptedPeer, port: int, keepalive_s: int) -> bytes:
         attribute_u32(_PEER_FLAGS, _PEER_F_REPLACE_ALLOWED),
         attribute(_PEER_KEEPALIVE, struct.pack("=H", keepalive_s)),
         attribute(_PEER_ENDPOINT, _socket_address(peer.address, port)),
+        _allowed(wireguard_address(peer.index)),
+    )
+
+
+def _allowed(address: Address) -> bytes:
+    """Return a peer's attribute that allows exactly one IPv4 address."""
+    return nested(
+        _PEER_ALLOWED,
         nested(
-            _PEER_ALLOWED,
-            nested(
-                0,
-                attribute(_ALLOWED_FAMILY, struct.pack("=H", _AF_INET)),
-                attribute(_ALLOWED_ADDRESS, wireguard_address(peer.index).packed),
-                attribute(_ALLOWED_MASK, b"\x20"),
-            ),
+            0,
+            attribute(_ALLOWED_FAMILY, struct.pack("=H", _AF_INET)),
+            attribute(_ALLOWED_ADDRESS, address.packed),
+            attribute(_ALLOWED_MASK, b"\x20"),
         ),
     )
