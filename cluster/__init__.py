@@ -28,6 +28,8 @@ Modules:
         import`.
     model: Immutable values that describe the objects of a cluster, named as in SwarmKit (pure).
     node: The daemon's top-level package, which creates and connects all components of a node.
+    plugins: Network plugins that attach the containers of other runtimes, such as podman and
+        containerd.
     runtime: Runs tasks as containers or host processes, in a network namespace that the caller
         provides.
     state: The replicated state: snapshots of all objects, and the changes that transform them

@@ -14,6 +14,9 @@ contents:
   - {src: $ROOT, dst: /, type: tree, expand: true}
   - {src: $ZSH, dst: /usr/share/zsh/vendor-completions/_hivewire, packager: deb, expand: true}
   - {src: $ZSH, dst: /usr/share/zsh/site-functions/_hivewire, packager: rpm, expand: true}
+  - {src: deploy/package/hivewire-cni, dst: /usr/lib/cni/hivewire, packager: deb, file_info: {mode: 0755}}
+  - {src: deploy/package/hivewire-cni, dst: /usr/libexec/cni/hivewire, packager: rpm, file_info: {mode: 0755}}
+  - {src: deploy/package/hivewire-netavark, dst: /usr/libexec/netavark/hivewire, file_info: {mode: 0755}}
 scripts:
   postinstall: deploy/package/after-install
   preremove: deploy/package/before-remove

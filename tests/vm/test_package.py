@@ -40,6 +40,8 @@ def test_installation_starts_working_daemon(debian: Machine) -> None:
     debian.run(INSTALL)
     log("installed")
     debian.run("systemctl is-active hivewire && systemctl is-enabled hivewire")
+    assert "1.0.0" in debian.run("CNI_COMMAND=VERSION /usr/lib/cni/hivewire </dev/null")
+    assert "api_version" in debian.run("/usr/libexec/netavark/hivewire info")
     debian.run(f"hivewire swarm init --advertise-addr {debian.address}")
     debian.run(SERVICE)
     wait_until("the service answers", lambda: has_answer(debian))
