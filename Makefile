@@ -15,7 +15,7 @@ PYTHONS ?= 3.11 3.12 3.13
 MODE ?= root
 
 .PHONY: help setup demo test check format lint types unit sim netns e2e coverage docs reference fresh
-.PHONY: applications examples postgres machines vm vm-quick chaos fuzz bench ui browser package lock clean
+.PHONY: applications guests examples postgres machines vm vm-quick chaos fuzz bench ui browser package lock clean
 
 help:
 	@echo "make demo          Run a five-node cluster on this host, send traffic and kill nodes"
@@ -26,6 +26,7 @@ help:
 	@echo "make coverage      Measure the coverage of the unit, simulation and network tests"
 	@echo "make fresh         Run demo and test on a minimal Debian 12 (root; MODE=root|user|container)"
 	@echo "make applications  Test PostgreSQL, nginx and HAProxy under faults (root)"
+	@echo "make guests        Attach podman containers, a VM and a WireGuard client to a network (root)"
 	@echo "make examples      Deploy the stacks in deploy/examples and check that they serve (root)"
 	@echo "make postgres      Run the short PostgreSQL test (root; HIVEWIRE_MINUTES=30 adds faults)"
 	@echo "make machines      Test installation with SSH and Ansible, and an upgrade under load"
@@ -37,7 +38,7 @@ help:
 	@echo "make fuzz          Fuzz each decoder for SECONDS (600) (one of them: NAME=gossip_body|...)"
 
 # setup-GROUP also installs the system packages of a group in deploy/setup.
-SETUP_GROUPS := $(addprefix setup-,demo test nodejs browser bench docs fresh applications examples vm)
+SETUP_GROUPS := $(addprefix setup-,demo test nodejs browser bench docs fresh applications guests examples vm)
 .PHONY: $(SETUP_GROUPS)
 .NOTPARALLEL:
 setup $(SETUP_GROUPS):
@@ -98,6 +99,10 @@ fresh: setup-fresh
 
 applications: setup-applications
 	$(BIN)/python -m pytest tests/applications -n 3 --dist loadfile --timeout 900
+
+# The netavark plugin needs a newer podman than Debian 12's, so its tests need micromamba on PATH.
+guests: setup-guests
+	$(BIN)/python -m pytest tests/guests --timeout 300
 
 # Debian has no Traefik package. It comes from conda-forge, so its test needs micromamba on PATH.
 examples: setup-examples

@@ -11,6 +11,7 @@ import os
 import re
 import subprocess
 import tempfile
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -78,10 +79,15 @@ def _numbers(release: str) -> list[int]:
 def _initramfs(modules: Path) -> bytes:
     """Return an initramfs with `init.sh` and everything needed to mount the host's file system."""
     here = Path(__file__).parent
+    scripts = {name: (here / f"{name}.sh").read_bytes() for name in ("init", "agent")}
+    return initramfs_with(modules, scripts)
+
+
+def initramfs_with(modules: Path, scripts: Mapping[str, bytes]) -> bytes:
+    """Return an initramfs with busybox, the boot modules from `modules`, and scripts by name."""
     order = _load_order(modules)
     files = {
-        "init": (here / "init.sh").read_bytes(),
-        "agent": (here / "agent.sh").read_bytes(),
+        **scripts,
         "bin/busybox": Path("/bin/busybox").read_bytes(),
         "modules/from": f"{modules.parent}".encode(),
         "modules/order": "\n".join(order).encode(),

@@ -1,0 +1,43 @@
+"""The cluster that all guest tests share."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Generator
+
+import pytest
+
+from tests.applications.lab import Lab, running_lab
+from tests.guests.guest import NETWORK, REPLICAS, SUBNET
+from tests.prerequisites import (
+    CGROUPS,
+    CONTAINERS,
+    DOCKER,
+    IMAGES,
+    KERNEL_NETWORKING,
+    LOOP_DEVICES,
+    TUN,
+    require,
+)
+
+WHOAMI = """
+cd /srv/www; mkdir cgi-bin
+cat >cgi-bin/index.cgi <<'END'
+#!/bin/sh
+printf 'Content-Type: text/plain\\n\\n{"task": "%s", "client": "%s"}' "$(hostname)" "$REMOTE_ADDR"
+END
+chmod +x cgi-bin/index.cgi; exec httpd -f -p 0.0.0.0:80
+"""
+
+
+@pytest.fixture(scope="package")
+def lab() -> Generator[Lab]:
+    """Yield a manager and a worker, with the service `web` on an attachable network."""
+    require(KERNEL_NETWORKING, LOOP_DEVICES, CGROUPS, CONTAINERS, IMAGES, DOCKER, TUN)
+    with running_lab(workers=1, disk_bytes=4 << 30) as running:
+        manager = running["m1"]
+        manager.docker(f"network create -d overlay --attachable --subnet {SUBNET} {NETWORK}")
+        options = f"--detach --name web --network {NETWORK} --replicas {REPLICAS}"
+        manager.docker(f"service create {options} busybox sh -c {shlex.quote(WHOAMI)}")
+        manager.wait_running("web", REPLICAS)
+        yield running
