@@ -65,6 +65,11 @@ class Host:
             "GET", "/containers/json"
         )
 
+    def remove_ingress(self, name: str) -> None:
+        """Remove the ingress network, and confirm the prompt."""
+        command = ["docker", "network", "rm", name]
+        subprocess.run(command, input=b"y\n", env=self.docker.environment, check=True)
+
     def restart_daemon(self) -> None:
         for verb in ("kill", "start"):
             request = ControlRequest(do=verb, node=self._node.name)
@@ -83,8 +88,7 @@ def worker(layout: Layout, tmp_path: Path) -> Host:
 
 def test_ingress_network_is_customized(manager: Host, worker: Host) -> None:
     assert worker.networks() == {"ingress"}
-    remove = ["docker", "network", "rm", "ingress"]
-    subprocess.run(remove, input=b"y\n", env=manager.docker.environment, check=True)
+    manager.remove_ingress("ingress")
     manager(
         "network create --driver overlay --ingress --subnet=10.11.0.0/16 --gateway=10.11.0.2 "
         "--opt com.docker.network.driver.mtu=1200 my-ingress"
@@ -168,7 +172,7 @@ def test_running_container_is_connected_and_disconnected(manager: Host, worker: 
     del connected["eth0"]
     assert worker.links("alpine2", "ifindex") == connected
     assert "test-net" not in worker.networks()
-    manager(f"exec alpine1 ping -c 1 -w 1 {ip_interface(address).ip}", code=1)
+    manager(f"exec alpine1 ping -c 1 -W 1 {ip_interface(address).ip}", code=1)
 
     worker.restart_daemon()
     wait_until("the daemon is back", lambda: worker.has_container("alpine2"))
@@ -189,6 +193,18 @@ def test_created_container_starts_on_the_networks_that_were_connected(manager: H
     manager("network disconnect vault late")
     assert not manager.links("late", "mtu")  # in particular, it has not gained egress
     manager("network rm vault")
+
+
+def test_running_container_follows_a_new_ingress_mtu_and_gains_ipv6(manager: Host) -> None:
+    manager("service rm my-nginx")
+    manager.remove_ingress("my-ingress")
+    manager("network create --driver overlay --ingress ingress")
+    manager("network create -d overlay --attachable --ipv6 --subnet fd00:5::/64 six")
+    manager("network connect six alpine1")
+    manager("network connect six late")
+    assert manager.links("alpine1", "mtu") == dict.fromkeys(("eth0", "eth1", "eth2"), "1450")
+    address = manager("inspect --format {{.NetworkSettings.Networks.six.GlobalIPv6Address}} late")
+    manager(f"exec alpine1 ping -6 -c 1 -w 5 {address}")
 
 
 def test_forced_new_cluster_gets_autolock(manager: Host) -> None:

@@ -1,7 +1,7 @@
 """A task can reach and resolve only its own networks.
 
-Two networks with the same subnet size each have one service. A probe task on each network tries
-the names, VIPs and task addresses of both services.
+Two networks each have one service, and the second one spreads its tasks over two subnets. A probe
+task on each network tries the names, VIPs and task addresses of both services.
 """
 
 from __future__ import annotations
@@ -74,6 +74,8 @@ def addresses(layout: Layout) -> dict[str, list[str]]:
     """Return, for each network, the VIP of its service followed by the two task addresses."""
     api = Api(layout.socket(layout.nodes[0]))
     found: dict[str, list[str]] = {}
+    subnets = [{"Subnet": "10.71.0.0/24", "IPRange": "10.71.0.2/31"}, {"Subnet": "10.72.0.0/24"}]
+    api.call("POST", "/networks/create", {"Name": "blue", "IPAM": {"Config": subnets}})
     for network in NETWORKS:
         lab.create_web(api, replicas=2, port=0, name=f"web-{network}", network=network)
         service = json.loads(api.call("GET", f"/services/web-{network}"))
