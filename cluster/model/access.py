@@ -82,8 +82,12 @@ def anti_spoofing(labels: Mapping[str, str]) -> bool | None:
     return None if value is None else value == "true"
 
 
-def check_access_labels(spec: ServiceSpec) -> None:
+def check_access_labels(spec: ServiceSpec, *, has_overlay: bool) -> None:
     """Validate a service's `hivewire.allow` and `hivewire.anti-spoofing` labels.
+
+    Args:
+        spec: The service's spec.
+        has_overlay: Whether the service is attached to an overlay network.
 
     Raises:
         InvalidArgumentError: If a label is malformed, or would have no effect.
@@ -91,7 +95,7 @@ def check_access_labels(spec: ServiceSpec) -> None:
     allowed_names(spec.labels)
     anti_spoofing(spec.labels)
     for label in (ALLOW_LABEL, ANTI_SPOOFING_LABEL):
-        if label in spec.labels and not spec.task.networks:
+        if label in spec.labels and not has_overlay:
             raise InvalidArgumentError(
                 f"label {label} applies only to overlay networks: attach the service to one with "
                 "--network, or remove the label"

@@ -35,13 +35,17 @@ def balance_of(labels: Mapping[str, str]) -> Balance:
         ) from None
 
 
-def check_balance_label(spec: ServiceSpec) -> None:
+def check_balance_label(spec: ServiceSpec, *, has_overlay: bool) -> None:
     """Validate a service's `hivewire.balance` label.
+
+    Args:
+        spec: The service's spec.
+        has_overlay: Whether the service is attached to an overlay network.
 
     Raises:
         InvalidArgumentError: If the value is unknown, or would have no effect.
     """
-    has_vip = spec.endpoint_mode is EndpointMode.VIP and bool(spec.task.networks)
+    has_vip = spec.endpoint_mode is EndpointMode.VIP and has_overlay
     has_port = any(port.mode is PublishMode.INGRESS for port in spec.ports)
     if balance_of(spec.labels) is not Balance.ROUND_ROBIN and not (
         has_vip or has_port or spec.https

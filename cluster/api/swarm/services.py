@@ -288,8 +288,10 @@ def _check(
 ) -> None:
     """Raise an error if a spec conflicts with the cluster state."""
     parse_constraints(spec.task.placement.constraints)
-    check_access_labels(spec)
-    check_balance_label(spec)
+    # The dry run of `stack deploy` omits the networks that it has not created yet.
+    has_overlay = bool(spec.task.networks) or (is_dry_run and spec.task.options.network is None)
+    check_access_labels(spec, has_overlay=has_overlay)
+    check_balance_label(spec, has_overlay=has_overlay)
     for other in snapshot.services.values():
         if is_same_name(other.spec.name, spec.name) and other.id != service_id:
             raise ConflictError(

@@ -111,4 +111,6 @@ def test_removing_a_backend_moves_only_its_own_buckets(backends: tuple[IPv4Addre
 @pytest.mark.parametrize("value", ["random", "", "local"])
 def test_label_is_rejected_if_unknown_or_without_effect(value: str) -> None:
     with pytest.raises(InvalidArgumentError, match=BALANCE_LABEL):
-        check_balance_label(ServiceSpec("web", TaskSpec("image"), {BALANCE_LABEL: value}))
+        check_balance_label(
+            ServiceSpec("web", TaskSpec("image"), {BALANCE_LABEL: value}), has_overlay=False
+        )

@@ -83,6 +83,22 @@ async def test_deploy_prints_and_applies_changes(shell: Shell, here: Path) -> No
     assert "Removed network myshop_front" in removed
 
 
+async def test_deploy_accepts_labels_that_need_a_network_it_creates(
+    shell: Shell, here: Path
+) -> None:
+    (here / "compose.yaml").write_text("""
+services:
+  db:
+    image: host
+    command: "true"
+    deploy: {labels: {hivewire.allow: api, hivewire.balance: local}}
+  api: {image: host, command: "true"}
+""")
+    await shell.run("stack", "deploy", "--detach")
+    policy = await shell.run("service", "inspect", "-f", "{{json .AccessPolicy}}", "myshop_db")
+    assert policy == '{"Services":["myshop_api","myshop_db"],"Attachments":[]}\n'
+
+
 async def test_deploy_reports_all_errors_and_changes_nothing(shell: Shell, here: Path) -> None:
     (here / "stack.yml").write_text("""
 services:

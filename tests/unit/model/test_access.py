@@ -51,7 +51,7 @@ def test_any_value_is_parsed_or_rejected(text: str) -> None:
 )
 def test_malformed_label_is_rejected_by_name(labels: dict[str, str]) -> None:
     with pytest.raises(InvalidArgumentError, match=next(iter(labels))):
-        check_access_labels(service("db", labels).spec)
+        check_access_labels(service("db", labels).spec, has_overlay=True)
 
 
 @pytest.mark.parametrize("label", [ALLOW_LABEL, ANTI_SPOOFING_LABEL])
@@ -59,7 +59,7 @@ def test_label_needs_an_overlay_network_and_upgraded_nodes(label: str) -> None:
     spec = ServiceSpec("db", TaskSpec("image"), {label: "true"})
     assert list(service_features(spec)) == [f"label {label}"]
     with pytest.raises(InvalidArgumentError, match="only to overlay networks"):
-        check_access_labels(spec)
+        check_access_labels(spec, has_overlay=False)
 
 
 @pytest.mark.parametrize(
