@@ -94,7 +94,7 @@ async def running_site(directory: Path) -> AsyncGenerator[Site]:
 
 @asynccontextmanager
 async def replica(
-    serve: Serve, context: ssl.SSLContext | None = None
+    serve: Serve, context: ssl.SSLContext | None = None, host: str = LOOPBACK
 ) -> AsyncGenerator[ProxyBackend]:
     """Run a TCP server that handles each connection with `serve`, and yield it as a backend."""
     writers: list[asyncio.StreamWriter] = []
@@ -105,8 +105,8 @@ async def replica(
             await serve(reader, writer)
         writer.close()
 
-    async with await asyncio.start_server(accept, LOOPBACK, ssl=context) as server:
-        yield ProxyBackend(IPv4Address(LOOPBACK), server.sockets[0].getsockname()[1])
+    async with await asyncio.start_server(accept, host, ssl=context) as server:
+        yield ProxyBackend(IPv4Address(host), server.sockets[0].getsockname()[1])
         await _close(writers)
 
 

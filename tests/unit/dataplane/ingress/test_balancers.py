@@ -7,12 +7,13 @@ import contextlib
 import socket
 import ssl
 from collections.abc import AsyncGenerator
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
 import pytest
 
+from dataplane.affinity import bucket_of, bucket_table
 from dataplane.ingress.proxy_protocol import (
     LOCAL_HEADER,
     AddressPair,
@@ -170,3 +171,21 @@ async def test_proxy_protocol_interoperates_with_haproxy(
         haproxy.kill()
         await haproxy.wait()
     assert answer.endswith(f"\r\n\r\n127.0.0.9 {before}".encode())
+
+
+async def test_sticky_route_keeps_each_client_on_one_replica(tmp_path: Path) -> None:
+    async def greet(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(writer.get_extra_info("sockname")[0].encode())
+
+    hosts = tuple(IPv4Address(f"127.0.0.{number}") for number in (11, 12, 13))
+    async with AsyncExitStack() as stack:
+        site = await stack.enter_async_context(running_site(tmp_path))
+        backends = [await stack.enter_async_context(replica(greet, host=str(it))) for it in hosts]
+        route = ProxyRoute(
+            "app.test", tuple(backends), ProtocolMode.BYTES, APP.digest, is_sticky=True
+        )
+        site.apply(route, credentials=(APP,))
+        for client in [IPv4Address(f"127.0.1.{number}") for number in range(1, 6)] * 2:
+            reader, _ = await site.connect(source=str(client))
+            expected = hosts[bucket_table(hosts)[bucket_of(client)]]
+            assert await reader.read() == str(expected).encode()
