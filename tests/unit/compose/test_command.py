@@ -95,7 +95,7 @@ services:
   api: {image: host, command: "true"}
 """)
     await shell.run("stack", "deploy", "--detach")
-    policy = await shell.run("service", "inspect", "-f", "{{json .AccessPolicy}}", "myshop_db")
+    policy = await shell.run("service", "inspect", "--format={{json .AccessPolicy}}", "myshop_db")
     assert policy == '{"Services":["myshop_api","myshop_db"],"Attachments":[]}\n'
 
 
