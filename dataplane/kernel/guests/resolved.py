@@ -1,7 +1,8 @@
 """Points systemd-resolved at the name server of a network that the host is attached to.
 
-Only names below the network's own domain (`web.shop`) are routed there. The setting belongs to the
-interface, so it disappears with it.
+Only names such as `web.shop.hivewire.internal` are routed there. It is not a search domain, because
+any worker can name a container, and must not decide where `ssh db` leads. The setting belongs to
+the interface, so it disappears with it.
 
 Source: resolvectl(1); systemd-resolved.service(8), "Protocols and Routing".
 """
@@ -15,6 +16,7 @@ import struct
 import subprocess
 from pathlib import Path
 
+from dataplane.dns.zone import SEARCH_DOMAIN
 from dataplane.guests import GuestState
 
 logger = logging.getLogger(__name__)
@@ -30,7 +32,8 @@ def route_queries(interface: str, state: GuestState) -> None:
     if program is None or not _is_running_here():
         return
     # The server comes last. A link that has no routing domain yet would receive all queries.
-    settings = (("default-route", "no"), ("domain", f"~{state.domain}"), ("dns", state.gateway))
+    domain = f"~{state.domain}.{SEARCH_DOMAIN}"
+    settings = (("default-route", "no"), ("domain", domain), ("dns", state.gateway))
     try:
         for verb, value in settings:
             command = [program, verb, interface, str(value)]

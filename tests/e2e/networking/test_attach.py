@@ -66,8 +66,10 @@ def test_namespace_uses_names_and_vips_and_is_reached_by_name(layout: Layout) ->
     guest.run("ip address add 10.77.0.200/24 dev eth0")
     assert guest.fetch(vip, source="10.77.0.200") == {}
     assert "db" not in hivewire(layout, WORKER, "ps", "-a").stdout.split()
-    assert hivewire(layout, WORKER, "network", "detach", "db").returncode == 0
-    assert "eth0" not in guest.run("ip -br link")
+    (shop,) = json.loads(hivewire(layout, WORKER, "network", "inspect", "shop").stdout)
+    assert [it["Address"] for it in shop["Attachments"]] == [f"{address}/24"]
+    assert hivewire(layout, MANAGER, "network", "detach", "db").returncode == 0
+    lab.wait_until("its interface is gone", lambda: "eth0" not in guest.run("ip -br link"))
 
 
 def test_guest_keeps_its_address_through_restart_drift_and_new_namespace(layout: Layout) -> None:
@@ -109,7 +111,7 @@ def test_host_is_a_guest_but_lets_nobody_else_in(layout: Layout) -> None:
     host.run("nft 'add chain ip nat out { type nat hook postrouting priority 100; }'")
     host.run("nft add rule ip nat out oifname hwg-shop masquerade")
     neighbor.run(f"ip route add {SUBNET} via {manager}")
-    (vip,) = host.resolve("web.shop", GATEWAY)
+    (vip,) = host.resolve("web.shop.hivewire.internal", GATEWAY)
     assert lab.wait_until("the host reaches the VIP", lambda: host.fetch(vip))["client"] == address
 
     task, foreign = sandbox_of(layout, WORKER, "web"), sandbox_of(layout, MANAGER, "foreign")

@@ -7,15 +7,18 @@ task on each network tries the names, VIPs and task addresses of both services.
 from __future__ import annotations
 
 import json
+import shlex
 import sys
 import urllib.parse
 from collections.abc import Generator
+from ipaddress import ip_interface
 
 import pytest
 
 from cluster.local.layout import Layout
 from deploy.demo.api import Api
 from tests.e2e import lab
+from tests.e2e.networking.guests import attach, new_namespace
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
@@ -236,3 +239,36 @@ def test_dual_stack_networks_are_isolated_and_restricted_in_both_families(layout
     assert [":" in address for address in found["ipv4-only"]] == [False]
     _, reached, _ = probe(layout, "foreign", ("other-six",), [], targets[1::2])
     assert not any(reached.values())
+
+
+def test_guest_reaches_only_its_own_network(
+    layout: Layout, addresses: dict[str, list[str]]
+) -> None:
+    api, node = Api(layout.socket(layout.nodes[0])), layout.nodes[1].name
+    api.call("POST", "/networks/create", {"Name": "open", "EnableIPv6": True, "Attachable": True})
+    container = {"Image": "host", "Command": [sys.executable, "-I", "-S", "-c", LISTENER]}
+    template = {"ContainerSpec": container, "Networks": [{"Target": "open"}]}
+    api.call("POST", "/services/create", {"Name": "own", "TaskTemplate": template})
+    lab.wait_until("the replica runs", lambda: api.running("own"))
+    guest = new_namespace(layout, node, "visitor")
+    address = attach(layout, node, "open", "visitor", "--netns", str(guest.namespace))
+    gateway = json.loads(api.call("GET", "/hivewire/attachments/visitor"))["Gateway"]
+    vips = json.loads(api.call("GET", "/services/own"))["Endpoint"]["VirtualIPs"]
+    vip, vip6 = (ip_interface(it["Addr"]) for it in vips)
+
+    def reached(targets: list[str], wait_s: int = 0) -> dict[str, bool]:
+        words = (sys.executable, "-I", "-S", "-c", PROBE, "", " ".join(targets), str(wait_s))
+        return json.loads(guest.run(shlex.join(words)).partition("SEEN")[2])[1]
+
+    assert reached([str(vip.ip)], wait_s=20) == {str(vip.ip): True}
+    assert guest.resolve("own", gateway) == [str(vip.ip)]
+    assert guest.resolve("own", gateway, "AAAA") == guest.resolve("web-red", gateway) == []
+    guest.run(
+        "echo 0 >/proc/sys/net/ipv6/conf/eth0/disable_ipv6;"
+        f"ip address add {vip6.network[99]}/{vip6.network.prefixlen} dev eth0 nodad"
+    )
+    assert not any(reached([str(vip6.ip), *addresses["red"][:2]]).values())
+    with guest.serving("visitor"):
+        found, seen, _ = probe(layout, "member", ("open",), ["visitor"], [address], wait_s=20)
+        assert (found, seen) == ({"visitor": [address]}, {address: True})
+        assert probe(layout, "stranger", ("red",), [], [address])[1] == {address: False}
