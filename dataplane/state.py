@@ -25,6 +25,7 @@ from dataplane.affinity import score
 from dataplane.dual_stack import SubnetPair
 from dataplane.guests import GuestState
 from dataplane.plan import (
+    IPV6_EXTRA_BYTES,
     OVERLAY_MTU,
     VXLAN_BYTES,
     WIREGUARD_OVERHEAD_BYTES,
@@ -168,7 +169,8 @@ class Base:
         coordination between nodes.
         """
         limit = self.mtu - WIREGUARD_OVERHEAD_BYTES if is_encrypted else self.mtu
-        return mtu if self.mtu >= OVERLAY_MTU else min(mtu, limit)
+        ethernet = OVERLAY_MTU - (IPV6_EXTRA_BYTES if isinstance(self.address, IPv6Address) else 0)
+        return mtu if self.mtu >= ethernet else min(mtu, limit)
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Interface, IPv6Network
 from cluster.model.ids import NetworkId
 from cluster.model.meta import Meta
 from dataplane.dual_stack import SubnetPair
-from dataplane.plan import OVERLAY_MTU, VXLAN_BYTES, WIREGUARD_OVERHEAD_BYTES
+from dataplane.plan import IPV6_EXTRA_BYTES, OVERLAY_MTU, VXLAN_BYTES, WIREGUARD_OVERHEAD_BYTES
 
 INGRESS_NETWORK_NAME = "ingress"
 MTU_OPTION = "com.docker.network.driver.mtu"
@@ -59,6 +59,8 @@ class NetworkSpec:
     """Whether the network has IPv6 in addition to IPv4."""
     subnet6: SubnetSpec | None = None
     """The IPv6 subnet. If None, a dual-stack network gets one from the cluster's prefix."""
+    is_over_ipv6: bool = False
+    """Whether the cluster's nodes have IPv6 addresses, which leaves a smaller MTU."""
 
     @property
     def is_encrypted(self) -> bool:
@@ -68,7 +70,8 @@ class NetworkSpec:
     @property
     def overhead_bytes(self) -> int:
         """The size that encapsulation adds to each packet between nodes."""
-        return VXLAN_BYTES + (WIREGUARD_OVERHEAD_BYTES if self.is_encrypted else 0)
+        wireguard = WIREGUARD_OVERHEAD_BYTES if self.is_encrypted else 0
+        return VXLAN_BYTES + wireguard + (IPV6_EXTRA_BYTES if self.is_over_ipv6 else 0)
 
     @property
     def mtu(self) -> int:

@@ -20,7 +20,7 @@ from dataplane.addressing import GATEWAY_POOL, gateway_address
 from dataplane.kernel import netns
 from dataplane.kernel.encryption import has_wireguard, read_tunnels
 from dataplane.kernel.pmtu import ping
-from dataplane.plan import NodePlan, WireGuardConfig
+from dataplane.plan import IPV6_EXTRA_BYTES, NodePlan, WireGuardConfig
 from tests.netns.conftest import NEEDS_TUNNELS
 from tests.netns.lab import Lab, connection, count, lab, tcp_request
 from tests.netns.test_encryption import SECRET, WEB, enable_encryption, wire
@@ -47,6 +47,7 @@ class Ipv6World(World):
             plan,
             underlay=replace(plan.underlay, address=address_of(node)),
             peers=tuple(replace(it, address=address_of(it.index)) for it in plan.peers),
+            networks=tuple(replace(it, mtu=it.mtu - IPV6_EXTRA_BYTES) for it in plan.networks),
             encryption=WireGuardConfig(WIREGUARD_PORT, tuple(tunnels)),
         )
 

@@ -22,7 +22,6 @@ from cluster.model.node import Node, NodeState, without_zone
 from cluster.model.service import Endpoint
 from cluster.model.task import Attachment, Task, TaskState, task_name
 from cluster.state.snapshot import Snapshot
-from dataplane.plan import IPV6_EXTRA_BYTES
 
 TASK_MTU_MIN = 576
 """The smallest MTU that is left for tasks: the datagram size that IPv4 requires (RFC 1122)."""
@@ -42,7 +41,7 @@ def read_network_spec(
     Args:
         body: The request body.
         must_encrypt: Whether the cluster encrypts every network.
-        is_over_ipv6: Whether the nodes have IPv6 addresses, whose larger header reduces the MTU.
+        is_over_ipv6: Whether the cluster's nodes have IPv6 addresses.
 
     Raises:
         InvalidArgumentError: If the name, driver, scope or an option is invalid.
@@ -75,8 +74,8 @@ def read_network_spec(
     if spec.ingress and (spec.attachable or spec.internal):
         kind = "attachable" if spec.attachable else "internal"
         raise InvalidArgumentError(f"the ingress network cannot be {kind}")
-    extra_bytes = IPV6_EXTRA_BYTES if is_over_ipv6 else 0
-    return _with_mtu(_encrypted(spec) if must_encrypt else spec, extra_bytes)
+    spec = replace(spec, is_over_ipv6=is_over_ipv6)
+    return _with_mtu(_encrypted(spec) if must_encrypt else spec)
 
 
 def _encrypted(spec: NetworkSpec) -> NetworkSpec:
@@ -88,17 +87,17 @@ def _encrypted(spec: NetworkSpec) -> NetworkSpec:
     return replace(spec, options={ENCRYPTED_OPTION: "true", **spec.options})
 
 
-def _with_mtu(spec: NetworkSpec, extra_bytes: int) -> NetworkSpec:
+def _with_mtu(spec: NetworkSpec) -> NetworkSpec:
     text = spec.options.get(MTU_OPTION)
     if text is None:
         return spec
     link_mtu = parse_bounded_int(text, LINK_MTU_MAX)
-    least = TASK_MTU_MIN + spec.overhead_bytes + extra_bytes
+    least = TASK_MTU_MIN + spec.overhead_bytes
     if link_mtu is None or link_mtu < least:
         raise InvalidArgumentError(
             f"invalid MTU {text!r}: expected {least} to {LINK_MTU_MAX} bytes"
         )
-    return spec.with_link_mtu(link_mtu - extra_bytes)
+    return spec.with_link_mtu(link_mtu)
 
 
 def _options_view(spec: NetworkSpec) -> Json:

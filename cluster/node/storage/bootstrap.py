@@ -105,7 +105,9 @@ def new_cluster(
         csr.csr, node=node.id, role=Role.MANAGER, now=now
     )
     options = {ENCRYPTED_OPTION: "true"} if request.encrypts_networks else {}
-    spec = NetworkSpec(INGRESS_NETWORK_NAME, options=options, ingress=True)
+    spec = NetworkSpec(
+        INGRESS_NETWORK_NAME, options=options, ingress=True, is_over_ipv6=":" in address
+    )
     ingress = Network(NetworkId(new_id(rng)), spec, meta=meta)
     return NewCluster(
         Credentials(root.certificate, certificate, csr.key),
