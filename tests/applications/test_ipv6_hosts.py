@@ -14,6 +14,7 @@ import sys
 import threading
 from collections.abc import Generator
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import dns.message
@@ -31,6 +32,7 @@ from tests.applications.lab import (
     running_lab,
 )
 from tests.e2e.lab import wait_until
+from tests.unit.dataplane.ingress.authority import authority
 
 pytestmark = pytest.mark.timeout(600)
 PORT = 8080
@@ -41,6 +43,15 @@ WHOAMI = shlex.join(["host", PYTHON, "-ISc", Path(whoami.__file__).read_text(), 
 FETCH = """
 import json, sys, urllib.request
 print(*(json.load(urllib.request.urlopen(sys.argv[1], timeout=5))["task"] for _ in range(6)))
+"""
+PEER_SERVER = """
+import socket
+server = socket.create_server(("::", 80), family=socket.AF_INET6, dualstack_ipv6=True)
+while True:
+    connection, (host, *_) = server.accept()
+    connection.recv(4096)
+    connection.sendall(b"HTTP/1.0 200 OK\\r\\n\\r\\n" + host.encode())
+    connection.close()
 """
 
 
@@ -120,9 +131,59 @@ def test_tasks_reach_each_other_through_wireguard_over_ipv6(lab: Lab) -> None:
     wait_for_managers(lab["m3"])
 
 
+def test_mtu_option_allows_for_the_ipv6_header(lab: Lab) -> None:
+    lab["m1"].docker("network create -d overlay -o com.docker.network.driver.mtu=1400 small")
+    for name, mtu in (("small", 1270), ("shop", 1370), ("ingress", 1370)):
+        assert json.loads(lab["m1"].api.call("GET", f"/networks/{name}"))["TaskMTU"] == mtu
+
+
 def test_published_port_on_loopback_reaches_every_replica(lab: Lab) -> None:
     fetch = shlex.join([sys.executable, "-ISc", FETCH, f"http://127.0.0.1:{PORT}"])
     assert len(set(lab["m2"].run(fetch).split())) == 3
+
+
+def test_ipv6_client_reaches_published_port_and_https_at_every_node(
+    lab: Lab, tmp_path: Path
+) -> None:
+    pair = authority().issue("app.test")
+    (tmp_path / "ca").write_bytes(authority().pem)
+    lab["m1"].docker("secret create pair -", stdin=(pair.chain + pair.key).decode())
+    labels = "-l hivewire.https=app.test -l hivewire.https.port=80 -l hivewire.https.tls=pair"
+    lab["m1"].docker(f"service create -d --name app --network shop {labels} {WHOAMI}")
+
+    def get_https(node: Node) -> str:
+        options = ("--cacert", tmp_path / "ca", "--resolve", f"app.test:443:[{node.address}]")
+        with suppress(AssertionError):
+            return run("curl", "-fsm5", "--noproxy", "*", *options, "https://app.test/")
+        return ""
+
+    for node in lab.nodes:
+        assert len({json.loads(get(node.address, PORT))["task"] for _ in range(6)}) == 3
+        assert '"app.1.' in wait_until(f"{node.name} serves HTTPS", partial(get_https, node))
+    lab["m1"].docker("service rm app")
+
+
+def test_dual_stack_network_has_egress_and_preserves_the_client_address(lab: Lab) -> None:
+    lab["m1"].docker("network create --driver overlay --ipv6 both")
+    service = f"--name six --mode global --network both -p {PORT + 1}:80"
+    lab["m1"].docker(f"service create -d {service} host {PYTHON} -ISc {shlex.quote(PEER_SERVER)}")
+    lab["m1"].wait_running("six", 3)
+
+    def is_preserved(node: Node) -> bool:
+        return {get(node.address, PORT + 1).decode() for _ in range(6)} == {IPV6_GATEWAY}
+
+    connect = f"import socket; socket.create_connection(('{IPV6_GATEWAY}', 9000), 5)"
+    with socket.create_server((IPV6_GATEWAY, 9000), family=socket.AF_INET6) as server:
+        for node in lab.nodes:
+            wait_until(f"{node.name} preserves the address", partial(is_preserved, node))
+            in_task(node, PYTHON, "-ISc", connect, service="six")
+            connection, (source, *_) = server.accept()
+            connection.close()
+            assert source == node.address
+    # A node is a client of another node, which sends one of the connections back to it.
+    fetch = f"curl -fsSm5 --noproxy '*' 'http://[{lab['m2'].address}]:{PORT + 1}/[1-6]'"
+    assert lab["m1"].run(fetch)
+    lab["m1"].docker("service rm six")
 
 
 def test_doctor_probes_the_path_and_names_a_black_hole(lab: Lab) -> None:
