@@ -214,8 +214,8 @@ def _destinations(snapshot: Snapshot, host: str, own: set[NetworkId]) -> Iterato
         addressed = tuple(it.network for it in task.attachments if it.address == host)
         if addressed or not names.isdisjoint(known | aliases if is_standalone(task) else known):
             networks = addressed or tuple(it.network for it in task.attachments)
-            service = snapshot.services.get(task.service)
-            yield Destination(display_name(task), (task,), networks, service)
+            owner = snapshot.services.get(task.service)
+            yield Destination(display_name(task), (task,), networks, owner)
 
 
 def _as_ipv4(snapshot: Snapshot, target: Target) -> str:
