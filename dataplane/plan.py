@@ -264,6 +264,12 @@ class Sandbox:
     """The inbound connections that the task accepts, or None if it accepts all."""
     guest: Guest | None = None
     """The workload for which this sandbox is the router, or None if a process runs in it."""
+    is_ipv6_disabled: bool = False
+
+    @property
+    def has_ipv6(self) -> bool:
+        """Whether the sandbox gets IPv6 addresses on its dual-stack networks."""
+        return self.guest is None and not self.is_ipv6_disabled
 
 
 @dataclass(frozen=True, slots=True)

@@ -343,8 +343,8 @@ def desired_state(
 
 
 def _dual_stack(sandbox: Sandbox, network: Network) -> SubnetPair | None:
-    """Return the subnets if the sandbox has an IPv6 address in the network. A guest has none."""
-    return network.dual_stack if sandbox.guest is None else None
+    """Return the subnets if the sandbox has an IPv6 address in the network."""
+    return network.dual_stack if sandbox.has_ipv6 else None
 
 
 def _policy(sandbox: Sandbox, networks: Mapping[str, Network]) -> Policy | None:
@@ -415,7 +415,7 @@ class _ServicesByNetworks:
             for interface in sandbox.interfaces
             for service in self._sticky[interface.network]
         }
-        key = (networks, sandbox.guest is None, *chosen.values())
+        key = (networks, sandbox.has_ipv6, *chosen.values())
         if key not in self._known:
             services = tuple(
                 replace(it, backends=(chosen[it.vip],)) if it.is_sticky and it.backends else it

@@ -21,11 +21,11 @@ from cluster.allocation.records import (
 )
 from cluster.model.assignment import Allocation, Assignment, ClusterInfo
 from cluster.model.ids import TaskId
-from cluster.model.task import Task
+from cluster.model.task import Task, can_use_ipv6
 from dataplane.addressing import Address
 from dataplane.dual_stack import gateway_pool6
 from dataplane.listener import Listener
-from dataplane.plan import PublishedPort
+from dataplane.plan import Network, PublishedPort
 
 _EPHEMERAL_PORT_MIN = 32768
 """UDP sockets from this port on are taken for those of clients (see `ip_local_port_range`)."""
@@ -64,16 +64,19 @@ def task_ports(listeners: Iterable[Listener]) -> TaskPorts:
     return TaskPorts(frozenset(wildcard), frozenset(ipv4 - ipv6 - wildcard))
 
 
-def pool6(info: ClusterInfo, assignment: Assignment) -> IPv6Network | None:
-    """Return the IPv6 gateway pool, or None if the cluster has no dual-stack network."""
-    # The assignment can arrive before the cluster info that announces its network.
-    is_needed = info.has_dual_stack or any(n.subnet6 for n in assignment.networks.values())
+def pool6(info: ClusterInfo, networks: Iterable[Network]) -> IPv6Network | None:
+    """Return the IPv6 gateway pool, or None if the cluster has no dual-stack network.
+
+    `networks` are those of this node's sandboxes. They can arrive before the cluster info that
+    announces them, and outlast it while tasks stop.
+    """
+    is_needed = info.has_dual_stack or any(network.subnet6 for network in networks)
     return gateway_pool6(info.cluster) if is_needed else None
 
 
 def is_dual_stack(task: Task, assignment: Assignment, *, is_routed: bool = False) -> bool:
     """Return whether a task is on a dual-stack network; with `is_routed`, one that is external."""
-    if task.guest is not None:  # guests have only IPv4
+    if not can_use_ipv6(task):
         return False
     networks = filter(None, (assignment.networks.get(it.network) for it in task.attachments))
     return any(it.subnet6 and not (is_routed and it.spec.internal) for it in networks)

@@ -40,7 +40,7 @@ from cluster.model.assignment import Assignment, ClusterInfo, DirectoryEntry, No
 from cluster.model.container import NodeNetwork
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.service import PublishMode
-from cluster.model.task import Attachment, Task
+from cluster.model.task import Attachment, Task, can_use_ipv6
 from dataplane.addressing import Address, endpoint_mac, gateway_subnet, wireguard_address
 from dataplane.listener import Listener
 from dataplane.plan import (
@@ -166,6 +166,7 @@ def plan(view: PlanInputs, cache: PlanCache | None = None) -> PlanResult | None:
     )
     ports = _ports(node, pool, cache)
     yielded = _yielded(ports, view.taken)
+    networks = tuple(_networks(node, sandboxes, cache))
     made = NodePlan(
         underlay=Underlay(
             own.index,
@@ -174,10 +175,10 @@ def plan(view: PlanInputs, cache: PlanCache | None = None) -> PlanResult | None:
             pool,
             view.info.is_ingress_encrypted,
             ingress_mtu=view.info.ingress_mtu,
-            pool6=pool6(view.info, view.assignment),
+            pool6=pool6(view.info, networks),
         ),
         peers=tuple(peers),
-        networks=tuple(_networks(node, sandboxes, cache)),
+        networks=networks,
         sandboxes=sandboxes,
         ports=tuple(p for p in ports if (p.protocol, p.port) not in yielded),
         encryption=_wireguard_config(node),
@@ -299,6 +300,7 @@ def _sandboxes(node: _Node, cache: PlanCache) -> Iterator[Sandbox]:
             allows_link_local=service is not None and service.allows_link_local,
             policy=_policy(node, task, cache),
             guest=plan_guest(task, assignment),
+            is_ipv6_disabled=not can_use_ipv6(task),
         )
 
 

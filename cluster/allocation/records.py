@@ -197,7 +197,7 @@ def encode(phase: Phase, body: bytes, token: bytes, *, serves_ipv6: bool = False
         token: The managers' signature of the body.
         serves_ipv6: See `EndpointRecord.serves_ipv6`.
     """
-    return _encoder.encode(_Wire(_KIND, phase, body, token, serves_ipv6))
+    return _pack(_Wire(_KIND, phase, body, token, serves_ipv6))
 
 
 def decode_untrusted(data: bytes) -> SignedRecord:

@@ -138,6 +138,8 @@ class NodeDescription:
     """The node's resource shortages. Heartbeats update them between registrations."""
     has_sctp: bool = False
     """Whether the node can serve SCTP ports. Release 0.2 would reject it as a `Feature`."""
+    lacks_ipv6: bool = False
+    """Whether the kernel has no IPv6, so that the node cannot run dual-stack networks."""
 
 
 def sanitized_description(description: NodeDescription) -> NodeDescription:

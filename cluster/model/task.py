@@ -210,6 +210,15 @@ def is_standalone(task: Task) -> bool:
     return str(task.service) == task.id
 
 
+def can_use_ipv6(task: Task) -> bool:
+    """Return whether a task gets IPv6 addresses on dual-stack networks.
+
+    A guest does not, and neither does a task that disables IPv6 with a sysctl.
+    """
+    disabled = dict(task.spec.options.sysctls).get("net.ipv6.conf.all.disable_ipv6", "0")
+    return task.guest is None and disabled.strip() == "0"
+
+
 def guest_state(task: Task) -> str:
     """Return the state of an attachment: `pending`, `connected` or `disconnected`."""
     if task.status.state is not TaskState.RUNNING:

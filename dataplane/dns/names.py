@@ -31,7 +31,7 @@ def names_of(plan: NodePlan, previous: Mapping[str, NetworkNames]) -> Names:
             has_upstream=sandbox.gateway_address is not None and not _is_host(sandbox),
             upstreams=tuple((str(address), _PORT) for address in sandbox.resolvers),
             addresses=frozenset(interface.address for interface in sandbox.interfaces),
-            has_ipv6=sandbox.guest is None,
+            has_ipv6=sandbox.has_ipv6,
         )
         for sandbox in plan.sandboxes
     }

@@ -115,7 +115,7 @@ class View:
     addresses: frozenset[Address] = frozenset()
     """The sandbox's own addresses."""
     has_ipv6: bool = True
-    """Whether the sandbox gets the AAAA records of its dual-stack networks. A guest does not."""
+    """Whether the sandbox gets the AAAA records of its dual-stack networks."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -87,6 +87,7 @@ def without_ipv6(plan: NodePlan) -> NodePlan:
 
 
 def dual_stack_sandboxes(plan: NodePlan) -> list[str]:
-    """Return the IDs of the sandboxes that are attached to a dual-stack network."""
+    """Return the IDs of the sandboxes that need IPv6 on a dual-stack network."""
     networks = {network.id for network in plan.networks if network.subnet6 is not None}
-    return [s.id for s in plan.sandboxes if any(i.network in networks for i in s.interfaces)]
+    sandboxes = (sandbox for sandbox in plan.sandboxes if sandbox.has_ipv6)
+    return [s.id for s in sandboxes if any(i.network in networks for i in s.interfaces)]

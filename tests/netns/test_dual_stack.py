@@ -16,8 +16,9 @@ from dataplane.addressing import GATEWAY_POOL
 from dataplane.affinity import bucket_of, bucket_table
 from dataplane.driver import port_target, vip_target
 from dataplane.dual_stack import SubnetPair
-from dataplane.kernel import netns
+from dataplane.kernel import ipv6, netns
 from dataplane.kernel.counters import KernelMeter
+from dataplane.kernel.driver import KernelDriver
 from dataplane.plan import NodePlan, Protocol
 from tests.netns.conftest import NEEDS_TUNNELS, ON_ANY_KERNEL
 from tests.netns.lab import (
@@ -172,7 +173,6 @@ async def test_port_with_ipv4_only_replicas_is_left_to_the_host(three: Lab) -> N
             proxy.accept()[0].close()
 
 
-@ON_ANY_KERNEL
 async def test_ipv6_survives_a_restart_and_external_changes(three: Lab) -> None:
     await start(three)
     node, caller = three.nodes[1], three.sandbox(CALLER)
@@ -229,6 +229,21 @@ async def test_node_with_small_mtu_rejects_only_dual_stack_sandboxes(tmp_path: P
         assert "IPv6 needs an MTU of 1280 bytes" in reply.broken[A.name]
 
         await made.nodes[1].apply(replace(WORLD.plan(1), networks=(), sandboxes=()))
+
+
+async def test_kernel_without_ipv6_rejects_only_dual_stack_sandboxes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ipv6, "is_in_kernel", lambda: False)
+    plan = WORLD.plan(1)
+    sandboxes = (plan.sandboxes[0], replace(plan.sandboxes[1], is_ipv6_disabled=True))
+    async with lab(tmp_path, nodes=1) as made:
+        node = made.nodes[1]
+        driver = KernelDriver(node.directory, node=node.namespace)
+        result = await driver.apply(replace(plan, sandboxes=sandboxes))
+        assert list(result.broken) == [A.name]
+        assert "ipv6.disable=1" in result.broken[A.name]
+        assert "ip6" not in shell(node.namespace, "nft list tables")
 
 
 async def test_overlay_works_where_a_sysctl_disables_ipv6_on_the_host(three: Lab) -> None:

@@ -20,6 +20,7 @@ from cluster.model.service import PortSpec, PublishMode
 from cluster.model.task import (
     Task,
     TaskState,
+    can_use_ipv6,
     container_id,
     hostname,
     is_ended,
@@ -265,7 +266,7 @@ def endpoints_of(container: Container) -> dict[str, Json]:
         subnet = network.subnet_of(attachment.address)
         found[network.spec.name] = {
             **_endpoint(container, network.id, attachment.address, subnet.gateway, subnet.subnet),
-            **({} if task.guest else _ipv6_endpoint(network, attachment.address)),
+            **(_ipv6_endpoint(network, attachment.address) if can_use_ipv6(task) else {}),
             "IPAMConfig": {"IPv4Address": attachment.address},
             "Aliases": [*attachment.aliases],
             "DNSNames": [task_name(task), hostname(task)],

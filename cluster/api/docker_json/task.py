@@ -15,7 +15,15 @@ from cluster.api.docker_json.service_view import (
 )
 from cluster.model.ids import NetworkId, ServiceId
 from cluster.model.service import PublishMode, TaskSpec
-from cluster.model.task import Attachment, Task, TaskState, container_id, is_ended, sanitized_status
+from cluster.model.task import (
+    Attachment,
+    Task,
+    TaskState,
+    can_use_ipv6,
+    container_id,
+    is_ended,
+    sanitized_status,
+)
 from cluster.model.text import printable
 from cluster.state.snapshot import Snapshot
 
@@ -51,7 +59,7 @@ class TaskViews:
             self._networks[network] = attached_network_view(self._snapshot.networks[network])
         address = with_prefix(attachment.address, network, self._snapshot)
         address6 = self._snapshot.networks[network].address6(attachment.address)
-        addresses = [address] if address6 is None or task.guest else [address, str(address6)]
+        addresses = [address, str(address6)] if address6 and can_use_ipv6(task) else [address]
         return {"Network": self._networks[network], "Addresses": addresses}
 
 

@@ -15,7 +15,7 @@ from cluster.model.conditions import Condition
 from cluster.model.ids import NodeId
 from cluster.model.node import Availability, Feature, can_start_tasks, go_architecture
 from cluster.model.service import publishes_sctp
-from cluster.model.task import Task
+from cluster.model.task import Task, can_use_ipv6
 from cluster.state.snapshot import Snapshot
 
 TASKS_PER_NODE_MAX = 250
@@ -50,6 +50,7 @@ class Filters:
             (self._has_networks, "networks not supported on {nodes}"),
             (self._has_host_ports, "host-mode port already in use on {nodes}"),
             (self._has_protocols, "SCTP not supported on {nodes}"),
+            (self._has_ipv6, "IPv6 disabled in the kernel on {nodes}"),
             (_has_replicas_left, "max replicas per node limit exceed"),
             (self._has_share_left, "{nodes} waiting for other nodes to reboot"),
             (_has_gateway_host, "task limit reached on {nodes}"),
@@ -93,6 +94,12 @@ class Filters:
             return True
         service = self._snapshot.services.get(task.service)
         return service is None or not publishes_sctp(service.spec)
+
+    def _has_ipv6(self, task: Task, candidate: Candidate) -> bool:
+        if not candidate.node.description.lacks_ipv6 or not can_use_ipv6(task):
+            return True
+        networks = (self._snapshot.networks.get(it.target) for it in task.spec.networks)
+        return not any(network and network.spec.is_dual_stack for network in networks)
 
     def _has_share_left(self, task: Task, candidate: Candidate) -> bool:
         return candidate.load.active[task.service] < self._shares.replicas_max(task, candidate.node)

@@ -14,6 +14,7 @@ from cluster.model.version import VERSION
 from cluster.node.member.addresses import is_behind_nat
 from cluster.node.storage.config import NodeConfig
 from dataplane.ingress.client import proxy_ports
+from dataplane.kernel import ipv6
 from dataplane.kernel.listeners import has_sctp, listening_programs
 from dataplane.kernel.uplink import node_addresses, own_addresses, own_networks
 
@@ -75,6 +76,7 @@ def describe_node(engine: EngineInfo, run_root: Path, address: str = "") -> Node
         addresses=tuple(sorted(chain(*interfaces.values())))[:MACHINE_FACTS_MAX],
         listening=_listening(run_root),
         has_sctp=engine.has_sctp,
+        lacks_ipv6=not ipv6.is_in_kernel(),
     )
 
 
