@@ -78,6 +78,7 @@ from tests.unit.api.caller import serving
 from tests.unit.dispatch.control_plane import World
 
 WORKER, SERVICE, NETWORK = NodeId("w" * 25), ServiceId("s" * 25), NetworkId("n" * 25)
+SPARE = NetworkId("p" * 25)
 TASK, CONTAINER, NEW = TaskId("t" * 25), TaskId("c" * 25), TaskId("1" * 25)
 ESCAPE = "\x1b]0;x\x07\x9b\n"
 HOSTILE: dict[type, list[object]] = {
@@ -120,8 +121,8 @@ SAMPLES: list[Any] = [
     r.ContainerCall(make=CreateContainer(NEW, "new", SPEC)),
     r.ContainerCall(start=StartContainer(CONTAINER)),
     r.ContainerCall(remove=RemoveContainer(CONTAINER)),
-    r.ContainerCall(connect=ConnectContainer(CONTAINER, NetworkAttachmentSpec(NETWORK, ("db",)))),
-    r.ContainerCall(disconnect=DisconnectContainer(CONTAINER, "bridge")),
+    r.ContainerCall(connect=ConnectContainer(CONTAINER, NetworkAttachmentSpec(SPARE, ("db",)))),
+    r.ContainerCall(disconnect=DisconnectContainer(CONTAINER, "shop")),
     VolumeRemoval("data", is_done=True),
     reports.NodeReport(
         reports.Load(0.5, 0.5, 1.0, 1.0, {NETWORK: 1.0}),
@@ -172,6 +173,7 @@ def initial_state() -> Snapshot:
         c.PutCluster(WORLD.cluster),
         c.PutNode(make_node(WORKER, "w1", Role.WORKER)),
         c.PutNetwork(Network(NETWORK, NetworkSpec("shop", attachable=True))),
+        c.PutNetwork(Network(SPARE, NetworkSpec("spare", attachable=True))),
         c.PutService(
             Service(SERVICE, ServiceSpec("web", ATTACHED, ports=(PortSpec("tcp", 80, 8080),)))
         ),
@@ -249,10 +251,11 @@ def handle(message: object) -> list[c.Change]:
             assert not node.description.tunnel_key  # it could be another node's
             return [c.PutNode(node)]
         case r.ContainerCall():
-            if message.make:
-                validate_container(message.make)
-            request = message.make or message.start or message.remove
+            change = message.connect or message.disconnect
+            request = message.make or message.start or message.remove or change
             assert request
+            if isinstance(request, CreateContainer | ConnectContainer):
+                validate_container(request)
             return standalone.decide(BASE, WORKER, request, START)
         case VolumeRemoval():
             return decide_removal(BASE, WORKER, message)[1]

@@ -10,7 +10,9 @@ from cluster.state.apply import apply
 from cluster.state.changes import PutCluster, PutNetwork
 from cluster.state.snapshot import Snapshot
 
-CLUSTER = Cluster(ClusterId("c"), ClusterSpec(), b"", b"", JoinTokens("", ""), ("10.0.0.0/16",))
+CLUSTER = Cluster(
+    ClusterId("c"), ClusterSpec(), b"", b"", JoinTokens("", ""), address_pool=("10.0.0.0/16",)
+)
 
 
 def with_network(snapshot: Snapshot, name: str, *subnets: str) -> Snapshot:
