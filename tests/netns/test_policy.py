@@ -18,7 +18,7 @@ from dataplane.kernel import filters, netns
 from dataplane.kernel.netlink.rtnetlink import mac_bytes
 from dataplane.plan import NodePlan
 from dataplane.policy import Callers, Policy, SourceCheck
-from tests.netns.lab import Lab, connection, count, lab, tcp_request, udp_request
+from tests.netns.lab import Lab, connection, lab, tcp_request, udp_request
 from tests.netns.test_dual_stack import overlay6, pooled6
 from tests.netns.test_hostile import PORT, datagram, send
 from tests.netns.wire import encode_plan
@@ -86,7 +86,7 @@ async def test_policy_admits_only_callers_and_published_ports(tmp_path: Path) ->
         assert not await is_refused(made.sandbox(DB), OTHER.address)
         assert not await is_refused(made.sandbox(DB), OTHER.address, UDP_PORT)
         for entry in made.nodes:
-            assert await count(tcp_request, made.client, underlay(entry), PUBLISHED, 1)
+            assert not await is_refused(made.client, underlay(entry), PUBLISHED)
         # A task on the host network can route to gateway addresses.
         assert await is_refused(made.nodes[DB.node].namespace, DB.gateway_address, UDP_PORT)
         # A published port is open on the gateway interface only.
