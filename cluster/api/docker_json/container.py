@@ -8,6 +8,7 @@ from enum import StrEnum
 from ipaddress import IPv4Network, ip_address, ip_network
 
 from cluster.allocation.build import gateway_address
+from cluster.api.backend.local_node import LocalTasks
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp
 from cluster.api.docker_json.health import health_view
@@ -78,6 +79,12 @@ class Container:
         if spec.entry_point or not self.image:
             return (*spec.entry_point, *spec.command)
         return (*self.config.entry_point, *(spec.command or self.config.command))
+
+
+def container_of(local: LocalTasks, task: Task) -> Container:
+    """Combine a local task with its health, image and network details."""
+    image = local.runtime.image(task.id)
+    return Container(task, local.assignment, local.health(task.id), image, local.subnet)
 
 
 def container_state(task: Task) -> ContainerState | None:

@@ -18,6 +18,7 @@ from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.docker_json.container import (
     Container,
     ContainerState,
+    container_of,
     container_state,
     container_summary,
     container_view,
@@ -302,12 +303,6 @@ def local_task(backend: LocalNode, task_id: TaskId) -> Task | None:
 def _is_listed(task: Task, *, is_all: bool) -> bool:
     state = container_state(task)
     return state is ContainerState.RUNNING or (is_all and state is not None)
-
-
-def container_of(local: LocalTasks, task: Task) -> Container:
-    """Combine a local task with its health, image and network details."""
-    image = local.runtime.image(task.id)
-    return Container(task, local.assignment, local.health(task.id), image, local.subnet)
 
 
 def _matches(container: Container, filters: Filters) -> bool:

@@ -12,7 +12,7 @@ from cluster.aio.fault_barrier import FaultBarrier
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.local_node import LocalTunnels
 from cluster.api.docker_json.attachment import attachment_view
-from cluster.api.docker_json.container import Container
+from cluster.api.docker_json.container import Container, container_of
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.local_network import (
     containers_view,
@@ -28,7 +28,6 @@ from cluster.api.docker_json.network import (
     read_network_spec,
 )
 from cluster.api.docker_json.node_network import node_network_view
-from cluster.api.engine.containers import container_of
 from cluster.api.http.errors import NodeRoleError
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_network
