@@ -14,6 +14,7 @@ Modules:
     dns: The embedded DNS server: resolves service and task names, and forwards all other queries.
     driver: The interface that every data-plane driver implements, and its result types.
     dual_stack: Derives the IPv6 addresses of dual-stack networks from their IPv4 addresses (pure).
+    floating: Floating addresses: IP addresses that move between the nodes on one layer-2 segment.
     guests: The desired and the observed state of guests: workloads that hivewire does not run
         (pure).
     ingress: The HTTPS proxy: terminates TLS or routes it by SNI, and load-balances across replicas.

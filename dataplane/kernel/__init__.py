@@ -33,6 +33,8 @@ Modules:
     resets: Resets connections to backends that can no longer close them, in the current namespace.
     rules: Renders and applies nftables rules.
     sandboxes: Manages sandboxes: one network namespace per task, with its interfaces.
+    socket_filter: Attaches classic BPF programs to sockets, so that the kernel drops irrelevant
+        packets.
     tables: Sizes and reads the kernel's conntrack table and IPv4 neighbor (ARP) table.
     tailscale: Detects when Tailscale's anti-spoofing rule drops the cluster's own packets.
     tuntap: Creates and opens TUN and TAP devices in the calling thread's network namespace.

@@ -70,6 +70,8 @@ INSIDE_GROUP = 0x4857
 
 It contains the veth devices that connect tasks to the node, and the ingress VXLAN device.
 """
+FLOATING_METRIC = 0x4857
+"""Metric (see ip-address(8)) that distinguishes floating addresses from the host's own."""
 REMOVAL_GROUP = 0x4858
 """Temporary link group that is used to delete many links in one request."""
 UPLINK_MAC = "02:fe:01:00:00:01"

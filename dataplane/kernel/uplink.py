@@ -16,6 +16,8 @@ from dataplane.kernel.names import GATEWAY_DEVICE, INGRESS_DEVICE, is_port_name
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import NETLINK_ROUTE, Channel
+from dataplane.kernel.netlink.codec import unpack_messages
+from dataplane.kernel.netlink.floating import is_floating
 
 _RTMGRP_IPV4_IFADDR, _RTMGRP_IPV6_IFADDR = 0x10, 0x100
 """Netlink multicast groups for address changes (see rtnetlink(7))."""
@@ -30,7 +32,7 @@ _OWN_DEVICES = (GATEWAY_DEVICE, INGRESS_DEVICE)
 def own_addresses() -> dict[str, tuple[str, ...]]:
     """Return the host's IPv4 addresses by interface name, with primary addresses first.
 
-    The devices that hivewire creates are omitted.
+    Floating addresses and the devices that hivewire creates are omitted.
 
     Raises:
         OSError: If the netlink query fails.
@@ -75,9 +77,9 @@ def stable_ipv6_addresses(table: str) -> dict[str, tuple[str, ...]]:
         digits, _, length, _, flag_digits, name = line.split(maxsplit=5)
         address, flags = IPv6Address(int(digits, 16)), int(flag_digits, 16)
         is_deprecated = bool(flags & _IFA_F_DEPRECATED)
-        is_floating = is_deprecated and int(length, 16) == address.max_prefixlen
+        is_moving = is_deprecated and int(length, 16) == address.max_prefixlen
         is_unstable = flags & (_IFA_F_TEMPORARY | _IFA_F_DADFAILED) or address.is_link_local
-        if not (is_floating or is_unstable or name in _OWN_DEVICES or is_port_name(name)):
+        if not (is_moving or is_unstable or name in _OWN_DEVICES or is_port_name(name)):
             ranked[name].append((is_deprecated, not flags & _IFA_F_PERMANENT, address))
     return {name: tuple(str(it[-1]) for it in sorted(found)) for name, found in ranked.items()}
 
@@ -113,14 +115,21 @@ async def address_changes() -> AsyncGenerator[None]:
     kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
     with socket.socket(socket.AF_NETLINK, kind, NETLINK_ROUTE) as notifications:
         notifications.bind((0, _RTMGRP_IPV4_IFADDR | _RTMGRP_IPV6_IFADDR))
-        loop = asyncio.get_running_loop()
         while True:
             yield
             try:
-                await loop.sock_recv(notifications, _NOTIFICATION_BYTES_MAX)
+                await _wait_for_own_address(notifications)
             except OSError as error:
                 if error.errno != errno.ENOBUFS:  # lost notifications count as a change
                     raise
+
+
+async def _wait_for_own_address(notifications: socket.socket) -> None:
+    """Skip the notifications that the renewals of floating addresses cause."""
+    while True:
+        data = await asyncio.get_running_loop().sock_recv(notifications, _NOTIFICATION_BYTES_MAX)
+        if not all(map(is_floating, unpack_messages(data))):
+            return
 
 
 def device_mtu(address: Address) -> int | None:
@@ -151,4 +160,5 @@ def _is_own(name: str) -> bool:
 def _read() -> tuple[list[dumps.Link], list[dumps.LinkAddress]]:
     with Channel() as channel:
         links = dumps.read_links(channel.dump(rt.list_links()))
-        return links, dumps.read_addresses(channel.dump(rt.list_addresses()))
+        own = (it for it in channel.dump(rt.list_addresses()) if not is_floating(it))
+        return links, dumps.read_addresses(own)

@@ -6,14 +6,13 @@ notification identifies its sender, so a socket filter drops those that this pro
 notifications do not always identify the sender (links do since Linux 6.2, FDB entries never), so
 all that arrive while a plan is being applied are attributed to the driver (`skip`).
 
-Source: netlink(7), NETLINK_LISTEN_ALL_NSID; linux/net_namespace.h; linux/filter.h.
+Source: netlink(7), NETLINK_LISTEN_ALL_NSID; linux/net_namespace.h.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import errno
 import os
 import socket
@@ -27,6 +26,7 @@ from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, NETLINK_ROUTE, Channel
 from dataplane.kernel.netlink.codec import Received, unpack_messages
 from dataplane.kernel.netns import is_namespace, open_namespace
+from dataplane.kernel.socket_filter import ACCEPT, DROP, JUMP_IF_EQUAL, LOAD_WORD, attach_filter
 
 _SOL_NETLINK = 270
 _ADD_MEMBERSHIP, _LISTEN_ALL_NSID = 1, 8
@@ -42,9 +42,6 @@ _OWN_PORT = 1 << 30
 """Offset added to the PID to form the watcher's netlink port ID. The plain PID is left to
 libnftables, so that it identifies this process's own changes.
 """
-_SO_ATTACH_FILTER = 26
-_INSTRUCTION = struct.Struct("=HBBI")
-_LOAD_WORD, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
 _SENDER_OFFSET = 12
 """Byte offset of `nlmsg_pid` in a netlink message header."""
 
@@ -177,20 +174,8 @@ def _ignore_sender(listener: socket.socket, port: int) -> None:
 
     Writing a large nftables table would otherwise produce thousands of notifications.
     """
-    program = b"".join(
-        _INSTRUCTION.pack(*instruction)
-        for instruction in (
-            (_LOAD_WORD, 0, 0, _SENDER_OFFSET),
-            (_JUMP_IF_EQUAL, 0, 1, socket.htonl(port)),  # BPF loads in network byte order
-            (_RETURN, 0, 0, 0),
-            (_RETURN, 0, 0, 0xFFFFFFFF),
-        )
-    )
-    text = ctypes.create_string_buffer(program, len(program))
-    count = len(program) // _INSTRUCTION.size
-    listener.setsockopt(
-        socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", count, ctypes.addressof(text))
-    )
+    is_sender = (JUMP_IF_EQUAL, 0, 1, socket.htonl(port))
+    attach_filter(listener, [(LOAD_WORD, 0, 0, _SENDER_OFFSET), is_sender, DROP, ACCEPT])
 
 
 def _receive(listener: socket.socket) -> Iterator[tuple[int | None, Received | None]]:

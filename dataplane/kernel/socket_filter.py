@@ -1,0 +1,32 @@
+"""Attaches classic BPF programs to sockets, so that the kernel drops irrelevant packets.
+
+Source: linux/filter.h, socket(7).
+"""
+
+from __future__ import annotations
+
+import ctypes
+import socket
+import struct
+from collections.abc import Sequence
+
+LOAD_WORD, LOAD_BYTE, JUMP_IF_EQUAL = 0x20, 0x30, 0x15
+Instruction = tuple[int, int, int, int]
+"""An opcode, the instructions to skip if true and if false, and the operand.
+
+Words are loaded in network byte order.
+"""
+DROP: Instruction = (0x06, 0, 0, 0)
+ACCEPT: Instruction = (0x06, 0, 0, 0xFFFFFFFF)
+_SO_ATTACH_FILTER = 26
+
+
+def attach_filter(sock: socket.socket, program: Sequence[Instruction]) -> None:
+    """Make a socket receive only the packets that `program` accepts."""
+    code = b"".join(struct.pack("=HBBI", *instruction) for instruction in program)
+    text = ctypes.create_string_buffer(code, len(code))
+    sock.setsockopt(
+        socket.SOL_SOCKET,
+        _SO_ATTACH_FILTER,
+        struct.pack("HP", len(program), ctypes.addressof(text)),
+    )

@@ -1,0 +1,138 @@
+"""The floating address driver on a real segment, in both address families."""
+
+from __future__ import annotations
+
+import subprocess
+import time
+from collections.abc import Callable, Generator
+from dataclasses import dataclass
+from functools import partial
+from ipaddress import ip_address
+from pathlib import Path
+
+import pytest
+
+from dataplane.floating import link
+from dataplane.floating.driver import AddressState, DesiredAddress, FloatingDriver
+from dataplane.floating.election import STEP_S, Fitness
+from dataplane.kernel import netns, uplink
+
+ADDRESSES = (ip_address("198.18.0.50"), ip_address("2001:db8::50"))
+STEPS_MAX = 200
+
+
+@dataclass
+class Host:
+    """A namespace with the addresses 198.18.0.N and 2001:db8::N."""
+
+    number: int
+    namespace: Path
+    driver: FloatingDriver
+    fitness: Fitness = Fitness.FIT
+
+    def ip(self, commands: str) -> str:
+        return ip(self.namespace, commands)
+
+    def step(self) -> None:
+        desired = [DesiredAddress(it, self.fitness) for it in ADDRESSES]
+        netns.run_in_namespace(
+            self.namespace, lambda: self.driver.step(desired, self.number, time.monotonic())
+        )
+
+    def held(self) -> int:
+        """Return the number of `ADDRESSES` that the kernel has."""
+        shown = self.ip("address show")
+        return sum(f" {it}/" in shown for it in ADDRESSES)
+
+    def is_in(self, state: AddressState) -> bool:
+        return [it.state for it in self.driver.statuses.values()] == [state] * len(ADDRESSES)
+
+
+def ip(namespace: Path, commands: str) -> str:
+    return netns.run_in_namespace(
+        namespace,
+        lambda: subprocess.check_output(["ip", "-batch", "-"], input=commands, text=True),
+    )
+
+
+def run_until(condition: Callable[[], bool], *hosts: Host) -> None:
+    for _ in range(STEPS_MAX):
+        for host in hosts:
+            host.step()
+        if condition():
+            return
+        time.sleep(STEP_S)
+    raise AssertionError([host.driver.statuses for host in hosts])
+
+
+@pytest.fixture
+def hosts(tmp_path: Path) -> Generator[list[Host]]:
+    """Yield three hosts on a switch. The first one has a second interface on the same segment."""
+    switch = tmp_path / "switch"
+    made = [Host(n, tmp_path / f"host{n}", FloatingDriver("cluster")) for n in (1, 2, 3)]
+    paths = [switch, *(host.namespace for host in made)]
+    for path in paths:
+        netns.create_namespace(path)
+    ip(switch, "link add lan up type bridge")
+    for port, (host, name) in enumerate([*((it, "eth0") for it in made), (made[0], "eth1")]):
+        ip(switch, f"link add p{port} up master lan type veth peer {name} netns {host.namespace}")
+        host.ip(f"link set lo up\nlink set {name} up")
+    for host in made:
+        host.ip(f"address add 198.18.0.{host.number}/24 dev eth0")
+        host.ip(f"address add 2001:db8::{host.number}/64 dev eth0 nodad")
+    yield made
+    for host in made:
+        host.driver.close()
+    for path in paths:
+        netns.delete_namespace(path)
+
+
+def test_handover_updates_neighbors_and_restart_adopts(hosts: list[Host]) -> None:
+    first, second, client = hosts
+    run_until(lambda: first.is_in(AddressState.HOLDER), first)
+    for address in ADDRESSES:
+        client.ip(f"neighbor replace {address} lladdr 02:00:00:00:00:99 nud stale dev eth0")
+    run_until(lambda: second.is_in(AddressState.STANDBY), first, second)
+
+    first.fitness = Fitness.STOPPING
+
+    def has_moved() -> bool:
+        assert first.held() + second.held() >= len(ADDRESSES)
+        return first.held() == 0
+
+    run_until(has_moved, first, second)
+    mac = second.ip("link show eth0").partition("link/ether ")[2].split()[0]
+    run_until(lambda: all(mac in client.ip(f"neighbor show {it}") for it in ADDRESSES), second)
+
+    second.driver.close()
+    second.driver = FloatingDriver("cluster")
+    second.step()
+    assert (second.is_in(AddressState.HOLDER), second.driver.takeovers) == (True, 0)
+    second.ip(f"address del {ADDRESSES[0]}/32 dev eth0")
+    run_until(lambda: second.held() == len(ADDRESSES), second)
+
+
+def test_floating_address_is_never_the_hosts_own(hosts: list[Host]) -> None:
+    host = hosts[0]
+    run_until(lambda: host.is_in(AddressState.HOLDER), host)
+    held_since = time.monotonic()
+    run_until(lambda: time.monotonic() > held_since + 1, host)
+    assert (host.held(), host.driver.takeovers) == (2, 2), "it yielded to its own second interface"
+    own = netns.run_in_namespace(host.namespace, uplink.node_addresses)
+    assert own["eth0"] == ("198.18.0.1", "2001:db8::1")
+
+
+def test_address_of_another_machine_is_given_up_and_not_modified(hosts: list[Host]) -> None:
+    _, holder, owner = hosts
+    run_until(lambda: holder.is_in(AddressState.HOLDER), holder)
+    owner.ip(f"address add {ADDRESSES[0]}/32 dev eth0\naddress add {ADDRESSES[1]} dev eth0 nodad")
+    run_until(lambda: holder.held() == 0, holder, owner)
+    assert owner.is_in(AddressState.CONFLICT)
+    netns.run_in_namespace(owner.namespace, lambda: owner.driver.step([], 3, time.monotonic()))
+    assert owner.held() == len(ADDRESSES)
+    assert "dynamic" not in owner.ip("address show")
+    for address in ADDRESSES:
+        with pytest.raises(link.AddressInUseError, match="in use by the machine"):
+            netns.run_in_namespace(
+                holder.namespace, partial(link.check_available, address, "", is_routed=False)
+            )
