@@ -34,6 +34,7 @@ Modules:
     port_conflicts: Detects ports on which other programs on this host listen, so that services do
         not take them.
     publisher: Publishes and withdraws this node's gossip records to match the desired set.
+    readiness: Determines whether this node can serve the traffic that clients send to it (pure).
     start_gate: Delays a task's start until the access policies on its networks account for it
         (pure).
     state_file: Persists the state that the agent needs to restart without a manager, in

@@ -37,6 +37,7 @@ from cluster.agent.listener_monitor import ListenerMonitor
 from cluster.agent.plan_cache import PlanCache
 from cluster.agent.port_conflicts import HostPortMonitor, Port, ProxySocket
 from cluster.agent.publisher import Gossip, Publication, Publisher
+from cluster.agent.readiness import Reachable, Serving
 from cluster.agent.start_gate import START_WAIT_S_MAX, unaware_nodes
 from cluster.agent.tasks.stack_start import StackStart
 from cluster.aio.reconcile import reconcile
@@ -44,6 +45,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.allocation.build import gateway_address
 from cluster.allocation.records import INGRESS_SCOPE, Phase, RecordKey
 from cluster.model.assignment import Assignment, ClusterInfo
+from cluster.model.https import PORT
 from cluster.model.ids import FileId, NodeId, TaskId
 from cluster.model.task import Task, TaskState
 from dataplane.addressing import gateway_subnet
@@ -161,6 +163,7 @@ class _DesiredState:
     """
     known: frozenset[tuple[str, TaskId]] = frozenset()
     """The (network, task) pairs of the starting tasks that the plan's policies account for."""
+    reachable: Reachable = Reachable()
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,6 +269,17 @@ class PlanLoop:
     def plan(self) -> NodePlan | None:
         """The most recently applied plan, or None if there is none yet."""
         return None if self._applied is None else self._applied.plan
+
+    @property
+    def serving(self) -> Serving | None:
+        """The traffic that the applied plan serves, or None if there is no plan yet."""
+        if self._applied is None:
+            return None
+        # A proxy that is already running keeps its keys while this daemon lacks them.
+        routes = self._applied.https_routes
+        has_keys = routes is not None and not routes.keeps_hostnames
+        has_keys = has_keys or any(it[:2] == ("tcp", PORT) for it in self._proxy_ports)
+        return Serving(self._applied.reachable, has_keys, has_all_ports=not self._skipped_ports)
 
     @property
     def has_published(self) -> bool:
@@ -524,7 +538,9 @@ class PlanLoop:
             # The backends and restrictions of published ports must not wait for a manager.
             https_routes = planned.https_routes.without_hostnames()
         is_early = not self._watcher.is_up_to_date
-        return _DesiredState(planned.plan, planned.draining, https_routes, is_early, planned.known)
+        return _DesiredState(
+            planned.plan, planned.draining, https_routes, is_early, planned.known, planned.reachable
+        )
 
     def _decide(self, desired: _DesiredState | None) -> list[_DesiredState]:
         now = asyncio.get_running_loop().time()

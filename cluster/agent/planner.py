@@ -27,6 +27,7 @@ from cluster.agent.https_routes import HttpsRoutes, plain_ports, plan_https_rout
 from cluster.agent.network_plan import plan_network
 from cluster.agent.plan_cache import PlanCache
 from cluster.agent.port_access import announced, assigned, with_restrictions
+from cluster.agent.readiness import Reachable, reachable_services
 from cluster.agent.start_gate import starting_tasks
 from cluster.agent.traffic import TrafficStatus, mark_avoided, prefer_local, traffic_status
 from cluster.allocation.build import gateway_address, ingress_ports, published_ports
@@ -102,6 +103,7 @@ class PlanResult:
     """The desired configuration of the HTTPS proxy."""
     known: frozenset[tuple[str, TaskId]] = frozenset()
     """The starting tasks that this node's access policies account for, each with its network."""
+    reachable: Reachable = Reachable()
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,7 +205,9 @@ def plan(view: PlanInputs, cache: PlanCache | None = None) -> PlanResult | None:
         for key in access_plan.restricted_networks(view.assignment, view.sandboxes)
         for task in starting_tasks(scopes.get(key, _Scope()).endpoints)
     )
-    return PlanResult(made, draining, conflicts, yielded, served, known=known)
+    ingress = scopes.get(INGRESS_SCOPE, _Scope()).endpoints
+    reachable = reachable_services(view.node, ingress, view.assignment, view.phases)
+    return PlanResult(made, draining, conflicts, yielded, served, known=known, reachable=reachable)
 
 
 def _yielded(

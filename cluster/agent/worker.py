@@ -28,6 +28,7 @@ from cluster.agent.https_routes import HttpsRoutes
 from cluster.agent.plan_loop import ApplyNames, LocalState, PlanLoop, PlanStats
 from cluster.agent.port_conflicts import ProxySocket
 from cluster.agent.publisher import Gossip
+from cluster.agent.readiness import Serving
 from cluster.agent.state_file import StateFile, WorkerState
 from cluster.agent.tasks import local_restart, overlap
 from cluster.agent.tasks.files import Contents
@@ -361,6 +362,10 @@ class Worker:
     def has_networks(self, task: Task) -> bool:
         """Return whether a task's interfaces match its networks, and are ready for traffic."""
         return self._plans.has_networks(task)
+
+    def serving(self) -> Serving | None:
+        """Return the traffic that the applied plan serves, or None if there is no plan yet."""
+        return self._plans.serving
 
     def reading(self) -> DecodedRecords:
         """Return the other nodes' verified gossip records."""

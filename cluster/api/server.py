@@ -25,11 +25,13 @@ from aiohttp.typedefs import Handler
 
 from cluster.aio.connection import Connection
 from cluster.aio.task_group import TaskGroup
+from cluster.api.admin.addresses import AddressRoutes
 from cluster.api.admin.backups import BackupRoutes
 from cluster.api.admin.challenges import ChallengeRoutes
 from cluster.api.admin.doctor import DoctorRoutes
 from cluster.api.admin.gossip import GossipRoutes
 from cluster.api.admin.metrics import MetricsRoutes, RequestStats
+from cluster.api.admin.readiness import ReadinessRoutes
 from cluster.api.admin.shutdown import ShutdownRoutes
 from cluster.api.admin.users import UserRoutes
 from cluster.api.admin.volume_moves import VolumeMoveRoutes
@@ -88,7 +90,7 @@ BACKLOG = 128
 CONNECTIONS_MAX = 128
 """The connection limit of the Unix socket, including event streams and followed logs."""
 METRICS_CONNECTIONS_MAX = 32
-"""The connection limit of the unauthenticated TCP metrics port."""
+"""The connection limit of each unauthenticated TCP port: metrics and health checks."""
 SHUTDOWN_TIMEOUT_S = 0.1
 """How long open requests may continue after the server stops.
 
@@ -175,6 +177,7 @@ def _routes(backend: Backend, events: EventRoutes, requests: RequestStats) -> li
         ContainerNetworkRoutes(backend),
         BackupRoutes(backend),
         UserRoutes(backend),
+        AddressRoutes(backend),
         ArchiveRoutes(backend),
         PortForwardRoutes(backend),
         ChallengeRoutes(),
@@ -192,6 +195,7 @@ async def serve(
     *,
     group: int | None = None,
     metrics_listen: tuple[str, int] | None = None,
+    health_listen: tuple[str, int] | None = None,
     api_listen: tuple[str, int] | None = None,
     api_names: Sequence[str] = (),
     connections_max: int = CONNECTIONS_MAX,
@@ -204,6 +208,7 @@ async def serve(
             on it.
         group: The numeric ID of a group that may use the socket, in addition to its owner.
         metrics_listen: A TCP address that serves only `/metrics`, without authentication.
+        health_listen: A TCP address that serves only `/ready`, without authentication.
         api_listen: A TCP address that serves the API with mutual TLS. See `tcp_port`.
         api_names: Additional hostnames and addresses for the server certificate of `api_listen`.
         connections_max: The connection limit of the Unix socket.
@@ -223,7 +228,11 @@ async def serve(
                 stack.callback(port.close)
                 loops.append(port.run)
             if metrics_listen is not None:
-                await _serve_metrics(MetricsRoutes(backend, requests), *metrics_listen, stack)
+                routes = MetricsRoutes(backend, requests).routes()
+                await _serve_public("metrics", routes, metrics_listen, stack)
+            if health_listen is not None:
+                routes = ReadinessRoutes(backend).routes()
+                await _serve_public("health", routes, health_listen, stack)
             server = await asyncio.get_running_loop().create_unix_server(api, sock=listener)
             stack.callback(server.close)
             logger.info("API listening: socket=%s", socket_path)
@@ -234,17 +243,20 @@ async def serve(
                     task.cancel()
 
 
-async def _serve_metrics(
-    metrics: MetricsRoutes, host: str, port: int, stack: AsyncExitStack
+async def _serve_public(
+    name: str, routes: Iterable[Route], address: tuple[str, int], stack: AsyncExitStack
 ) -> None:
-    """Serve only the metrics route on a TCP address until `stack` is closed."""
+    """Serve some routes on a TCP address, without authentication, until `stack` is closed."""
+    host, port = address
     app = web.Application(middlewares=[_error_middleware])
-    for route in metrics.routes():
+    for route in routes:
         app.router.add_route(route.method, route.path, route.handler)
     protocols = _limited(await _run(app, stack), METRICS_CONNECTIONS_MAX, _peer_address)
     server = await asyncio.get_running_loop().create_server(protocols, host, port)
     stack.callback(server.close)
-    logger.info("metrics endpoint listening without authentication: address=%s port=%d", host, port)
+    logger.info(
+        "%s endpoint listening without authentication: address=%s port=%d", name, host, port
+    )
 
 
 async def _run(app: web.Application, stack: AsyncExitStack) -> web.AppRunner:

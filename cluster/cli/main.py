@@ -13,6 +13,7 @@ from cluster.client.errors import EXIT_INTERRUPTED
 from cluster.model.version import VERSION
 
 _COMMANDS: Mapping[str, tuple[str, str]] = {
+    "address": ("cluster.cli.commands.address", "address"),
     "config": ("cluster.cli.commands.secret_config", "config"),
     "cp": ("cluster.cli.commands.copy", "copy"),
     "daemon": ("cluster.cli.commands.daemon", "daemon"),
@@ -44,6 +45,7 @@ _COMMANDS: Mapping[str, tuple[str, str]] = {
 """Module and attribute name of each top-level command."""
 
 _HELP: Mapping[str, str] = {
+    "address": "Manage floating addresses.",
     "config": "Manage configs.",
     "cp": "Copy files between a task and the local file system.",
     "daemon": "Run a node in the foreground.",

@@ -19,6 +19,7 @@ Modules:
     constraints: Parses and evaluates placement constraints such as `node.role == manager` (pure).
     container_networks: Validates a node's requests to connect or disconnect a container's networks
         (pure).
+    floating: Validates floating addresses, and selects the nodes that may hold them (pure).
     guests: Handles a node's requests to attach a guest to a network (pure).
     incremental: Runs the control loops only for services whose inputs have changed (pure, except
         for a cache).

@@ -15,6 +15,7 @@ from random import Random
 
 from cluster.ca.authority import CertificateAuthority, authority_of, node_id_of_request_untrusted
 from cluster.ca.certificates import PeerIdentity
+from cluster.control.floating import check_not_floating
 from cluster.dispatch.assignments import cluster_info, managers_in
 from cluster.dispatch.messages import Registration
 from cluster.dispatch.requests import JoinRequest, JoinResponse
@@ -255,6 +256,7 @@ class Admission:
         check_release(request.registration.description)
         check_node_supports(self._replica.snapshot(), request.registration.description)
         check_networks(cluster.gateway_pool, request.registration.description.networks)
+        check_not_floating(cluster, request.registration.address or seen_address)
         check_ingress(self._replica.snapshot(), request.registration.description.features)
         check_addresses(self._replica.snapshot(), request.registration, seen_address)
         async with self._join_lock:

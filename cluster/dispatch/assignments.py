@@ -27,6 +27,7 @@ from typing import TypeVar
 from cluster.allocation.issue import Issuer
 from cluster.control.certificates import guest_key
 from cluster.control.certificates.tls_nodes import terminates_tls
+from cluster.control.floating import floating_info
 from cluster.dispatch import directory
 from cluster.dispatch.messages import AssignmentDiff, FullAssignment, ManagerAddress, Removed
 from cluster.model.access import access_policy, anti_spoofing, service_names
@@ -48,7 +49,7 @@ from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, T
 from cluster.model.labels import ALLOW_LABEL, AT_MOST_ONE_LABEL, NODE_BOUND_LABEL, stop_delay_s
 from cluster.model.link_local import allows_link_local
 from cluster.model.meta import Meta
-from cluster.model.node import Feature, Node, Role, without_zone
+from cluster.model.node import Availability, Feature, Node, Role, without_zone
 from cluster.model.service import Endpoint, EndpointMode, Service
 from cluster.model.task import Task, TaskStatus, is_ended, is_standalone
 from cluster.model.text import printable
@@ -324,6 +325,7 @@ def cluster_info(snapshot: Snapshot) -> ClusterInfo:
         node_addresses=_node_addresses(snapshot)
         if https or proofs or any(node.is_rootless for node in nodes)
         else (),
+        floating=floating_info(snapshot),
         gateway_pool=cluster.gateway_pool,
         has_dual_stack=any(network.subnet6 for network in snapshot.networks.values()),
         heartbeat_period_s=cluster.spec.heartbeat_period_s,
@@ -494,6 +496,7 @@ def _node_info(node: Node, snapshot: Snapshot) -> NodeInfo:
         gossip_key=node.description.gossip_key,
         terminates_tls=terminates_tls(node, snapshot),
         is_shutting_down=node.description.is_shutting_down,
+        is_drained=node.spec.availability is Availability.DRAIN,
         is_rootless=Feature.CLEAR_NETWORKS not in node.description.features,
     )
 

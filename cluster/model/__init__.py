@@ -21,6 +21,7 @@ Modules:
         (pure).
     errors: The errors with which the cluster rejects a request (pure).
     finding: Results of the host and connectivity checks of `hivewire doctor` (pure).
+    floating: Floating addresses: IP addresses that one node holds at a time (pure).
     guest: Attachments: standalone tasks that put a guest on a network instead of running a process
         (pure).
     health: The health status of a task, as determined by its health check (pure).

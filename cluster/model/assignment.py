@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 from cluster.model.access import AccessPolicy
 from cluster.model.balance import Balance
+from cluster.model.floating import FloatingInfo
 from cluster.model.https import ACME_PROTOCOL
 from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network
@@ -155,6 +156,7 @@ class NodeInfo:
     """
     is_shutting_down: bool = False
     """Whether the node's host is shutting down (`NodeDescription.is_shutting_down`)."""
+    is_drained: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,6 +230,7 @@ class ClusterInfo:
     """Whether any network is dual-stack. Only then does the ingress network carry IPv6."""
     ingress: Network | None = None
     """The ingress network. None if there is none, or if the manager runs release 0.2."""
+    floating: tuple[FloatingInfo, ...] = ()
 
     @property
     def ingress_mtu(self) -> int | None:

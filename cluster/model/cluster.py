@@ -5,6 +5,7 @@ from __future__ import annotations
 import hmac
 from dataclasses import dataclass, field
 
+from cluster.model.floating import FloatingAddress
 from cluster.model.ids import ClusterId
 from cluster.model.meta import Meta
 from cluster.model.user import User
@@ -171,6 +172,7 @@ class Cluster:
     """
     guest_key: bytes = field(default=b"", repr=False)
     """The secret from which the keys of WireGuard attachments are derived. Empty until needed."""
+    floating_addresses: tuple[FloatingAddress, ...] = ()
 
     @property
     def effective_backup_key(self) -> bytes:

@@ -140,6 +140,8 @@ class NodeDescription:
     """Whether the node can serve SCTP ports. Release 0.2 would reject it as a `Feature`."""
     lacks_ipv6: bool = False
     """Whether the kernel has no IPv6, so that the node cannot run dual-stack networks."""
+    has_address_hook: bool = False
+    """Whether the daemon runs with `--address-hook`."""
 
 
 def sanitized_description(description: NodeDescription) -> NodeDescription:

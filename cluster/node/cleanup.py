@@ -17,6 +17,7 @@ from cluster.node.storage import config_file
 from cluster.node.storage.config import NodeConfig
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.supervised import SupervisedRuntime
+from dataplane.floating.driver import remove_floating_addresses
 from dataplane.kernel.driver import KernelDriver
 from dataplane.plan import NodePlan
 from dataplane.sidecar.spawn import kill
@@ -34,6 +35,7 @@ async def clean(config: NodeConfig) -> None:
     Raises:
         DriverError: If some networks could not be removed.
     """
+    remove_floating_addresses()
     await _stop_tasks(config.data_root / TASKS_DIRECTORY)
     await KernelDriver(config.run_root).apply(NodePlan())
     if config.run_root != NodeConfig().run_root:

@@ -90,6 +90,7 @@ async def _run(config: NodeConfig, files_max: int) -> None:
         config.api_socket,
         group=_group(config),
         metrics_listen=config.metrics_listen,
+        health_listen=config.health_listen,
         api_listen=config.api_listen,
         api_names=config.api_names,
     )

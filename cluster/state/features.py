@@ -30,6 +30,7 @@ from cluster.state.snapshot import Snapshot
 
 PREVIOUS_RELEASE = "0.2"
 NETWORK_CONNECT = "`network connect` and `network disconnect`"
+FLOATING_ADDRESSES = "floating addresses"
 
 
 def service_features(spec: ServiceSpec) -> Iterator[str]:
@@ -83,6 +84,8 @@ def features_in_use(snapshot: Snapshot) -> Iterator[str]:
     """Yield the features in the cluster state that the previous release does not support."""
     if has_ipv6_nodes(snapshot):
         yield "IPv6 node addresses"
+    if snapshot.cluster is not None and snapshot.cluster.floating_addresses:
+        yield FLOATING_ADDRESSES
     for service in snapshot.services.values():
         yield from service_features(service.spec)
         if service.endpoint and not all(port.published_port for port in service.endpoint.ports):

@@ -78,6 +78,11 @@ class ProxyController(SidecarController):
         await self._execute(self._reconcile)
         return self._held
 
+    @property
+    def has_all_ports(self) -> bool:
+        """Whether every port of the latest `apply` could be bound."""
+        return not self._desired[0] or not self._unavailable
+
     async def stats(self) -> tuple[RouteStats, ...]:
         """Return each route's counters, or nothing if the proxy is absent or does not reply."""
         try:

@@ -238,6 +238,17 @@ class Node:
         self._daemon.wait(COMMAND_TIMEOUT_S)
         self._daemon = None
 
+    @contextmanager
+    def daemon_hung(self) -> Generator[None]:
+        """Suspend the daemon during the block."""
+        assert self._daemon
+        os.kill(_child_of(self._daemon), signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            # nsenter stops with its child, and resumes it in turn.
+            self._daemon.send_signal(signal.SIGCONT)
+
     def disconnect(self) -> None:
         """Partition the node from the LAN. Its link stays up, and its API remains usable."""
         _ip(f"link set {self.name} nomaster")

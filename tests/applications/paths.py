@@ -36,7 +36,7 @@ class ServicePath:
         client = stack.enter_context(
             open_socket_in(self.namespace, socket.AF_INET, socket.SOCK_STREAM)
             if self.namespace
-            else socket.socket()
+            else socket.socket(socket.AF_INET6 if ":" in self.address[0] else socket.AF_INET)
         )
         client.settimeout(timeout_s)
         client.connect(self.address)

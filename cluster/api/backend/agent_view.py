@@ -4,15 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from cluster.model.assignment import ClusterInfo
+from cluster.model.floating import FloatingAddress
 from cluster.model.ids import NodeId
 from dataplane.driver import Meter
+from dataplane.floating.driver import AddressStatus
 
 if TYPE_CHECKING:
     from cluster.allocation.records import EndpointRecord
     from dataplane.ingress.messages import RouteStats
+
+
+class LocalFloating(Protocol):
+    """This node's part in the floating addresses."""
+
+    def statuses(self) -> Mapping[str, AddressStatus]:
+        """Return the state of each floating address on this node."""
+        ...
+
+    async def check(self, spec: FloatingAddress) -> AddressStatus:
+        """Return the state that an address would have on this node if it were added."""
+        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,3 +58,10 @@ class AgentView:
     """Returns the current counters of the HTTPS proxy."""
     expiries: Mapping[str, float]
     """The expiry of each certificate that this node serves, as Unix time, by HTTPS hostname."""
+    floating: LocalFloating
+    readiness_problem: Callable[[str, bool], str]
+    """Returns why external load balancers should avoid this node, or "" if they should not.
+
+    The arguments are the name of a service that must be reachable, or "", and whether it must have
+    a replica on this node.
+    """

@@ -83,6 +83,7 @@ class EngineInfo:
     api_listen: tuple[str, int] | None = None
     """The host and port of the API's TCP listener, or None if it is disabled."""
     allows_ui_actions: bool = False
+    has_address_hook: bool = False
 
 
 class NodeContext(Protocol):

@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from cluster.model.errors import InvalidArgumentError
+from cluster.model.floating import ADDRESSES_MAX
 
 TEXT_LENGTH_MAX = 1000
 """The maximum number of characters in a log line or in health check output."""
@@ -61,6 +62,8 @@ class Load(Struct, frozen=True):
     sent_bytes: Number = 0
     tunnels: dict[str, Number] = {}
     """Bytes per second sent to other nodes through VXLAN, by network ID."""
+    floating_addresses: Annotated[list[Text], Meta(max_length=ADDRESSES_MAX)] = []
+    """The floating addresses that the node holds."""
 
 
 class Link(Struct, frozen=True, array_like=True):

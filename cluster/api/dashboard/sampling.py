@@ -35,6 +35,7 @@ from cluster.model.errors import UnavailableError
 from cluster.model.ids import TaskId
 from cluster.runtime.base import TaskRuntimeError
 from dataplane.driver import NamespaceCounters, port_target, vip_target
+from dataplane.floating.driver import AddressState
 
 PERIOD_S = 3.0
 """The minimum interval between two reports of this node's load and traffic.
@@ -90,7 +91,7 @@ async def report_node(backend: LocalNode, send: Callable[[NodeReport], Awaitable
         after, at = await _totals(backend), clock()
         found = rates(before, after, at - before_at)
         traffic = traffic_by_service(found, _owners(*_local(backend)))
-        report = NodeReport(_load(found, traffic), traffic, _links(backend, found))
+        report = NodeReport(_load(found, traffic, _held(backend)), traffic, _links(backend, found))
         before, before_at, pause_s = after, at, _pause_s(PERIOD_S, clock() - began)
         await send(report)
 
@@ -288,7 +289,12 @@ def _cpu_times() -> Totals:
     return {("busy", "", ""): busy_s * 1e3, ("idle", "", ""): (times.idle + times.iowait) * 1e3}
 
 
-def _load(found: Totals, traffic: Mapping[str, Traffic]) -> Load:
+def _held(backend: LocalNode) -> list[str]:
+    statuses = _local(backend)[0].floating.statuses()
+    return [address for address, it in statuses.items() if it.state is AddressState.HOLDER]
+
+
+def _load(found: Totals, traffic: Mapping[str, Traffic], held: list[str]) -> Load:
     busy, idle = found["busy", "", ""], found["idle", "", ""]
     memory = psutil.virtual_memory()
     return Load(
@@ -297,6 +303,7 @@ def _load(found: Totals, traffic: Mapping[str, Traffic]) -> Load:
         received_bytes=round(sum(each.received_bytes for each in traffic.values())),
         sent_bytes=round(sum(each.sent_bytes for each in traffic.values())),
         tunnels={key[2]: rate for key, rate in found.items() if key[:2] == ("sent", "") and rate},
+        floating_addresses=held,
     )
 
 

@@ -38,6 +38,7 @@ READ_ONLY = READABLE | {
     "/hivewire/ui/", "/hivewire/ui/app.js", "/hivewire/ui/app.css", "/hivewire/ui/icon.svg",
     "/hivewire/ui/live", "/hivewire/ui/live/{id}",
     "/hivewire/attachments", "/hivewire/attachments/{id}",
+    "/hivewire/addresses", "/hivewire/addresses/{address}", "/hivewire/address-states",
     NODE_PATH,
 }  # fmt: skip
 """Paths that a read-only user may GET."""

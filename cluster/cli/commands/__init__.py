@@ -1,6 +1,7 @@
 """The commands of `hivewire`, one module per command group.
 
 Modules:
+    address: `hivewire address`: manages floating addresses.
     attach: `hivewire network attach`, `detach` and `attachments`: connects guests to networks.
     backup: `hivewire swarm backup`, `backup-key` and `restore`.
     copy: `hivewire cp`: copies files to or from a task, with the path rules of `docker cp`.

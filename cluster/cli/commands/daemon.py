@@ -87,6 +87,29 @@ def _interval_ns(text: str) -> int:
     help="Also serve /metrics on this TCP address, without authentication.",
 )
 @click.option(
+    "--health-listen",
+    type=host_and_port,
+    metavar="HOST:PORT",
+    help="Serve /ready for external load balancers on this TCP address, without authentication.",
+)
+@click.option(
+    "--health-stop-delay",
+    type=_interval_ns,
+    metavar="DURATION",
+    default="10s",
+    show_default=True,
+    help="With --health-listen, the time for which /ready returns 503 before a planned stop.",
+)
+@click.option(
+    "--address-hook",
+    type=click.Path(path_type=Path, exists=True, dir_okay=False, executable=True),
+    metavar="PROGRAM",
+    help=(
+        "Run `PROGRAM take ADDRESS` as root to route a floating address to this node (see "
+        "`hivewire address add --hook`)."
+    ),
+)
+@click.option(
     "--api-listen",
     type=host_and_port,
     metavar="HOST:PORT",
@@ -228,6 +251,9 @@ def daemon(
     profile: str,
     gossip_port: int,
     metrics_listen: tuple[str, int] | None,
+    health_listen: tuple[str, int] | None,
+    health_stop_delay: int,
+    address_hook: Path | None,
     api_listen: tuple[str, int] | None,
     api_names: tuple[str, ...],
     published_port_min: int,
@@ -263,6 +289,8 @@ def daemon(
         raise click.UsageError("--api-name has no effect without --api-listen")
     defaults = NodeConfig()
     if not rootless.has_capabilities():
+        if address_hook is not None:
+            raise click.UsageError("--address-hook needs root, because floating addresses do")
         _enter_namespaces(
             config_path,
             data_root or defaults.data_root,
@@ -278,6 +306,9 @@ def daemon(
         profile=Profile(profile),
         gossip_port=gossip_port,
         metrics_listen=metrics_listen,
+        health_listen=health_listen,
+        health_stop_delay_s=health_stop_delay / 1e9,
+        address_hook=address_hook and address_hook.absolute(),
         api_listen=api_listen,
         api_names=api_names,
         published_port_min=published_port_min,

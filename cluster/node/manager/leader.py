@@ -13,6 +13,7 @@ from cluster.aio.reconcile import RETRY_AFTER_S, reconcile
 from cluster.aio.task_group import TaskGroup
 from cluster.allocation.tokens import SECRET_BYTES
 from cluster.ca.authority import new_join_tokens
+from cluster.control import floating
 from cluster.control.certificates import allocation_key, ca_rotation, guest_key
 from cluster.control.incremental import IncrementalBatch
 from cluster.control.liveness import LivenessInputs, LivenessMonitor
@@ -95,6 +96,7 @@ class Leader:
             self._replica.watch() as nodes_changed,
             self._replica.watch() as keys_changed,
             self._replica.watch() as moves_changed,
+            self._replica.watch() as holders_changed,
         ):
             async with TaskGroup() as group:
                 group.create_task(
@@ -125,6 +127,16 @@ class Leader:
                         self._replica.snapshot,
                         self._decide_keys,
                         self._proposer.propose,
+                    )
+                )
+                group.create_task(
+                    reconcile(
+                        "floating addresses",
+                        holders_changed,
+                        self._replica.snapshot,
+                        floating.decide,
+                        self._proposer.propose,
+                        cooldown_s=lambda: LIVENESS_PERIOD_S,
                     )
                 )
                 group.create_task(

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
 
+from cluster.agent.readiness import Serving
 from cluster.agent.state_file import StateFile
 from cluster.agent.worker import Worker, WorkerStats
 from cluster.aio.task_group import TaskGroup
@@ -31,9 +32,11 @@ from cluster.model.node import NodeDescription
 from cluster.model.task import TaskStatus
 from cluster.node.member.addresses import gossip_host, is_behind_nat
 from cluster.node.member.conditions import ConditionMonitor, ConditionStats
+from cluster.node.member.floating import FloatingAddresses, FloatingStats
 from cluster.node.member.gossip_peer import create_peer, probe_host
 from cluster.node.member.https_proxy import HttpsProxy, ProxyStats
 from cluster.node.member.manager_connections import ManagerConnections
+from cluster.node.member.readiness import Readiness
 from cluster.node.process.boot import boot_id
 from cluster.node.storage import gossip_keys
 from cluster.node.storage.config import NodeConfig
@@ -103,6 +106,7 @@ class AgentStats:
     worker: WorkerStats | None
     guest_tunnels: dict[str, GuestTunnel] = field(default_factory=dict[str, GuestTunnel])
     """The tunnels of this node's WireGuard attachments, by name."""
+    floating: FloatingStats = FloatingStats()
 
 
 class Agent:
@@ -213,6 +217,10 @@ class Agent:
         self._disconnected_at: float | None = clock()
         self.has_session = asyncio.Event()
         """Set once the first assignment has arrived from a manager."""
+        self.readiness = Readiness(record.node, lambda: self.info, self._serving, self._alive_nodes)
+        self.floating = FloatingAddresses(
+            config, record.node, self.info, self.readiness, lambda: self._disconnected_at is None
+        )
 
     async def run(self) -> None:
         """Run the agent until canceled. Cancellation leaves the tasks running."""
@@ -226,6 +234,7 @@ class Agent:
             worker = self._make_worker(peer)
             self.peer, self.worker = peer, worker
             self._apply_cluster_info(info)
+            group.create_task(self.floating.run())
             group.create_task(self._dns.run())
             group.create_task(self._guest_tunnels.run())
             group.create_task(self._proxy.run())
@@ -263,6 +272,17 @@ class Agent:
         await self.driver.close()
         await self.runtime.close()
 
+    async def divert_traffic(self) -> None:
+        """Send external clients to other nodes before a planned stop.
+
+        This hands over the floating addresses, and gives load balancers time to see `/ready` fail.
+        `readiness.cancel_stop` undoes it.
+        """
+        self.readiness.begin_stop()
+        await self.floating.hand_over()
+        if self._config.health_listen is not None:
+            await self.readiness.wait_since_stop(self._config.health_stop_delay_s)
+
     async def leave(self) -> None:
         """Stop all tasks, remove this node's networks and leave the gossip group.
 
@@ -274,6 +294,8 @@ class Agent:
         if self._info.done():
             # Wait for startup, so that tasks adopted from the saved state are stopped too.
             await self._running.wait()
+        self.readiness.begin_stop()
+        await self.floating.leave()
         if self.worker is not None:
             await self.worker.leave()
         if self.peer is not None:
@@ -285,6 +307,16 @@ class Agent:
             return frozenset()
         gone = (MemberState.DEAD, MemberState.LEFT)
         return frozenset(NodeId(m.node_id) for m in self.peer.members() if m.state in gone)
+
+    def _serving(self) -> Serving | None:
+        serving = None if self.worker is None else self.worker.serving()
+        if serving is None or self._proxy.has_all_ports:
+            return serving
+        return replace(serving, has_all_ports=False)
+
+    def _alive_nodes(self) -> frozenset[str]:
+        members = () if self.peer is None else self.peer.members()
+        return frozenset(it.node_id for it in members if it.state is MemberState.ALIVE)
 
     def unseen_nodes(self) -> frozenset[NodeId]:
         """Return the nodes that gossip has not seen since this daemon started."""
@@ -308,6 +340,7 @@ class Agent:
             gossip=None if self.peer is None else self.peer.stats(),
             worker=None if self.worker is None else self.worker.stats(),
             guest_tunnels=self._tunnels_by_name(),
+            floating=self.floating.stats(),
         )
 
     async def tunnels(self) -> LocalTunnels | None:
@@ -352,6 +385,8 @@ class Agent:
             KernelMeter(config.run_root, config.node_namespace, self.worker.plan() or NodePlan()),
             self._proxy.routes,
             self._proxy.stats().expiries,
+            self.floating,
+            self.readiness.problem,
         )
 
     def local_tasks(self) -> LocalTasks | None:
@@ -488,6 +523,7 @@ class Agent:
         self.peer.set_members(gossip_keys.member_entries(info))
         self.info = info
         self.worker.set_cluster_info(info)
+        self.floating.update(info)
 
 
 def _network_names(assignment: Assignment) -> dict[str, str]:

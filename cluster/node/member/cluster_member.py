@@ -251,6 +251,7 @@ class ClusterMember:
         if self._saving is not None:
             self._saving.cancel()  # the caller deletes the membership file
         if self.agent is not None:
+            await self.agent.divert_traffic()
             await self.agent.leave()
         if self.manager is not None and len(self.manager.raft.members()) > 1:
             with contextlib.suppress(ClusterError):
@@ -259,6 +260,8 @@ class ClusterMember:
     async def announce_restart(self) -> None:
         """Announce a daemon restart, so that the cluster does not replace this node's tasks."""
         agent = self.agent
+        if agent is not None:
+            await agent.divert_traffic()
         if agent is None or self.error or len(agent.info.nodes) <= 1:
             return
         if self.shutdown is not None and self.shutdown.has_begun:

@@ -45,6 +45,7 @@ def describe(config: NodeConfig, *, features: frozenset[Feature]) -> EngineInfo:
         api_listen=config.api_listen,
         allows_ui_actions=config.allows_ui_actions,
         has_sctp=config.node_namespace is None and has_sctp(),
+        has_address_hook=config.address_hook is not None,
     )
 
 
@@ -71,6 +72,7 @@ def describe_node(engine: EngineInfo, run_root: Path, address: str = "") -> Node
         memory_bytes=engine.memory_bytes,
         engine_version=engine.version,
         engine_labels=engine.labels,
+        has_address_hook=engine.has_address_hook,
         features=features,
         networks=tuple(map(str, widest)),
         addresses=tuple(sorted(chain(*interfaces.values())))[:MACHINE_FACTS_MAX],

@@ -105,6 +105,11 @@ class HttpsProxy:
             group.create_task(self._controller.run())
             group.create_task(self._poll_stats())
 
+    @property
+    def has_all_ports(self) -> bool:
+        """Whether no other program occupies one of the proxy's ports."""
+        return self._controller.has_all_ports
+
     async def routes(self) -> tuple[RouteStats, ...]:
         """Query the proxy and return the current counters of each route."""
         return await self._controller.stats() if self._ports else ()

@@ -89,9 +89,11 @@ class ShutdownCoordinator:
             UnavailableError: If the shutdown was canceled meanwhile.
         """
         agent = self._agent
+        hook_handover_s = agent.floating.hook_handover_s
         if not self.has_begun:
             logger.info("preparing for shutdown")
             self.has_begun = True
+            agent.readiness.begin_stop()
             await agent.client.disconnect()  # the description is sent when a session begins
         if not await self._wait(self._is_announced, MANAGER_TIMEOUT_S):
             logger.warning(
@@ -105,6 +107,7 @@ class ShutdownCoordinator:
                 ),
                 move_timeout_s,
             )
+        await self._divert_traffic(hook_handover_s)
         if worker := agent.worker:
             await self._stop_tasks(worker)
         await self._hand_over()
@@ -120,6 +123,7 @@ class ShutdownCoordinator:
             return
         logger.info("shutdown canceled")
         self.has_begun = False
+        self._agent.readiness.cancel_stop()
         if self._agent.worker is not None:
             self._agent.worker.cancel_shutdown()
         await self._agent.client.disconnect()
@@ -139,6 +143,11 @@ class ShutdownCoordinator:
         worker = self._agent.worker
         has_manager = self._agent.client.stats().manager is not None or self._is_announced()
         return bool(has_manager and worker and self._remaining_nodes() and worker.has_last_replica)
+
+    async def _divert_traffic(self, hook_handover_s: float) -> None:
+        await self._agent.divert_traffic()
+        await self._agent.readiness.wait_since_stop(hook_handover_s)
+        await self._wait(lambda: True, 0.0)  # raises if the shutdown was canceled meanwhile
 
     async def _stop_tasks(self, worker: Worker) -> None:
         def is_reported() -> bool:

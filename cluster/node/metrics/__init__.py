@@ -5,6 +5,7 @@ Modules:
     catalog: Lists all metrics of the daemon and collects their current values.
     conditions: Metrics of disk, conntrack and neighbor table usage, and of shortages of these
         (pure).
+    floating: Metrics of the floating addresses (pure).
     gossip: Metrics of the gossip layer (pure).
     https_proxy: Metrics of this node's HTTPS proxy (pure).
     manager: Metrics of Raft, the control port, node sessions and the cluster state (pure).

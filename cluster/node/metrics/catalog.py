@@ -16,6 +16,7 @@ from cluster.node.manager.runner import ManagerStats
 from cluster.node.member.agent import AgentStats
 from cluster.node.metrics.agent import DNS, DRIVER, FILTERS, GUEST_TUNNELS, SESSION, WORKER
 from cluster.node.metrics.conditions import CONDITIONS
+from cluster.node.metrics.floating import FLOATING
 from cluster.node.metrics.gossip import GOSSIP
 from cluster.node.metrics.https_proxy import HTTPS_PROXY
 from cluster.node.metrics.manager import CLUSTER, PORT, RAFT, SESSIONS
@@ -32,6 +33,7 @@ CATALOG: tuple[tuple[str, Sequence[Metric[Any]]], ...] = (
     ("Tunnels of encrypted networks", TUNNELS),
     ("DNS", DNS),
     ("HTTPS proxy", HTTPS_PROXY),
+    ("Floating addresses", FLOATING),
     ("Raft", RAFT),
     ("Control port and sessions (managers)", (*PORT, *SESSIONS)),
     ("Cluster state (managers)", CLUSTER),
@@ -77,6 +79,7 @@ def families(
         found += collect(DNS, agent.dns)
         found += collect(GUEST_TUNNELS, agent.guest_tunnels)
         found += collect(HTTPS_PROXY, agent.proxy)
+        found += collect(FLOATING, agent.floating)
         found += [] if agent.gossip is None else collect(GOSSIP, agent.gossip)
         found += [] if agent.worker is None else collect(WORKER, agent.worker)
     if filtered is not None:

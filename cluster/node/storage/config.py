@@ -45,6 +45,12 @@ class NodeConfig:
     gossip_port: int = GOSSIP_PORT
     metrics_listen: tuple[str, int] | None = None
     """TCP address that serves metrics without authentication, or None to disable it."""
+    health_listen: tuple[str, int] | None = None
+    """TCP address that serves `/ready` without authentication, or None to disable it."""
+    health_stop_delay_s: float = 10.0
+    """Time for which `/ready` fails before a planned stop, if `health_listen` is set."""
+    address_hook: Path | None = None
+    """Program that makes a cloud provider route a floating address to this node."""
     api_listen: tuple[str, int] | None = None
     """TCP address on which a manager serves the API with mutual TLS, or None to disable it."""
     api_names: tuple[str, ...] = ()

@@ -28,6 +28,7 @@ from cluster.model.task import TaskState
 from cluster.node.manager.runner import ManagerStats
 from cluster.node.member.agent import AgentStats
 from cluster.node.member.conditions import ConditionStats
+from cluster.node.member.floating import FloatingStats
 from cluster.node.member.https_proxy import ProxyStats
 from cluster.node.metrics.catalog import CATALOG, DEPRECATED_NAMES, families
 from cluster.node.metrics.https_proxy import HTTPS_PROXY, NAMES_MAX
@@ -36,6 +37,7 @@ from cluster.node.metrics.tunnels import NODES_MAX
 from cluster.state.snapshot import Snapshot
 from dataplane.dns.server import DnsStats
 from dataplane.driver import DriverStats, Tunnel
+from dataplane.floating.driver import AddressState, AddressStatus
 from dataplane.ingress.messages import RouteStats
 from gossip.peer import PeerStats
 from gossip.views import Counters, GossipStats, TransportCounters
@@ -87,6 +89,9 @@ def everything(fill: Filler) -> list[MetricFamily]:
             fill.fill(TransportCounters),
         ),
         worker=fill.fill(WorkerStats, tasks={TaskState.RUNNING: 5}, plan=fill.fill(PlanStats)),
+        floating=fill.fill(
+            FloatingStats, statuses={"192.0.2.50": AddressStatus(AddressState.HOLDER)}
+        ),
     )
     mesh = fill.fill(MeshStats, sessions_out=("a", "b"), sessions_in=(), refused={"FULL": 2})
     raft = fill.fill(

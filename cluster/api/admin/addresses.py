@@ -1,0 +1,249 @@
+"""The `/hivewire/addresses` routes, which manage floating addresses.
+
+The managers do not store which node has won an address, because it moves without them. They ask the
+nodes instead, at `/hivewire/address-states`. The nodes' responses are untrusted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from http import HTTPStatus
+from urllib.parse import urlencode
+
+import msgspec
+from aiohttp import web
+
+from cluster.aio.task_group import TaskGroup
+from cluster.api.backend.interfaces import StoreLocalAndRemote
+from cluster.api.docker_json.fields import Fields, Json
+from cluster.api.http.node_client import open_node_call
+from cluster.api.http.request import (
+    Route,
+    fresh_snapshot,
+    json_response,
+    query_flag,
+    read_body_untrusted,
+    require_cluster,
+)
+from cluster.control.floating import exclusions, with_address
+from cluster.model.errors import (
+    ClusterError,
+    ConflictError,
+    FailedPreconditionError,
+    NotFoundError,
+    UnavailableError,
+)
+from cluster.model.floating import FloatingAddress, check_interface, parse_address
+from cluster.model.ids import NodeId
+from cluster.model.node import NodeState, node_name
+from cluster.model.text import printable
+from cluster.state.changes import PutCluster
+from cluster.state.features import FLOATING_ADDRESSES, require_upgraded
+from cluster.state.snapshot import Snapshot
+from dataplane.floating.driver import AddressState, AddressStatus
+
+PATH = "/hivewire/addresses"
+STATES_PATH = "/hivewire/address-states"
+NODE_TIMEOUT_S = 4.0
+NODE_CALLS_MAX = 64
+"""Maximum number of concurrent requests to nodes."""
+RESPONSE_BYTES_MAX = 16 * 1024
+REASONS_SHOWN_MAX = 5
+_States = Mapping[str, AddressStatus]
+_NO_RESPONSE = AddressStatus(AddressState.UNAVAILABLE, detail="the node does not respond")
+
+
+class AddressRoutes:
+    """Handlers that add, list and remove floating addresses."""
+
+    def __init__(self, backend: StoreLocalAndRemote) -> None:
+        self._backend = backend
+        self._calls = asyncio.Semaphore(NODE_CALLS_MAX)
+
+    def routes(self) -> list[Route]:
+        """Return the routes of managers, and the two with which they query any node."""
+        return [
+            Route("GET", PATH, self.list),
+            Route("POST", f"{PATH}/create", self.create),
+            Route("GET", f"{PATH}/{{address}}", self.inspect),
+            Route("DELETE", f"{PATH}/{{address}}", self.remove),
+            Route("GET", STATES_PATH, self.states),
+            Route("GET", f"{STATES_PATH}/{{address}}", self.check),
+        ]
+
+    async def list(self, _request: web.Request) -> web.Response:
+        """Respond with all floating addresses, oldest first."""
+        snapshot = await fresh_snapshot(self._backend)
+        addresses = require_cluster(snapshot).floating_addresses
+        states = await self._collect(snapshot, snapshot.nodes if addresses else (), None)
+        return json_response([_view(it, snapshot, states) for it in addresses])
+
+    async def inspect(self, request: web.Request) -> web.Response:
+        """Respond with one floating address."""
+        snapshot = await fresh_snapshot(self._backend)
+        floating = _find(snapshot, request.match_info["address"])
+        states = await self._collect(snapshot, snapshot.nodes, None)
+        return json_response(_view(floating, snapshot, states))
+
+    async def create(self, request: web.Request) -> web.Response:
+        """Add a floating address, after its candidates have verified that it is unused.
+
+        The request body has the fields `Address`, `Constraints`, `Interface` and `Hook`.
+
+        Raises:
+            InvalidArgumentError: If a field is invalid.
+            ConflictError: If the address exists, or belongs to a node or to another machine.
+            FailedPreconditionError: If no node can hold the address, or an upgrade is in progress.
+        """
+        body = Fields(await read_body_untrusted(request))
+        floating = FloatingAddress(
+            str(parse_address(body.text("Address"))),
+            body.texts("Constraints"),
+            body.text("Interface"),
+            uses_hook=body.flag("Hook"),
+        )
+        snapshot = await fresh_snapshot(self._backend)
+        require_upgraded(snapshot, [FLOATING_ADDRESSES])
+        with_address(require_cluster(snapshot), floating, snapshot)
+        candidates = [key for key, reason in exclusions(floating, snapshot).items() if not reason]
+        _check_usable(floating, snapshot, await self._collect(snapshot, candidates, floating))
+        snapshot = await fresh_snapshot(self._backend)  # the probes took a second
+        cluster = with_address(require_cluster(snapshot), floating, snapshot)
+        await self._backend.propose([PutCluster(cluster, expect=cluster.meta.version)])
+        return json_response({"Address": floating.address}, HTTPStatus.CREATED)
+
+    async def remove(self, request: web.Request) -> web.Response:
+        """Remove a floating address."""
+        snapshot = await fresh_snapshot(self._backend)
+        floating, cluster = (
+            _find(snapshot, request.match_info["address"]),
+            require_cluster(snapshot),
+        )
+        others = tuple(it for it in cluster.floating_addresses if it is not floating)
+        changed = replace(cluster, floating_addresses=others)
+        await self._backend.propose([PutCluster(changed, expect=cluster.meta.version)])
+        return web.Response(status=HTTPStatus.NO_CONTENT)
+
+    async def states(self, _request: web.Request) -> web.Response:
+        """Respond with the state of each floating address on this node."""
+        return json_response(await self._local_states(None))
+
+    async def check(self, request: web.Request) -> web.Response:
+        """Probe for an address, and respond with the state that it would have on this node."""
+        address = str(parse_address(request.match_info["address"]))
+        interface = request.query.get("interface", "")
+        check_interface(interface)
+        floating = FloatingAddress(address, (), interface, uses_hook=query_flag(request, "hook"))
+        return json_response(await self._local_states(floating))
+
+    async def _local_states(self, new: FloatingAddress | None) -> _States:
+        agent = self._backend.agent_view()
+        if agent is None:
+            raise UnavailableError("this node is not in a cluster, or is still starting")
+        if new is None:
+            return agent.floating.statuses()
+        return {new.address: await agent.floating.check(new)}
+
+    async def _collect(
+        self, snapshot: Snapshot, nodes: Collection[NodeId], new: FloatingAddress | None
+    ) -> dict[NodeId, _States]:
+        """Return the nodes' states of all addresses, or their checks of a `new` address."""
+        up = (it for it in nodes if snapshot.nodes[it].state is not NodeState.DOWN)
+        async with TaskGroup() as group:
+            tasks = {node: group.create_task(self._ask(node, new)) for node in up}
+        return {node: task.result() for node, task in tasks.items()}
+
+    async def _ask(self, node: NodeId, new: FloatingAddress | None) -> _States:
+        """Return one node's response, which is empty if the node fails to give a valid one."""
+        target = STATES_PATH
+        if new is not None:
+            query = urlencode({"interface": new.interface, "hook": new.uses_hook})
+            target = f"{STATES_PATH}/{new.address}?{query}"
+        try:
+            if node == self._backend.membership().node:
+                return await self._local_states(new)
+            async with self._calls, asyncio.timeout(NODE_TIMEOUT_S):
+                return decode_states_untrusted(await self._get_untrusted(node, target))
+        except (ClusterError, OSError):
+            return {}
+
+    async def _get_untrusted(self, node: NodeId, target: str) -> bytes:
+        async with open_node_call(self._backend, node) as call:
+            await call.send("GET", target, {"Connection": "close"})
+            status, _ = await call.read_head_untrusted()
+            body = b""
+            async for chunk in call.body_untrusted():
+                body += chunk
+                if len(body) > RESPONSE_BYTES_MAX:
+                    return b""
+            return body if status == HTTPStatus.OK else b""
+
+
+def decode_states_untrusted(body: bytes) -> _States:
+    """Decode a node's response to `/hivewire/address-states`. An invalid one counts as empty."""
+    try:
+        found = msgspec.json.decode(body, type=dict[str, AddressStatus])
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return {}
+    return {
+        address: AddressStatus(it.state, printable(it.interface), printable(it.detail))
+        for address, it in found.items()
+    }
+
+
+def _find(snapshot: Snapshot, text: str) -> FloatingAddress:
+    address = str(parse_address(text))
+    for floating in require_cluster(snapshot).floating_addresses:
+        if floating.address == address:
+            return floating
+    raise NotFoundError(f"floating address {address} not found")
+
+
+def _statuses(
+    floating: FloatingAddress, snapshot: Snapshot, states: Mapping[NodeId, _States]
+) -> dict[NodeId, AddressStatus]:
+    """Return each node's state, or the managers' reason why it is not a candidate."""
+    return {
+        node: AddressStatus(AddressState.UNAVAILABLE, detail=reason)
+        if reason
+        else states.get(node, {}).get(floating.address, _NO_RESPONSE)
+        for node, reason in exclusions(floating, snapshot).items()
+    }
+
+
+def _check_usable(
+    floating: FloatingAddress, snapshot: Snapshot, states: Mapping[NodeId, _States]
+) -> None:
+    statuses = _statuses(floating, snapshot, states)
+    reasons = {n: f"{node_name(snapshot.nodes[n])}: {it.detail}" for n, it in statuses.items()}
+    for node, status in statuses.items():
+        if status.state is AddressState.CONFLICT:
+            raise ConflictError(f"failed to add address {floating.address}: node {reasons[node]}")
+    if all(it.state is not AddressState.STANDBY for it in statuses.values()):
+        shown = sorted(reasons, key=lambda node: node not in states)[:REASONS_SHOWN_MAX]
+        details = "; ".join(reasons[node] for node in shown)
+        raise FailedPreconditionError(f"no node can hold address {floating.address}: {details}")
+
+
+def _view(floating: FloatingAddress, snapshot: Snapshot, states: Mapping[NodeId, _States]) -> Json:
+    statuses = _statuses(floating, snapshot, states)
+    names = {node: node_name(snapshot.nodes[node]) for node in statuses}
+    return {
+        "Address": floating.address,
+        "Constraints": floating.constraints,
+        "Interface": floating.interface,
+        "Hook": floating.uses_hook,
+        "Holders": [names[n] for n, it in statuses.items() if it.state is AddressState.HOLDER],
+        "Nodes": [
+            {
+                "ID": node,
+                "Name": names[node],
+                "State": status.state,
+                "Interface": status.interface,
+                "Detail": status.detail,
+            }
+            for node, status in sorted(statuses.items(), key=lambda item: names[item[0]])
+        ],
+    }
