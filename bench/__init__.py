@@ -13,6 +13,8 @@ Modules:
     detection_virtual: Simulated time until all nodes detect a failure, compared with memberlist.
     failover: Time from a power cut to the last failed new connection, with five daemons and default
         timers.
+    floating: Time for which a floating address is unreachable after its holder fails, against
+        keepalived.
     gossip_idle: Simulated idle traffic, hop counts and repair times of gossip.
     gossip_share: CPU and memory usage of gossip alone, without the rest of an idle daemon.
     growth: Cost of one change on the leader of a simulated cluster of 100, 300 and 1,000 nodes.

@@ -25,6 +25,7 @@ NAMES = (
     "detection",
     "detection_virtual",
     "failover",
+    "floating",
     "gossip_idle",
     "gossip_share",
     "growth",
