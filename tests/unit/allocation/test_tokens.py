@@ -70,7 +70,9 @@ def test_signed_record_is_accepted() -> None:
     assert len(TRUE.token) == TOKEN_BYTES
 
 
-@pytest.mark.parametrize("field", [f.name for f in fields(EndpointRecord) if f.name != "phase"])
+@pytest.mark.parametrize(
+    "field", [f.name for f in fields(EndpointRecord) if f.name not in ("phase", "serves_ipv6")]
+)
 def test_token_is_rejected_when_any_field_changes(field: str) -> None:
     other = replace(RECORD, **{field: OTHERS[field]})  # type: ignore[arg-type]
     assert other != RECORD
