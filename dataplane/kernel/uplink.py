@@ -7,7 +7,7 @@ import errno
 import socket
 from collections import defaultdict
 from collections.abc import AsyncGenerator
-from ipaddress import IPv4Network, IPv6Address, collapse_addresses
+from ipaddress import IPv4Network, IPv6Address, collapse_addresses, ip_address
 from pathlib import Path
 
 from dataplane.addressing import Address
@@ -79,7 +79,7 @@ def stable_ipv6_addresses(table: str) -> dict[str, tuple[str, ...]]:
         is_deprecated = bool(flags & _IFA_F_DEPRECATED)
         is_moving = is_deprecated and int(length, 16) == address.max_prefixlen
         is_unstable = flags & (_IFA_F_TEMPORARY | _IFA_F_DADFAILED) or address.is_link_local
-        if not (is_moving or is_unstable or name in _OWN_DEVICES or is_port_name(name)):
+        if not (is_moving or is_unstable or _is_own(name) or is_port_name(name)):
             ranked[name].append((is_deprecated, not flags & _IFA_F_PERMANENT, address))
     return {name: tuple(str(it[-1]) for it in sorted(found)) for name, found in ranked.items()}
 
@@ -149,7 +149,7 @@ def device_mtu(address: Address) -> int | None:
     if isinstance(address, IPv6Address):
         ipv6 = _own_ipv6_addresses()
         usable = (link for link in links if link.index in mtus)
-        held = {IPv6Address(it): link.mtu for link in usable for it in ipv6.get(link.name, ())}
+        held = {ip_address(it): link.mtu for link in usable for it in ipv6.get(link.name, ())}
     return held.get(address, min(held.values(), default=None))
 
 
