@@ -156,7 +156,7 @@ class AttachmentRoutes:
                     if task is None and last is not None:
                         reason = last.status.error or "it was removed before it was ready"
                         raise InvalidArgumentError(f"failed to attach {wanted.name}: {reason}")
-                    if task is not None and (old is None or task.guest != old.guest):
+                    if task is not None and not _is_same_request(task, old):
                         last = task
                         if await self._is_usable(task):
                             return task
@@ -202,6 +202,10 @@ def _named(tasks: Iterable[Task], name: str) -> Task | None:
     """Return the task with this ID or name. A worker chooses both, so the name comes first."""
     ordered = sorted(tasks, key=lambda task: task.id == name)
     return next((t for t in ordered if is_same_name(t.service_name, name) or t.id == name), None)
+
+
+def _is_same_request(task: Task, old: Task | None) -> bool:
+    return old is not None and (task.id, task.guest) == (old.id, old.guest)
 
 
 def _in_namespace(guest: GuestSpec, target: GuestTarget, previous: GuestSpec | None) -> GuestSpec:

@@ -71,20 +71,6 @@ def filters(texts: Sequence[str]) -> dict[str, list[str]]:
     return filters
 
 
-def ports(texts: Iterable[str]) -> list[dict[str, object]]:
-    """Parse `--publish` options like `bound_ports`, for commands that cannot bind an address.
-
-    Raises:
-        click.UsageError: If an option is malformed or has a host address.
-    """
-    found = bound_ports(texts)
-    if address := next((address for _, address in found if address), ""):
-        raise click.UsageError(
-            f"invalid port: the host address {address} is supported only for services"
-        )
-    return [port for port, _ in found]
-
-
 def bound_ports(texts: Iterable[str]) -> list[tuple[dict[str, object], str]]:
     """Parse `--publish` options into Engine API port objects, each with its host address or "".
 

@@ -50,9 +50,10 @@ def ensure_device(sandbox: Path, state: GuestState, nft: Nft) -> None:
     Raises:
         GuestUnavailableError: If the guest's side cannot be set up. No device is left then.
     """
+    device = state.guest.device
     try:
-        match state.guest.device:
-            case NamespaceDevice() as device:
+        match device:
+            case NamespaceDevice():
                 _ensure_namespace(sandbox, state, device)
             case HostDevice(interface):
                 _ensure_host(sandbox, state, interface, nft)
@@ -60,8 +61,8 @@ def ensure_device(sandbox: Path, state: GuestState, nft: Nft) -> None:
                 _ensure_persistent(sandbox, _create_tap, state.mtu)
             case WireGuardDevice():
                 _ensure_persistent(sandbox, tunnels.create_device, min(state.mtu, WIREGUARD_MTU))
-            case other:
-                assert_never(other)
+            case _:
+                assert_never(device)
     except GuestUnavailableError:
         run_in_namespace(sandbox, remove_device)
         raise

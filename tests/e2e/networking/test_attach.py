@@ -180,3 +180,17 @@ def test_policy_and_balancing_apply_to_guests(layout: Layout) -> None:
         "both replicas admit the other guest", lambda: len(responders(unlisted, vip)) == 2
     )
     assert not any(listed.fetch(address) for address in (vip, *replicas))
+
+
+def test_host_is_attached_again_after_a_power_cut(layout: Layout) -> None:
+    address = attach(layout, WORKER, "shop", "rebooted", "--host")
+    send_request(layout.control_socket, ControlRequest(do="kill", node=WORKER, tasks=True))
+    Place(layout, MANAGER).run(  # the nodes share their mounts
+        f"for pin in {layout.data_root(layout.node(WORKER))}/run/netns/*; do "
+        "nsenter --net=$pin ip link delete guest || true; umount $pin; rm $pin; done"
+    )
+    send_request(layout.control_socket, ControlRequest(do="start", node=WORKER))
+    host = Place(layout, WORKER)
+    lab.wait_until("the daemon is back", lambda: lab.api_of(layout, WORKER).call("GET", "/_ping"))
+    (vip,) = sandbox_of(layout, MANAGER, "web").resolve("web")
+    assert lab.wait_until("the host reaches the VIP", lambda: host.fetch(vip))["client"] == address

@@ -68,7 +68,8 @@ def test_invalid_size_or_cpu_count_is_rejected() -> None:
 )
 def test_valid_port_is_parsed(text: str, ports: list[tuple[str, int, int | None, str]]) -> None:
     keys = ("Protocol", "TargetPort", "PublishedPort", "PublishMode")
-    assert [tuple(port.get(key) for key in keys) for port in values.ports([text])] == ports
+    parsed = [port for port, _ in values.bound_ports([text])]
+    assert [tuple(port.get(key) for key in keys) for port in parsed] == ports
 
 
 @pytest.mark.parametrize(
@@ -78,12 +79,7 @@ def test_valid_port_is_parsed(text: str, ports: list[tuple[str, int, int | None,
 )  # fmt: skip
 def test_invalid_port_is_rejected(text: str) -> None:
     with pytest.raises(click.UsageError):
-        values.ports([text])
-
-
-def test_port_with_host_address_is_rejected_except_for_services() -> None:
-    with pytest.raises(click.UsageError, match="supported only for services"):
-        values.ports(["127.0.0.1:8098:80"])
+        values.bound_ports([text])
 
 
 def test_networks_and_filters_are_parsed_and_validated() -> None:
