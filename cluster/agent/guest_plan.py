@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import assert_never
 
 from cluster.model.assignment import Assignment
@@ -16,6 +17,7 @@ from dataplane.guests import (
     WireGuardDevice,
     host_interface,
 )
+from dataplane.listener import Listener
 
 
 def plan_guest(task: Task, assignment: Assignment) -> Guest | None:
@@ -42,11 +44,14 @@ def plan_guest(task: Task, assignment: Assignment) -> Guest | None:
     return Guest(device, spec.has_default_route, ports, spec.revision)
 
 
-def reserved_ports(assignment: Assignment) -> frozenset[tuple[str, int]]:
-    """Return the (protocol, port) pairs that guests' runtimes bind only to reserve them."""
-    return frozenset(
+def without_reservations(
+    listeners: Iterable[Listener], assignment: Assignment
+) -> frozenset[Listener]:
+    """Return the host's listeners, except those that only reserve the published port of a guest."""
+    reserved = frozenset(
         (port.protocol, port.published_port)
         for task in assignment.tasks.values()
         if task.guest is not None and task.guest.has_reserved_ports
         for port in task.host_ports or ()
     )
+    return frozenset(it for it in listeners if (it.protocol, it.port) not in reserved)

@@ -30,7 +30,7 @@ from cluster.agent.dual_stack import PortsByTask, is_dual_stack
 from cluster.agent.endpoints import endpoint_values
 from cluster.agent.gossip_view import DecodedRecords, GossipView
 from cluster.agent.gossip_watcher import GossipWatcher
-from cluster.agent.guest_plan import reserved_ports
+from cluster.agent.guest_plan import without_reservations
 from cluster.agent.host_probe import HostProbe
 from cluster.agent.https_routes import HttpsRoutes, secrets_of
 from cluster.agent.listener_monitor import ListenerMonitor
@@ -516,7 +516,7 @@ class PlanLoop:
             sandboxes=local.sandboxes,
             phases=local.phases,
             reading=self._watcher.reading,
-            taken=self._taken.ports - reserved_ports(local.assignment),
+            taken=without_reservations(self._taken.ports, local.assignment),
             listening=self._listeners.ports,
             has_reachable_ports=self._driver.has_reachable_ports,
         )
