@@ -19,6 +19,7 @@ from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.supervised import SupervisedRuntime
 from dataplane.floating.driver import remove_floating_addresses
 from dataplane.kernel.driver import KernelDriver
+from dataplane.kernel.guests.tunnels import SIDECAR_SOCKETS
 from dataplane.plan import NodePlan
 from dataplane.sidecar.spawn import kill
 
@@ -40,7 +41,7 @@ async def clean(config: NodeConfig) -> None:
     await KernelDriver(config.run_root).apply(NodePlan())
     if config.run_root != NodeConfig().run_root:
         return  # A custom directory may also hold the sockets and files of other programs.
-    for path in config.run_root.iterdir():
+    for path in (*config.run_root.iterdir(), *config.run_root.glob(SIDECAR_SOCKETS)):
         if path.is_socket():
             kill(path)
     remove_tree(config.run_root)

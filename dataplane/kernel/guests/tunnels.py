@@ -33,12 +33,15 @@ from dataplane.wireguard.client import WireGuardClient
 from dataplane.wireguard.messages import WireGuardPeer
 
 _DIRECTORY_PREFIX = "wg-"
+_SOCKET_NAME = "sock"
+SIDECAR_SOCKETS = f"{_DIRECTORY_PREFIX}*/{_SOCKET_NAME}"
+"""Glob pattern of the sidecars' control sockets in the run directory."""
 _ID_CHARS = 12
 """Length of the sandbox ID in a sidecar's directory name. Socket paths have a low size limit."""
 
 
 class _GuestClient(WireGuardClient):
-    socket_name = "sock"
+    socket_name = _SOCKET_NAME
     log_name = "log"
 
 
