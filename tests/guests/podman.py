@@ -99,7 +99,7 @@ class Podman:
 @contextmanager
 def running_container(node: Node, backend: str, port: int) -> Generator[Guest]:
     """Run a container during the block, and publish its web server on `port`."""
-    podman, name = Podman(node, backend), f"{backend}-container"
+    podman, name = Podman(node, backend), f"{backend}_container"
     try:
         podman.start(name, f"--publish {port}:80")
         yield Guest(

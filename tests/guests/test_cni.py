@@ -37,11 +37,12 @@ def namespaces(lab: Lab) -> Generator[None]:
 
 def test_add_check_and_del_are_idempotent(lab: Lab) -> None:
     worker = lab["w1"]
-    previous = {"interfaces": [{"name": "lo"}], "ips": [{"address": "127.0.0.1/8", "interface": 0}]}
+    loopback = {"address": "127.0.0.1/8", "interface": 0}
+    previous = {"interfaces": [{"name": "lo"}], "ips": [loopback]}
     result = call(worker, "ADD", "one", prevResult=previous)
     found = attachment(worker, "db")
     assert result["ips"] == [
-        *previous["ips"],
+        loopback,
         {"address": found["Address"], "gateway": "10.9.0.1", "interface": 1},
     ]
     assert result["dns"] == {"nameservers": ["10.9.0.1"]}

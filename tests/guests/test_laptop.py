@@ -48,6 +48,16 @@ def test_attaching_a_new_key_revokes_the_old_one(lab: Lab, laptop: Guest) -> Non
     wait_until("the new key works", lambda: resolves(laptop))
 
 
+def test_tunnel_port_can_be_published_on_all_nodes(lab: Lab, laptop: Guest) -> None:
+    manager, key = lab["m1"], laptop.run("wg show wg0 public-key")
+    manager.hivewire("node update --label-add hivewire.attach.publish=true w1")
+    command = f"network attach {NETWORK} --name alice --wireguard {key} -p 51900:51820/udp"
+    assert f"Endpoint = {lab['w1'].address}:51900" in lab["w1"].hivewire(command)
+    laptop.run(f"wg set wg0 peer $(wg show wg0 peers) endpoint {manager.address}:51900")
+    wait_until("the tunnel works through the manager", lambda: resolves(laptop))
+    assert manager.address in laptop.run("wg show wg0 endpoints")
+
+
 @pytest.mark.parametrize("key", ["short", "A" * 43 + "="], ids=["malformed", "low order"])
 def test_invalid_key_is_rejected_before_anything_is_created(lab: Lab, key: str) -> None:
     command = f"network attach {NETWORK} --name bob --wireguard {key}"
