@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import json
 import shlex
+import subprocess
 import sys
 import urllib.parse
 from collections.abc import Generator
+from functools import partial
 from ipaddress import ip_interface
 
 import pytest
@@ -272,3 +274,40 @@ def test_guest_reaches_only_its_own_network(
         found, seen, _ = probe(layout, "member", ("open",), ["visitor"], [address], wait_s=20)
         assert (found, seen) == ({"visitor": [address]}, {address: True})
         assert probe(layout, "stranger", ("red",), [], [address])[1] == {address: False}
+
+
+NEIGHBOR_PROBE = """
+import socket, sys
+for port in sys.argv[2:]:
+    try:
+        socket.create_connection((sys.argv[1], port), 1.0).close()
+        print(port)
+    except OSError:
+        pass
+"""
+
+
+def test_floating_address_exposes_only_published_ports(
+    layout: Layout, addresses: dict[str, list[str]]
+) -> None:
+    del addresses  # their tasks listen on port 80, which is not published
+    api, floating = Api(layout.socket(layout.nodes[0])), ["198.18.0.150", "2001:db8:f::150"]
+
+    def run(pid: int, *command: str) -> str:
+        enter = ["nsenter", f"--target={pid}", *lab.namespaces()]
+        return subprocess.check_output([*enter, *command], text=True)
+
+    neighbor = lab.supervisor_of(layout)
+    hosts = [(neighbor, "underlay"), *((lab.daemon_of(layout, it), "eth0") for it in layout.nodes)]
+    for number, (pid, device) in enumerate(hosts, 1):
+        run(pid, "ip", "address", "add", f"2001:db8:f::{number}/64", "dev", device, "nodad")
+    lab.create_web(api, replicas=1, port=8150, name="front", network="front")
+    for address in floating:
+        api.call("POST", "/hivewire/addresses/create", {"Address": address})
+    for address in floating:
+        command = [sys.executable, "-I", "-S", "-c", NEIGHBOR_PROBE, address, "8150", "80"]
+        reached = lab.wait_until("the address is served", partial(run, neighbor, *command))
+        assert reached.split() == ["8150"]
+    assert not any(probe(layout, "probe-floating", ("red",), [], floating)[1].values())
+    for address in floating:
+        api.call("DELETE", f"/hivewire/addresses/{address}")
