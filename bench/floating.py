@@ -30,7 +30,7 @@ vrrp_instance bench {{
 
 
 def main() -> None:
-    """Print each outage, and the ratio of the mean outages."""
+    """Print each outage, and the ratio of the median outages."""
     with running_lab(workers=2) as lab:
         lab["m1"].hivewire(f"address add {ADDRESS}")
         ours = _outages(lab, "hivewire", ADDRESS)
@@ -42,7 +42,7 @@ def main() -> None:
                 stack.enter_context(node.spawn(*command))
                 stack.callback(node.power_off)
             peer = _outages(lab, "keepalived", _PEER_ADDRESS)
-    ratio("address_failover_s", statistics.mean(ours), statistics.mean(peer))
+    ratio("address_failover_s", statistics.median(ours), statistics.median(peer))
 
 
 def _outages(lab: Lab, name: str, address: str) -> list[float]:
