@@ -13,9 +13,11 @@ from pathlib import Path
 import pytest
 
 from dataplane.access import Access
+from dataplane.addressing import Address
 from dataplane.kernel import netns
 from dataplane.plan import NodePlan
 from tests.netns.lab import Lab, connection, tcp_request, udp_client, udp_exchange, udp_request
+from tests.netns.test_dual_stack import lan6, start
 from tests.netns.test_hostile import datagram
 from tests.netns.world import CLIENT, PUBLISHED, TCP_PORT, UDP_PORT, Replica, World, underlay
 
@@ -31,7 +33,7 @@ def restricted(access: Access, world: World = WORLD) -> NodePlan:
     return replace(plan, ports=tuple(replace(port, access=access) for port in plan.ports))
 
 
-async def is_answered(place: Path, address: IPv4Address, *, is_expected: bool) -> set[bool]:
+async def is_answered(place: Path, address: Address, *, is_expected: bool) -> set[bool]:
     """Return whether the published port answered, for TCP and for UDP."""
     requests = (request(place, address, PUBLISHED) for request in (tcp_request, udp_request))
     bounded = (asyncio.wait_for(it, None if is_expected else SILENCE_S) for it in requests)
@@ -104,6 +106,27 @@ async def test_tightening_ends_only_the_flows_that_it_denies(three: Lab) -> None
         assert await three.nodes[1].apply(plan) == 0
         writer.write(b"again\n")
         assert await kept.readline() == b"again\n"
+
+
+async def test_restrictions_govern_ipv6_clients_of_a_dual_stack_service(three: Lab) -> None:
+    world, friend = replace(WORLD, is_dual_stack=True), three.nodes[3].namespace
+    await start(three, world)
+    async with connection(three.client, lan6(1), PUBLISHED) as (reader, _):
+        await reader.readline()
+        await three.nodes[1].apply(restricted(Access(sources=(f"{lan6(3)}/128",)), world))
+        with pytest.raises(ConnectionResetError):
+            await asyncio.wait_for(reader.readline(), 5)
+    for access, expected in (
+        (Access(sources=(f"{lan6(3)}/128",)), [friend]),
+        (Access(sources=("0.0.0.0/0",)), []),
+        (Access(addresses=("0.0.0.0/0",)), []),
+        (Access(addresses=(f"{lan6(2)}/128",)), []),
+        (Access(addresses=("2001:db8::/64",)), [friend, three.client]),
+    ):
+        await three.nodes[1].apply(restricted(access, world))
+        places = (friend, three.client)
+        probes = (is_answered(it, lan6(1), is_expected=it in expected) for it in places)
+        assert await asyncio.gather(*probes) == [{it in expected} for it in places], access
 
 
 async def test_local_server_cannot_revive_a_denied_connection(three: Lab) -> None:
