@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import json
-import shlex
 import socket
 import sys
 from collections.abc import Generator
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
@@ -85,14 +85,15 @@ def test_replicas_that_listen_on_ipv6_see_the_client_address(lab: Lab) -> None:
 
 def test_ipv4_only_replicas_serve_ipv6_clients_through_the_proxy(lab: Lab) -> None:
     for node in lab.nodes:
-        _, client = wait_until("the proxy answers", lambda node=node: ask(node, 8081))
+        _, client = wait_until("the proxy answers", partial(ask, node, 8081))
         assert ":" not in client
 
 
 def test_source_range_applies_to_ipv6_dnat(lab: Lab) -> None:
-    for node in lab.nodes:
-        wait_until("DNAT is used", lambda node=node: ask(node, 8082, ALLOWED)[1:] == (ALLOWED,))
-        assert ask(node, 8082) == ()
+    wait_until(
+        "DNAT is used", lambda: all(ask(it, 8082, ALLOWED)[1:] == (ALLOWED,) for it in lab.nodes)
+    )
+    assert [ask(node, 8082) for node in lab.nodes] == [(), ()]
 
 
 def test_clients_of_both_kinds_of_service_connect_by_name(lab: Lab) -> None:
@@ -125,8 +126,9 @@ def test_ipv6_works_while_the_daemon_is_stopped_and_after_its_restart(lab: Lab) 
 
 
 def test_removing_the_last_dual_stack_network_turns_forwarding_off(lab: Lab) -> None:
-    show = shlex.join(["cat", "/proc/sys/net/ipv6/conf/all/forwarding"])
+    show = "cat /proc/sys/net/ipv6/conf/all/forwarding"
     assert lab["w1"].run(show) == "1"
     lab["m1"].hivewire("stack rm app")
-    for node in lab.nodes:
-        wait_until("forwarding is off", lambda node=node: node.run(show) == "0", seconds=WAIT_S)
+    wait_until(
+        "forwarding is off", lambda: {it.run(show) for it in lab.nodes} == {"0"}, seconds=WAIT_S
+    )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 import subprocess
 from dataclasses import replace
@@ -205,7 +206,7 @@ async def test_last_dual_stack_network_leaves_no_ipv6_state(three: Lab) -> None:
     node, ipv4_only = three.nodes[1], replace(WORLD, is_dual_stack=False).plan(1)
     show = """nft list tables; ip -6 rule; cat /proc/sys/net/ipv6/conf/*/forwarding
         cat /proc/sys/net/ipv6/conf/eth0/accept_ra; ip -6 route show table all | grep -v eth0"""
-    before = []
+    before: list[list[str]] = []
     for plan in (NodePlan(), ipv4_only):
         await node.apply(plan)
         before.append(sorted(shell(node.namespace, show).splitlines()))
@@ -255,6 +256,9 @@ async def test_overlay_works_where_a_sysctl_disables_ipv6_on_the_host(three: Lab
 
     await check_overlay(three)
     assert shell(three.nodes[1].namespace, "ip -6 addr show dev eth0") == ""
+    with pytest.raises(OSError, match="Connect call failed") as raised:
+        await tcp_request(three.sandbox(CALLER), lan6(CLIENT), TCP_PORT)
+    assert raised.value.errno == errno.ENETUNREACH
 
 
 @NEEDS_TUNNELS

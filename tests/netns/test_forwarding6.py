@@ -23,7 +23,6 @@ from tests.netns.test_forwarding import (
     EVERYONE,
     LABELED,
     LOCAL,
-    PORT,
     QUIET_S,
     TIMEOUT_S,
     Destination,
@@ -34,6 +33,7 @@ from tests.netns.test_forwarding import (
     listening,
     namespace,
 )
+from tests.netns.test_hostile import PORT
 from tests.netns.world import CLIENT, POOL6, PUBLISHED, SUBNET6, underlay
 from tests.prerequisites import program, requires
 

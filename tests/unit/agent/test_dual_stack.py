@@ -61,7 +61,7 @@ async def test_monitor_polls_on_phase_changes_and_periodically(
 ) -> None:
     monkeypatch.setattr(listener_monitor, "POLL_INTERVAL_S_MIN", 0)
     sockets, changed = on(), asyncio.Event()
-    monitor = ListenerMonitor(lambda _: sockets, changed.set)
+    monitor = ListenerMonitor({TASK: sockets}.__getitem__, changed.set)
     monitor.watch({TASK: Phase.STARTING})
     sockets += on("0.0.0.0")
     monitor.watch({TASK: Phase.SERVING})

@@ -10,6 +10,7 @@ import dns.message
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dataplane.addressing import Address
 from dataplane.diff import operations
 from dataplane.dns.codec import decode_query_untrusted, encode_response, reverse_address
 from dataplane.dns.names import names_of
@@ -43,7 +44,8 @@ def lookup(plan: NodePlan, name: str, kind: str) -> list[str]:
     reply = zone.answer(query, Random(0))
     assert isinstance(reply, Reply)
     wire = encode_response(query, reply.rcode, reply.answer, bytes_max=512)
-    return sorted(str(it) for found in dns.message.from_wire(wire).answer for it in found)
+    records = (found.to_text().splitlines() for found in dns.message.from_wire(wire).answer)
+    return sorted(line.split()[-1] for lines in records for line in lines)
 
 
 @given(st.integers(0, 255))
@@ -106,16 +108,20 @@ def test_policy_and_source_filter_cover_both_families() -> None:
     checked = (replace(interface, source_check=SourceCheck.REQUIRED),)
     state = desired_state(plan_with({}, {"policy": policy, "interfaces": checked}))
 
-    allowed, denied, own = ({it.address, PAIR.to_ipv6(it.address)} for it in (B, C, A))
-    assert state.sandboxes["a"].policy == Policy((Callers(frozenset(allowed), frozenset(denied)),))
+    allowed, denied, own = (
+        frozenset[Address]({it.address, PAIR.to_ipv6(it.address)}) for it in (B, C, A)
+    )
+    assert state.sandboxes["a"].policy == Policy((Callers(allowed, denied),))
     source_filter = state.networks[NETWORK].source_filter
     assert source_filter is not None
-    assert [set(port.addresses) for port in source_filter.ports] == [own]
+    assert [frozenset(port.addresses) for port in source_filter.ports] == [own]
 
 
 def test_sticky_vip_has_the_same_backend_in_both_families() -> None:
     services = tuple(replace(it, is_sticky=True) for it in WORLD.plan(1).networks[0].services)
-    ipv4, ipv6 = desired_state(plan_with({"services": services}, {})).sandboxes["a"].services or ()
+    found = desired_state(plan_with({"services": services}, {})).sandboxes["a"].services
+    assert found is not None
+    ipv4, ipv6 = found
     assert len(ipv4.backends) == 1
     assert ipv6 == ipv4.to_ipv6(PAIR)
 
