@@ -148,7 +148,7 @@ class SwarmRoutes:
         cluster = require_cluster(snapshot)
         check_version(cluster.meta, version)
         spec = read_cluster_spec(body, cluster.spec)
-        require_upgraded(snapshot, cluster_features(spec))
+        require_upgraded(snapshot, {*cluster_features(spec)} - {*cluster_features(cluster.spec)})
         check_acme(spec, snapshot)
         if spec.tls_constraints != cluster.spec.tls_constraints:
             check_tls_node_remains(snapshot, replace(snapshot, cluster=replace(cluster, spec=spec)))

@@ -36,7 +36,7 @@ def stored(backend: MemoryBackend) -> Service:
 
 async def update(api: Caller, spec: object, **query: str) -> Any:  # noqa: ANN401
     version = str((await api.get("/services/web"))["Version"]["Index"])
-    return await api.post("/services/web/update", spec, version=version, **query)
+    return await api.post("/services/web/update", spec, 200, version=version, **query)
 
 
 @pytest.mark.parametrize(
@@ -79,8 +79,9 @@ async def test_restriction_is_rejected_during_an_upgrade(
     old = replace(node, description=replace(node.description, engine_version="0.2.0"))
     await backend.propose([PutNode(old, expect=node.meta.version)])
     assert FROM in (await api.post("/services/create", publishing(OFFICE), 400))["message"]
-    version = str((await api.get("/swarm"))["Version"]["Index"])
-    await api.post("/swarm/update", {"IPv6Clients": True}, 400, version=version)
+    for is_enabled, status in ((False, 200), (True, 400)):
+        version = str((await api.get("/swarm"))["Version"]["Index"])
+        await api.post("/swarm/update", {"IPv6Clients": is_enabled}, status, version=version)
 
 
 async def test_restriction_applies_at_once_and_outlasts_the_ports_removal(
