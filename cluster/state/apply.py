@@ -344,7 +344,7 @@ class SnapshotDraft:
         if (ports := with_access_of(endpoint.ports, service.spec)) != endpoint.ports:
             changed = replace(endpoint, ports=ports, allocation=self._index)
             self._services = {**self._services, service_id: replace(service, endpoint=changed)}
-        for task in list(self._tasks.tasks().by_service.get(service_id, {}).values()):
+        for task in list(self._tasks.tasks().by_service.get(service_id, NO_TASKS).values()):
             held = task.host_ports
             if held and (ports := with_access_of(held, service.spec)) != held:
                 self._tasks.put(replace(task, host_ports=ports, meta=self._stamp(task.meta)))

@@ -124,9 +124,8 @@ class Acceptor:
         """Read the client's address from a load balancer's PROXY header, once it is complete."""
         try:
             data = bytes(self._peek(balancer)[:HEADER_BYTES_MAX])
-            if data and data[0] == HANDSHAKE and not self._needs_header(balancer):
-                header = ProxyHeader(0, None)
-            else:
+            header: ProxyHeader | None = ProxyHeader(0, None)
+            if not data or data[0] != HANDSHAKE or self._needs_header(balancer):
                 header = read_proxy_header_untrusted(data) if data else None
         except MalformedProxyHeaderError:
             answer = BAD_REQUEST if balancer.table.has_redirects else DECODE_ERROR

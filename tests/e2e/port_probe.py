@@ -38,6 +38,6 @@ def request(protocol: str, source: str, destination: str, port: int) -> str:
 
 
 if __name__ == "__main__":
-    requests = json.loads(sys.argv[1])
+    requests: list[tuple[str, str, str, int]] = json.loads(sys.argv[1])
     with ThreadPoolExecutor(len(requests)) as pool:
-        json.dump(list(pool.map(lambda each: request(*each), requests)), sys.stdout)
+        json.dump(list(pool.map(request, *zip(*requests, strict=True))), sys.stdout)

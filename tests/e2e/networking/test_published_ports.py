@@ -91,7 +91,12 @@ def from_the_link(layout: Layout, protocols: Iterable[str], *ports: int) -> list
     """Return a request from each of the neighbor's addresses to each address of each node."""
     ipv4 = product((FRIEND, STRANGER), (*(node.address for node in layout.nodes), *SECOND))
     ipv6 = product((FRIEND6, STRANGER6), (*FIRST6, *SECOND6))
-    return [(kind, *ends, port) for kind, ends, port in product(protocols, (*ipv4, *ipv6), ports)]
+    cases = product(protocols, (*ipv4, *ipv6), ports)
+    return [(kind, source, destination, port) for kind, (source, destination), port in cases]
+
+
+def everyone(_source: str, _destination: str, _port: int) -> bool:
+    return True
 
 
 def expect(pid: int, requests: list[Request], is_admitted: Callable[[str, str, int], bool]) -> None:
@@ -154,13 +159,13 @@ def test_host_program_keeps_only_the_addresses_that_it_listens_on(layout: Layout
     with subprocess.Popen([*enter, sys.executable, "-c", program], stdin=subprocess.PIPE):
         warning = "host programs use them: ports=['8080/tcp']"
         lab.wait_until("the node yields one port", lambda: warning in layout.log(node).read_text())
-        expect(lab.supervisor_of(layout), [("tcp", FRIEND, SECOND[0], 8082)], lambda *_: True)
+        expect(lab.supervisor_of(layout), [("tcp", FRIEND, SECOND[0], 8082)], everyone)
 
 
 def test_update_restricts_ports_and_hostnames_without_replacing_tasks(layout: Layout) -> None:
     api, neighbor = Api(layout.socket(layout.nodes[0])), lab.supervisor_of(layout)
     tasks = [task.id for task in api.running("web")]
-    expect(neighbor, from_the_link(layout, [NAME], 443), lambda *_: True)
+    expect(neighbor, from_the_link(layout, [NAME], 443), everyone)
     # The worker forwards TLS connections to the manager from now on.
     hivewire(layout, "swarm", "update", "--tls-constraint=node.role==manager")
     hivewire(
