@@ -40,7 +40,7 @@ from cluster.api.swarm.logs import frame
 from cluster.ca.authority import authority_of, node_id_of_request_untrusted
 from cluster.ca.certificates import new_request
 from cluster.cli.commands import top
-from cluster.control import standalone
+from cluster.control import guests
 from cluster.control.batch import decide_all
 from cluster.control.certificates import allocation_key
 from cluster.control.standalone import (
@@ -59,11 +59,19 @@ from cluster.dispatch.handlers import Handlers
 from cluster.model.assignment import Assignment
 from cluster.model.container import FileReference
 from cluster.model.errors import ClusterError, InvalidArgumentError
+from cluster.model.guest import GuestKind, GuestSpec
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.logs import LogStream
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import ListeningPort, NodeDescription, Role
-from cluster.model.service import NetworkAttachmentSpec, PortSpec, Service, ServiceSpec, TaskSpec
+from cluster.model.service import (
+    NetworkAttachmentSpec,
+    PortSpec,
+    PublishMode,
+    Service,
+    ServiceSpec,
+    TaskSpec,
+)
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.node.metrics.manager import CLUSTER
 from cluster.runtime.base import LogLine
@@ -123,6 +131,22 @@ SAMPLES: list[Any] = [
     r.ContainerCall(remove=RemoveContainer(CONTAINER)),
     r.ContainerCall(connect=ConnectContainer(CONTAINER, NetworkAttachmentSpec(SPARE, ("db",)))),
     r.ContainerCall(disconnect=DisconnectContainer(CONTAINER, "shop")),
+    r.ContainerCall(
+        attach=guests.AttachGuest(
+            NEW,
+            "guest",
+            "shop",
+            GuestSpec(
+                GuestKind.NETNS,
+                "/run/netns/db",
+                "identity",
+                "eth0",
+                ports=(PortSpec("tcp", 80, 8099, PublishMode.HOST),),
+            ),
+            ("sql",),
+            {"key": "value"},
+        )
+    ),
     VolumeRemoval("data", is_done=True),
     reports.NodeReport(
         reports.Load(0.5, 0.5, 1.0, 1.0, {NETWORK: 1.0}),
@@ -251,12 +275,12 @@ def handle(message: object) -> list[c.Change]:
             assert not node.description.tunnel_key  # it could be another node's
             return [c.PutNode(node)]
         case r.ContainerCall():
-            change = message.connect or message.disconnect
+            change = message.connect or message.disconnect or message.attach
             request = message.make or message.start or message.remove or change
             assert request
             if isinstance(request, CreateContainer | ConnectContainer):
                 validate_container(request)
-            return standalone.decide(BASE, WORKER, request, START)
+            return guests.decide(BASE, WORKER, request, START)
         case VolumeRemoval():
             return decide_removal(BASE, WORKER, message)[1]
         case r.RenewRequest():
