@@ -31,7 +31,8 @@ from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.state_file import CorruptMembershipError
 from cluster.runtime import seccomp
 from cluster.runtime.features import missing_programs
-from dataplane.kernel import firewalls, preflight, tables
+from dataplane.kernel import preflight
+from dataplane.kernel.host import firewalls, tables
 from dataplane.kernel.netns import run_in_namespace
 
 logger = logging.getLogger(__name__)

@@ -53,7 +53,7 @@ from cluster.runtime.features import find_features, missing_programs
 from cluster.state.changes import Change
 from cluster.state.snapshot import Snapshot
 from cluster.volumes.store import VolumeStore
-from dataplane.kernel import firewalls
+from dataplane.kernel.host import firewalls
 from dataplane.kernel.netns import run_in_namespace
 
 

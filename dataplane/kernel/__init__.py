@@ -13,11 +13,8 @@ Modules:
     features: Detects optional kernel features by submitting test rules to nftables as a dry run.
     filters: Installs and recognizes the access policies of sandboxes and the source filters of
         networks.
-    firewalls: Detects host firewalls that drop forwarded packets, and suggests a command to allow
-        them.
-    forwarding: Enables IPv4 forwarding for tasks without turning the host into a router.
-    forwarding6: Enables IPv6 forwarding for tasks, while the host keeps behaving like a host.
     guests: Connects guests to their sandboxes (see `dataplane.guests`).
+    host: Reads and changes the settings that hivewire shares with the rest of the host.
     ipv6: Enables IPv6 on hivewire's interfaces, and detects nodes that cannot run dual-stack
         networks.
     listeners: Lists the listening ports in a network namespace.
@@ -35,9 +32,6 @@ Modules:
     sandboxes: Manages sandboxes: one network namespace per task, with its interfaces.
     socket_filter: Attaches classic BPF programs to sockets, so that the kernel drops irrelevant
         packets.
-    tables: Sizes and reads the kernel's conntrack table and IPv4 neighbor (ARP) table.
-    tailscale: Detects when Tailscale's anti-spoofing rule drops the cluster's own packets.
     tuntap: Creates and opens TUN and TAP devices in the calling thread's network namespace.
-    uplink: Reads the addresses, routes and MTUs of the host's own network interfaces.
     watch: Detects changes that other programs make to hivewire's network configuration (drift).
 """

@@ -40,17 +40,18 @@ from dataplane.diff import (
 )
 from dataplane.driver import ApplyResult, Driver, DriverError, DriverStats, PathMtus, T, TunnelStats
 from dataplane.guests import GuestStatus, GuestTarget
-from dataplane.kernel import encryption, forwarding, forwarding6, ipv6, names, pmtu, resets, tables
+from dataplane.kernel import encryption, ipv6, names, pmtu, resets
 from dataplane.kernel.deferred_flows import DeferredFlows
 from dataplane.kernel.executor import Executor, OperationFailures, subject
 from dataplane.kernel.features import detect_features
 from dataplane.kernel.guests.namespaces import inspect_target
+from dataplane.kernel.host import forwarding, forwarding6, tables
+from dataplane.kernel.host.uplink import device_mtu
 from dataplane.kernel.listeners import open_ports, own_listeners
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.observe import observe
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import find_nft
-from dataplane.kernel.uplink import device_mtu
 from dataplane.kernel.watch import Drift, DriftWatcher
 from dataplane.listener import Listener
 from dataplane.plan import IPV6_EXTRA_BYTES, OVERLAY_MTU, VXLAN_BYTES, NodePlan

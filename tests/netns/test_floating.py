@@ -15,7 +15,8 @@ import pytest
 from dataplane.floating import link
 from dataplane.floating.driver import AddressState, DesiredAddress, FloatingDriver
 from dataplane.floating.election import STEP_S, Fitness
-from dataplane.kernel import netns, uplink
+from dataplane.kernel import netns
+from dataplane.kernel.host import uplink
 
 ADDRESSES = (ip_address("198.18.0.50"), ip_address("2001:db8::50"))
 STEPS_MAX = 200

@@ -25,7 +25,8 @@ from pathlib import Path
 import pytest
 
 from dataplane.addressing import INGRESS_VNI, Address, ingress_mac
-from dataplane.kernel import firewalls, netns
+from dataplane.kernel import netns
+from dataplane.kernel.host import firewalls
 from dataplane.kernel.netlink.rtnetlink import family_of, mac_bytes
 from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import VXLAN_PORT, IngressBackend, NodePlan, Protocol, PublishedPort

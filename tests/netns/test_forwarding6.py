@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from dataplane.addressing import GATEWAY_POOL
-from dataplane.kernel import firewalls, netns
+from dataplane.kernel import netns
+from dataplane.kernel.host import firewalls
 from dataplane.plan import NodePlan
 from tests.netns import test_forwarding as ipv4
 from tests.netns.lab import Lab

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.kernel import firewalls, netns, preflight, uplink
+from dataplane.kernel import netns, preflight
+from dataplane.kernel.host import firewalls, uplink
 from dataplane.kernel.listeners import listening_programs, open_ports
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel, NetlinkError

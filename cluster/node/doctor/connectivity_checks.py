@@ -26,7 +26,7 @@ from cluster.model.ids import NodeId
 from cluster.node.member.agent import Agent
 from cluster.node.member.cluster_member import ClusterMember
 from dataplane.driver import PathMtus
-from dataplane.kernel import tailscale
+from dataplane.kernel.host import tailscale
 from dataplane.kernel.netns import run_in_namespace
 from gossip.peer import MemberState, MemberView
 

@@ -20,7 +20,8 @@ from cluster.node.storage.config import CONTROL_PORT, NodeConfig
 from cluster.runtime import seccomp
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.features import missing_programs
-from dataplane.kernel import encryption, firewalls, preflight
+from dataplane.kernel import encryption, preflight
+from dataplane.kernel.host import firewalls
 from dataplane.kernel.listeners import listening_programs
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.plan import VXLAN_PORT

@@ -58,8 +58,8 @@ from dataplane.kernel.counters import KernelMeter
 from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.guests.devices import open_dhcp_socket
 from dataplane.kernel.guests.tunnels import GuestTunnels
+from dataplane.kernel.host.uplink import node_addresses
 from dataplane.kernel.names import RESOLVER_LISTENER
-from dataplane.kernel.uplink import node_addresses
 from dataplane.plan import NodePlan
 from gossip.peer import MemberState, Peer, PeerStats
 

@@ -26,7 +26,7 @@ from cluster.model.finding import Finding, Severity
 from cluster.model.node import Node, current_conditions, node_name
 from cluster.model.units import human_size
 from cluster.runtime.eviction import sample_disk
-from dataplane.kernel import tables
+from dataplane.kernel.host import tables
 from dataplane.kernel.netns import run_in_namespace
 
 logger = logging.getLogger(__name__)

@@ -15,8 +15,8 @@ from cluster.node.member.addresses import is_behind_nat
 from cluster.node.storage.config import NodeConfig
 from dataplane.ingress.client import proxy_ports
 from dataplane.kernel import ipv6
+from dataplane.kernel.host.uplink import node_addresses, own_addresses, own_networks
 from dataplane.kernel.listeners import has_sctp, listening_programs
-from dataplane.kernel.uplink import node_addresses, own_addresses, own_networks
 
 _EPHEMERAL_PORT_MIN = 32768
 """Start of Linux's default ephemeral port range (`ip_local_port_range`)."""

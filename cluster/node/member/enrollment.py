@@ -30,7 +30,7 @@ from cluster.node.storage.backup import open_untrusted
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import GOSSIP_SECRET, KeyStore
 from cluster.node.storage.state_file import MembershipRecord
-from dataplane.kernel.uplink import node_addresses, own_networks
+from dataplane.kernel.host.uplink import node_addresses, own_networks
 
 
 class Enrollment:

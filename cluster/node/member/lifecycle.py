@@ -34,7 +34,7 @@ from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.recovery import force_new_cluster
 from cluster.node.storage.state_file import MembershipRecord
-from dataplane.kernel.uplink import address_changes, node_addresses, own_networks
+from dataplane.kernel.host.uplink import address_changes, node_addresses, own_networks
 
 logger = logging.getLogger(__name__)
 

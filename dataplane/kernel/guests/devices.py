@@ -31,13 +31,13 @@ from dataplane.guests import (
 )
 from dataplane.kernel import tuntap
 from dataplane.kernel.guests import namespaces, resolved, rules, tables, tunnels
+from dataplane.kernel.host.uplink import own_networks
 from dataplane.kernel.names import GUEST_DEVICE, UPLINK_MAC
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import Channel
 from dataplane.kernel.netns import open_namespace, run_in_namespace, write_sysctl
 from dataplane.kernel.rules.nftables import Nft
-from dataplane.kernel.uplink import own_networks
 
 _LOOPBACK_INDEX = 1
 _DEFAULT_ROUTE = IPv4Network("0.0.0.0/0")

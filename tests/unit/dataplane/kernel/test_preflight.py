@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from dataplane.addressing import GATEWAY_POOL
-from dataplane.kernel import tailscale
-from dataplane.kernel.firewalls import legacy_conflicts
+from dataplane.kernel.host import tailscale
+from dataplane.kernel.host.firewalls import legacy_conflicts
 from dataplane.kernel.preflight import explain_unshare_error
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dataplane.kernel import tables
+from dataplane.kernel.host import tables
 
 
 def write(root: Path, values: dict[str, int]) -> None:

@@ -9,7 +9,7 @@ import pytest
 from cluster.api.backend.membership import InitRequest
 from cluster.model.errors import InvalidArgumentError
 from cluster.node.member import addresses
-from dataplane.kernel.uplink import stable_ipv6_addresses
+from dataplane.kernel.host.uplink import stable_ipv6_addresses
 from tests.unit.node.member.test_addresses import ANYWHERE, RECORD
 
 ONLY = {"lo": ("127.0.0.1", "::1"), "eth0": ("2001:db8::1", "2001:db8::2")}

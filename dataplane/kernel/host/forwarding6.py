@@ -22,7 +22,7 @@ from pathlib import Path
 
 import msgspec
 
-from dataplane.kernel.forwarding import saved_path
+from dataplane.kernel.host.forwarding import saved_path
 from dataplane.kernel.netns import write_sysctl
 from dataplane.state import HostForwarding
 

@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Network
 
 from dataplane.addressing import SHARED_SPACE
-from dataplane.kernel import firewalls
-from dataplane.kernel.firewalls import TAILSCALE_CHAIN
+from dataplane.kernel.host import firewalls
+from dataplane.kernel.host.firewalls import TAILSCALE_CHAIN
 from dataplane.kernel.names import INGRESS_DEVICE, PORT_PREFIX
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
