@@ -31,7 +31,7 @@ from cluster.model.ids import NodeId
 from cluster.model.meta import Meta
 from cluster.model.node import ROOTLESS_IPV6, Feature, Node, NodeSpec, Role, check_release
 from cluster.state.changes import ABSENT, Change, DescribeNode, PutNode
-from cluster.state.features import check_node_supports, has_ipv6_nodes
+from cluster.state.features import check_node_supports, has_ipv6_nodes, storable_description
 from cluster.state.snapshot import Snapshot
 from cluster.store.replica import Replica
 from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, conflicting_network
@@ -92,7 +92,7 @@ def new_node(
     return Node(
         id=node,
         spec=NodeSpec(role=role, availability=request.availability),
-        description=registration.description,
+        description=storable_description(snapshot, registration.description),
         index=choose(free),
         address=address,
         gossip_port=registration.gossip_port,

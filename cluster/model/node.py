@@ -158,17 +158,20 @@ def sanitized_description(description: NodeDescription) -> NodeDescription:
 
 
 def with_status(description: NodeDescription, source: NodeDescription) -> NodeDescription:
-    """Return `description` with the shutdown flag, reboot flag and conditions of `source`.
+    """Return `description` with those fields of `source` that do not affect the node's version.
 
-    These three fields hold temporary status; the conditions are resource shortages such as low disk
-    space. Unlike the other fields, they can change without increasing the node object's version.
-    Keep it that way, because managers of different releases must compute the same versions.
+    These are the temporary status (the shutdown flag, the reboot flag, and resource shortages), and
+    the fields that release 0.2 does not know. Managers of different releases must compute the same
+    versions, so every new field belongs here (see `cluster.state.features.storable_description`).
     """
     return replace(
         description,
         is_shutting_down=source.is_shutting_down,
         has_just_rebooted=source.has_just_rebooted,
         conditions=source.conditions,
+        has_sctp=source.has_sctp,
+        lacks_ipv6=source.lacks_ipv6,
+        has_address_hook=source.has_address_hook,
     )
 
 

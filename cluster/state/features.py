@@ -12,6 +12,7 @@ Each feature is named by a noun phrase for error messages, such as `label hivewi
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 
 from cluster.model.cluster import ClusterSpec
 from cluster.model.errors import FailedPreconditionError
@@ -105,6 +106,17 @@ def features_in_use(snapshot: Snapshot) -> Iterator[str]:
 def is_upgraded(snapshot: Snapshot) -> bool:
     """Return whether no node runs the previous release."""
     return not any(runs_release(it.description, PREVIOUS_RELEASE) for it in snapshot.nodes.values())
+
+
+def storable_description(snapshot: Snapshot, description: NodeDescription) -> NodeDescription:
+    """Return a node's description without the new fields while a manager runs the previous release.
+
+    That manager would drop them from its snapshots, and would still lack them after its upgrade.
+    """
+    managers = (node for node in snapshot.nodes.values() if node.spec.role is Role.MANAGER)
+    if any(runs_release(node.description, PREVIOUS_RELEASE) for node in managers):
+        return replace(description, has_sctp=False, lacks_ipv6=False, has_address_hook=False)
+    return description
 
 
 def require_upgraded(snapshot: Snapshot, features: Iterable[str]) -> None:

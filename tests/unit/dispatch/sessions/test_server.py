@@ -270,6 +270,35 @@ async def test_reboot_state_keeps_the_node_version_and_is_restored(
     await end.channel.close(CloseCode.NORMAL, "")
 
 
+@pytest.mark.parametrize("flag", ["has_sctp", "lacks_ipv6", "has_address_hook"])
+async def test_new_description_field_waits_for_the_managers_and_keeps_the_node_version(
+    served: Served, flag: str
+) -> None:
+    """Managers of 0.2 drop the field, so they would compute another version and diverge."""
+    node, other = await served.new_node(), await served.new_node()
+
+    async def set_manager_release(version: str) -> None:
+        manager = served.world.snapshot().nodes[other]
+        spec = replace(manager.spec, role=Role.MANAGER)
+        description = replace(DESCRIPTION, engine_version=version)
+        await served.world.propose(PutNode(replace(manager, spec=spec, description=description)))
+
+    await set_manager_release("0.2.0")
+    reported = replace(DESCRIPTION, **dict[str, Any]({flag: True}))
+    end = NodeEnd(served.connect(node))
+    await end.send(Hello(replace(REGISTRATION, description=reported), 0))
+    await end.expect(Welcome)
+    await end.send(Heartbeat(1))
+    await end.expect(HeartbeatAck)
+    await wait_until(lambda: served.world.snapshot().nodes[node].description == DESCRIPTION)
+    before = served.world.snapshot().nodes[node]
+    await set_manager_release("0.3.0")
+    await end.send(Heartbeat(2))
+    await wait_until(lambda: served.world.snapshot().nodes[node].description == reported)
+    assert served.world.snapshot().nodes[node].meta == before.meta
+    await end.channel.close(CloseCode.NORMAL, "")
+
+
 async def test_flapping_conditions_cause_few_writes(served: Served) -> None:
     end = await served.session(await served.new_node())
     for number in range(200):
