@@ -44,10 +44,6 @@ def service_features(spec: ServiceSpec) -> Iterator[str]:
     for label in DURATION_LABELS:
         if not {"d", "w"}.isdisjoint(spec.labels.get(label, "")):
             yield f"the units d and w in label {label}"
-    yield from _port_features(spec)
-
-
-def _port_features(spec: ServiceSpec) -> Iterator[str]:
     for label in spec.labels:
         if label == f"{HTTPS_LABEL}.{FROM}" or split_port_label(label):
             yield f"label {label}"
@@ -91,12 +87,14 @@ def features_in_use(snapshot: Snapshot) -> Iterator[str]:
         yield from service_features(service.spec)
         if service.endpoint and not all(port.published_port for port in service.endpoint.ports):
             yield "host-mode ports that are chosen per task"
-        if service.previous_spec is not None:  # a rollback would restore it without restrictions
-            yield from _port_features(service.previous_spec)
+        if service.previous_spec is not None:  # an automatic rollback may restore it at any time
+            yield from service_features(service.previous_spec)
     if snapshot.cluster is not None:
         yield from cluster_features(snapshot.cluster.spec)
     for network in snapshot.networks.values():
         yield from network_features(network.spec)
+        if network.has_anti_spoofing:
+            yield f"anti-spoofing, which network {network.spec.name} has"
     if any(task.guest is not None for task in snapshot.tasks.values()):
         yield "network attachments"
     if any(task.interfaces for task in snapshot.tasks.values()):
