@@ -23,6 +23,8 @@ Modules:
         (pure).
     file_reference: Converts a service's references to secrets and configs to and from Docker's JSON
         (pure).
+    forced_init: Rejects the options of `swarm init --force-new-cluster` that would have no effect
+        (pure).
     formats: Parses and formats timestamps, names and signals in the Engine API's notation (pure).
     health: Converts health checks and their results to and from Docker's JSON (pure).
     image: Renders a node's images in Docker's JSON (pure).

@@ -76,10 +76,6 @@ def read_init(body: Json) -> InitRequest:
             "setting the root CA during init is not supported: initialize the cluster, then "
             "run `docker swarm ca --rotate`"
         )
-    if request.flag("ForceNewCluster") and request.fields("Spec").has("IPv6Clients"):
-        raise InvalidArgumentError(
-            "a recovered cluster keeps its IPv6 setting: change it with `hivewire swarm update`"
-        )
     return InitRequest(
         listen_address=request.text("ListenAddr") or "0.0.0.0:2377",
         advertise_address=request.text("AdvertiseAddr"),

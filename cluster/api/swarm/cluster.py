@@ -18,7 +18,8 @@ from cluster.api.docker_json.cluster import (
     read_join,
     tokens_view,
 )
-from cluster.api.docker_json.fields import Fields
+from cluster.api.docker_json.fields import Fields, Json
+from cluster.api.docker_json.forced_init import check_forced_init
 from cluster.api.docker_json.request_keys import SWARM_SPEC
 from cluster.api.http.errors import ALREADY_IN_SWARM, NOT_PART_OF_SWARM, NodeRoleError
 from cluster.api.http.request import (
@@ -81,9 +82,13 @@ class SwarmRoutes:
         Raises:
             NodeRoleError: If the node is already in a cluster or cannot create one in its current
                 state.
+            InvalidArgumentError: If an option is invalid, or would not apply to a forced cluster.
         """
-        parsed = read_init(await read_body_untrusted(request))
-        if not parsed.is_forced:
+        body = await read_body_untrusted(request)
+        parsed = read_init(body)
+        if parsed.is_forced:
+            self._check_forced(body)
+        else:
             self._require_inactive()
         try:
             node = await self._backend.swarm_init(parsed)
@@ -92,6 +97,13 @@ class SwarmRoutes:
         if parsed.is_forced and parsed.spec.autolock:
             await self._enable_autolock()
         return json_response(node)
+
+    def _check_forced(self, body: Json) -> None:
+        """Check the options against the local state. Without one, the backend rejects the call."""
+        snapshot, node_id = self._backend.snapshot(), self._backend.membership().node
+        node = snapshot.nodes.get(node_id) if node_id else None
+        if snapshot.cluster is not None and node is not None:
+            check_forced_init(body, snapshot.cluster, node.spec.availability)
 
     async def _enable_autolock(self) -> None:
         """Enable autolock in a recovered cluster, which otherwise keeps its settings."""

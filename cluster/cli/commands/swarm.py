@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import TextIO
 
 import click
+from click.core import ParameterSource
 
 from cluster.cli.commands.backup import backup, backup_key, restore
 from cluster.cli.terminal.options import client
@@ -211,6 +212,13 @@ def init(
 ) -> None:
     """Initialize a swarm with this node as its first manager."""
     daemon = client()
+    acme = _acme(JsonObject({}), acme_directory, acme_mail, acme_ca, is_agreed=acme_agree)
+
+    def given(parameter: str, value: object) -> object:
+        """Return None for a default, which must not count as a change to a recovered cluster."""
+        source = click.get_current_context().get_parameter_source(parameter)
+        return None if force_new_cluster and source is ParameterSource.DEFAULT else value
+
     node_id = daemon.post("/swarm/init", body={
         "ListenAddr": listen_addr,
         "AdvertiseAddr": advertise_addr,
@@ -222,16 +230,16 @@ def init(
         "SubnetSize": default_addr_pool_mask_length,
         "GatewayAddrPool": gateway_addr_pool,
         "ForceNewCluster": force_new_cluster,
-        "Availability": availability,
+        "Availability": given("availability", availability),
         "Spec": {
-            "Orchestration": {"TaskHistoryRetentionLimit": task_history_limit},
-            "Dispatcher": {"HeartbeatPeriod": dispatcher_heartbeat},
-            "CAConfig": {"NodeCertExpiry": cert_expiry},
+            "Orchestration": {
+                "TaskHistoryRetentionLimit": given("task_history_limit", task_history_limit)
+            },
+            "Dispatcher": {"HeartbeatPeriod": given("dispatcher_heartbeat", dispatcher_heartbeat)},
+            "CAConfig": {"NodeCertExpiry": given("cert_expiry", cert_expiry)},
             "EncryptionConfig": {"AutoLockManagers": autolock},
             **({} if ipv6_clients is None else {"IPv6Clients": ipv6_clients}),
-            "ACME": _acme(
-                JsonObject({}), acme_directory, acme_mail, acme_ca, is_agreed=acme_agree
-            ),
+            **({"ACME": acme} if any(acme.values()) else {}),
         },
     }).text("")  # fmt: skip
     echo(f"Swarm initialized: current node ({node_id}) is now a manager.\n")

@@ -389,3 +389,10 @@ async def test_zero_renewal_grace_survives_other_updates(shell: Shell) -> None:
     cluster = shell.backend.snapshot().cluster
     assert cluster is not None
     assert cluster.spec.renewal_grace_s == 0
+
+
+async def test_forced_init_sends_only_the_options_that_were_given(outside: Shell) -> None:
+    await outside.run("swarm", "init", "--task-history-limit", "2", "--cert-expiry", "48h")
+    force = ("swarm", "init", "--force-new-cluster")
+    assert "omit --cert-expiry" in await outside.run(*force, "--cert-expiry", "2160h", code=1)
+    assert "omit --availability" in await outside.run(*force, "--availability", "drain", code=1)

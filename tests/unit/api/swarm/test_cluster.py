@@ -6,9 +6,11 @@ import pytest
 
 from cluster.api.backend.cluster_store import RaftView, Reachability
 from cluster.api.backend.node_context import LocalState, Membership
+from cluster.api.docker_json.forced_init import check_forced_init
 from cluster.api.swarm.cluster import leave_warning
 from cluster.ca.unlock_keys import KEY_BYTES, parse_unlock_key
 from cluster.model.ids import NodeId
+from cluster.model.node import Availability
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller
 
@@ -220,3 +222,40 @@ async def test_replacement_delay_survives_an_update_without_it(api: Caller) -> N
         version = str((await api.get("/swarm"))["Version"]["Index"])
         await api.post("/swarm/update", {"Orchestration": orchestration}, version=version)
         assert (await api.get("/swarm"))["Spec"]["Orchestration"]["ReplacementDelay"] == 0
+
+
+@pytest.mark.parametrize(
+    ("body", "option"),
+    [
+        ({"EncryptNetworks": True}, "--encrypt."),
+        ({"DataPathPort": 4790}, "--data-path-port"),
+        ({"EncryptedPathPort": 4790}, "--encrypted-path-port"),
+        ({"DefaultAddrPool": ["10.20.0.0/16"]}, "--default-addr-pool."),
+        ({"SubnetSize": 26}, "--default-addr-pool-mask-length"),
+        ({"GatewayAddrPool": "172.16.0.0/12"}, "--gateway-addr-pool"),
+        ({"Availability": "drain"}, "--availability"),
+        ({"Spec": {"Orchestration": {"TaskHistoryRetentionLimit": 9}}}, "--task-history-limit"),
+        ({"Spec": {"Dispatcher": {"HeartbeatPeriod": 9 * 10**9}}}, "--dispatcher-heartbeat"),
+        ({"Spec": {"CAConfig": {"NodeCertExpiry": 10**13}}}, "--cert-expiry"),
+        ({"Spec": {"ACME": {"Mail": "a@example.com"}}}, "--acme-mail"),
+        ({"Spec": {"IPv6Clients": True}}, "--ipv6-clients"),
+    ],
+)
+async def test_forced_init_rejects_a_setting_that_it_would_ignore(
+    api: Caller, body: dict[str, object], option: str
+) -> None:
+    await api.post("/swarm/update", {"IPv6Clients": False}, version=await version(api))
+    sent = {"ForceNewCluster": True, **body}
+    assert option in await api.refused("POST", "/swarm/init", 400, sent)
+
+
+async def test_forced_init_accepts_unset_and_unchanged_settings(
+    outside: Caller, backend: MemoryBackend
+) -> None:
+    first = {"DataPathPort": 4790, "Spec": {"Orchestration": {"TaskHistoryRetentionLimit": 9}}}
+    await outside.post("/swarm/init", {**first, "SubnetSize": 26})
+    unset = {"SubnetSize": 24, "DataPathPort": 0, "Availability": "", "Spec": {"Labels": None}}
+    cluster = backend.snapshot().cluster
+    assert cluster is not None
+    for body in (first, unset):
+        check_forced_init(body, cluster, Availability.DRAIN)
