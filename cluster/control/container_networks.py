@@ -14,7 +14,7 @@ from cluster.model.ids import NetworkId
 from cluster.model.network import Network
 from cluster.model.node import Feature
 from cluster.model.service import NetworkAttachmentSpec
-from cluster.model.task import Task, TaskState, container_id, is_ended
+from cluster.model.task import Task, TaskState, can_use_ipv6, container_id, is_ended
 from cluster.state.changes import ConnectTask, DisconnectTask
 from cluster.state.features import NETWORK_CONNECT, require_upgraded
 from cluster.state.snapshot import Snapshot
@@ -92,6 +92,10 @@ def _check_overlay(snapshot: Snapshot, task: Task, network: Network) -> None:
         kind = "encrypted" if network.spec.is_encrypted else "unencrypted"
         raise FailedPreconditionError(
             f"failed to connect network {name}: this node does not support {kind} networks"
+        )
+    if network.spec.is_dual_stack and node.description.lacks_ipv6 and can_use_ipv6(task):
+        raise FailedPreconditionError(
+            f"failed to connect dual-stack network {name}: IPv6 is disabled in this node's kernel"
         )
     held = UsageIndex().usage(snapshot, network.id).held
     if network.vni and AddressPool(network.subnets, held, 0).take() is None:

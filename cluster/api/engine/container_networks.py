@@ -29,7 +29,7 @@ from cluster.model.errors import (
     UnavailableError,
 )
 from cluster.model.ids import TaskId
-from cluster.model.task import Task, is_ended, is_standalone, task_name
+from cluster.model.task import SHORT_ID_LENGTH, Task, is_ended, is_standalone, task_name
 from cluster.state.snapshot import Snapshot
 from cluster.state.task_networks import BRIDGE, is_on_bridge
 
@@ -101,8 +101,11 @@ class ContainerNetworkRoutes:
             return body, task, network
         if self._backend.membership().is_manager:
             return body, task, find_network(await fresh_snapshot(self._backend), network).id
-        with contextlib.suppress(NotFoundError):  # a worker knows only the networks of its tasks
-            network = find_network(Snapshot(networks=local.assignment.networks), network).id
+        # A worker knows only the networks of its tasks, so a shorter ID prefix may really be the
+        # name of another network. The managers resolve names and full IDs.
+        if len(network) >= SHORT_ID_LENGTH:
+            with contextlib.suppress(NotFoundError):
+                network = find_network(Snapshot(networks=local.assignment.networks), network).id
         return body, task, network
 
     async def _wait(self, task_id: TaskId, network: str, *, is_connected: bool) -> None:

@@ -135,3 +135,12 @@ def test_connect_is_undone_if_the_network_is_deleted_before_the_allocation() -> 
     changes = decide(snapshot, ME, connect("b"), 9.0)
     task = after(snapshot, *changes, DeleteNetwork(NetworkId("b"))).tasks[BOX]
     assert task.spec == snapshot.tasks[BOX].spec
+
+
+def test_dual_stack_network_is_rejected_on_a_node_without_ipv6() -> None:
+    snapshot = with_box("a")
+    node = snapshot.nodes[ME]
+    node = replace(node, description=replace(node.description, lacks_ipv6=True))
+    six = Network(NetworkId("six"), NetworkSpec("six", attachable=True, is_dual_stack=True))
+    with pytest.raises(ClusterError, match="IPv6 is disabled"):
+        decide(after(snapshot, PutNode(node), PutNetwork(six)), ME, connect("six"), 9.0)

@@ -289,6 +289,19 @@ async def test_invalid_connect_or_disconnect_is_rejected(
     assert message in await api.refused("POST", f"/networks/{path}", status, sent)
 
 
+async def test_worker_does_not_mistake_a_network_name_for_an_id_prefix(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    first = await create(api, "first", Attachable=True)
+    container = {"Image": "host", "Cmd": ["true"], "HostConfig": {"NetworkMode": "first"}}
+    await api.post("/containers/create", container, 201, name="box")
+    backend.set_membership(replace(backend.membership(), is_manager=False))
+    body = {"Container": "box"}
+    message = await api.refused("POST", f"/networks/{first[:2]}/disconnect", 404, body)
+    assert f"network {first[:2]} not found" in message
+    await api.post(f"/networks/{first[:12]}/disconnect", body)
+
+
 @pytest.mark.parametrize("how", ["delete", "prune"])
 async def test_delete_waits_for_tasks_that_are_stopping(
     api: Caller, backend: MemoryBackend, how: str
