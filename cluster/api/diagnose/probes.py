@@ -50,7 +50,8 @@ def run_probes(request: ProbeRequest) -> ProbeResult:
         ValueError: If the request contains an invalid address.
     """
     dns = _resolve(request.name) if request.name else None
-    mtu = _route_mtu(request.ping[0]) if request.ping else 0
+    # The source may be one of the replicas, and the route to itself has the MTU of loopback.
+    mtu = min(map(_route_mtu, request.ping), default=0)
     sizes = pmtu.ping([ip_address(it) for it in request.ping], mtu) if mtu else {}
     resolved = dns.addresses if dns else ()
     addresses = {
