@@ -30,6 +30,7 @@ def detect_features(nft: Nft, usable: KernelFeatures = _ALL) -> KernelFeatures:
         has_timeouts=has_timeouts,
         has_bridge_filter=usable.has_bridge_filter
         and _is_supported(nft, policy_rules.BRIDGE_PROBE),
+        has_hash=usable.has_hash and _is_supported(nft, ingress_rules.HASH_PROBE),
         timeouts_s=timeouts_s if has_timeouts else (),
     )
 

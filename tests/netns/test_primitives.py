@@ -25,7 +25,7 @@ from dataplane.kernel.netlink.rtnetlink import (
     set_link,
     set_route,
 )
-from dataplane.kernel.rules.nftables import CommandNft, LibraryNft, Nft, NftError
+from dataplane.kernel.rules.nftables import CommandNft, LibraryNft, Nft, NftError, find_nft
 
 
 @pytest.fixture
@@ -115,6 +115,24 @@ def test_nft_commands_are_one_transaction(place: Path, kind: type[Nft]) -> None:
 
 def test_preflight_passes_on_this_host() -> None:
     assert preflight.missing() == []
+
+
+def test_preflight_only_warns_about_a_kernel_without_hashes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Release 0.2 did not need nft_hash, so its absence must not stop an upgraded node."""
+    real = find_nft()
+    assert real is not None
+
+    class WithoutHashes:
+        def run(self, commands: str, *, is_check: bool = False) -> None:
+            if "jhash" in commands:
+                raise NftError("No such file or directory")
+            real.run(commands, is_check=is_check)
+
+    monkeypatch.setattr(preflight, "find_nft", WithoutHashes)
+    assert preflight.missing() == []
+    assert any("nft_hash" in warning for warning in preflight.degraded())
 
 
 FORWARD = "chain {name} {{ type filter hook forward priority 0; policy {policy}; }}"

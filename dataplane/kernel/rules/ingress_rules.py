@@ -94,6 +94,7 @@ def _timeout_block(others: Sequence[tuple[str, int]], family: Family) -> list[st
     return [*head, f"  policy = {{ {values} }}", " }"]
 
 
+HASH_PROBE = "table ip hivewire_probe {\n chain probe {\n  meta mark set jhash ip saddr mod 2 seed 1\n }\n}\n"
 EGRESS_HOOK_PROBE = (
     "table netdev hivewire_probe {\n chain egress {\n"
     '  type filter hook egress device "lo" priority 0\n'
@@ -127,6 +128,8 @@ class KernelFeatures:
     """Whether conntrack timeout policies are supported (CONFIG_NF_CONNTRACK_TIMEOUT)."""
     has_bridge_filter: bool = True
     """Whether nftables can filter bridged frames (CONFIG_NF_TABLES_BRIDGE)."""
+    has_hash: bool = True
+    """Whether nftables has `jhash` (CONFIG_NFT_HASH). If not, sticky ports use round robin."""
     timeouts_s: tuple[tuple[str, int], ...] = ()
     """The host's conntrack TCP timeouts from sysctl, as sorted (TCP state, seconds) pairs.
 
@@ -136,7 +139,7 @@ class KernelFeatures:
 
 
 MINIMAL_FEATURES = KernelFeatures(
-    has_egress_hook=False, has_timeouts=False, has_bridge_filter=False
+    has_egress_hook=False, has_timeouts=False, has_bridge_filter=False, has_hash=False
 )
 """The feature set of a kernel that meets only the minimum requirements."""
 
@@ -175,7 +178,7 @@ def _targets(rules: IngressRules, kernel: KernelFeatures, family: Family) -> tup
             may_be_datagrams=port.protocol is Protocol.UDP,
             hashed=f"{family.ip} saddr",
             buckets=bucket_table(tuple(b.address for b in port.backends))
-            if port.is_sticky and len(port.backends) > 1
+            if port.is_sticky and kernel.has_hash and len(port.backends) > 1
             else (),
             guard=access_rules.guard(port.access, family),
         )

@@ -69,6 +69,15 @@ def test_node_tables_omit_optional_features_on_minimal_kernel() -> None:
     assert "chain postrouting_mark" in text
 
 
+def test_sticky_port_uses_round_robin_on_a_kernel_without_hashes() -> None:
+    plain = rules(WORLD, MINIMAL_FEATURES)
+    sticky = replace(
+        plain.rules, ports=tuple(replace(p, is_sticky=True) for p in plain.rules.ports)
+    )
+    assert "jhash" in ingress_rules.full(ingress_rules.render(sticky, ALL_FEATURES), 0)
+    assert "jhash" not in ingress_rules.full(ingress_rules.render(sticky, MINIMAL_FEATURES), 0)
+
+
 def test_node_delta_matches_golden_file() -> None:
     after = replace(WORLD, nodes=2, replicas=WEB[:2], backends=())
     text = only(ingress_rules.delta(rules(WORLD), rules(after), 1))
