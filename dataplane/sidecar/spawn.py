@@ -27,6 +27,8 @@ _SHARED_SOURCES = (
     "__init__.py",
     "access.py",
     "addressing.py",
+    "affinity.py",
+    "dual_stack.py",
     "libseccomp.py",
     "memfd.py",
     "sidecar/*.py",
