@@ -139,16 +139,11 @@ def encode_names(names: Names, known: Mapping[str, NetworkNames]) -> bytes:
         for id_, network in names.networks.items()
     }
     views = {
-        id_: [
-            view.networks,
-            view.has_upstream,
-            view.upstreams,
-            sorted(map(int, view.addresses)),
-            view.has_ipv6,
-        ]
+        id_: [view.networks, view.has_upstream, view.upstreams, sorted(map(int, view.addresses))]
         for id_, view in names.views.items()
     }
-    return json.dumps({"networks": networks, "views": views}).encode()
+    ipv6 = [id_ for id_, view in names.views.items() if view.has_ipv6]
+    return json.dumps({"networks": networks, "views": views, "ipv6": ipv6}).encode()
 
 
 def decode_names(content: bytes, known: Mapping[str, NetworkNames]) -> Names:
@@ -168,15 +163,16 @@ def _names(read: Any, known: Mapping[str, NetworkNames]) -> Names:  # noqa: ANN4
         id_: known[id_] if network is None else _network(network)
         for id_, network in read["networks"].items()
     }
+    ipv6 = frozenset(read["ipv6"])
     views = {
         id_: View(
             tuple(seen),
             has_upstream,
             tuple((host, port) for host, port in upstreams),
             frozenset(map(ip_address, own)),
-            has_ipv6,
+            id_ in ipv6,
         )
-        for id_, (seen, has_upstream, upstreams, own, has_ipv6) in read["views"].items()
+        for id_, (seen, has_upstream, upstreams, own) in read["views"].items()
     }
     return Names(networks, views)
 
