@@ -113,7 +113,12 @@ class _Nodes:
     def _report(self, node: NodeId) -> tuple[object, float]:
         rate, peers = self._rng.randrange(1, 1000), list(self._snapshot.nodes)
         traffic: dict[str, Traffic] = {
-            t.service: Traffic(rate, 0, 0, rate, rate, {t.attachments[0].network: rate})
+            t.service: Traffic(
+                rate,
+                received_bytes=rate,
+                sent_bytes=rate,
+                networks={t.attachments[0].network: rate},
+            )
             for t in self._snapshot.tasks.by_node[node].values()
         }
         probed = self._rng.choice(peers)

@@ -122,12 +122,12 @@ def test_preflight_only_warns_about_a_kernel_without_hashes(
 ) -> None:
     """Release 0.2 did not need nft_hash, so its absence must not stop an upgraded node."""
     real = find_nft()
-    assert real is not None
 
     class WithoutHashes:
         def run(self, commands: str, *, is_check: bool = False) -> None:
             if "jhash" in commands:
                 raise NftError("No such file or directory")
+            assert real is not None
             real.run(commands, is_check=is_check)
 
     monkeypatch.setattr(preflight, "find_nft", WithoutHashes)

@@ -55,7 +55,7 @@ class Place:
     def fetch(self, address: str, port: int = 80, source: str = "") -> dict[str, str]:
         """Return the response of a `whoami` server, or an empty dict if there is none."""
         arguments = (address, str(port), source)
-        return json.loads(self._output(sys.executable, "-I", "-S", "-c", _FETCH, *arguments))
+        return dict(json.loads(self._output(sys.executable, "-I", "-S", "-c", _FETCH, *arguments)))
 
     def resolve(self, name: str, server: str = "127.0.0.11", kind: str = "A") -> list[str]:
         return self._output(sys.executable, "-c", _RESOLVE, name, server, kind).split()

@@ -260,7 +260,7 @@ def test_guest_reaches_only_its_own_network(
 
     def reached(targets: list[str], wait_s: int = 0) -> dict[str, bool]:
         words = (sys.executable, "-I", "-S", "-c", PROBE, "", " ".join(targets), str(wait_s))
-        return json.loads(guest.run(shlex.join(words)).partition("SEEN")[2])[1]
+        return dict(json.loads(guest.run(shlex.join(words)).partition("SEEN")[2])[1])
 
     assert reached([str(vip.ip)], wait_s=20) == {str(vip.ip): True}
     assert guest.resolve("own", gateway) == [str(vip.ip)]

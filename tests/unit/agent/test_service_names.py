@@ -10,10 +10,11 @@ import pytest
 
 from cluster.agent.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.planner import PlanInputs, plan
-from cluster.agent.tasks.stack_start import DELAY_S_MAX, QUIET_S, STACK_LABEL, StackStart
+from cluster.agent.tasks.stack_start import DELAY_S_MAX, QUIET_S, StackStart
 from cluster.allocation.records import EndpointRecord, Phase
 from cluster.model.assignment import Assignment, DirectoryEntry
 from cluster.model.ids import ServiceId
+from cluster.model.labels import STACK_LABEL
 from cluster.model.meta import Meta
 from cluster.model.task import Task
 from dataplane.dns.codec import Rcode, Type

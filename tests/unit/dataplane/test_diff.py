@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Address
 from typing import assert_never
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -96,6 +97,10 @@ class ModelNode:
             case diff.FlushUnbalanced():
                 assert operation.vips or operation.ports
                 assert operation.sandbox is None or operation.sandbox in self.sandboxes
+            case diff.ResetForbidden():
+                assert self.rules is not None
+            case diff.ConnectGuest():
+                pytest.fail("the generated plans have no guests")
             case diff.FlushFlows() | diff.FlushRemovedBackends():
                 assert operation.flows
                 assert operation.sandbox is None or operation.sandbox in self.sandboxes

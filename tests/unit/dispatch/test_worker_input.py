@@ -275,8 +275,8 @@ def handle(message: object) -> list[c.Change]:
             assert not node.description.tunnel_key  # it could be another node's
             return [c.PutNode(node)]
         case r.ContainerCall():
-            change = message.connect or message.disconnect or message.attach
-            request = message.make or message.start or message.remove or change
+            other = message.connect or message.disconnect or message.attach
+            request = message.make or message.start or message.remove or other
             assert request
             if isinstance(request, CreateContainer | ConnectContainer):
                 validate_container(request)
