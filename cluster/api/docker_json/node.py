@@ -93,5 +93,10 @@ def _description(node: Node, tls_info: Mapping[str, str]) -> Json:
             "MemoryBytes": description.memory_bytes,
         },
         "Engine": {**engine, "Plugins": [dict(p) for p in _PLUGINS]},
+        "Networking": {
+            "IPv6": not description.lacks_ipv6,
+            "SCTP": description.has_sctp,
+            "AddressHook": description.has_address_hook,
+        },
         "TLSInfo": dict(tls_info),
     }
