@@ -44,6 +44,8 @@ class FloatingStats:
     statuses: Mapping[str, AddressStatus] = field(default_factory=dict[str, AddressStatus])
     takeovers: int = 0
     hook_failures: int = 0
+    is_ready: bool = False
+    """Whether `/ready` tells external load balancers to use this node."""
 
 
 class FloatingAddresses:
@@ -157,7 +159,8 @@ class FloatingAddresses:
     def stats(self) -> FloatingStats:
         """Return the addresses' states and the counters."""
         failures = 0 if self._hook is None else self._hook.failures
-        return FloatingStats(self.statuses(), self._driver.takeovers, failures)
+        is_ready = not self._readiness.problem("", is_local=False)
+        return FloatingStats(self.statuses(), self._driver.takeovers, failures, is_ready)
 
     async def _step(self, thread: ThreadPoolExecutor) -> None:
         loop = asyncio.get_running_loop()

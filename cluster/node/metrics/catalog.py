@@ -20,6 +20,7 @@ from cluster.node.metrics.floating import FLOATING
 from cluster.node.metrics.gossip import GOSSIP
 from cluster.node.metrics.https_proxy import HTTPS_PROXY
 from cluster.node.metrics.manager import CLUSTER, PORT, RAFT, SESSIONS
+from cluster.node.metrics.networks import NETWORKS
 from cluster.node.metrics.process import PROCESS, ProcessStats
 from cluster.node.metrics.tunnels import TUNNELS
 from dataplane.driver import FilteredPackets
@@ -33,10 +34,10 @@ CATALOG: tuple[tuple[str, Sequence[Metric[Any]]], ...] = (
     ("Tunnels of encrypted networks", TUNNELS),
     ("DNS", DNS),
     ("HTTPS proxy", HTTPS_PROXY),
-    ("Floating addresses", FLOATING),
+    ("Floating addresses and readiness", FLOATING),
     ("Raft", RAFT),
     ("Control port and sessions (managers)", (*PORT, *SESSIONS)),
-    ("Cluster state (managers)", CLUSTER),
+    ("Cluster state (managers)", (*CLUSTER, *NETWORKS)),
 )
 """All metrics, grouped by the section headings of the metrics reference."""
 
@@ -91,6 +92,7 @@ def families(
         found += collect(PORT, manager.port)
         found += collect(SESSIONS, manager.sessions)
         found += collect(CLUSTER, manager.state)
+        found += collect(NETWORKS, manager.state)
     aliases = [
         replace(family, name=DEPRECATED_NAMES[family.name], help=f"Deprecated: use {family.name}.")
         for family in found

@@ -1,4 +1,4 @@
-"""Metrics of the floating addresses (pure)."""
+"""Metrics of the floating addresses and of the node's readiness (pure)."""
 
 from __future__ import annotations
 
@@ -32,5 +32,11 @@ FLOATING: tuple[Metric[FloatingStats], ...] = (
         "hivewire_floating_hook_failures_total",
         "Failed runs of the `--address-hook` program.",
         lambda s: s.hook_failures,
+    ),
+    Metric(
+        MetricKind.GAUGE,
+        "hivewire_node_ready",
+        "1 if `/ready` tells external load balancers to use this node, otherwise 0.",
+        lambda s: int(s.is_ready),
     ),
 )

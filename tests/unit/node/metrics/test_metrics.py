@@ -23,7 +23,9 @@ from cluster.dispatch.listener import PortStats
 from cluster.dispatch.sessions.server import ServerStats
 from cluster.dispatch.sessions.statuses import StatusStats
 from cluster.model.conditions import Condition, Resource, ResourceSample
-from cluster.model.ids import NodeId
+from cluster.model.ids import NetworkId, NodeId, ServiceId
+from cluster.model.network import Network, NetworkSpec, SubnetSpec
+from cluster.model.service import PortSpec, Service, ServiceSpec, TaskSpec
 from cluster.model.task import TaskState
 from cluster.node.manager.runner import ManagerStats
 from cluster.node.member.agent import AgentStats
@@ -32,6 +34,7 @@ from cluster.node.member.floating import FloatingStats
 from cluster.node.member.https_proxy import ProxyStats
 from cluster.node.metrics.catalog import CATALOG, DEPRECATED_NAMES, families
 from cluster.node.metrics.https_proxy import HTTPS_PROXY, NAMES_MAX
+from cluster.node.metrics.networks import NETWORKS
 from cluster.node.metrics.process import ProcessStats, read_process
 from cluster.node.metrics.tunnels import NODES_MAX
 from cluster.state.snapshot import Snapshot
@@ -211,3 +214,20 @@ def test_names_are_unique_and_units_are_base_units() -> None:
     assert not [n for n in names if n.endswith(("_ms", "_milliseconds", "_kb", "_count", "_sum"))]
     kinds = {metric.kind for _, metrics in SUBJECTS for metric in metrics}
     assert kinds == set(MetricKind)
+
+
+def test_networks_ports_and_balancing_methods_are_exported() -> None:
+    spec = NetworkSpec("n", subnets=(SubnetSpec("10.1.0.0/24"), SubnetSpec("10.2.0.0/24")))
+    network = Network(NetworkId("n"), spec.with_link_mtu(1400), 4097, "10.1.0.0/24", "10.1.0.1")
+    labels, ports = {"hivewire.balance": "local"}, (PortSpec("sctp", 80, 8080),)
+    service = Service(
+        ServiceId("s"), ServiceSpec("s", TaskSpec("host"), labels=labels, ports=ports)
+    )
+    state = Snapshot(networks={network.id: network}, services={service.id: service})
+    assert {k: v for k, v in values(collect(NETWORKS, state)).items() if v} == {
+        "hivewire_cluster_network_mtu_bytes[('network', 'n')]": 1350,
+        "hivewire_cluster_network_subnets[('family', 'ipv4'), ('network', 'n')]": 2,
+        "hivewire_cluster_network_capacity[('network', 'n')]": 506,
+        "hivewire_cluster_published_ports[('mode', 'ingress'), ('protocol', 'sctp')]": 1,
+        "hivewire_cluster_balanced_services[('method', 'local')]": 1,
+    }
