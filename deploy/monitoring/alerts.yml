@@ -201,3 +201,44 @@ groups:
           description: >-
             The node's disk or a kernel table is nearly full, so the scheduler avoids the node. Run
             `hivewire doctor` on it to see the usage and the remedy.
+
+      - alert: HivewireAddressWithoutHolder
+        expr: sum by (job, address) (hivewire_floating_address_state{state="holder"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No node holds the floating address {{ $labels.address }}
+          description: >-
+            Clients cannot reach the address. To see why each node does not take it, run `hivewire
+            address inspect ADDRESS`. If that shows a holder, add it to the Prometheus targets.
+
+      - alert: HivewireAddressWithSeveralHolders
+        expr: sum by (job, address) (hivewire_floating_address_state{state="holder"}) > 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Several nodes hold the floating address {{ $labels.address }}
+          description: >-
+            The holders do not hear each other. Find them with `hivewire address ls`, and check that
+            they are on one layer-2 segment and that its switches pass their ARP or Neighbor
+            Discovery packets.
+
+      - alert: HivewireAddressHookFailing
+        expr: increase(hivewire_floating_hook_failures_total[3m]) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The address hook keeps failing at {{ $labels.instance }}
+          description: >-
+            The cloud may still route the address to another node. Check the error with `hivewire
+            address ls`. To move the address, run `hivewire node update --availability drain NODE`.
+
+      - alert: HivewireAttachmentDisconnected
+        expr: hivewire_worker_attachments{state="disconnected"} > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Attachments at {{ $labels.instance }} are disconnected
+          description: >-
+            Find them with `hivewire network attachments`. Start each guest and attach it again, or
+            release its name and address with `hivewire network detach NAME`.

@@ -135,6 +135,38 @@ tests:
     promql_expr_test:
       - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireNodeCondition", alertstate="firing"})', exp_samples: []}
       - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireNodeCondition", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_floating_address_state{job="hivewire-ok", instance="a", address="192.0.2.50", state="holder"}', values: '1x19 0x40'}
+      - {series: 'hivewire_floating_address_state{job="hivewire-ok", instance="b", address="192.0.2.50", state="holder"}', values: '0x19 1x40'}
+      - {series: 'hivewire_floating_address_state{job="hivewire", instance="a", address="192.0.2.50", state="holder"}', values: '1x19 0x40'}
+      - {series: 'hivewire_floating_address_state{job="hivewire", instance="b", address="192.0.2.50", state="holder"}', values: '0x60'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireAddressWithoutHolder", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireAddressWithoutHolder", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_floating_address_state{job="hivewire-ok", instance="a", address="192.0.2.50", state="holder"}', values: '1x60'}
+      - {series: 'hivewire_floating_address_state{job="hivewire-ok", instance="b", address="192.0.2.50", state="holder"}', values: '0x33 1x1 0x24'}
+      - {series: 'hivewire_floating_address_state{job="hivewire", instance="a", address="192.0.2.50", state="holder"}', values: '1x60'}
+      - {series: 'hivewire_floating_address_state{job="hivewire", instance="b", address="192.0.2.50", state="holder"}', values: '0x19 1x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireAddressWithSeveralHolders", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireAddressWithSeveralHolders", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_floating_hook_failures_total{job="hivewire-ok", instance="a"}', values: '0x32 1x27'}
+      - {series: 'hivewire_floating_hook_failures_total{job="hivewire", instance="a"}', values: '0x19 1+1x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireAddressHookFailing", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireAddressHookFailing", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_worker_attachments{job="hivewire-ok", instance="a", state="disconnected"}', values: '0x30 1x29'}
+      - {series: 'hivewire_worker_attachments{job="hivewire", instance="a", state="disconnected"}', values: '0x19 1x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireAttachmentDisconnected", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireAttachmentDisconnected", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
   - name: all managers are gone, and only a worker answers
     interval: 1m
     input_series:

@@ -67,7 +67,7 @@ def test_every_metric_and_label_exists() -> None:
         for name, matchers in re.findall(r"((?:hivewire|process)_\w+)(\{.*?\})?", text):
             known.update(labels[name])
             for pair in re.findall(r'(\w+)="(\w+)"', matchers):
-                assert f"{name}{[pair]}" in series
+                assert any(it.startswith(f"{name}[") and str(pair) in it for it in series)
         used = re.findall(r"(?:by \(|on \(|\{\{(?: \$labels\.)?)([\w, ]+)", text)
         assert set(re.findall(r"\w+", " ".join(used))) <= known, text
 
