@@ -14,6 +14,7 @@ Modules:
     actions: The changes that the dashboard can make if the daemon runs with `--ui-actions`.
     collector: Collects the measurements that nodes stream for the dashboard.
     detail: The live tables of one service: load balancer backends, replica health and logs.
+    ingress: The dashboard's rows for the ingress settings and the floating addresses (pure).
     merge: Merges the reports of several nodes into table rows (pure).
     overview: The dashboard's live tables for the whole cluster, computed once for all viewers.
     reports: The reports that a node streams, as JSON lines, while the dashboard has a viewer

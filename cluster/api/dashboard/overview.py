@@ -18,6 +18,7 @@ from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.backend.node_context import LocalState
 from cluster.api.dashboard import timeline
 from cluster.api.dashboard.collector import ReportCollector
+from cluster.api.dashboard.ingress import ingress_tables
 from cluster.api.dashboard.merge import measured_tables
 from cluster.api.dashboard.reports import NodeReport
 from cluster.api.dashboard.rows import EventRow, NetworkRow, NodeRow, Source, Tables
@@ -176,7 +177,9 @@ class _Model:
             if row := timeline.event_row(event):
                 new_rows[str(number)] = row
         self._timeline = timeline.extended(self._timeline, new_rows)
+        agent = self._backend.agent_view()
         return {
+            **ingress_tables(agent.info if agent else None, known.nodes, self.collector.reports),
             "source": {"self": self._source(now)},
             "nodes": known.nodes,
             "networks": self._networks,

@@ -13,6 +13,7 @@ from typing import Any, Literal
 
 from msgspec import Struct
 
+from cluster.model.ids import NodeId
 from cluster.state.snapshot import differing
 
 Level = Literal["ok", "warning", "critical", "ended"]
@@ -80,6 +81,10 @@ class TaskRow(Struct, frozen=True):
     """The task's IP address in each network, by network ID."""
     guest: str = ""
     """The kind of guest, such as `netns`, if the task is an attachment."""
+    addresses6: dict[str, str] = {}
+    """The task's IPv6 address in each dual-stack network, by network ID."""
+    ports: tuple[str, ...] = ()
+    """The task's host-mode ports, or all published ports of an attachment."""
 
 
 class Update(Struct, frozen=True):
@@ -121,17 +126,49 @@ class ServiceRow(Struct, frozen=True):
     """The value of the label `hivewire.anti-spoofing`, or None if it is not set."""
     balance: str = "round-robin"
     """The value of the label `hivewire.balance`."""
+    vips6: dict[str, str] = {}
+    """The service's IPv6 VIP in each dual-stack network, by network ID."""
 
 
 class NetworkRow(Struct, frozen=True):
     """A network in the `networks` table, keyed by network ID. The ingress network is omitted."""
 
     name: str
-    subnet: str
+    subnets: list[str]
+    """The IPv4 subnets, followed by the IPv6 subnet of a dual-stack network."""
     capacity: int
     """The total number of addresses that can be assigned to tasks and VIPs."""
     vni: int
     is_encrypted: bool
+    is_attachable: bool
+    mtu: int
+    """The MTU of the tasks' interfaces in bytes. A node with a smaller link reduces it."""
+
+
+class Ingress(Struct, frozen=True):
+    """The cluster-wide settings of published ports.
+
+    The `ingress` table has this as its only row, with the key `self`.
+    """
+
+    serves_ipv6: bool
+    mtu: int | None
+    """The MTU of the ingress network in bytes, or None for the default."""
+
+
+class FloatingRow(Struct, frozen=True):
+    """A floating address in the `floating` table, keyed by the address."""
+
+    name: str
+    level: Level
+    problem: str
+    holders: list[NodeId]
+    """The nodes that report holding the address.
+
+    If it is empty and there is no `problem`, the holder may be a node whose report is missing.
+    """
+    constraints: tuple[str, ...]
+    uses_hook: bool
 
 
 class EventRow(Struct, frozen=True):

@@ -30,12 +30,20 @@ from cluster.model.access import allowed_names, anti_spoofing
 from cluster.model.acme_certificate import certificate_key
 from cluster.model.balance import balance_of
 from cluster.model.conditions import describe_conditions
-from cluster.model.ids import NodeId, ServiceId
+from cluster.model.ids import NetworkId, NodeId, ServiceId
 from cluster.model.network import Network
 from cluster.model.node import Node, NodeState, node_name
 from cluster.model.port_access import describe_access
-from cluster.model.service import PublishMode, RestartCondition, Service, ServiceMode, UpdateState
-from cluster.model.task import Task, TaskState, is_ended
+from cluster.model.service import (
+    Endpoint,
+    PortSpec,
+    PublishMode,
+    RestartCondition,
+    Service,
+    ServiceMode,
+    UpdateState,
+)
+from cluster.model.task import Task, TaskState, can_use_ipv6, guest_state, is_ended
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 
@@ -44,6 +52,7 @@ RECENT_S = 120.0
 
 Without it, a task that crashes repeatedly would look healthy between its crashes.
 """
+_Networks = Mapping[NetworkId, Network]
 _FAILED = ("failed", "rejected")
 _UPDATES: Mapping[UpdateState, Level] = {
     UpdateState.UPDATING: "warning",
@@ -93,16 +102,25 @@ def node_row(node: Node, leader: NodeId | None, gossip_state: str) -> NodeRow:
 def network_row(network: Network) -> NetworkRow:
     """Return a network's row, including its address capacity."""
     spec = network.spec
-    subnets = ", ".join(filter(None, (*(it.subnet for it in network.subnets), network.subnet6)))
-    size = sum(map(capacity, network.subnets))
-    return NetworkRow(spec.name, subnets, size, network.vni, spec.is_encrypted)
+    return NetworkRow(
+        name=spec.name,
+        subnets=list(filter(None, (*(it.subnet for it in network.subnets), network.subnet6))),
+        capacity=sum(map(capacity, network.subnets)),
+        vni=network.vni,
+        is_encrypted=spec.is_encrypted,
+        is_attachable=spec.attachable,
+        mtu=spec.mtu,
+    )
 
 
-def task_rows(tasks: Collection[Task], lost: Collection[str], now: float) -> dict[str, TaskRow]:
+def task_rows(
+    tasks: Collection[Task], networks: _Networks, lost: Collection[str], now: float
+) -> dict[str, TaskRow]:
     """Return the rows of one service's tasks by task ID, oldest first.
 
     Args:
         tasks: All tasks of the service, including its task history.
+        networks: The known networks, by ID.
         lost: The IDs of the nodes that are down or unreachable.
         now: The current Unix time in seconds.
     """
@@ -113,6 +131,10 @@ def task_rows(tasks: Collection[Task], lost: Collection[str], now: float) -> dic
         state, level, problem = _diagnose(task, latest.get(slot), lost, now)
         latest[slot] = task
         is_open = task.status.state is TaskState.RUNNING and not task.status.is_opening
+        addresses: dict[str, str] = {a.network: a.address for a in task.attachments}
+        # A worker does not have the specs of other nodes' tasks, which may disable IPv6.
+        has_ipv6 = bool(task.spec.image) and can_use_ipv6(task)
+        ports = (task.host_ports or ()) if task.guest is None else task.guest.ports
         rows[task.id] = TaskRow(
             name=replica_name(task),
             service=task.service,
@@ -122,10 +144,30 @@ def task_rows(tasks: Collection[Task], lost: Collection[str], now: float) -> dic
             problem=problem,
             since=task.status.timestamp,
             is_serving=is_open and level != "ended" and task.node not in lost,
-            addresses={a.network: a.address for a in task.attachments},
+            addresses=addresses,
             guest="" if task.guest is None else task.guest.kind.value,
+            addresses6=_addresses6(addresses, networks) if has_ipv6 else {},
+            ports=tuple(map(_describe_port, ports)),
         )
     return rows
+
+
+def _addresses6(addresses: Mapping[str, str], networks: _Networks) -> dict[str, str]:
+    """Return the IPv6 counterparts of IPv4 addresses. Both are keyed by network ID."""
+    return {
+        key: str(found.ip)
+        for key, address in addresses.items()
+        if (network := networks.get(NetworkId(key))) and (found := network.address6(address))
+    }
+
+
+def _describe_port(port: PortSpec) -> str:
+    access = describe_access(port.access).replace(",", ", ")  # lets long lists wrap
+    return (
+        f"{port.published_port or '*'}:{port.target_port}/{port.protocol}"
+        + (" (host)" if port.mode is PublishMode.HOST else "")
+        + (f" {access}" if access else "")
+    )
 
 
 def _diagnose(
@@ -142,8 +184,9 @@ def _diagnose(
     crash = previous.status if previous is not None and has_failed(previous) else None
     if task.node in lost:
         state, level, problem = "lost", "critical", "its node is not responding"
-    elif task.guest is not None and status.is_opening:
-        state, problem = "disconnected", status.error
+    elif task.guest is not None:
+        state, problem = guest_state(task), status.error
+        level = "ok" if state == "connected" and not problem else "warning"
     elif status.error and status.state is TaskState.RUNNING:
         state, level, problem = "unhealthy", "critical", status.error
     elif crash is not None and state != "running":
@@ -191,10 +234,10 @@ class ServiceRows:
             service = snapshot.services.get(key)
             group = snapshot.tasks.by_service.get(key, NO_TASKS)
             nodes = snapshot.nodes if service and service.spec.mode.is_global else None
-            inputs = (service, group, lost, snapshot.certificates, nodes)
+            inputs = (service, group, lost, snapshot.certificates, snapshot.networks, nodes)
             entry = self._entries.get(key)
             if entry is None or entry.inputs != inputs or now >= entry.valid_until:
-                tasks = task_rows(group.values(), lost, now)
+                tasks = task_rows(group.values(), snapshot.networks, lost, now)
                 row = _service_row(service, snapshot, tasks, now) if service else None
                 failed = failures(group.values())
                 entry = _Entry(inputs, _valid_until(service, failed, now), row, tasks, failed)
@@ -236,7 +279,9 @@ def _service_row(
     if certificate_error:
         found.append(("warning", f"certificate: {certificate_error}"))
     level, problem = min(found, key=lambda each: each[0] != "critical", default=_NO_PROBLEM)
-    vips = {v.network: v.address for v in endpoint.virtual_addresses} if endpoint else {}
+    vips: dict[str, str] = {
+        v.network: v.address for v in (endpoint or Endpoint()).virtual_addresses
+    }
     done = sum(row.is_serving for row in current)
     update = Update(status.state.value, status.message, status.started_at, done) if status else None
     return ServiceRow(
@@ -250,12 +295,7 @@ def _service_row(
         problem=problem,
         networks={a.target: vips.get(a.target, "") for a in spec.task.networks},
         aliases=sorted({alias for a in spec.task.networks for alias in a.aliases}),
-        ports=[
-            f"{p.published_port or '*'}:{p.target_port}/{p.protocol}"
-            + (" (host)" if p.mode is PublishMode.HOST else "")
-            + (f" {describe_access(p.access)}" if p.access.is_restricted else "")
-            for p in (endpoint.ports if endpoint else ())
-        ],
+        ports=[_describe_port(port) for port in (endpoint.ports if endpoint else ())],
         hostnames=spec.https.names if spec.https else (),
         certificate=certificate,
         update=update,
@@ -263,6 +303,7 @@ def _service_row(
         allow=allowed_names(spec.labels),
         balance=balance_of(spec.labels).value,
         anti_spoofing=anti_spoofing(spec.labels),
+        vips6=_addresses6(vips, snapshot.networks),
     )
 
 

@@ -75,7 +75,7 @@ def top(*, once: bool) -> None:
 def render(
     tables: Tables, now: float, width: int = sys.maxsize, height: int = sys.maxsize
 ) -> list[Line]:
-    """Lay out the node and service tables as lines without control characters.
+    """Lay out the tables as lines without control characters.
 
     Args:
         tables: Dashboard rows, keyed by table name and row ID.
@@ -103,9 +103,33 @@ def render(
         width,
     )
     available = height - len(head)
+    others = _addresses_and_attachments(tables, width)
+    others = _cut(others, max(available // 4, available - len(nodes) - len(services)))
+    available -= len(others)
     nodes = _cut(nodes, max(available // 3, available - len(services)))
-    lines = [*head, *nodes, *_cut(services, available - len(nodes))][:height]
+    lines = [*head, *nodes, *others, *_cut(services, available - len(nodes))][:height]
     return [(printable(text), style) for text, style in lines]
+
+
+def _addresses_and_attachments(tables: Tables, width: int) -> list[Line]:
+    """Return the tables of floating addresses and of attachments, omitting an empty one."""
+
+    def names(*nodes: str) -> str:
+        return ",".join(tables["nodes"][it]["name"] for it in nodes if it in tables["nodes"]) or "-"
+
+    addresses = [
+        (row, [row["name"], names(*row["holders"]), row["problem"]])
+        for row in tables["floating"].values()
+    ]
+    guests = [
+        (row, [row["name"], row["guest"], names(row["node"]), row["state"], row["problem"]])
+        for row in tables["tasks"].values()
+        if row.get("guest") and row["level"] != "ended"
+    ]
+    lines = _table(("ADDRESS", "HOLDER", "PROBLEM"), addresses, width) if addresses else []
+    if guests:
+        lines += _table(("ATTACHMENT", "KIND", "NODE", "STATE", "PROBLEM"), guests, width)
+    return lines
 
 
 def _node(row: Row, tasks: int, load: Row | None) -> list[str]:
@@ -120,6 +144,8 @@ def _service(row: Row, traffic: Row) -> list[str]:
     note, update = row["problem"], row["update"]
     if update and not update["state"].endswith("completed"):
         note = f"[{update['done']}/{row['desired']} updated] {note}"
+    if denied := traffic.get("denied"):
+        note = f"[{_number(denied)} packets/s denied] {note}"
     rates = (_number(traffic.get(key, 0)) for key in keys)
     return [row["name"], f"{row['ready']}/{row['desired']}", *rates, note]
 

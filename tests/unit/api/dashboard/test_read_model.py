@@ -11,15 +11,19 @@ from hypothesis import strategies as st
 
 from cluster.allocation.records import EndpointRecord, Phase, RecordPort
 from cluster.api.dashboard import timeline
+from cluster.api.dashboard.ingress import ingress_tables
 from cluster.api.dashboard.merge import service_tables
-from cluster.api.dashboard.reports import Replica, ServiceReport, Traffic
-from cluster.api.dashboard.rows import BalancerRow, EventRow, ServiceRow, changes
+from cluster.api.dashboard.reports import Load, NodeReport, Replica, ServiceReport, Traffic
+from cluster.api.dashboard.rows import BalancerRow, EventRow, FloatingRow, ServiceRow, changes
 from cluster.api.dashboard.sampling import CounterOwners, Totals, rates, traffic_by_service
-from cluster.api.dashboard.state import RECENT_S, ServiceRows, task_rows
+from cluster.api.dashboard.state import RECENT_S, ServiceRows, node_row, task_rows
 from cluster.api.dashboard.worker_snapshot import worker_snapshot
 from cluster.model.assignment import Assignment, ClusterInfo
+from cluster.model.floating import FloatingAddress, FloatingInfo
+from cluster.model.guest import GuestKind, GuestSpec
 from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.meta import Meta
+from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Availability, Role
 from cluster.model.service import (
     Endpoint,
@@ -127,7 +131,7 @@ def test_balancers_are_compared_and_foreign_replica_reports_ignored() -> None:
     snapshot, target = cluster(task(1), task(2, slot=2), task(3, FAILED, 3)), "net/10.0.0.99"
     held = [["10.0.0.1", "10.0.0.2"], ["10.0.0.1", "10.0.0.3"]]
     report = ServiceReport({target: held}, {"t1": Replica("healthy", "", "forged")}, [], None)
-    rows = task_rows(snapshot.tasks.values(), (), 0)
+    rows = task_rows(snapshot.tasks.values(), {}, (), 0)
 
     tables = service_tables(WEB, rows, {NodeId("n2"): report}, snapshot, GATEWAY_POOL)
 
@@ -142,7 +146,7 @@ def test_expected_backends_depend_on_the_balancing_method(balance: str, missing:
     remote = replace(task(3, slot=3), node=NodeId("n2"))
     snapshot = cluster(task(1), task(2, slot=2), remote, service=service)
     reports = {NODE: ServiceReport({"net/10.0.0.99": [["10.0.0.1"]]}, {}, [], None)}
-    rows = task_rows(snapshot.tasks.values(), (), 0)
+    rows = task_rows(snapshot.tasks.values(), {}, (), 0)
     (row,) = service_tables(WEB, rows, reports, snapshot, GATEWAY_POOL)["balancers"].values()
     assert row == BalancerRow(NODE, "net/10.0.0.99", 1 + len(missing), ["web.1"], missing, [])
 
@@ -198,8 +202,61 @@ def test_balancer_row_is_bounded_and_names_global_tasks_by_node() -> None:
     snapshot = cluster(task(1, slot=0))
     held = [[f"{i}.{j}" for j in range(200)] for i in range(50)]
     reports = {NODE: ServiceReport({"net/10.0.0.99": held}, {}, [], None)}
-    rows = task_rows(snapshot.tasks.values(), (), 0)
+    rows = task_rows(snapshot.tasks.values(), {}, (), 0)
     (row,) = service_tables(WEB, rows, reports, snapshot, GATEWAY_POOL)["balancers"].values()
     assert isinstance(row, BalancerRow)
     assert 0 < len(row.unexpected) < 1000
     assert row.missing == ["web on w1"]
+
+
+@pytest.mark.parametrize(
+    ("claims", "silent", "dead", "holders", "problem"),
+    [
+        ("a", "", "", "a", ""),
+        ("", "", "", "", "has no holder"),
+        ("ab", "", "", "ab", "has 2 holders"),
+        ("ac", "", "", "a", ""),  # c is not a candidate
+        ("c", "", "", "", "has no holder"),
+        ("", "a", "", "", ""),  # a may hold it
+        ("", "a", "a", "", "has no holder"),
+        ("ab", "", "a", "b", ""),  # the report of a is outdated
+        ("a", "", "a", "a", ""),
+    ],
+)
+def test_floating_address_needs_exactly_one_candidate_as_holder(
+    claims: str, silent: str, dead: str, holders: str, problem: str
+) -> None:
+    address, ids = "192.0.2.50", [NodeId(it) for it in "abc"]
+    floating = FloatingInfo(FloatingAddress(address), (*ids[:2], NodeId("removed")))
+    nodes = {
+        str(it): node_row(make_node(it, it, Role.WORKER), None, "dead" if it in dead else "")
+        for it in ids
+    }
+    reports = {
+        it: NodeReport(Load(floating_addresses=["<b>", address if it in claims else ""]), {}, {})
+        for it in ids
+        if it not in silent
+    }
+    tables = ingress_tables(ClusterInfo(ClusterId("c"), floating=(floating,)), nodes, reports)
+    (row,) = tables["floating"].values()
+    assert isinstance(row, FloatingRow)
+    assert ("".join(row.holders), row.problem.partition(":")[0]) == (holders, problem)
+    assert row.level == ("critical" if problem else "ok")
+
+
+def test_disconnected_attachment_is_a_warning() -> None:
+    guest = replace(task(1, replace(RUNNING, is_opening=True)), guest=GuestSpec(GuestKind.TAP))
+    (row,) = task_rows([guest], {}, (), 0).values()
+    assert (row.guest, row.state, row.level) == ("tap", "disconnected", "warning")
+
+
+def test_dual_stack_addresses_are_shown_except_for_guests() -> None:
+    network = Network(NET, NetworkSpec("net"), subnet="10.0.0.0/24", subnet6="fd00::/64")
+    guest = replace(task(2, slot=2), guest=GuestSpec(GuestKind.HOST))
+    rows = ServiceRows()
+    rows.update(replace(cluster(task(1), guest), networks={NET: network}), frozenset(), 1)
+    assert rows.services[WEB].vips6 == {NET: "fd00::63"}
+    assert [(it.state, it.addresses6) for it in rows.tasks.values()] == [
+        ("running", {NET: "fd00::1"}),
+        ("connected", {}),
+    ]

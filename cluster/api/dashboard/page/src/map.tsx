@@ -66,16 +66,13 @@ function Attention() {
   const shown = showsAll.value ? problems : problems.slice(0, PROBLEMS_MAX);
   return (
     <Panel title="Needs attention">
-      {!problems.length && <p class="hint">No node or service has a known problem.</p>}
+      {!problems.length && <p class="hint">There are no known problems.</p>}
       <ul class="problems">
         {shown.map((row) => (
           <li key={row.id}>
-            <a
-              class={`notice ${row.level}`}
-              href={"role" in row ? "#/nodes" : `#/service/${row.id}`}
-            >
+            <a class={`notice ${row.level}`} href={row.href}>
               <strong>
-                <i class="dot" /> {"role" in row ? `Node ${row.name}` : row.name}
+                <i class="dot" /> {row.name}
               </strong>{" "}
               {row.problem}
             </a>
@@ -246,7 +243,8 @@ function caption(service: Service, tasks?: Task[], traffic?: Traffic): string {
     return `replica ${worst.name.slice(service.name.length + 1)} ${worst.state}`;
   }
   if (!tasks && service.desired && service.ready === service.desired) return "completed";
-  const entry = service.hostnames[0] ?? service.ports[0]?.replace(/(\d+).*/, ":$1");
+  if (traffic?.denied) return `${count(traffic.denied)} denied/s`;
+  const entry = service.hostnames[0] ?? service.ports[0]?.replace(/([^:]+).*/, ":$1");
   return [entry, traffic?.connections && `${count(traffic.connections)} conn/s`]
     .filter(Boolean)
     .join(" · ");

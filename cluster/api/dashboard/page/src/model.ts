@@ -24,6 +24,9 @@ export interface Task extends StatusRow {
   since: number;
   is_serving: boolean;
   addresses: Record<string, string>;
+  guest: string;
+  addresses6: Record<string, string>;
+  ports: string[];
 }
 export interface Service extends StatusRow {
   image: string;
@@ -38,14 +41,29 @@ export interface Service extends StatusRow {
   certificate: string;
   update: { state: string; message: string; started_at: number; done: number } | null;
   can_roll_back: boolean;
+  allow: string[] | null;
+  anti_spoofing: boolean | null;
+  balance: string;
+  vips6: Record<string, string>;
 }
 export interface Network {
   id: string;
   name: string;
-  subnet: string;
+  subnets: string[];
   capacity: number;
   vni: number;
   is_encrypted: boolean;
+  is_attachable: boolean;
+  mtu: number;
+}
+export interface Ingress {
+  serves_ipv6: boolean;
+  mtu: number | null;
+}
+export interface Floating extends StatusRow {
+  holders: string[];
+  constraints: string[];
+  uses_hook: boolean;
 }
 export interface Event {
   id: string;
@@ -58,6 +76,7 @@ export interface Traffic {
   connections?: number;
   requests?: number;
   errors?: number;
+  denied?: number;
   received_bytes?: number;
   sent_bytes?: number;
   networks?: Rates;

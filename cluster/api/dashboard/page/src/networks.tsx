@@ -1,9 +1,20 @@
-// The address usage of all networks, and the endpoints of a single network.
+// The address usage of all networks, their attachments, and the endpoints of a single network.
 import { useMemo } from "preact/hooks";
 import { byteRate, plural } from "./format";
+import { FloatingAddresses, PublishedPorts } from "./ingress";
 import type { Network, Task } from "./model";
-import { Badge, Bar, Panel, Table } from "./parts";
-import { byLevel, cluster, compare, liveTasks, networks, nodeName, services, sum } from "./store";
+import { Badge, Bar, Lines, Panel, Table, mostSevereFirst } from "./parts";
+import {
+  attachments,
+  byLevel,
+  cluster,
+  compare,
+  liveTasks,
+  networks,
+  nodeName,
+  services,
+  sum,
+} from "./store";
 
 const tasksIn = (id: string) => liveTasks.value.filter((task) => task.addresses[id]);
 const vipsIn = (id: string) => services.value.filter((service) => service.networks[id]);
@@ -22,7 +33,45 @@ export const NetworksView = () => (
         </section>
       ))}
     </div>
+    <FloatingAddresses />
+    <Attachments tasks={attachments.value} />
+    <PublishedPorts />
   </>
+);
+
+export function Attachments({ tasks }: { tasks: Task[] }) {
+  if (!tasks.length) return null;
+  const head = ["Name", "Kind", "State", "Node", "Address", "Problem, published ports"];
+  return (
+    <Panel title="Attachments">
+      <Table label="Attachments" head={head}>
+        {mostSevereFirst(tasks).map((task) => (
+          <tr key={task.id} class={task.level}>
+            <th scope="row">{task.name}</th>
+            <td>{task.guest}</td>
+            <td>
+              <Badge level={task.level}>{task.state}</Badge>
+            </td>
+            <td>{nodeName(task.node)}</td>
+            <td>
+              {Object.entries(task.addresses).map(([id, address]) => (
+                <>
+                  <NetworkLink id={id} /> {address}
+                </>
+              ))}
+            </td>
+            <td class="text">
+              <Lines of={[task.problem, ...task.ports]} />
+            </td>
+          </tr>
+        ))}
+      </Table>
+    </Panel>
+  );
+}
+
+export const NetworkLink = ({ id }: { id: string }) => (
+  <a href={`#/network/${id}`}>{cluster.networks.value.get(id)?.name ?? id}</a>
 );
 
 export function NetworkView({ id }: { id: string }) {
@@ -49,7 +98,9 @@ export function NetworkView({ id }: { id: string }) {
           <Table label="Virtual IPs" head={["Address", "Service", "Traffic"]}>
             {vipsIn(id).map((service) => (
               <tr key={service.id}>
-                <th scope="row">{service.networks[id]}</th>
+                <th scope="row">
+                  <Lines of={[service.networks[id], service.vips6[id]]} />
+                </th>
                 <td>
                   <a href={`#/service/${service.id}`}>{service.name}</a>
                 </td>
@@ -67,9 +118,12 @@ function Endpoint({ task, network, node }: { task: Task; network: string; node: 
   return useMemo(
     () => (
       <tr class={task.level}>
-        <th scope="row">{task.addresses[network]}</th>
+        <th scope="row">
+          <Lines of={[task.addresses[network], task.addresses6[network]]} />
+        </th>
         <td>
           <a href={`#/service/${task.service}`}>{task.name}</a>
+          {task.guest && <small> {task.guest}</small>}
         </td>
         <td>{node}</td>
         <td>
@@ -89,8 +143,11 @@ function Usage({ network }: { network: Network }) {
   return (
     <>
       <p class="hint">
-        {network.subnet} · VNI {network.vni} ·{" "}
+        {network.subnets.join(", ")}
+        <br />
+        VNI {network.vni} · MTU {network.mtu} ·{" "}
         {network.is_encrypted ? "encrypted" : "not encrypted"}
+        {network.is_attachable && " · attachable"}
       </p>
       <Bar label="In use" share={used / (capacity || 1)} text={`${used} of ${capacity}`} />
       <p>

@@ -5,7 +5,7 @@ import { ActionButton } from "./actions";
 import { byteRate, count, plural } from "./format";
 import type { Level, Link, Node, Task } from "./model";
 import { Badge, Bar, Panel, Table, mostSevereFirst } from "./parts";
-import { byLevel, cluster, nodes, tasksOfNode } from "./store";
+import { byLevel, cluster, floating, nodes, tasksOfNode } from "./store";
 
 const LEVELS: Record<string, Level> = { alive: "ok", relayed: "warning", suspect: "warning" };
 
@@ -45,6 +45,7 @@ function Unscheduled() {
 function NodeCard({ node }: { node: Node }) {
   const tasks = useComputed(() => tasksOfNode.value.get(node.id)).value;
   const load = cluster.loads.value.get(node.id);
+  const held = floating.value.filter(({ holders }) => holders.includes(node.id));
   const isActive = node.availability === "active";
   const used = (share: number, total: number, unit: string) =>
     `${Math.round(share * 100)}%${total ? ` of ${count(total)} ${unit}` : ""}`;
@@ -75,6 +76,7 @@ function NodeCard({ node }: { node: Node }) {
           .filter(Boolean)
           .join(" · ")}
       </p>
+      {held.length > 0 && <p class="hint">Holds {held.map(({ name }) => name).join(", ")}</p>}
       {node.problem && (
         <p class="notice">
           {node.name} {node.problem}
@@ -110,6 +112,7 @@ function Chips({ tasks }: { tasks?: Task[] }) {
             title={task.problem || undefined}
           >
             {task.name}
+            {task.guest && ` (${task.guest})`}
             {task.state !== "running" && ` ${task.state}`}
           </a>
         ))}

@@ -62,6 +62,28 @@ export const Table = ({ label, head, children }: { label: string; head: string[]
   </div>
 );
 
+/** Renders each text on its own line, and omits missing ones. */
+export const Lines = ({ of }: { of: (string | undefined)[] }) => (
+  <>{of.map((text) => text && <div>{text}</div>)}</>
+);
+
+/** A list of named values. Names without a value are omitted. */
+export const Facts = ({ of }: { of: Record<string, ComponentChildren[]> }) => (
+  <dl class="facts">
+    {Object.entries(of).map(
+      ([name, values]) =>
+        values.length > 0 && (
+          <div key={name}>
+            <dt>{name}</dt>
+            {values.map((value) => (
+              <dd>{value}</dd>
+            ))}
+          </div>
+        ),
+    )}
+  </dl>
+);
+
 /** One dot per task, most severe first. */
 export function Dots({ tasks, max }: { tasks: Task[] | undefined; max: number }) {
   return useMemo(

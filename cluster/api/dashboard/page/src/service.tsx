@@ -5,7 +5,8 @@ import { ActionButton } from "./actions";
 import { follow, table } from "./client";
 import { byteRate, clock, count, date } from "./format";
 import type { Balancer, Line, Replica, Service } from "./model";
-import { Ago, Badge, Bar, Figures, Panel, Table, mostSevereFirst } from "./parts";
+import { Attachments, NetworkLink } from "./networks";
+import { Ago, Badge, Bar, Facts, Figures, Lines, Panel, Table, mostSevereFirst } from "./parts";
 import { cluster, compare, isVisible, nodeName, services, tasksOfService } from "./store";
 
 const [REPLICAS_MAX, ENDED_MAX, NAMES_MAX] = [50, 5, 6];
@@ -23,6 +24,13 @@ export function ServiceView({ id }: { id: string }) {
   const service = cluster.services.value.get(id);
   const container = cluster.tasks.value.get(id);
   if (!service && !container) return <h1>Service not found on this node</h1>;
+  if (container?.guest)
+    return (
+      <>
+        <h1>Attachment {container.name}</h1>
+        <Attachments tasks={[container]} />
+      </>
+    );
   return (
     <>
       {service ? <Summary service={service} /> : <h1>Container {container!.name}</h1>}
@@ -36,6 +44,7 @@ export function ServiceView({ id }: { id: string }) {
           <Addresses service={service} detail={detail} />
         </div>
       )}
+      {service && <Diagnose service={service} />}
       <Logs detail={detail} />
     </>
   );
@@ -60,6 +69,7 @@ function Summary({ service }: { service: Service }) {
             "Connections/s": count(traffic.connections),
             ...(service.hostnames.length ? { "Requests/s": count(traffic.requests) } : {}),
             "Errors/s": count(traffic.errors),
+            ...(service.allow ? { "Denied packets/s": count(traffic.denied) } : {}),
             Received: byteRate(traffic.received_bytes),
             Sent: byteRate(traffic.sent_bytes),
           }}
@@ -133,7 +143,12 @@ function Replicas({ id, detail }: { id: string; detail: Detail }) {
               <td>
                 <Badge level={task.level}>{task.state}</Badge>
               </td>
-              <td>{nodeName(task.node)}</td>
+              <td>
+                {nodeName(task.node)}
+                <small>
+                  <Lines of={task.ports.map((port) => port.split(" ")[0])} />
+                </small>
+              </td>
               <td>
                 <Ago at={task.since} />
               </td>
@@ -211,7 +226,7 @@ function Addresses({ service, detail }: { service: Service; detail: Detail }) {
   const facts = {
     Networks: networks.map(([id, vip]) => (
       <>
-        <a href={`#/network/${id}`}>{cluster.networks.value.get(id)?.name ?? id}</a> {vip}
+        <NetworkLink id={id} /> {vip} {service.vips6[id]}
       </>
     )),
     "DNS names": networks.length ? [service.name, `tasks.${service.name}`, ...service.aliases] : [],
@@ -220,25 +235,46 @@ function Addresses({ service, detail }: { service: Service; detail: Detail }) {
     Certificate: [service.certificate, isFinite(expiresAt) && `expires ${date(expiresAt)}`].filter(
       Boolean,
     ),
+    Balancing: networks.length || service.ports.length ? [service.balance] : [],
+    "Allowed callers": service.allow ? [[...service.allow, "its own replicas"].join(", ")] : [],
+    "Anti-spoofing": service.anti_spoofing === null ? [] : [service.anti_spoofing ? "on" : "off"],
     Calls: peers((other) => rate(service, other)),
     "Called by": peers((other) => rate(other, service)),
   };
-  const known = Object.entries(facts).filter(([, values]) => values.length);
+  const isEmpty = Object.values(facts).every((values) => !values.length);
   return (
     <Panel
       title="Names and connections"
-      hint={known.length ? "" : "This service has no networks or published ports."}
+      hint={isEmpty ? "This service has no networks or published ports." : ""}
     >
-      <dl class="facts">
-        {known.map(([name, values]) => (
-          <div key={name}>
-            <dt>{name}</dt>
-            {values.map((value) => (
-              <dd>{value}</dd>
-            ))}
-          </div>
-        ))}
-      </dl>
+      <Facts of={facts} />
+    </Panel>
+  );
+}
+
+/** Only shows the command, because it sends probes, which read-only viewers may not do. */
+function Diagnose({ service }: { service: Service }) {
+  const selected = useSignal("");
+  const callers = services.value.filter(({ id }) => id !== service.id);
+  const caller = callers.find(({ id }) => id === selected.value);
+  if (!callers.length) return null;
+  return (
+    <Panel title="Diagnose a connection">
+      <label>
+        To find out why{" "}
+        <select onChange={(event) => (selected.value = event.currentTarget.value)}>
+          <option value="">a service</option>
+          {callers.map(({ id, name }) => (
+            <option key={id} value={id}>
+              {name}
+            </option>
+          ))}
+        </select>{" "}
+        cannot reach {service.name}, run this on a manager:
+      </label>
+      <code>
+        hivewire network diagnose {caller?.name ?? "SOURCE"} {service.name}
+      </code>
     </Panel>
   );
 }

@@ -11,6 +11,8 @@ export const cluster = {
   viewer: table<{ may_act: boolean }>(),
   nodes: table<m.Node>(),
   networks: table<m.Network>(),
+  ingress: table<m.Ingress>(),
+  floating: table<m.Floating>(),
   services: table<m.Service>(),
   tasks: table<m.Task>(),
   events: table<m.Event>(),
@@ -42,8 +44,21 @@ export const liveTasks = computed(() =>
 );
 export const tasksOfService = grouped("service");
 export const tasksOfNode = grouped("node");
+export const attachments = computed(() =>
+  liveTasks.value.filter((task) => task.guest).sort(byName),
+);
+export const floating = computed(() => [...cluster.floating.value.values()].sort(byName));
 export const problems = computed(() =>
-  [...nodes.value, ...services.value].filter((row) => row.level !== "ok").sort(byLevel),
+  [
+    ...failing(nodes.value, (row) => ({ name: `Node ${row.name}`, href: "#/nodes" })),
+    ...failing(floating.value, (row) => ({ name: `Address ${row.name}`, href: "#/network" })),
+    ...failing(services.value, (row) => ({ href: `#/service/${row.id}` })),
+    ...failing(attachments.value, (row) => ({
+      name: `Attachment ${row.name}`,
+      problem: [`is ${row.state}`, row.problem].filter(Boolean).join(": "),
+      href: `#/service/${row.id}`,
+    })),
+  ].sort(byLevel),
 );
 export const totals = computed(() => {
   const rows = [...cluster.traffic.value.values()];
@@ -63,6 +78,16 @@ effect(() => {
     samples.value = [...kept.slice(1 - SAMPLES_MAX), { at, ...totals.peek() }];
   }
 });
+
+type Link = { href: string };
+
+/** Returns the rows that have a problem, each with the fields that `describe` adds or replaces. */
+function failing<Row extends m.StatusRow>(
+  rows: Row[],
+  describe: (row: Row) => Link & Partial<m.StatusRow>,
+): (m.StatusRow & Link)[] {
+  return rows.filter((row) => row.level !== "ok").map((row) => ({ ...row, ...describe(row) }));
+}
 
 /** Groups the live tasks. An unchanged group stays the same array, and is not rendered again. */
 function grouped(field: "service" | "node") {

@@ -15,6 +15,7 @@ import { shop } from "./shop.js";
 
 const PHONE = { width: 390, height: 844 };
 const PREFIX = "/some/path";
+const ROOT_ONLY = { skip: process.getuid() !== 0 && "needs root" };
 const shared = mkdtempSync("/tmp/hw-page-");
 const directory = `${shared}-c`;
 const socket = (node) => `${directory}/${node}/api.sock`;
@@ -174,12 +175,63 @@ test("an update fails, and is rolled back", async (t) => {
   await see("h2", "Update: rollback");
 });
 
+test("networks, ports and policies are shown, however long their settings are", async () => {
+  const sources = Array.from({ length: 12 }, (_, i) => `2001:db8:aaaa:bbbb:cccc:${i + 1}::/96`);
+  await hivewire("network create --ipv6 --opt com.docker.network.driver.mtu=1400 dual");
+  await hivewire("network create --attachable --subnet 10.91.0.0/24 --subnet 10.92.0.0/24 lab");
+  await hivewire(
+    "service create --detach --name vault --network dual --network shop_back " +
+      "--constraint node.hostname==m1 --publish 18421:80 --publish target=80,mode=host " +
+      `--label hivewire.port.18421.from=${sources} --label hivewire.balance=client-ip ` +
+      "--label hivewire.allow=shop_auth host busybox httpd -f",
+  );
+  await follow("nav a", "Networks");
+  await see(".panel", /^dual10\.[\d./]+, fd[\w:]+\/64VNI.* MTU 1350/);
+  await see(".panel", /^lab10.91.0.0\/24, 10.92.0.0\/24VNI.* attachable/);
+  await see(".panel", /IPv4 and IPv6 clients.*vaultclient-ip.*18421:80\/tcp from 2001:db8:/);
+  await follow("h2 a", "dual");
+  await see("tr", /^10\.[\d.]+fd[\w:]+vault\.1m1running/);
+  await follow("tr a", "vault");
+  await see(".facts", /dual 10\.[\d.]+ fd.*client-ipAllowed callersshop_auth, its own replicas/);
+  await see("tr", /^vault\.1runningm1\d+:80\/tcp/);
+  writeFileSync(`${shared}/call`, "while :; do busybox wget http://vault; sleep 0.2; done");
+  await hivewire(
+    "service create --detach --name intruder --network shop_back " +
+      `--constraint node.hostname==m1 --stop-grace-period 100ms host sh ${shared}/call`,
+  );
+  await see(".figures", /Denied packets\/s(?!0R)/);
+  await page.getByRole("combobox").selectOption("intruder");
+  await see("code", "hivewire network diagnose intruder vault");
+  await inspect("policy");
+  await hivewire("service rm intruder");
+});
+
+test("attachments and floating addresses are shown", ROOT_ONLY, async () => {
+  await hivewire("address add --constraint node.hostname==w2 198.18.0.200");
+  await hivewire(
+    `-H unix://${socket("w2")} network attach lab --name legacy --host ` +
+      "--publish published=18422,target=80,mode=host",
+  );
+  await follow("nav a", "Networks");
+  await see("tr.ok", /^198.18.0.200w2/);
+  await see("tr.ok", /^legacyhostconnectedw2lab 10\.9[\d.]+18422:80/);
+  await inspect("networks");
+  assert.match(await hivewire("top"), /\n198.18.0.200 +w2\n.*\nlegacy +host +w2 +connected/s);
+});
+
 test("a killed node is shown as down", async (t) => {
   await follow("nav a", "Nodes");
   const kill = () => hivewire(`local kill w2 --tasks --dir ${directory}`);
   await shows(t, kill, '"down"', ".node.critical", "w2 is down");
   await see(".matrix tr", /^w1.*dead/);
   await inspect("nodes");
+});
+
+test("the address and the attachment of a dead node are problems", ROOT_ONLY, async () => {
+  await follow("nav a", "Map");
+  await see(".problems .critical", "Address 198.18.0.200 has no holder");
+  await follow(".problems a", "Attachment legacy is lost");
+  await see("h1", "Attachment legacy");
 });
 
 test("the timeline and hivewire top show the same changes", async () => {
