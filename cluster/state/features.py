@@ -26,7 +26,7 @@ from cluster.model.labels import (
 from cluster.model.network import NetworkSpec
 from cluster.model.node import NodeDescription, Role, node_name, runs_release
 from cluster.model.port_labels import FROM, split_port_label
-from cluster.model.service import ServiceSpec, publishes_sctp
+from cluster.model.service import Service, ServiceSpec, publishes_sctp
 from cluster.state.snapshot import Snapshot
 
 PREVIOUS_RELEASE = "0.2"
@@ -77,6 +77,14 @@ def has_ipv6_nodes(snapshot: Snapshot) -> bool:
     return bool(managers) and all(":" in node.address for node in managers)
 
 
+def _stored_service_features(service: Service) -> Iterator[str]:
+    yield from service_features(service.spec)
+    if service.endpoint and not all(port.published_port for port in service.endpoint.ports):
+        yield "host-mode ports that are chosen per task"
+    if service.previous_spec is not None:  # an automatic rollback may restore it at any time
+        yield from service_features(service.previous_spec)
+
+
 def features_in_use(snapshot: Snapshot) -> Iterator[str]:
     """Yield the features in the cluster state that the previous release does not support."""
     if has_ipv6_nodes(snapshot):
@@ -84,11 +92,7 @@ def features_in_use(snapshot: Snapshot) -> Iterator[str]:
     if snapshot.cluster is not None and snapshot.cluster.floating_addresses:
         yield FLOATING_ADDRESSES
     for service in snapshot.services.values():
-        yield from service_features(service.spec)
-        if service.endpoint and not all(port.published_port for port in service.endpoint.ports):
-            yield "host-mode ports that are chosen per task"
-        if service.previous_spec is not None:  # an automatic rollback may restore it at any time
-            yield from service_features(service.previous_spec)
+        yield from _stored_service_features(service)
     if snapshot.cluster is not None:
         yield from cluster_features(snapshot.cluster.spec)
     for network in snapshot.networks.values():

@@ -94,7 +94,7 @@ def _timeout_block(others: Sequence[tuple[str, int]], family: Family) -> list[st
     return [*head, f"  policy = {{ {values} }}", " }"]
 
 
-HASH_PROBE = "table ip hivewire_probe {\n chain probe {\n  meta mark set jhash ip saddr mod 2 seed 1\n }\n}\n"
+HASH_PROBE = "table ip hivewire_probe {\n chain c {\n  meta mark set jhash ip saddr mod 2\n }\n}\n"
 EGRESS_HOOK_PROBE = (
     "table netdev hivewire_probe {\n chain egress {\n"
     '  type filter hook egress device "lo" priority 0\n'
