@@ -78,7 +78,7 @@ class ModelNode:
     filters: dict[str, SourceFilter | None] = field(default_factory=dict[str, SourceFilter | None])
     desired: NodeState = field(default_factory=NodeState)
 
-    def perform(self, operation: diff.Operation) -> None:
+    def perform(self, operation: diff.Operation) -> None:  # noqa: C901  (one match)
         match operation:
             case diff.CreateBase() | diff.RemoveBase() | diff.AddPeers() | diff.DropPeers():
                 self._on_node(operation)
@@ -97,10 +97,8 @@ class ModelNode:
             case diff.FlushUnbalanced():
                 assert operation.vips or operation.ports
                 assert operation.sandbox is None or operation.sandbox in self.sandboxes
-            case diff.ResetForbidden():
-                assert self.rules is not None
-            case diff.ConnectGuest():
-                pytest.fail("the generated plans have no guests")
+            case diff.ResetForbidden() | diff.ConnectGuest():
+                pytest.fail("the generated plans have no port restrictions and no guests")
             case diff.FlushFlows() | diff.FlushRemovedBackends():
                 assert operation.flows
                 assert operation.sandbox is None or operation.sandbox in self.sandboxes
