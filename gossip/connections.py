@@ -7,6 +7,9 @@ client that opens thousands delays only itself.
 A new connection is never rejected. At the limit, the oldest connection of the holder (an address or
 a node) with the most connections is closed instead.
 
+An IPv6 client can use every address of its /64, but the nodes of a cluster often share one too.
+Both policies therefore choose a /64 first, and then an address within it.
+
 Invariants:
     An `AcceptQueue` holds at most `waiting_max` connections.
     A `ConnectionLimit` holds at most `connections_max` connections, and at most `per_holder_max` of
@@ -26,6 +29,16 @@ from gossip.messages import Address
 BACKLOG = 512
 _BATCH = 128
 """Maximum number of connections accepted before yielding to the event loop."""
+_IPV4_MAPPED = bytes(10) + b"\xff\xff"
+
+
+def source_network(holder: str) -> str:
+    """Return a key for the /64 of an IPv6 address. Any other holder is returned unchanged."""
+    try:
+        packed = socket.inet_pton(socket.AF_INET6, holder.partition("%")[0])
+    except OSError:
+        return holder
+    return holder if packed.startswith(_IPV4_MAPPED) else f"{packed[:8].hex()}/64"
 
 
 class AcceptQueue:
@@ -133,10 +146,8 @@ class ConnectionLimit(Generic[_C]):
         """Set the total limit and, optionally, a lower limit for each holder."""
         self._connections_max = connections_max
         self._per_holder_max = per_holder_max or connections_max
-        self._held: dict[str, dict[_C, None]] = {}
-        """Connections by holder, oldest first. Holders are in order of arrival; `take` rotates
-        them.
-        """
+        self._held: dict[str, dict[str, dict[_C, None]]] = {}
+        """Connections by `source_network` and holder, oldest first. `take` rotates both keys."""
         self._total = 0
         self.evictions = 0
         """The number of connections that `add` has evicted."""
@@ -150,13 +161,14 @@ class ConnectionLimit(Generic[_C]):
         Returns:
             The evicted connection, which the caller must close, or None.
         """
-        own = self._held.setdefault(holder, {})
+        own = self._held.setdefault(source_network(holder), {}).setdefault(holder, {})
         own[connection] = None
         self._total += 1
         if len(own) > self._per_holder_max:
             greediest = holder
         elif self._total > self._connections_max:
-            greediest = max(self._held, key=lambda held: len(self._held[held]))
+            holders = max(self._held.values(), key=lambda it: sum(map(len, it.values())))
+            greediest = max(holders, key=lambda it: len(holders[it]))
         else:
             return None
         self.evictions += 1
@@ -164,13 +176,16 @@ class ConnectionLimit(Generic[_C]):
 
     def remove(self, holder: str, connection: _C) -> None:
         """Unregister a connection. Does nothing if it was already evicted."""
-        own = self._held.get(holder, {})
+        network = source_network(holder)
+        own = self._held.get(network, {}).get(holder, {})
         if connection not in own:
             return  # already evicted
         del own[connection]
         self._total -= 1
         if not own:
-            del self._held[holder]
+            del self._held[network][holder]
+        if not self._held[network]:
+            del self._held[network]
 
     def take(self) -> tuple[str, _C]:
         """Remove one connection, taking turns among the clients (addresses or nodes) that hold any.
@@ -181,13 +196,13 @@ class ConnectionLimit(Generic[_C]):
         Raises:
             StopIteration: If no connection is registered.
         """
-        holder = next(iter(self._held))
-        oldest = self._drop_oldest(holder)
-        if holder in self._held:
-            self._held[holder] = self._held.pop(holder)  # move to the end of the rotation
-        return holder, oldest
+        network = next(iter(self._held))
+        self._held[network] = holders = self._held.pop(network)  # move to the end of the rotation
+        holder = next(iter(holders))
+        holders[holder] = holders.pop(holder)
+        return holder, self._drop_oldest(holder)
 
     def _drop_oldest(self, holder: str) -> _C:
-        oldest = next(iter(self._held[holder]))
+        oldest = next(iter(self._held[source_network(holder)][holder]))
         self.remove(holder, oldest)
         return oldest

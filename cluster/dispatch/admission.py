@@ -35,6 +35,7 @@ from cluster.state.features import check_node_supports, has_ipv6_nodes, storable
 from cluster.state.snapshot import Snapshot
 from cluster.store.replica import Replica
 from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, conflicting_network
+from gossip.connections import source_network
 from gossip.timers import TokenBuckets
 
 logger = logging.getLogger(__name__)
@@ -54,7 +55,7 @@ INDEX_SPREAD = 32
 Each node needs a unique index. The random choice makes concurrent joins unlikely to collide again.
 """
 JOINS_PER_ADDRESS, JOINS_PER_ADDRESS_S = 64, 0.2
-"""Rate limit for joins from one IP address: the burst size, and the refill rate per second."""
+"""Rate limit for joins from one IPv4 address or IPv6 /64: the burst, and the rate per second."""
 JOIN_VISIBLE_TIMEOUT_S = 2.0
 """Maximum wait for a newly committed node to appear in this manager's copy of the state."""
 
@@ -224,7 +225,7 @@ class Admission:
         self._rng = rng
         self._join_lock = asyncio.Lock()
         self._joins = TokenBuckets(rate=JOINS_PER_ADDRESS_S, burst=JOINS_PER_ADDRESS)
-        """Keyed by source IP address."""
+        """Keyed by `source_network`."""
 
     def authority(self) -> CertificateAuthority:
         """Return the cluster's certificate authority.
@@ -358,7 +359,9 @@ class Admission:
                 if known.spec.role is not role:
                     raise ConflictError(f"node {node_id} has already joined as a {known.spec.role}")
                 return known
-            if not attempt and not self._joins.take(seen_address, now=self._clock()):
+            if not attempt and not self._joins.take(
+                source_network(seen_address), now=self._clock()
+            ):
                 raise UnavailableError(
                     f"too many nodes have joined from {seen_address}, try again in a minute"
                 )

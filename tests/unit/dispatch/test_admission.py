@@ -186,6 +186,18 @@ async def test_joins_are_rate_limited_per_address(tmp_path: Path) -> None:
     assert (await rivalry.join("192.0.2.10")).address == "192.0.2.10"
 
 
+async def test_joins_from_one_ipv6_prefix_share_a_rate_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.dispatch.admission.JOINS_PER_ADDRESS", 1)
+    monkeypatch.setattr("cluster.dispatch.admission.check_addresses", lambda *_: None)
+    rivalry = Rivalry(tmp_path, defeats=0)
+    await rivalry.join("2001:db8::1")
+    with pytest.raises(UnavailableError, match="too many nodes have joined"):
+        await rivalry.join("2001:db8::2")
+    await rivalry.join("2001:db8:0:1::1")
+
+
 async def test_join_is_rejected_for_an_unsupported_release(tmp_path: Path) -> None:
     rivalry = Rivalry(tmp_path, defeats=0)
     await rivalry.join()

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from gossip.connections import AcceptQueue, ConnectionLimit
+from gossip.connections import AcceptQueue, ConnectionLimit, source_network
 
 
 @pytest.mark.parametrize("has_begun", [False, True])
@@ -55,3 +55,20 @@ def test_removed_connection_is_not_counted() -> None:
     assert limit.add("b", 3) == 2
     limit.remove("b", 2)  # already evicted
     assert len(limit) == 1
+
+
+@pytest.mark.parametrize("flood", ["2001:db8:bad::{:x}", "fe80::{:x}%eth0", "2001:db8::bad"])
+def test_ipv6_flood_evicts_and_delays_only_itself(flood: str) -> None:
+    """The flood rotates through its /64, or comes from one address in the cluster's own /64."""
+    limit = ConnectionLimit[str](8)
+    for node in ("2001:db8::1", "2001:db8::2", "::ffff:192.0.2.1"):
+        limit.add(node, "node")
+    assert "node" not in [limit.add(flood.format(n), f"flood {n}") for n in range(100)]
+    assert [limit.take()[1] for _ in range(5)].count("node") == 3
+
+
+def test_source_network_is_the_ipv6_prefix_or_the_holder_itself() -> None:
+    assert source_network("2001:db8::1") == source_network("2001:db8::2")
+    assert source_network("2001:db8::1") != source_network("2001:db8:0:1::1")
+    assert source_network("::ffff:192.0.2.1") != source_network("::ffff:192.0.2.2")
+    assert [source_network(it) for it in ("192.0.2.1", "no:de", "")] == ["192.0.2.1", "no:de", ""]
