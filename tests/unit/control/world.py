@@ -230,6 +230,7 @@ class World:
                 memory_bytes=int(options.get("memory", "8")) << 30,
                 networks=tuple(filter(None, options.get("uses", "").split(","))),
                 features=frozenset(Feature) - set(options.get("lacks", "").split(",")),
+                lacks_ipv6=options.get("lacks") == "ipv6",
                 conditions=frozenset(it for it in Condition if it in options.get("conditions", "")),
             ),
             index=index,
@@ -244,7 +245,10 @@ class World:
             options.get("subnet", ""), options.get("gateway", ""), options.get("range", "")
         )
         spec = NetworkSpec(
-            names[0], ingress="ingress" in options, subnets=(chosen,) if chosen.subnet else ()
+            names[0],
+            ingress="ingress" in options,
+            subnets=(chosen,) if chosen.subnet else (),
+            is_dual_stack="ipv6" in options,
         )
         self.apply([c.PutNetwork(Network(NetworkId(names[0]), spec))])
         return ""
