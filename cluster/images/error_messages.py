@@ -23,6 +23,7 @@ _UNAUTHORIZED = ("unauthorized", "authentication required", "invalid username/pa
 _DENIED = "denied"
 _UNKNOWN = ("manifest unknown", "name unknown", "name invalid", "repository name not known")
 _OTHER_PLATFORM = "no image found in"
+_INVALID_REFERENCE = "invalid reference format"
 
 
 def explain(error: str, reference: Reference) -> ImageError:
@@ -36,6 +37,11 @@ def explain(error: str, reference: Reference) -> ImageError:
         return (LoginRequiredError if is_unauthorized else AccessDeniedError)(
             f"pull access denied for {reference.familiar_name}, repository does not exist or may "
             f"require 'docker login': {text}"
+        )
+    if reference.domain.startswith("[") and _INVALID_REFERENCE in lowered:
+        return ImageError(
+            f"this version of skopeo does not accept the IPv6 address {reference.domain} as a "
+            "registry: use a hostname"
         )
     if _OTHER_PLATFORM in lowered:
         return ImageNotFoundError(f"no matching manifest for this host's CPU architecture: {text}")

@@ -37,7 +37,9 @@ GATEWAY = f"{SUBNET}.1"
 """Address of the registry and of the test's own clients."""
 IPV6_PREFIX = "2001:db8:77::"
 IPV6_GATEWAY = f"{IPV6_PREFIX}1"
-"""The same host on an IPv6-only LAN. The registry is not reachable there."""
+"""The same host on an IPv6-only LAN."""
+IPV6_REGISTRY = "registry.test"
+"""The name of `IPV6_GATEWAY` on the nodes, because skopeo takes no IPv6 address as a registry."""
 COMMAND_TIMEOUT_S = 240.0
 CONVERGENCE_TIMEOUT_S = 120.0
 DISK_BYTES = 16 << 30
@@ -175,6 +177,9 @@ class Node:
         suffix, gateway = ("/64 nodad", IPV6_GATEWAY) if ":" in self.address else ("/24", GATEWAY)
         self.run(f"ip address add {self.address}{suffix} dev eth0; ip link set eth0 up")
         self.run(f"ip route add default via {gateway}")
+        if gateway == IPV6_GATEWAY:
+            hosts = f"cat /etc/hosts; echo {gateway} {IPV6_REGISTRY}"
+            self.run(f"({hosts}) >/run/hosts; mount --bind /run/hosts /etc/hosts")
         self.start_daemon()
 
     def power_off(self) -> None:
@@ -318,10 +323,12 @@ def running_lab(
         directory.mkdir()
         stack.callback(shutil.rmtree, directory)
         stack.enter_context(_private_lan())
-        registry = stack.enter_context(running_registry(images=packed, host=GATEWAY))
-        write_registries_conf(directory / "registries.conf", registry.address)
         if is_ipv6:
             _ip(f"address add {IPV6_GATEWAY}/64 dev lan nodad")
+        host = IPV6_GATEWAY if is_ipv6 else GATEWAY
+        registry = stack.enter_context(running_registry(images=packed, host=host))
+        location = f"{IPV6_REGISTRY}:{registry.server_port}" if is_ipv6 else registry.address
+        write_registries_conf(directory / "registries.conf", location)
         nodes = [
             Node(directory, name, 11 + n, disk_bytes, is_ipv6=is_ipv6)
             for n, name in enumerate(names)

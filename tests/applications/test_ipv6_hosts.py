@@ -137,6 +137,10 @@ def test_mtu_option_allows_for_the_ipv6_header(lab: Lab) -> None:
         assert json.loads(lab["m1"].api.call("GET", f"/networks/{name}"))["TaskMTU"] == mtu
 
 
+def test_images_are_pulled_over_ipv6(lab: Lab) -> None:
+    assert "Downloaded newer image" in lab["m2"].docker("pull busybox")
+
+
 def test_published_port_on_loopback_reaches_every_replica(lab: Lab) -> None:
     fetch = shlex.join([sys.executable, "-ISc", FETCH, f"http://127.0.0.1:{PORT}"])
     assert len(set(lab["m2"].run(fetch).split())) == 3

@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import functools
 import re
+import socket
 import threading
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
@@ -48,6 +49,7 @@ class Registry(ThreadingHTTPServer):
             images: Additional images, keyed by `name:tag`. They override the generated ones.
             host: Address to listen on.
         """
+        self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
         super().__init__((host, port), _Handler)
         self._host = host
         self.images = dict(images or {})
@@ -58,7 +60,8 @@ class Registry(ThreadingHTTPServer):
     @property
     def address(self) -> str:
         """The listening address, as `host:port`."""
-        return f"{self._host}:{self.server_port}"
+        host = f"[{self._host}]" if ":" in self._host else self._host
+        return f"{host}:{self.server_port}"
 
     def manifest(self, name: str, reference: str) -> Blob | None:
         """Return the index or manifest for a tag or digest, or None if it does not exist."""

@@ -87,5 +87,10 @@ def test_registry_error_maps_to_api_error() -> None:
     assert kind("dial tcp 127.0.0.1:1: connect: connection refused") is UnavailableError
 
 
+def test_ipv6_registry_address_that_skopeo_rejects_gets_a_remedy() -> None:
+    error = 'level=fatal msg="invalid reference format"'
+    assert "use a hostname" in str(explain(error, parse_reference("[2001:db8::1]:5000/x")))
+
+
 async def test_search_is_not_supported(outside: Caller) -> None:
     assert "not supported" in await outside.refused("GET", "/images/search", 501, term="x")
