@@ -47,7 +47,7 @@ from dataplane.kernel.features import detect_features
 from dataplane.kernel.guests.namespaces import inspect_target
 from dataplane.kernel.host import forwarding, forwarding6, tables
 from dataplane.kernel.host.uplink import device_mtu
-from dataplane.kernel.listeners import open_ports, own_listeners
+from dataplane.kernel.listeners import open_ports, own_listeners, task_listeners
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.observe import observe
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
@@ -271,7 +271,7 @@ class KernelDriver:
 
     def task_listeners(self, sandbox_id: str) -> AbstractSet[Listener]:
         """Return the listening sockets of a sandbox (see `Driver.task_listeners`)."""
-        return self.run_in_sandbox(sandbox_id, own_listeners).keys()
+        return self.run_in_sandbox(sandbox_id, task_listeners).keys()
 
     def open_ports(self, sandbox_id: str) -> AbstractSet[tuple[str, int]]:
         """Return the listening (protocol, port) pairs of a sandbox.

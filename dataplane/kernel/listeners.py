@@ -13,6 +13,7 @@ import os
 import struct
 from collections.abc import Container, Iterable
 from ipaddress import ip_address
+from itertools import islice
 from pathlib import Path
 from socket import AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP
 
@@ -21,6 +22,8 @@ from dataplane.kernel.netlink.codec import MalformedNetlinkError, Message, Recei
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.listener import Listener
 
+TASK_SOCKETS_MAX = 2048
+"""The most sockets of one protocol and family that are read from a task, which can open millions."""
 _SOCK_DIAG_BY_FAMILY = 20
 _REQUEST = struct.Struct("=BBBxI48x")
 """Layout of `inet_diag_req_v2`: family, protocol, extensions and states. The socket ID is unused.
@@ -39,7 +42,7 @@ _SCTP_ENDPOINTS = Path("/proc/thread-self/net/sctp/eps")
 
 
 def open_ports(namespace: Path | None) -> set[tuple[str, int]]:
-    """Return the (protocol, port) pairs of all listening and unconnected UDP sockets.
+    """Return the (protocol, port) pairs of a task's listening and unconnected UDP sockets.
 
     Args:
         namespace: Path of the network namespace, or None for the caller's own.
@@ -47,7 +50,7 @@ def open_ports(namespace: Path | None) -> set[tuple[str, int]]:
     Raises:
         OSError: If the namespace does not exist, or the kernel lacks tcp_diag or udp_diag.
     """
-    return {(it.protocol, it.port) for it in run_in_namespace(namespace, own_listeners)}
+    return {(it.protocol, it.port) for it in run_in_namespace(namespace, task_listeners)}
 
 
 def has_sctp() -> bool:
@@ -97,21 +100,29 @@ def _programs(inodes: set[int]) -> dict[int, tuple[str, str]]:
     return found
 
 
-def own_listeners() -> dict[Listener, int]:
+def task_listeners() -> dict[Listener, int]:
+    """Return `own_listeners` for a task's namespace, up to `TASK_SOCKETS_MAX` of each kind."""
+    return own_listeners(TASK_SOCKETS_MAX)
+
+
+def own_listeners(count_max: int | None = None) -> dict[Listener, int]:
     """Return the listening sockets of the current namespace, each with its inode.
+
+    Args:
+        count_max: The most sockets to read for each protocol and address family.
 
     Raises:
         OSError: If the kernel lacks the tcp_diag or udp_diag module.
     """
     found: dict[Listener, int] = {}
-    with Channel(NETLINK_SOCK_DIAG) as channel:
-        for protocol, number, state in _KINDS:
-            for family in (AF_INET, AF_INET6):
-                body = _REQUEST.pack(family, number, 0, 1 << state)
-                dump = channel.dump(Message(_SOCK_DIAG_BY_FAMILY, 0, body), must_exist=True)
-                found |= read_listeners(dump, protocol)
-    with contextlib.suppress(FileNotFoundError):
-        found |= read_sctp_listeners(_SCTP_ENDPOINTS.read_text())
+    for protocol, number, state in _KINDS:
+        for family in (AF_INET, AF_INET6):
+            request = Message(_SOCK_DIAG_BY_FAMILY, 0, _REQUEST.pack(family, number, 0, 1 << state))
+            with Channel(NETLINK_SOCK_DIAG) as channel:
+                dump = channel.dump(request, must_exist=True, count_max=count_max)
+            found |= read_listeners(dump, protocol)
+    with contextlib.suppress(FileNotFoundError), _SCTP_ENDPOINTS.open() as lines:
+        found |= read_sctp_listeners("".join(islice(lines, count_max)))
     return found
 
 

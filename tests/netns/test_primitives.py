@@ -234,6 +234,21 @@ def test_open_ports_lists_only_listening_sockets(place: Path) -> None:
         assert open_ports(place) == {("tcp", 80), ("udp", 53)}
 
 
+def test_task_cannot_make_the_daemon_read_all_its_sockets(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dataplane.kernel.listeners.TASK_SOCKETS_MAX", 10)
+    with ExitStack() as stack:
+        for port in range(1000, 1300):
+            flood = netns.open_socket_in(place, socket.AF_INET, socket.SOCK_DGRAM)
+            stack.enter_context(flood).bind(("0.0.0.0", port))
+        server = netns.open_socket_in(place, socket.AF_INET6, socket.SOCK_DGRAM)
+        stack.enter_context(server).bind(("::", 53))
+        found = open_ports(place)
+    assert len(found) == 11
+    assert ("udp", 53) in found
+
+
 def test_own_networks_include_addresses_and_routes(place: Path) -> None:
     def use() -> tuple[IPv4Network, ...]:
         with Channel() as channel:

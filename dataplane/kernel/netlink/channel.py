@@ -101,7 +101,9 @@ class Channel:
                     raise NetlinkError(received.error(), os.strerror(received.error()))
                 return received
 
-    def dump(self, message: Message, *, must_exist: bool = False) -> list[Received]:
+    def dump(
+        self, message: Message, *, must_exist: bool = False, count_max: int | None = None
+    ) -> list[Received]:
         """Send a dump request and return all response messages.
 
         The dump is repeated, up to `_DUMP_RETRIES` times, if a concurrent change interrupts it.
@@ -109,15 +111,17 @@ class Channel:
         Args:
             message: The dump request.
             must_exist: Whether to raise on ENOENT instead of returning an empty list.
+            count_max: Return at most this many messages. The dump may then be unfinished, so the
+                channel must not be used again.
 
         Raises:
             NetlinkError: If the kernel rejects the request.
         """
         for _ in range(_DUMP_RETRIES):
-            found, is_interrupted = self._dump(message, must_exist=must_exist)
+            found, is_interrupted = self._dump(message, count_max, must_exist=must_exist)
             if not is_interrupted:
                 return found
-        return self._dump(message, must_exist=must_exist)[0]
+        return self._dump(message, count_max, must_exist=must_exist)[0]
 
     def _batch(self, messages: Sequence[Message], ignored: frozenset[int]) -> None:
         first = self._sequence + 1
@@ -140,7 +144,9 @@ class Channel:
         if failed is not None:
             raise failed
 
-    def _dump(self, message: Message, *, must_exist: bool) -> tuple[list[Received], bool]:
+    def _dump(
+        self, message: Message, count_max: int | None, *, must_exist: bool
+    ) -> tuple[list[Received], bool]:
         self._sequence += 1
         flags = NLM_F_REQUEST | NLM_F_DUMP
         self._socket.send(pack_message(message, self._sequence, flags))
@@ -159,3 +165,5 @@ class Channel:
                         return [], False
                     raise NetlinkError(code, os.strerror(code))
                 found.append(received)
+                if len(found) == count_max:
+                    return found, False
