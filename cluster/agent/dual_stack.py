@@ -39,6 +39,8 @@ class TaskPorts:
     """The ports with a listener on all IPv6 addresses."""
     ipv4_only: frozenset[tuple[str, int]] = frozenset()
     """The ports with an IPv4 listener but no IPv6 listener."""
+    has_ipv6_server: bool = False
+    """Whether any server listens on IPv6. A task without listeners may yet open only IPv4 ones."""
 
 
 PortsByTask = Mapping[TaskId, TaskPorts]
@@ -57,11 +59,11 @@ def task_ports(listeners: Iterable[Listener]) -> TaskPorts:
         is_client = listener.protocol == "udp" and listener.port >= _EPHEMERAL_PORT_MIN
         if address.is_loopback:
             continue
-        if isinstance(address, IPv6Address):
-            (wildcard if address.is_unspecified else ipv6).add(port)
-        elif not is_client:
-            ipv4.add(port)
-    return TaskPorts(frozenset(wildcard), frozenset(ipv4 - ipv6 - wildcard))
+        if isinstance(address, IPv6Address) and address.is_unspecified:
+            wildcard.add(port)
+        if not is_client:
+            (ipv6 if isinstance(address, IPv6Address) else ipv4).add(port)
+    return TaskPorts(frozenset(wildcard), frozenset(ipv4 - ipv6), has_ipv6_server=bool(ipv6))
 
 
 def pool6(info: ClusterInfo, networks: Iterable[Network]) -> IPv6Network | None:
@@ -89,7 +91,7 @@ def serves_ipv6(
     if task not in known:
         return False
     if allocation.scope != INGRESS_SCOPE:
-        return not known[task].ipv4_only
+        return known[task].has_ipv6_server and not known[task].ipv4_only
     ports = decode_body(allocation.body, Phase.SERVING).ports
     targets = {(it.protocol, it.target) for it in ports if it.published != PUBLISHED_BY_HOSTNAME}
     return targets <= _routed_ports(task, assignment, known)

@@ -8,9 +8,10 @@ from ipaddress import IPv4Address, ip_address
 import pytest
 
 from cluster.agent import listener_monitor
-from cluster.agent.dual_stack import TaskPorts, task_ports, with_ipv6_dnat
+from cluster.agent.dual_stack import TaskPorts, serves_ipv6, task_ports, with_ipv6_dnat
 from cluster.agent.listener_monitor import ListenerMonitor
 from cluster.allocation.records import Phase, decode_untrusted, encode
+from cluster.model.assignment import Allocation, Assignment
 from cluster.model.ids import TaskId
 from dataplane.listener import Listener
 from dataplane.plan import IngressBackend, Protocol, PublishedPort
@@ -27,18 +28,35 @@ def on(*addresses: str) -> list[Listener]:
     ("listeners", "expected"),
     [
         (on(), TaskPorts()),
-        (on("::"), TaskPorts(ipv6=WEB)),
-        (on("0.0.0.0", "::"), TaskPorts(ipv6=WEB)),
+        (on("::"), TaskPorts(ipv6=WEB, has_ipv6_server=True)),
+        (on("0.0.0.0", "::"), TaskPorts(ipv6=WEB, has_ipv6_server=True)),
         (on("0.0.0.0"), TaskPorts(ipv4_only=WEB)),
         (on("0.0.0.0", "::1"), TaskPorts(ipv4_only=WEB)),
         (on("::ffff:10.0.1.2"), TaskPorts(ipv4_only=WEB)),
-        (on("10.0.1.2", "fd00::2"), TaskPorts()),
+        (on("10.0.1.2", "fd00::2"), TaskPorts(has_ipv6_server=True)),
         (on("127.0.0.1"), TaskPorts()),
         ([Listener("udp", 45000, IPv4Address(0))], TaskPorts()),
     ],
 )
 def test_listeners_are_classified_by_family(listeners: list[Listener], expected: TaskPorts) -> None:
     assert task_ports(listeners) == expected
+
+
+@pytest.mark.parametrize(
+    ("listeners", "expected"),
+    [
+        (on("::"), True),
+        (on("0.0.0.0"), False),
+        (on(), False),
+        (on("::1"), False),
+        ([Listener("udp", 45000, ip_address("::"))], False),
+    ],
+)
+def test_task_gets_aaaa_records_only_once_it_listens_on_ipv6(
+    listeners: list[Listener], *, expected: bool
+) -> None:
+    allocation, known = Allocation("network", "key", b"", b""), {TASK: task_ports(listeners)}
+    assert serves_ipv6(TASK, allocation, Assignment(), known) == expected
 
 
 def test_port_uses_ipv6_dnat_only_if_it_has_backends_and_all_listen_on_ipv6() -> None:
@@ -74,6 +92,6 @@ async def test_monitor_polls_on_phase_changes_and_periodically(
         running.cancel()
     sockets.clear()
     monitor.watch({TASK: Phase.DRAINING})
-    assert monitor.ports == {TASK: TaskPorts(ipv6=WEB)}
+    assert monitor.ports == {TASK: TaskPorts(ipv6=WEB, has_ipv6_server=True)}
     monitor.watch({})
     assert monitor.ports == {}
