@@ -23,7 +23,7 @@ from dataplane.kernel.netns import run_in_namespace
 from dataplane.listener import Listener
 
 TASK_SOCKETS_MAX = 2048
-"""The most sockets of one protocol and family that are read from a task, which can open millions."""
+"""The most sockets of one protocol and family to read from a task, which can open millions."""
 _SOCK_DIAG_BY_FAMILY = 20
 _REQUEST = struct.Struct("=BBBxI48x")
 """Layout of `inet_diag_req_v2`: family, protocol, extensions and states. The socket ID is unused.
