@@ -12,13 +12,13 @@ from typing import assert_never
 
 from dataplane import diff
 from dataplane.kernel import encryption, filters, names, networks, node, resets, sandboxes
-from dataplane.kernel.guests import tables as guest_tables
 from dataplane.kernel.guests.router import GuestRouters
 from dataplane.kernel.netlink import conntrack, dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netlink.rtnetlink import AF_INET, family_of
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.rules import nft
+from dataplane.kernel.rules.generations import clear_generations
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import Nft, NftError
 from dataplane.kernel.rules.rule_writer import RuleWriter
@@ -187,10 +187,7 @@ class Executor:
         for path in namespaces:
             # Nothing needs to be done if the namespace or its table no longer exists.
             with contextlib.suppress(OSError, NftError):
-                run_in_namespace(path, self._rules.clear_generation)
-            with contextlib.suppress(OSError, NftError):
-                run_in_namespace(path, lambda: filters.clear_generation(self.nft))
-                run_in_namespace(path, lambda: guest_tables.invalidate_tables(self.nft))
+                run_in_namespace(path, lambda: clear_generations(self.nft))
 
     def _set_concurrently(
         self, operations: list[diff.Operation], failures: OperationFailures

@@ -25,7 +25,6 @@ from dataplane.kernel.rules.policy_rules import Table, policy_table, source_tabl
 from dataplane.policy import Policy, SourceFilter
 
 _THREADS_MAX = 8
-_NFPROTO_INET = 1
 NO_BRIDGE_FILTER = "the kernel lacks nftables for bridges (CONFIG_NF_TABLES_BRIDGE)"
 
 
@@ -109,17 +108,6 @@ def observed_filter(chains: Collection[str], desired: SourceFilter | None) -> So
     if desired is not None and source_table(desired).generation in chains:
         return desired
     return SourceFilter(is_known=False) if chains else None
-
-
-def clear_generation(nft: Nft) -> None:
-    """Make the next observation report the current namespace's filter table as unknown."""
-    with Channel(NETLINK_NETFILTER) as channel:
-        chains = dumps.read_chains(channel.dump(dumps.list_chains()), names.FILTER_TABLE)
-    for family, name in chains:
-        if name.startswith(names.GENERATION):
-            is_policy = family == _NFPROTO_INET
-            table = policy_rules.POLICY_TABLE if is_policy else policy_rules.SOURCE_TABLE
-            nft.run(f"delete chain {table} {name}\n")
 
 
 def dropped_packets() -> int:

@@ -14,7 +14,21 @@ import pytest
 
 from dataplane.addressing import INGRESS_VNI, Address, endpoint_mac, ingress_mac
 from dataplane.kernel import netns
+from dataplane.kernel.executor import Executor
+from dataplane.kernel.names import FILTER_TABLE, GENERATION, GUEST_TABLE, TABLE
+from dataplane.kernel.netlink import dumps
+from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
+from dataplane.kernel.netlink.codec import (
+    NLM_F_CREATE,
+    NLM_F_REQUEST,
+    Message,
+    attribute_text,
+    pack_message,
+)
 from dataplane.kernel.netlink.rtnetlink import family_of, mac_bytes
+from dataplane.kernel.rules.ingress_rules import KernelFeatures
+from dataplane.kernel.rules.nft import digest, generation_chain
+from dataplane.kernel.rules.nftables import NftError, find_nft
 from dataplane.plan import VXLAN_PORT
 from tests.netns.lab import Lab
 from tests.netns.world import CLIENT, VNI, Replica, World, underlay
@@ -134,3 +148,52 @@ async def test_task_cannot_reach_or_impersonate_the_nodes_loopback(three: Lab) -
             for interface in ("eth0", "eth1"):
                 raw.sendto(packet, (interface, 0x0800, 0, 0, b"\xff" * 6))
         assert await asyncio.get_running_loop().sock_recv(bound, 100) == b"honest"
+
+
+def add_chain(place: Path, family: int, table: str, name: str) -> None:
+    """Create a table and a chain through netlink, which accepts names that nft(8) cannot parse."""
+    header, subsystem = struct.pack("!BxH", family, 0), struct.pack("!BxH", 0, 10)
+    in_table = header + attribute_text(1, table)
+    messages = (
+        Message(16, 0, subsystem),  # NFNL_MSG_BATCH_BEGIN
+        Message(10 << 8, NLM_F_CREATE, in_table),  # NFT_MSG_NEWTABLE
+        Message(10 << 8 | 3, NLM_F_CREATE, in_table + attribute_text(3, name)),  # NFT_MSG_NEWCHAIN
+        Message(17, 0, subsystem),  # NFNL_MSG_BATCH_END
+    )
+    with netns.open_socket_in(place, socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as nl:
+        nl.send(b"".join(pack_message(it, 1, NLM_F_REQUEST) for it in messages))
+
+
+@pytest.mark.parametrize(("family", "table"), [(2, TABLE), (1, FILTER_TABLE), (1, GUEST_TABLE)])
+def test_chain_names_of_a_task_do_not_become_nft_commands(
+    tmp_path: Path, family: int, table: str
+) -> None:
+    def chains() -> list[str]:
+        with Channel(NETLINK_NETFILTER) as channel:
+            return [it.name for it in dumps.read_all_chains(channel.dump(dumps.list_chains()))]
+
+    place, included, nft = tmp_path / "net", tmp_path / "host.nft", find_nft()
+    assert nft is not None
+    included.write_text("add table ip host\nadd chain ip host secret\n")
+    hostile = (f'{GENERATION}x; include "{included}"', f"{GENERATION}x")
+    netns.create_namespace(place)
+    try:
+        for name in (*hostile, generation_chain(digest("", ()))):
+            add_chain(place, family, table, name)
+        Executor(tmp_path, nft, KernelFeatures()).invalidate_tables([place])
+        assert netns.run_in_namespace(place, chains) == list(hostile)
+    finally:
+        netns.delete_namespace(place)
+
+
+def test_names_of_a_task_cannot_put_control_characters_into_errors(tmp_path: Path) -> None:
+    place, nft = tmp_path / "net", find_nft()
+    assert nft is not None
+    netns.create_namespace(place)
+    try:
+        add_chain(place, socket.AF_INET, TABLE, "output\x1bnat")
+        with pytest.raises(NftError) as raised:
+            netns.run_in_namespace(place, lambda: nft.run(f"flush chain ip {TABLE} output_nat"))
+        assert str(raised.value).isprintable()
+    finally:
+        netns.delete_namespace(place)

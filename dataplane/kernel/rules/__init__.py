@@ -6,6 +6,8 @@ Modules:
         membership (pure).
     family: The differences between IPv4 and IPv6 in nftables rules and ingress routes (pure).
     filter_rules: The node's packet filter as nftables text: forwarding is denied by default (pure).
+    generations: Marks hivewire's nftables tables as out of date, after another program has modified
+        one.
     ingress_rules: Renders the node's nftables tables, which implement the ingress routing mesh
         (pure).
     nft: Renders load balancing as nftables commands (pure).

@@ -158,4 +158,6 @@ def find_nft() -> Nft | None:
 
 
 def _shortened(message: str) -> str:
-    return " ".join(message.split())[:_MESSAGE_LENGTH_MAX]
+    """Return one printable line. nft's suggestions quote names that a task may have chosen."""
+    line = " ".join(message.split())[:_MESSAGE_LENGTH_MAX]
+    return "".join(it if it.isprintable() else "?" for it in line)

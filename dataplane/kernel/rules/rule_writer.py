@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dataplane.diff import SetRules, SetServices
-from dataplane.kernel.names import GENERATION, TABLE, sandbox_path
+from dataplane.kernel.names import TABLE, sandbox_path
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netns import run_in_each
@@ -102,16 +102,6 @@ class RuleWriter:
         self._write(update)
         if update.is_large:
             release_memory()
-
-    def clear_generation(self) -> None:
-        """Force a rewrite of hivewire's nftables table in the current network namespace.
-
-        This deletes the empty chain whose name holds the hash of the table's contents. Without that
-        chain, the driver treats the table as out of date.
-        """
-        for family, name in _chains():
-            if family == IPV4.number and name.startswith(GENERATION):
-                self._nft.run(f"delete chain {IPV4.table} {name}\n")
 
     def _write(self, update: _TableUpdate) -> None:
         if update.difference:
