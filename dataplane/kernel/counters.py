@@ -182,8 +182,9 @@ def _elements(channel: Channel, name: str, family: int = socket.AF_INET) -> list
 
 def _read_devices() -> dict[str, Transfer]:
     found: dict[str, Transfer] = {}
-    for line in _DEVICES.read_text(errors="replace").splitlines()[2:]:
-        name, _, rest = line.rpartition(":")
+    # Split the bytes: `str.splitlines` also splits at characters that a task may put in a name.
+    for line in _DEVICES.read_bytes().splitlines()[2:]:
+        name, _, rest = line.decode(errors="replace").rpartition(":")
         columns = rest.split()
-        found[name.strip()] = Transfer(int(columns[0]), int(columns[8]))
+        found[name.strip(" ")] = Transfer(int(columns[0]), int(columns[8]))
     return found

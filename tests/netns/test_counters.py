@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import subprocess
 from dataclasses import replace
 
 import pytest
 
+from dataplane.kernel import netns
 from dataplane.kernel.counters import KernelMeter
 from tests.netns.lab import Lab, count, tcp_request, udp_count
 from tests.netns.world import NETWORK, PUBLISHED, TCP_PORT, VIP, Replica, World, underlay
@@ -51,3 +53,12 @@ async def test_backends_are_read_from_kernel_not_from_plan(three: Lab) -> None:
             BY_TCP: {frozenset(str(replica.gateway_address) for replica in backends)},
         }
     assert await meter(three, 3).backends([BY_VIP]) == {}
+
+
+async def test_counters_are_read_despite_an_interface_name_with_a_line_separator(
+    three: Lab,
+) -> None:
+    await three.apply(WORLD)
+    command = ["ip", "link", "add", "\x1cx", "type", "veth"]
+    netns.run_in_namespace(three.sandbox(CALLER), lambda: subprocess.run(command, check=True))
+    assert NETWORK in (await meter(three).counters()).sandboxes[CALLER.name].transfers
