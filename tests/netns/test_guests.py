@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import struct
 from collections.abc import Generator
 from dataclasses import replace
 from ipaddress import IPv4Network
@@ -11,10 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.addressing import Address
+from dataplane.addressing import Address, endpoint_mac
 from dataplane.guests import Guest, HostDevice, NamespaceDevice
 from dataplane.kernel import netns
 from dataplane.kernel.guests.namespaces import inspect_target
+from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import Channel
 from dataplane.plan import Sandbox
@@ -26,6 +28,7 @@ ROUTER = Replica("router", 1, 11)
 SERVERS = (Replica("near", 1, 12), Replica("far", 2, 13))
 WORLD = World(3, (ROUTER, *SERVERS), SERVERS)
 FOREIGN = Replica("foreign", 1, 14)
+ARP = socket.htons(0x0806)
 
 
 @pytest.fixture
@@ -89,6 +92,30 @@ async def test_guest_uses_the_vip_and_egress_only_with_its_own_address(
                 send_raw(guest, datagram(forged, target, b"forged"), target)
             send(guest, b"honest", target, PORT)
             assert await received(bound) == (b"honest", str(source))
+
+
+async def test_forged_arp_requests_do_not_fill_the_neighbor_table(three: Lab, guest: Path) -> None:
+    """All namespaces of a host share the size limit of that table."""
+
+    def neighbors() -> set[Address | None]:
+        with Channel() as channel:
+            entries = dumps.read_entries(channel.dump(rt.list_neighbors(socket.AF_INET)))
+        return {entry.address for entry in entries}
+
+    await connect(three, in_namespace(guest))
+    forged = (ROUTER.address + 50, underlay(3))
+    request = struct.pack(
+        "!HHBBH6s", 1, 0x0800, 6, 4, 1, rt.mac_bytes(endpoint_mac(ROUTER.address))
+    )
+    with netns.open_socket_in(guest, socket.AF_PACKET, socket.SOCK_DGRAM, ARP) as raw:
+        raw.settimeout(5)
+        for sender in (*forged, ROUTER.address):
+            for target in (SUBNET[1], SERVERS[0].address):
+                packet = request + sender.packed + bytes(6) + target.packed
+                raw.sendto(packet, ("net0", 0x0806, 0, 0, b"\xff" * 6))
+        while raw.recv(100)[24:28] != ROUTER.address.packed:
+            pass
+    assert netns.run_in_namespace(three.sandbox(ROUTER), neighbors).isdisjoint(forged)
 
 
 @pytest.mark.parametrize("has_default_route", [True, False])

@@ -38,6 +38,10 @@ _SYSCTLS = (
     (f"net/ipv4/conf/{GUEST_DEVICE}/route_localnet", "1"),
     # The guest's source address is also assigned to eth0.
     (f"net/ipv4/conf/{GUEST_DEVICE}/accept_local", "1"),
+    # nftables does not see ARP, and each forged sender would take an entry in the host's neighbor
+    # table. Strict reverse path filtering drops those, unless `all` selects the loose mode.
+    (f"net/ipv4/conf/{GUEST_DEVICE}/rp_filter", "1"),
+    ("net/ipv4/conf/all/rp_filter", "0"),
     # Every guest's sandbox has the gateway address, so it must not appear in the overlay network.
     (f"net/ipv4/conf/{_OVERLAY}/arp_ignore", "1"),
     (f"net/ipv4/conf/{_OVERLAY}/arp_announce", "2"),
