@@ -52,7 +52,7 @@ def plan_network(
         for endpoint in stranded
         if (address := endpoint.record.address) is not None and _is_assignable(address, subnets)
     }
-    names = _names(resolved, endpoints)
+    names = _names(resolved, endpoints, name)
     services = _services(resolved, (e.record for e in endpoints.values()), backends, subnets)
     return Network(
         id=network.id,
@@ -112,7 +112,9 @@ def _services(
     )
 
 
-def _names(resolved: ResolvedEndpoints, endpoints: Mapping[Address, Endpoint]) -> dict[str, Name]:
+def _names(
+    resolved: ResolvedEndpoints, endpoints: Mapping[Address, Endpoint], network: str
+) -> dict[str, Name]:
     """Return the addresses of each DNS name: its serving endpoints, or all if none is serving.
 
     Clients retry a refused connection more readily than a failed lookup. Names of services and
@@ -129,15 +131,24 @@ def _names(resolved: ResolvedEndpoints, endpoints: Mapping[Address, Endpoint]) -
             # Clustered applications read their membership from `tasks.NAME`: it must not flap.
             usable = found if name.startswith("tasks.") else (found - avoided or found)
             names[name] = Name(name, tuple(sorted(usable, key=int)), is_standalone)
-    for address, endpoint in endpoints.items():
-        # No container or alias gets a share of the connections to an attachment's own name.
-        name = endpoint.record.service_name.lower()
-        if endpoint.record.is_guest and names[name].is_standalone:
+    for name, address in _guest_names(endpoints, network).items():
+        if name in names and names[name].is_standalone:
             names[name] = Name(name, (address,), is_standalone=True)
     for name, vips in _reserved_names(resolved).items():
         if name not in names or names[name].is_standalone:
             names[name] = Name(name, tuple(sorted(vips, key=int)))
     return names | {name.name: name for name in _with_starting_peers(resolved, endpoints, names)}
+
+
+def _guest_names(endpoints: Mapping[Address, Endpoint], network: str) -> dict[str, Address]:
+    """Return the names of attachments, plain and qualified, in which no alias gets a share.
+
+    If a node keeps publishing the record of a detached attachment, the latest allocation wins.
+    """
+    guests = [(a, it.record) for a, it in endpoints.items() if it.record.is_guest]
+    guests.sort(key=lambda pair: pair[1].allocation)
+    plain = {record.service_name.lower(): address for address, record in guests}
+    return plain | {f"{name}.{network.lower()}": address for name, address in plain.items()}
 
 
 def _reserved_names(resolved: ResolvedEndpoints) -> dict[str, set[Address]]:

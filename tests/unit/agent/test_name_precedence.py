@@ -75,3 +75,13 @@ def test_reverse_lookup_of_a_container_never_names_a_service() -> None:
     query = "99.1.0.10.in-addr.arpa"
     assert resolve(zone(SERVICE, container("tool")), query, Type.PTR) == {"tool.my-net1"}
     assert resolve(zone(SERVICE, container("Web")), query, Type.PTR) == set()
+
+
+@pytest.mark.parametrize("host", [50, 150])
+def test_attachment_keeps_its_name_from_an_outdated_record_and_from_aliases(host: int) -> None:
+    guest = replace(container("db"), is_guest=True, allocation=20)
+    task, address = record(8).task, IPv4Address(f"10.0.1.{host}")
+    detached = replace(guest, task=task, service=ServiceId(task), address=address, allocation=10)
+    names = zone(guest, replace(detached, aliases=("db.my-net1",)))
+    for query in ("db", "db.my-net1", "db.my-net1.hivewire.internal"):
+        assert resolve(names, query) == {guest.address}
