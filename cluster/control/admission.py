@@ -6,6 +6,7 @@ rules that need address arithmetic, and the more detailed error messages.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv4Network
 
 from cluster.control.ipam.addresses import capacity, parse_subnet
@@ -91,17 +92,26 @@ def check_ports(spec: ServiceSpec, snapshot: Snapshot, service_id: ServiceId) ->
             f"port '{port.published_port}' is already in use by service "
             f"'{holder.spec.name}' ({holder.id}) as {_as_what(port, holder.spec.ports)} port"
         )
-    _check_task_ports(spec, snapshot, service_id)
+    check_task_ports(spec.ports, snapshot, service_id)
 
 
-def _check_task_ports(spec: ServiceSpec, snapshot: Snapshot, service_id: ServiceId) -> None:
-    """Check that no ingress port is one that the scheduler chose for another service's task."""
-    ingress = (port for port in spec.ports if port.mode is PublishMode.INGRESS)
+def check_task_ports(ports: Iterable[PortSpec], snapshot: Snapshot, service_id: ServiceId) -> None:
+    """Check that no ingress port is one that the scheduler chose for another service's task.
+
+    Args:
+        ports: The requested ports.
+        snapshot: The cluster state.
+        service_id: The service or attachment that requests them.
+
+    Raises:
+        FailedPreconditionError: If a task has one of the ports.
+    """
+    ingress = (port for port in ports if port.mode is PublishMode.INGRESS)
     requested = {
         (it.protocol, it.published_port) for it in ingress if it.published_port in TASK_PORTS
     }
     for task in snapshot.tasks.values() if requested else ():
-        if task.service == service_id or is_ended(task.status.state):
+        if task.service == service_id or task.guest is not None or is_ended(task.status.state):
             continue
         for port in task.host_ports or ():
             if (port.protocol, port.published_port) in requested:

@@ -10,12 +10,14 @@ port on other nodes only if a manager has allowed that (`model.labels.PUBLISH_LA
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
+from itertools import chain
 
 from msgspec import structs
 
 from cluster.allocation.records import ALIASES_MAX, is_name
+from cluster.control.admission import check_task_ports
 from cluster.control.ipam.allocator import DYNAMIC_PORTS
 from cluster.control.standalone import (
     ContainerRequest,
@@ -42,9 +44,10 @@ from cluster.model.task import Task, TaskState, is_ended
 from cluster.state.changes import Change, PutGuest
 from cluster.state.features import require_upgraded
 from cluster.state.guests import guest_ports, guests, may_publish
-from cluster.state.ports import clashing_port, cluster_ports, used_ports
+from cluster.state.ports import clashing_port, cluster_ports, free_ports
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
+from dataplane.access import IPV4
 
 NAMES_LENGTH_MAX = 400
 """Maximum total length of an attachment's name and aliases, which must fit one gossip record."""
@@ -92,10 +95,11 @@ def decide(
     requested = NetworkAttachmentSpec(NetworkId(request.network), request.aliases)
     (target,) = resolve_networks(snapshot, [requested])
     spec = TaskSpec(HOST_IMAGE, labels=request.labels, networks=(target,))
-    own = (it for it in guests(snapshot) if it.node == node)
+    own = [it for it in guests(snapshot) if it.node == node]
     old = next((it for it in own if is_same_name(it.service_name, request.name)), None)
+    _check_once((it for it in own if it is not old), request, target.target)
     if old is None:
-        _check_new(snapshot, node, request, target.target)
+        _check_name(snapshot, request.name)
         task = new_task(snapshot, node, CreateContainer(request.id, request.name, spec), now)
     else:
         task = _unchanged(old, request, target.target)
@@ -136,17 +140,21 @@ def check_request(request: AttachGuest) -> None:
     with_access(request.guest.ports, request.labels)
 
 
-def _check_new(snapshot: Snapshot, node: NodeId, request: AttachGuest, network: NetworkId) -> None:
-    for service in snapshot.services.values():
-        if is_same_name(service.spec.name, request.name):
-            raise ConflictError(f"name {request.name} is already in use by a service")
-    if request.guest.kind is not GuestKind.HOST:
-        return
-    for task in snapshot.tasks.values():
-        is_host = task.node == node and task.guest is not None and task.guest.kind is GuestKind.HOST
-        if is_host and task.spec.networks[0].target == network:
+def _check_name(snapshot: Snapshot, name: str) -> None:
+    if any(is_same_name(service.spec.name, name) for service in snapshot.services.values()):
+        raise ConflictError(f"name {name} is already in use by a service")
+
+
+def _check_once(others: Iterable[Task], request: AttachGuest, network: NetworkId) -> None:
+    """Reject a host's or a namespace's second interface in a network: their routes would clash."""
+    kind = request.guest.kind
+    for task in others if kind in (GuestKind.HOST, GuestKind.NETNS) else ():
+        if task.guest is None or task.spec.networks[0].target != network:
+            continue
+        if (task.guest.kind, task.guest.namespace) == (kind, request.guest.namespace):
+            subject = "this host" if kind is GuestKind.HOST else request.guest.path
             raise ConflictError(
-                f"this host is already attached to network {request.network} as {task.service_name}"
+                f"{subject} is already attached to network {request.network} as {task.service_name}"
             )
 
 
@@ -166,14 +174,15 @@ def _numbered(
 ) -> Iterator[PortSpec]:
     """Yield the ports, giving each dynamic one its previous number or else a free one."""
     taken = {(port.protocol, port.published_port) for port in ports}
-    used = used_ports(snapshot) if any(not port.published_port for port in ports) else taken
+    dynamic = {port.protocol for port in ports if not port.published_port}
+    free = {protocol: free_ports(snapshot, protocol, DYNAMIC_PORTS) for protocol in dynamic}
     for port in ports:
         if port.published_port:
             yield port
             continue
         kept = (it.published_port for it in held if replace(it, published_port=0) == port)
-        free = (number for number in DYNAMIC_PORTS if (port.protocol, number) not in used)
-        number = next((n for n in (*kept, *free) if (port.protocol, n) not in taken), None)
+        numbers = chain(kept, free[port.protocol])
+        number = next((n for n in numbers if (port.protocol, n) not in taken), None)
         if number is None:
             raise FailedPreconditionError(
                 f"failed to allocate a published {port.protocol} port: all ports from "
@@ -193,6 +202,7 @@ def _check_ports(
         )
     if any(port.mode is PublishMode.INGRESS for port in ports):
         _check_ingress(snapshot, task.node)
+        check_task_ports(ports, snapshot, task.service)
     local = snapshot.tasks.by_node.get(task.node, NO_TASKS).values()
     running = (it for it in local if it.guest is None and not is_ended(it.status.state))
     held = cluster_ports(snapshot, trusts_workers=False)
@@ -203,7 +213,13 @@ def _check_ports(
         raise FailedPreconditionError(
             f"port '{clash[0].published_port}' is already in use by service '{clash[1].spec.name}'"
         )
+    serves_ipv6 = snapshot.cluster is not None and snapshot.cluster.spec.serves_ipv6
     for port in ports:
+        if not serves_ipv6 and not port.access.admits_family(IPV4):
+            raise FailedPreconditionError(
+                f"port {port.published_port}/{port.protocol} admits only IPv6 clients, which this "
+                "cluster does not serve: run `hivewire swarm update --ipv6-clients`"
+            )
         if (port.protocol, port.published_port) in held:
             raise FailedPreconditionError(
                 f"port '{port.published_port}' ({port.protocol}) is already in use on this node: "

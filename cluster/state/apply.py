@@ -286,7 +286,10 @@ class SnapshotDraft:
         for task in self._tasks.tasks().values():
             attached = any(a.network == network_id for a in task.attachments)
             if attached and task.status.state <= TaskState.RUNNING and task.id not in ignored:
-                raise FailedPreconditionError(f"network {network_id} is in use by task {task.id}")
+                hint = "" if task.guest is None else f": detach {task.service_name} first"
+                raise FailedPreconditionError(
+                    f"network {network_id} is in use by task {task.id}{hint}"
+                )
         for task in filter(None, map(self._tasks.get, sorted(ignored))):
             self._tasks.put(replace(task, reserved_vnis=(*task.reserved_vnis, network.vni)))
         self._networks = _without(self._networks, network_id)

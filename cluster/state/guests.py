@@ -43,17 +43,22 @@ def may_publish(snapshot: Snapshot, node_id: NodeId | None) -> bool:
     )
 
 
-def guest_port_error(snapshot: Snapshot, ports: Iterable[PortSpec]) -> str:
-    """Return the error if an attachment holds a port that a service requests, or an empty string.
+def is_binding(snapshot: Snapshot, task: Task, port: PortSpec) -> bool:
+    """Return whether an attachment's port is unavailable to services.
 
-    The host-mode ports of an untrusted worker do not count, or it could keep any service from being
+    The host-mode ports of an untrusted worker are not, or it could keep any service from being
     created. That worker serves the service's port instead.
     """
+    return port.mode is PublishMode.INGRESS or may_publish(snapshot, task.node)
+
+
+def guest_port_error(snapshot: Snapshot, ports: Iterable[PortSpec]) -> str:
+    """Return an error if an attachment holds a port that a service requests, or an empty string."""
     requested = [port for port in ports if port.published_port]
     for task in sorted(guests(snapshot), key=lambda it: it.id) if requested else ():
         for held in guest_ports(task):
-            is_binding = held.mode is PublishMode.INGRESS or may_publish(snapshot, task.node)
-            if is_binding and any(_clash(held, port, is_same_node=False) for port in requested):
+            is_clash = any(_clash(held, port, is_same_node=False) for port in requested)
+            if is_clash and is_binding(snapshot, task, held):
                 return _in_use(snapshot, held, task)
     return ""
 

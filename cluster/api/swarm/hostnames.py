@@ -11,7 +11,8 @@ from cluster.model.errors import FailedPreconditionError
 from cluster.model.https import LABEL, PORT, Https, balancers_of
 from cluster.model.ids import ServiceId
 from cluster.model.secret_config import FileKind, SecretOrConfig
-from cluster.model.service import ServiceSpec
+from cluster.model.service import PortSpec, ServiceSpec
+from cluster.state.guests import guest_port_error
 from cluster.state.https import https_problem, name_conflict
 from cluster.state.snapshot import Snapshot
 
@@ -54,6 +55,8 @@ def check_hostnames(
             raise FailedPreconditionError(
                 f"label {LABEL} requires port {PORT}, which service {each.name} already publishes"
             )
+    if error := guest_port_error(snapshot, [PortSpec("tcp", PORT, PORT)]):
+        raise FailedPreconditionError(f"label {LABEL} requires port {PORT}, but {error}")
     for other in others:
         held = other.spec.https
         if held is not None and balancers_of((https, held)) != balancers_of((held, https)):

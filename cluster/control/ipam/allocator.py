@@ -51,7 +51,7 @@ from cluster.state.changes import (
     ReportStatus,
 )
 from cluster.state.features import is_upgraded
-from cluster.state.ports import used_ports
+from cluster.state.ports import free_ports
 from cluster.state.snapshot import Snapshot
 from cluster.state.task_networks import unattached_networks
 from cluster.state.tasks import NO_TASKS, Group
@@ -311,7 +311,7 @@ class _Endpoints:
     def __init__(self, snapshot: Snapshot, addresses: _Addresses) -> None:
         self._snapshot = snapshot
         self._addresses = addresses
-        self._ports: set[tuple[str, int]] | None = None
+        self._ports: dict[str, Iterator[int]] = {}
 
     @cached_property
     def _is_upgraded(self) -> bool:
@@ -372,13 +372,9 @@ class _Endpoints:
 
     def _free_port(self, port: PortSpec) -> int:
         """Allocate and return a port from the dynamic range, or return 0 if none is free."""
-        if self._ports is None:
-            self._ports = used_ports(self._snapshot)
-        for number in DYNAMIC_PORTS:
-            if (port.protocol, number) not in self._ports:
-                self._ports.add((port.protocol, number))
-                return number
-        return 0
+        if port.protocol not in self._ports:
+            self._ports[port.protocol] = free_ports(self._snapshot, port.protocol, DYNAMIC_PORTS)
+        return next(self._ports[port.protocol], 0)
 
 
 def _kept(port: PortSpec, spare: list[PortSpec]) -> int:

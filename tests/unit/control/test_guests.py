@@ -10,19 +10,33 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.api.docker_json.attachment import read_attachment
+from cluster.api.swarm.hostnames import check_hostnames
 from cluster.control import reaper
+from cluster.control.admission import check_ports
 from cluster.control.guests import AttachGuest, decide
+from cluster.control.ipam.allocator import DYNAMIC_PORTS
 from cluster.control.standalone import RemoveContainer
 from cluster.model.errors import ClusterError
-from cluster.model.guest import GuestKind, GuestSpec
+from cluster.model.guest import PORTS_MAX, GuestKind, GuestSpec
+from cluster.model.https import Https
 from cluster.model.ids import NetworkId, NodeId, TaskId
 from cluster.model.labels import PUBLISH_LABEL
 from cluster.model.node import Availability, NodeState, Role
 from cluster.model.service import PortSpec, PublishMode
 from cluster.model.task import Task, TaskState, TaskStatus
-from cluster.state.changes import PutNetwork, PutNode, PutService, ReportStatus, SetNodeState
+from cluster.state.changes import (
+    DeleteNetwork,
+    PutCluster,
+    PutNetwork,
+    PutNode,
+    PutService,
+    PutTask,
+    ReportStatus,
+    SetNodeState,
+)
 from cluster.state.features import features_in_use
 from cluster.state.guests import guest_ports, guests
+from cluster.state.ports import TASK_PORTS, published_ports, used_ports
 from cluster.state.snapshot import Snapshot
 from tests.unit.control.test_standalone import after
 from tests.unit.control.world import World
@@ -50,7 +64,7 @@ def snapshot() -> Snapshot:
 
 
 def request(name: str = "db", *ports: PortSpec, number: int = 1) -> AttachGuest:
-    guest = GuestSpec(GuestKind.NETNS, "/run/netns/db", "identity", "eth0", ports=ports)
+    guest = GuestSpec(GuestKind.NETNS, "/run/netns/db", f"identity{number}", "eth0", ports=ports)
     return AttachGuest(TaskId(str(number).rjust(25, "0")), name, "shop", guest)
 
 
@@ -148,3 +162,70 @@ def test_parser_raises_only_cluster_errors(changes: dict[str, object]) -> None:
     body = {"Name": "db", "Network": "shop", "Kind": "netns", "Path": "/x", **changes}
     with contextlib.suppress(ClusterError):
         read_attachment(body, TaskId("1" * 25))
+
+
+def with_ports_of_a_worker(snapshot: Snapshot, numbers: range) -> Snapshot:
+    for first in numbers[::PORTS_MAX]:
+        block = range(first, min(first + PORTS_MAX, numbers.stop))
+        ports = (replace(HOST_MODE, published_port=it) for it in block)
+        snapshot = attached(snapshot, WORKER, request(f"g{first}", *ports, number=first))
+    return snapshot
+
+
+@pytest.mark.parametrize(("held", "expected"), [(1, 30001), (len(DYNAMIC_PORTS), 30000)])
+def test_worker_keeps_its_dynamic_ports_but_cannot_use_up_the_range(
+    snapshot: Snapshot, held: int, expected: int
+) -> None:
+    snapshot = with_ports_of_a_worker(snapshot, DYNAMIC_PORTS[:held])
+    (web,) = snapshot.services.values()
+    world = World()
+    dynamic = replace(web.spec, ports=(PortSpec("tcp", 80),))
+    world.snapshot = after(snapshot, PutService(replace(web, spec=dynamic)))
+    world.handle("decide")
+    assert published_ports(world.snapshot.services[web.id])[0].published_port == expected
+    other = attached(snapshot, TRUSTED, request("db", replace(HOST_MODE, published_port=0)))
+    assert guest_ports(other.tasks[request().id])[0].published_port == expected
+
+
+def test_worker_keeps_no_task_port_from_services(snapshot: Snapshot) -> None:
+    snapshot = with_ports_of_a_worker(snapshot, TASK_PORTS[:1])
+    (web,) = snapshot.services.values()
+    check_ports(replace(web.spec, ports=(PortSpec("tcp", 80, TASK_PORTS[0]),)), snapshot, web.id)
+    assert ("tcp", TASK_PORTS[0]) not in used_ports(snapshot)
+
+
+def test_ingress_port_cannot_be_that_of_a_task_on_another_node(snapshot: Snapshot) -> None:
+    chosen = replace(HOST_MODE, published_port=TASK_PORTS[0])
+    task = replace(next(iter(snapshot.tasks.values())), id=TaskId("9" * 25), node=WORKER)
+    snapshot = after(snapshot, PutTask(replace(task, host_ports=(chosen,))))
+    attached(snapshot, TRUSTED, request("db", chosen))
+    with pytest.raises(ClusterError, match="in use by task"):
+        attached(snapshot, TRUSTED, request("db", replace(chosen, mode=PublishMode.INGRESS)))
+
+
+def test_hostname_is_rejected_while_an_attachment_publishes_its_port(snapshot: Snapshot) -> None:
+    snapshot = attached(snapshot, TRUSTED, request("db", replace(INGRESS, published_port=443)))
+    (web,) = snapshot.services.values()
+    spec = replace(web.spec, https=Https(names=("example.com",), port=80, secret="tls"))  # noqa: S106
+    with pytest.raises(ClusterError, match="in use by attachment 'db'"):
+        check_hostnames(spec, web.id, snapshot, 9.0, is_dry_run=True)
+
+
+def test_port_that_admits_only_unserved_ipv6_clients_is_rejected(snapshot: Snapshot) -> None:
+    cluster = snapshot.cluster
+    assert cluster is not None
+    ipv4_only = PutCluster(replace(cluster, spec=replace(cluster.spec, serves_ipv6=False)))
+    wanted = replace(request("db", HOST_MODE), labels={"hivewire.port.8080.from": "2001:db8::/32"})
+    with pytest.raises(ClusterError, match="--ipv6-clients"):
+        attached(after(snapshot, ipv4_only), WORKER, wanted)
+
+
+def test_namespace_joins_a_network_only_once(snapshot: Snapshot) -> None:
+    snapshot = attached(snapshot, WORKER, request())
+    with pytest.raises(ClusterError, match="already attached to network shop as db"):
+        attached(snapshot, WORKER, replace(request("again", number=2), guest=request().guest))
+
+
+def test_network_removal_names_the_attachment_that_prevents_it(snapshot: Snapshot) -> None:
+    with pytest.raises(ClusterError, match=r"in use by task \w+: detach db first"):
+        after(attached(snapshot, WORKER, request()), DeleteNetwork(NetworkId("shop")))
