@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 
 from cluster.local import whoami
+from cluster.model.errors import ClusterError
+from deploy.demo.api import Api
 from tests.e2e import lab
 from tests.e2e.networking.test_published_ports import (
     PROTOCOLS,
@@ -71,6 +73,11 @@ def test_rootless_node_admits_only_the_listed_clients(node: tuple[int, Path]) ->
         f"--mount=type=bind,src={sys.base_prefix},dst={sys.base_prefix},readonly",
         "host", str(Path(sys.executable).resolve()), "-c", Path(whoami.__file__).read_text(), "80",
     )  # fmt: skip
+    hivewire_at(socket, "network", "create", "--attachable", "shop")
+    for kind in ("host", "tap"):
+        body = {"Name": "guest", "Network": "shop", "Kind": kind}
+        with pytest.raises(ClusterError, match=f"--{kind} requires root"):
+            Api(socket).call("POST", "/hivewire/attachments", body)
     ends = (*product(IPV4, IPV4), *product(IPV6, IPV6), ("", "127.0.0.1"), ("", "::1"))
     cases = product(PROTOCOLS, ends, range(8080, 8084))
     expect(
