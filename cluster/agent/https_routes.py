@@ -68,7 +68,8 @@ def plan_https_routes(
     if not (info.https or info.web_proofs or plain):
         return HttpsRoutes()
     nodes = frozenset(IPv4Address(a) for a in info.node_addresses if ":" not in a)
-    shown = TproxyConfig(nodes, IPv4Network(info.gateway_pool))
+    pool = IPv4Network(info.gateway_pool)
+    shown = TproxyConfig(nodes, pool, None if own.is_rootless else ingress_address(own.index, pool))
     balancers = networks(info.web_balancers)
     forward = None if own.terminates_tls else _forwarding_route(info, own, balancers, statuses)
     ports = plan_proxy_ports(

@@ -105,7 +105,7 @@ class Acceptor:
             except OSError:  # no pending connection, or it was aborted
                 return
             sock.setblocking(False)
-            is_balancer = table.is_balancer(address) or self._is_other_proxy(address, table)
+            is_balancer = table.is_balancer(address) or self._is_other_proxy(sock, address, table)
             client = Connection(sock, State.PROXY_HEADER if is_balancer else State.HELLO, table)
             connections.add(client)
             connections.charge(client, holder_of(address))
@@ -228,7 +228,7 @@ class Acceptor:
         reset_connection(client.sock)
         self._connections.close(client)
 
-    def _is_other_proxy(self, address: str, table: RouteTable) -> bool:
+    def _is_other_proxy(self, sock: socket.socket, address: str, table: RouteTable) -> bool:
         """Return whether another node forwards this TLS connection, maybe with a PROXY header.
 
         The header is optional, because only clients whose address matters get one. A client cannot
@@ -236,7 +236,10 @@ class Acceptor:
         """
         tproxy = self._connector.transparency
         is_tls = table.plain is None and not table.has_redirects
-        return is_tls and tproxy is not None and tproxy.is_proxy(address)
+        if not is_tls or tproxy is None or not tproxy.is_proxy(address):
+            return False
+        local: str = sock.getsockname()[0]
+        return local == str(tproxy.tunnel_address)
 
     def _needs_header(self, client: Connection) -> bool:
         return client.table.is_balancer(client.sock.getpeername()[0])

@@ -140,6 +140,7 @@ def encode_request(request: ProxyRequest) -> bytes:
             ],
             "listeners": request.listeners,
             "transparency": tproxy and [list(map(str, tproxy.nodes)), str(tproxy.pool)],
+            "tunnel_address": str(tproxy.tunnel_address or "") if tproxy else "",
             "keeps_hostnames": request.keeps_hostnames,
         }
     ).encode()
@@ -161,7 +162,7 @@ def decode_request(document: bytes) -> ProxyRequest:
                 for chain, key, client_ca in read["credentials"]
             ),
             tuple(read["listeners"]),
-            _transparency(read["transparency"]),
+            _transparency(read["transparency"], read.get("tunnel_address", "")),
             read.get("keeps_hostnames", False),
         )
     except (ValueError, LookupError, TypeError, AttributeError) as error:
@@ -227,11 +228,12 @@ def _plain(route: ProxyRoute) -> dict[str, object]:
     }
 
 
-def _transparency(plain: Any) -> TproxyConfig | None:  # noqa: ANN401  (parsed JSON)
+def _transparency(plain: Any, tunnel: str) -> TproxyConfig | None:  # noqa: ANN401  (parsed JSON)
     if plain is None:
         return None
     nodes, pool = plain
-    return TproxyConfig(frozenset(map(IPv4Address, nodes)), IPv4Network(pool))
+    own = IPv4Address(tunnel) if tunnel else None
+    return TproxyConfig(frozenset(map(IPv4Address, nodes)), IPv4Network(pool), own)
 
 
 def _port(plain: Any) -> ProxyPort:  # noqa: ANN401  (JSON from `_plain_port`)

@@ -150,6 +150,8 @@ class TproxyConfig:
 
     A client with an address in this range is inside the cluster, so its address is not preserved.
     """
+    tunnel_address: IPv4Address | None = None
+    """This node's address on the ingress network, or None if other nodes cannot reach it there."""
 
     def preserves_source(self, client: str) -> bool:
         """Return whether the proxy should connect to replicas from this client's IP address."""
@@ -159,7 +161,11 @@ class TproxyConfig:
         return not address.is_loopback and address not in self.pool and address not in self.nodes
 
     def is_proxy(self, client: str) -> bool:
-        """Return whether an address is that of a node on the ingress network."""
+        """Return whether an address has the form of a node's address on the ingress network.
+
+        Outside hosts can have such an address too, because carrier-grade NAT and Tailscale use the
+        range of the default pool. Only nodes can connect to `tunnel_address`, however.
+        """
         return ":" not in client and is_ingress_address(IPv4Address(client), self.pool)
 
     def may_forward(self, source: Address, local: Address, backend: IPv4Address) -> bool:

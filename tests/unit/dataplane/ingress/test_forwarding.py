@@ -1,4 +1,4 @@
-"""Forwarding TLS to other nodes never loops."""
+"""Forwarding TLS to other nodes never loops, and lets no client claim another address."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from dataplane.access import Access
 from dataplane.ingress.client import ProxyClient
 from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute, TproxyConfig
 
@@ -36,5 +37,33 @@ def test_forwarded_connection_is_not_forwarded_again(tmp_path: Path, next_hop: s
             ):
                 ssl.create_default_context().wrap_socket(client, server_hostname="a.test")
             assert [route.connections for route in proxy.stats()] == [1, 1]
+        finally:
+            proxy.stop()
+
+
+def test_proxy_header_is_accepted_only_from_a_node_in_the_tunnel(tmp_path: Path) -> None:
+    """Clients behind carrier-grade NAT or Tailscale can have an address like that of a node."""
+    cluster = TproxyConfig(frozenset(), IPv4Network("127.64.0.0/12"), IPv4Address(TUNNEL))
+    office = Access(sources=("203.0.113.7/32",))
+    routes = (ProxyRoute("a.test", (), ProtocolMode.BYTES, access=office),)
+    with (
+        closing(ProxyClient.start(tmp_path)) as proxy,
+        socket.create_server(("0.0.0.0", 0)) as listener,
+    ):
+        port = listener.getsockname()[1]
+
+        def is_admitted(source: str, destination: str) -> bool:
+            before = sum(route.connections for route in proxy.stats())
+            with socket.create_connection((destination, port), 5, (source, 0)) as client:
+                client.sendall(b"PROXY TCP4 203.0.113.7 192.0.2.1 1 443\r\n")
+                with pytest.raises((ConnectionError, ssl.SSLError)):  # there is no replica
+                    ssl.create_default_context().wrap_socket(client, server_hostname="a.test")
+            return sum(route.connections for route in proxy.stats()) > before
+
+        try:
+            proxy.apply((ProxyPort(port, routes),), (), {port: listener}, cluster)
+            assert is_admitted("127.64.2.254", TUNNEL)
+            assert not is_admitted("127.64.2.7", TUNNEL)
+            assert not is_admitted("127.70.0.254", NODE)
         finally:
             proxy.stop()

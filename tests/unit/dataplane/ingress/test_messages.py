@@ -30,7 +30,9 @@ CREDENTIAL = Credential(b"chain", b"secret", b"ca")
 ROUTE = ProxyRoute(
     "a.test", (ProxyBackend(IPv4Address("10.0.0.1"), 80),), ProtocolMode.HTTP, CREDENTIAL.digest, 2
 )
-TPROXY = TproxyConfig(frozenset({IPv4Address("192.0.2.1")}), IPv4Network("100.64.0.0/10"))
+TPROXY = TproxyConfig(
+    frozenset({IPv4Address("192.0.2.1")}), IPv4Network("100.64.0.0/10"), IPv4Address("100.64.1.254")
+)
 
 
 def test_request_and_status_round_trip() -> None:
