@@ -47,6 +47,7 @@ from tests.netns.world import (
     VIP,
     Replica,
     World,
+    lan6,
 )
 
 A, B, C = WEB = (Replica("a", 1, 11), Replica("b", 2, 12), Replica("c", 3, 13))
@@ -56,10 +57,6 @@ overlay6, pooled6 = SubnetPair(SUBNET, SUBNET6).to_ipv6, SubnetPair(GATEWAY_POOL
 VIP6 = overlay6(VIP)
 EACH_ONCE = {"a": 1, "b": 1, "c": 1}
 TIMEOUT_S = 10.0
-
-
-def lan6(number: int) -> IPv6Address:
-    return IPv6Address(f"2001:db8::{number}")
 
 
 def add_lan6(made: Lab) -> None:

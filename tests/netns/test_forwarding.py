@@ -24,6 +24,7 @@ from pathlib import Path
 
 import pytest
 
+from dataplane.access import OPEN, Access
 from dataplane.addressing import INGRESS_VNI, Address, ingress_mac
 from dataplane.kernel import netns
 from dataplane.kernel.host import firewalls
@@ -32,7 +33,7 @@ from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import VXLAN_PORT, IngressBackend, NodePlan, Protocol, PublishedPort
 from tests.netns.lab import Lab, lab
 from tests.netns.test_hostile import PORT, datagram, send, send_raw
-from tests.netns.world import CLIENT, PUBLISHED, VNI, Replica, World, underlay
+from tests.netns.world import CLIENT, PUBLISHED, VNI, Replica, World, lan6, underlay
 from tests.prerequisites import program, requires
 
 WEB, REMOTE_WEB = Replica("web", 1, 11), Replica("remote-web", 2, 12)
@@ -64,7 +65,8 @@ class Source(Flag):
     REMOTE_TASK = auto()
 
 
-EVERYONE = ~Source(0)
+NOBODY = Source(0)
+EVERYONE = ~NOBODY
 NODES = Source.NODE | Source.OTHER_NODE
 LABELED = Source.NODE | Source.LABELED_TASK
 LOCAL = LABELED | Source.TASK
@@ -79,12 +81,32 @@ class Destination:
     allowed: Source
     server: Replica | str
     target_port: int = 0
+    access: Access = OPEN
+    """The restrictions of a published port."""
 
 
+def restricted(
+    port: int, allowed: Source, access: Access, server: Replica = WEB, target: int = TARGET
+) -> Destination:
+    return Destination(NODE, port, allowed, server, target, access)
+
+
+ONLY_CLIENT = Access(sources=(f"{underlay(CLIENT)}/32", f"{lan6(CLIENT)}/128"))
 DESTINATIONS = {
     "published port": Destination(NODE, PUBLISHED, EVERYONE, WEB, TARGET),
     "remote published port": Destination(NODE, PUBLISHED_REMOTE, EVERYONE, REMOTE_WEB, TARGET),
     "host-mode port": Destination(NODE, PUBLISHED_HOST, EVERYONE, WEB, HOST_TARGET),
+    "port with source ranges": restricted(8083, Source.LAN_HOST, ONLY_CLIENT),
+    "remote port with source ranges": restricted(8084, Source.LAN_HOST, ONLY_CLIENT, REMOTE_WEB),
+    "host-mode port with source ranges": restricted(
+        8085, Source.LAN_HOST, ONLY_CLIENT, target=HOST_TARGET
+    ),
+    "port for IPv4 clients": restricted(8086, EVERYONE, Access(sources=("0.0.0.0/0",))),
+    "port for IPv6 clients": restricted(8087, NOBODY, Access(sources=("::/0",))),
+    "port at this address": restricted(8088, EVERYONE, Access((f"{NODE}/32", f"{lan6(1)}/128"))),
+    "port at other addresses": restricted(
+        8089, NOBODY, Access(("127.0.0.1/32", "192.0.2.0/24", "::1/128", "2001:db8:1::/64"))
+    ),
     "target port": Destination(WEB.gateway_address, TARGET, NODES, WEB),
     "remote target port": Destination(REMOTE_WEB.gateway_address, TARGET, NODES, REMOTE_WEB),
     "host-mode target port": Destination(WEB.gateway_address, HOST_TARGET, Source.NODE, WEB),
@@ -123,6 +145,7 @@ def plan(node: int, *, is_open: bool = True) -> NodePlan:
             protocol,
             row.port,
             (IngressBackend(row.server.node, row.server.gateway_address, row.target_port),),
+            access=row.access,
         )
         for row in DESTINATIONS.values()
         if row.address == underlay(node) and isinstance(row.server, Replica)
@@ -239,7 +262,8 @@ def check(site: Lab, table: Mapping[str, Destination], sources: Source = EVERYON
                 with contextlib.suppress(BlockingIOError):
                     client.connect((str(row.address), row.port))
                 connecting[client] = tcp
-                send(place, udp.encode(), row.address, row.port)
+                with contextlib.suppress(PermissionError):  # the sender's own node dropped it
+                    send(place, udp.encode(), row.address, row.port)
         while True:
             timeout_s = QUIET_S if expected <= reached else TIMEOUT_S
             readable, connected, _ = select.select(receivers, connecting, [], timeout_s)
@@ -287,7 +311,9 @@ async def test_client_in_unassigned_part_of_gateway_pool_reaches_published_ports
     client = "100.70.0.9"
     ip(site.client, f"addr add {client}/32 dev eth0", f"route add {NODE} dev eth0 src {client}")
     ip(site.nodes[1].namespace, f"route add {client} dev eth0")
-    check(site, DESTINATIONS, Source.LAN_HOST)
+    listed = (name for name, row in DESTINATIONS.items() if row.access == ONLY_CLIENT)
+    denied = {name: replace(DESTINATIONS[name], allowed=NOBODY) for name in listed}
+    check(site, DESTINATIONS | denied, Source.LAN_HOST)
 
 
 async def test_invalid_packets_do_not_reach_the_gateway_address(site: Lab) -> None:

@@ -19,11 +19,12 @@ from dataplane.kernel.host import firewalls
 from dataplane.plan import NodePlan
 from tests.netns import test_forwarding as ipv4
 from tests.netns.lab import Lab
-from tests.netns.test_dual_stack import add_lan6, lan6, overlay6, pooled6, shell
+from tests.netns.test_dual_stack import add_lan6, overlay6, pooled6, shell
 from tests.netns.test_forwarding import (
     EVERYONE,
     LABELED,
     LOCAL,
+    NOBODY,
     QUIET_S,
     TIMEOUT_S,
     Destination,
@@ -35,7 +36,7 @@ from tests.netns.test_forwarding import (
     namespace,
 )
 from tests.netns.test_hostile import PORT
-from tests.netns.world import CLIENT, POOL6, PUBLISHED, SUBNET6, underlay
+from tests.netns.world import CLIENT, POOL6, PUBLISHED, SUBNET6, lan6, underlay
 from tests.prerequisites import program, requires
 
 site = ipv4.site
@@ -49,8 +50,15 @@ DESTINATIONS = {
         if row.address in {*_HOSTS} or row.address in GATEWAY_POOL
         if isinstance(row.address, IPv4Address)
     },
+    **{
+        name: replace(ipv4.DESTINATIONS[name], address=lan6(1), allowed=allowed)
+        for name, allowed in (
+            ("port for IPv4 clients", NOBODY),
+            ("port for IPv6 clients", EVERYONE),
+        )
+    },
     "HTTPS proxy": Destination(pooled6(ipv4.INGRESS), ipv4.PROXY_PORT, LOCAL, "node1"),
-    "foreign overlay": Destination(overlay6(ipv4.WEB.address), PORT, Source(0), ipv4.WEB),
+    "foreign overlay": Destination(overlay6(ipv4.WEB.address), PORT, NOBODY, ipv4.WEB),
     **{f"metadata at {it}": Destination(it, 80, LABELED, "private") for it in METADATA},
 }
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv4Network, IPv6Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 
 from dataplane.addressing import GATEWAY_POOL, endpoint_mac, gateway_subnet, wireguard_address
 from dataplane.plan import (
@@ -38,6 +38,10 @@ WIREGUARD_PORT = 7947
 
 def underlay(number: int) -> IPv4Address:
     return IPv4Address(f"198.18.0.{number}")
+
+
+def lan6(number: int) -> IPv6Address:
+    return IPv6Address(f"2001:db8::{number}")
 
 
 @dataclass(frozen=True)
