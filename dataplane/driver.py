@@ -149,6 +149,8 @@ class FilteredPackets:
     """Packets that an access policy refused or dropped, by the ID of the destination sandbox."""
     spoofed: Mapping[str, int] = field(default_factory=dict[str, int])
     """Frames that the anti-spoofing rules dropped, by network name."""
+    restricted: Mapping[str, int] = field(default_factory=dict[str, int])
+    """Packets from outside a published port's source ranges, by port (see `port_target`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +172,7 @@ class Meter(Protocol):
         ...
 
     async def filtered(self) -> FilteredPackets:
-        """Return the counters of the access policies and the anti-spoofing rules."""
+        """Return the counters of access policies, anti-spoofing rules and source ranges."""
         ...
 
     async def backends(

@@ -30,7 +30,7 @@ from dataplane.kernel import filters, names
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netns import run_in_namespace
-from dataplane.kernel.rules import nft
+from dataplane.kernel.rules import access_rules, nft
 from dataplane.plan import Network, NodePlan, Protocol
 
 _DEVICES = Path("/proc/thread-self/net/dev")
@@ -55,9 +55,9 @@ class KernelMeter:
         return await asyncio.to_thread(run_in_namespace, self.node, read)
 
     async def filtered(self) -> FilteredPackets:
-        """Return the counters of the access policies and the anti-spoofing rules."""
+        """Return the counters of access policies, anti-spoofing rules and source ranges."""
         directory = self.run_directory / names.NETNS_DIRECTORY
-        return await asyncio.to_thread(_read_filtered, directory, self.plan)
+        return await asyncio.to_thread(_read_filtered, directory, self.node, self.plan)
 
     async def backends(
         self, targets: Collection[str], sandbox_id: str | None = None
@@ -91,11 +91,11 @@ def _read_counters(directory: Path, plan: NodePlan) -> Counters:
         with contextlib.suppress(OSError):
             devices = run_in_namespace(names.network_path(directory, network), _read_devices)
             tunnels[network] = devices.get(names.NETWORK_TUNNEL, Transfer())
-    has_ipv6 = plan.underlay is not None and plan.underlay.pool6 is not None
-    return Counters(NamespaceCounters(tunnels, *_read_sets(_port_of, has_ipv6=has_ipv6)), sandboxes)
+    by_port = _read_sets(_port_of, has_ipv6=_has_ipv6(plan))
+    return Counters(NamespaceCounters(tunnels, *by_port), sandboxes)
 
 
-def _read_filtered(directory: Path, plan: NodePlan) -> FilteredPackets:
+def _read_filtered(directory: Path, node: Path | None, plan: NodePlan) -> FilteredPackets:
     def read(paths: dict[str, Path]) -> dict[str, int]:
         counts: dict[str, int] = {}
         for key, path in paths.items():
@@ -103,10 +103,16 @@ def _read_filtered(directory: Path, plan: NodePlan) -> FilteredPackets:
                 counts[key] = run_in_namespace(path, filters.dropped_packets)
         return counts
 
+    read_denied = partial(_read_set, access_rules.DENIED, _port_of, has_ipv6=_has_ipv6(plan))
     return FilteredPackets(
         read({it.id: names.sandbox_path(directory, it.id) for it in plan.sandboxes if it.policy}),
         read({it.name: names.network_path(directory, it.id) for it in plan.networks}),
+        run_in_namespace(node, read_denied),
     )
+
+
+def _has_ipv6(plan: NodePlan) -> bool:
+    return plan.underlay is not None and plan.underlay.pool6 is not None
 
 
 def _read_backends(
@@ -157,14 +163,19 @@ def _read_sets(
     target_of: Callable[[bytes], str], *, has_ipv6: bool
 ) -> tuple[dict[str, int], dict[str, int]]:
     """Return the numbers of load-balanced and of refused connections, by VIP or published port."""
+    read = partial(_read_set, target_of=target_of, has_ipv6=has_ipv6)
+    return read(nft.BALANCED), read(nft.REFUSED)
+
+
+def _read_set(name: str, target_of: Callable[[bytes], str], *, has_ipv6: bool) -> dict[str, int]:
+    """Return the packet counts in a set of both families' tables, by VIP or published port."""
     families = (socket.AF_INET, socket.AF_INET6) if has_ipv6 else (socket.AF_INET,)
-    counts = {name: Counter[str]() for name in (nft.BALANCED, nft.REFUSED)}
+    counts = Counter[str]()
     with Channel(NETLINK_NETFILTER) as channel:
-        for name, count in counts.items():
-            for element in (e for family in families for e in _elements(channel, name, family)):
-                if target := target_of(element.key):
-                    count[target] += element.packets
-    return dict(counts[nft.BALANCED]), dict(counts[nft.REFUSED])
+        for element in (it for family in families for it in _elements(channel, name, family)):
+            if target := target_of(element.key):
+                counts[target] += element.packets
+    return dict(counts)
 
 
 def _read_chain(chain: str) -> frozenset[str]:

@@ -15,11 +15,12 @@ import pytest
 from dataplane.access import Access
 from dataplane.addressing import Address
 from dataplane.kernel import netns
+from dataplane.kernel.counters import KernelMeter
 from dataplane.plan import NodePlan
 from tests.netns.lab import Lab, connection, tcp_request, udp_client, udp_exchange, udp_request
-from tests.netns.test_dual_stack import lan6, start
-from tests.netns.test_hostile import datagram
-from tests.netns.world import CLIENT, PUBLISHED, TCP_PORT, UDP_PORT, Replica, World, underlay
+from tests.netns.test_dual_stack import start
+from tests.netns.test_hostile import datagram, send
+from tests.netns.world import CLIENT, PUBLISHED, TCP_PORT, UDP_PORT, Replica, World, lan6, underlay
 
 WEB, FOREIGN = Replica("web", 2, 12), Replica("foreign", 1, 11)
 WORLD = World(3, (WEB, FOREIGN), (WEB,))
@@ -127,6 +128,20 @@ async def test_restrictions_govern_ipv6_clients_of_a_dual_stack_service(three: L
         places = (friend, three.client)
         probes = (is_answered(it, lan6(1), is_expected=it in expected) for it in places)
         assert await asyncio.gather(*probes) == [{it in expected} for it in places], access
+
+
+async def test_denied_packets_of_both_families_are_counted(three: Lab) -> None:
+    world, node = replace(WORLD, is_dual_stack=True), three.nodes[1]
+    await start(three, world)
+    plan = restricted(Access(sources=(f"{underlay(3)}/32",)), world)
+    await node.apply(plan)
+    for address in (underlay(1), lan6(1)):
+        send(three.client, b"denied", address, PUBLISHED)
+    await udp_request(three.nodes[3].namespace, underlay(1), PUBLISHED)
+    meter = KernelMeter(node.directory, node.namespace, plan)
+    async with asyncio.timeout(5):
+        while (await meter.filtered()).restricted != {f"udp/{PUBLISHED}": 2}:
+            await asyncio.sleep(0.05)
 
 
 async def test_local_server_cannot_revive_a_denied_connection(three: Lab) -> None:

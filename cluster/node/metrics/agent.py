@@ -186,6 +186,14 @@ FILTERS: tuple[Metric[FilteredPackets], ...] = (
         lambda s: dict(s.spoofed),
         ("network",),
     ),
+    Metric(
+        MetricKind.COUNTER,
+        "hivewire_port_denied_packets_total",
+        "Packets that the kernel dropped because their sender is outside a published port's source "
+        "ranges. The proxy counts its own under `hivewire_proxy_failures_total`.",
+        lambda s: dict(s.restricted),
+        ("port",),
+    ),
 )
 
 DRIVER: tuple[Metric[DriverStats], ...] = (

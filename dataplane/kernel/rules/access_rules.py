@@ -13,19 +13,32 @@ Source: nft(8).
 from __future__ import annotations
 
 from dataplane.access import Access, networks
+from dataplane.kernel.rules import nft
 from dataplane.kernel.rules.family import Family
+
+DENIED = "denied"
+"""Name of the set that counts each port's dropped packets, and of the chain that drops them."""
+
+
+def blocks() -> list[str]:
+    """Return the lines that define the set and the chain that the rules of `guard` refer to."""
+    count = f"add @{DENIED} {{ meta l4proto . th dport counter }}"
+    return [
+        *nft.set_block(DENIED, "type inet_proto . inet_service; flags dynamic", ()),
+        *nft.chain_block(DENIED, [count, "drop"]),
+    ]
 
 
 def guard(access: Access, family: Family) -> tuple[str, ...]:
     """Return the rules that keep a connection from a port's DNAT rules unless it is admitted.
 
     At the node's other addresses, the port is left to the programs of the host. Connections from
-    other sources are dropped.
+    other sources are counted and dropped.
     """
     rules: list[str] = []
     for field, cidrs, verdict in (
         ("daddr", access.addresses, "accept"),
-        ("saddr", access.sources, "drop"),
+        ("saddr", access.sources, f"goto {DENIED}"),
     ):
         if not cidrs:
             continue

@@ -252,6 +252,7 @@ def _tables(
                 *first,
                 *(_timeout_block(kernel.timeouts_s, family) if kernel.has_timeouts else ()),
                 *_set_blocks(_sets(family), _elements(rules, family)),
+                *access_rules.blocks(),
                 *nft.balancer_blocks(_balancer(family), targets[family], rotation),
                 *_hooks(rules, family, has_egress_hook=has_hook),
             ],
