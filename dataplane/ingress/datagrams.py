@@ -4,8 +4,9 @@ In these cases the kernel cannot load-balance published ports, so the proxy does
 conntrack, a client keeps the same replica for as long as datagrams flow in either direction. Each
 such client-to-replica association is a flow.
 
-Invariant: there are at most `flows_max` flows. At the limit, the relay finds the client IP address
-with the most flows and closes its least recently used one.
+Invariants: there are at most `flows_max` flows. At the limit, the relay finds the client IP address
+with the most flows and closes its least recently used one. All UDP sockets together get as much
+time per round as all TCP connections, so a flood of datagrams cannot starve those.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from __future__ import annotations
 import select
 import socket
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from ipaddress import ip_address
 from time import monotonic
 
@@ -25,6 +26,7 @@ from dataplane.ingress.packet_info import (
     send_from,
 )
 from dataplane.ingress.routes import ProxyBackend, ProxyPort, ProxyRoute, TproxyConfig
+from dataplane.ingress.scheduler import ROUND_S
 from dataplane.ingress.shares import Shares, holder_of
 from dataplane.ingress.table import Target
 from dataplane.ingress.transparent import bind_to_client_address
@@ -33,6 +35,8 @@ IDLE_S_MAX = 120.0
 """Idle timeout of a UDP flow. It matches Linux's nf_conntrack_udp_timeout_stream."""
 DATAGRAMS_MAX = 64
 """Maximum number of datagrams read from one socket per event."""
+SOCKETS_MAX = 64
+"""Maximum number of sockets read per round. Ready sockets take turns (see epoll_wait(2))."""
 _BYTES_MAX = 1 << 16
 
 _Client = tuple[str, int]
@@ -57,9 +61,8 @@ class _Flow:
 class UdpRelay:
     """Relays all published UDP ports of a node."""
 
-    def __init__(self, epoll: select.epoll, flows_max: int) -> None:
-        """Initialize the relay, which registers its sockets with `epoll` (see `handle`)."""
-        self._epoll, self._flows_max = epoll, flows_max
+    def __init__(self, flows_max: int) -> None:
+        self._epoll, self._flows_max = select.epoll(), flows_max
         self.transparency: TproxyConfig | None = None
         """Selects the clients whose source address is preserved, or None for no clients."""
         self._listeners: dict[int, socket.socket] = {}
@@ -73,9 +76,9 @@ class UdpRelay:
         self._by_fd: dict[int, _Flow] = {}
         self._buffer = memoryview(bytearray(_BYTES_MAX))
 
-    def __contains__(self, fd: int) -> bool:
-        """Return whether the descriptor belongs to one of the relay's sockets."""
-        return fd in self._ports or fd in self._by_fd
+    def fileno(self) -> int:
+        """Return a descriptor that is readable whenever `run_round` has datagrams to relay."""
+        return self._epoll.fileno()
 
     @property
     def listeners(self) -> dict[int, socket.socket]:
@@ -89,34 +92,46 @@ class UdpRelay:
         self._listeners[port], self._ports[listener.fileno()] = listener, port
         self._epoll.register(listener.fileno(), select.EPOLLIN)
 
-    def apply(self, port: ProxyPort) -> None:
-        """Update a port's route, and close the flows that it denies or whose replica is gone."""
-        (route,) = port.routes
-        target = self._targets.setdefault(port.port, Target(route))
-        is_stricter = not route.access.covers(target.route.access)
-        target.route = route
-        for flow in [it for it in self._flows.values() if it.port == port.port]:
-            is_denied = is_stricter and not _admits(route, flow.client, flow.local)
+    def apply(self, ports: Iterable[ProxyPort]) -> None:
+        """Update the ports' routes, and close the flows that they deny or whose replica is gone."""
+        stricter: set[int] = set()
+        for port in ports:
+            (route,) = port.routes
+            target = self._targets.setdefault(port.port, Target(route))
+            if not route.access.covers(target.route.access):
+                stricter.add(port.port)
+            target.route = route
+        for flow in list(self._flows.values()):
+            route = self._targets[flow.port].route
+            is_denied = flow.port in stricter and not _admits(route, flow.client, flow.local)
             if is_denied or flow.backend not in route.backends:
                 self._end(flow)
 
-    def close(self, port: int) -> None:
-        """Close a port's socket and all its flows."""
-        for flow in [it for it in self._flows.values() if it.port == port]:
+    def close_ports(self, ports: Iterable[int]) -> None:
+        """Close the sockets of these ports, and all their flows."""
+        for port in ports:
+            listener = self._listeners.pop(port)
+            self._targets.pop(port, None)
+            del self._ports[listener.fileno()]
+            self._epoll.unregister(listener.fileno())
+            listener.close()
+        for flow in [it for it in self._flows.values() if it.port not in self._listeners]:
             self._end(flow)
-        listener = self._listeners.pop(port)
-        self._targets.pop(port, None)
-        del self._ports[listener.fileno()]
-        self._epoll.unregister(listener.fileno())
-        listener.close()
 
-    def handle(self, fd: int) -> None:
-        """Relay the datagrams that are waiting on the socket with this descriptor."""
-        flow = self._by_fd.get(fd)
-        if flow is None:
-            self._forward_to_replicas(self._ports[fd])
-        else:
-            self._forward_to_client(flow)
+    def close(self) -> None:
+        """Close all sockets and the epoll set."""
+        self.close_ports(list(self._listeners))
+        self._epoll.close()
+
+    def run_round(self) -> None:
+        """Relay waiting datagrams for about `ROUND_S`, and at least one for each socket read."""
+        ready = self._epoll.poll(0, SOCKETS_MAX)
+        for fd, _ in ready:
+            ends_at = monotonic() + ROUND_S / len(ready)
+            if (flow := self._by_fd.get(fd)) is not None:
+                self._forward_to_client(flow, ends_at)
+            elif fd in self._ports:  # otherwise its flow has just ended
+                self._forward_to_replicas(self._ports[fd], ends_at)
 
     def close_idle(self, now: float) -> None:
         """Close the flows that have been idle for `IDLE_S_MAX` as of `now` (monotonic seconds)."""
@@ -132,9 +147,9 @@ class UdpRelay:
             failures = {str(failure): count for failure, count in target.failures.items()}
             yield RouteStats(port, target.route.name, target.connections, 0, failures)
 
-    def _forward_to_replicas(self, port: int) -> None:
+    def _forward_to_replicas(self, port: int, ends_at: float) -> None:
         listener = self._listeners[port]
-        for _ in range(DATAGRAMS_MAX):
+        for _ in _reads_until(ends_at):
             try:
                 size, info, _, client = listener.recvmsg_into([self._buffer], ANCILLARY_BYTES)
             except OSError:  # no more datagrams
@@ -151,9 +166,9 @@ class UdpRelay:
             except OSError:
                 self._fail(flow)
 
-    def _forward_to_client(self, flow: _Flow) -> None:
+    def _forward_to_client(self, flow: _Flow, ends_at: float) -> None:
         listener = self._listeners[flow.port]
-        for _ in range(DATAGRAMS_MAX):
+        for _ in _reads_until(ends_at):
             try:
                 size = flow.sock.recv_into(self._buffer)
             except BlockingIOError:
@@ -221,6 +236,14 @@ class UdpRelay:
         self._shares.discard(flow)
         self._epoll.unregister(flow.sock.fileno())
         flow.sock.close()
+
+
+def _reads_until(ends_at: float) -> Iterator[None]:
+    """Yield once for each datagram that a socket may read before `ends_at` (monotonic seconds)."""
+    for _ in range(DATAGRAMS_MAX):
+        yield
+        if monotonic() >= ends_at:
+            return
 
 
 def _admits(route: ProxyRoute, client: _Client, local: bytes) -> bool:

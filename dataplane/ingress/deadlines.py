@@ -15,8 +15,8 @@ HTTP_IDLE_S_MAX = 3600.0
 STREAM_IDLE_S_MAX = 24 * 3600.0
 """Idle timeout for WebSocket, HTTP/2 and other protocols that the proxy does not parse."""
 PUBLISHED_PORT_IDLE_S_MAX = 5 * 24 * 3600.0
-"""Idle timeout for published TCP ports on a rootless node. It matches
-nf_conntrack_tcp_timeout_established, which applies on other nodes.
+"""Idle timeout for published TCP ports. It matches nf_conntrack_tcp_timeout_established, which
+applies where the kernel forwards them.
 """
 
 

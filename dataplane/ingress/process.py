@@ -111,7 +111,9 @@ class ProxyProcess:
                     keeps_hostnames=request.keeps_hostnames,
                 )
             case Command.RETIRE:
-                attached = self._proxy.listeners()[:DESCRIPTORS_MAX]  # closed after the reply
+                # The daemon binds the ports that do not fit into the reply, so free them first.
+                self._proxy.stop_listening(kept_max=DESCRIPTORS_MAX)
+                attached = self._proxy.listeners()  # closed after the reply
                 self._retired_at = monotonic()
             case Command.STOP:
                 self._is_stopping = True

@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import resource
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from time import monotonic
 
 from dataplane.access import Access
@@ -61,7 +61,8 @@ class Proxy:
         self._acceptor = Acceptor(
             self._connections, self._contexts, self._connector, self._relay, self._scheduler
         )
-        self._datagrams = UdpRelay(self._connections.epoll, self._flows_max)
+        self._datagrams = UdpRelay(self._flows_max)
+        self._connections.epoll.register(self._datagrams.fileno(), IN)
         self._listeners: dict[int, socket.socket] = {}
         self._tables: dict[int, RouteTable] = {}
         """Like `_listeners`, keyed by port."""
@@ -131,18 +132,20 @@ class Proxy:
         self._connector.transparency = self._datagrams.transparency = transparency
         desired = {port.port: port for port in ports}
         kept = {port for port, it in self._tables.items() if keeps_hostnames and it.plain is None}
-        for port, listener in {**self._listeners, **self._datagrams.listeners}.items():
-            if port not in kept and not _is_wanted(listener, desired.get(port)):
-                self._close(port)
+        self._close(
+            port
+            for port, listener in {**self._listeners, **self._datagrams.listeners}.items()
+            if port not in kept and not _is_wanted(listener, desired.get(port))
+        )
+        held = self.ports
         for port, listener in listeners.items():
-            if port not in self.ports and _is_wanted(listener, desired.get(port)):
+            if port not in held and _is_wanted(listener, desired.get(port)):
                 self._listen(port, listener)
             else:
                 listener.close()
         for port in self._tables.keys() & desired.keys():
             self._tables[port].apply(desired[port])
-        for port in self._datagrams.listeners:
-            self._datagrams.apply(desired[port])
+        self._datagrams.apply(desired[port] for port in self._datagrams.listeners)
         routes = [(port.port, route) for port in ports for route in port.routes]
         restrictions = {
             (port, it.name, it.access) for port, it in routes if it.access.is_restricted
@@ -170,8 +173,8 @@ class Proxy:
                 self._scheduler.add(connection, events)
             elif fd in self._ports:
                 accepting.append(self._ports[fd])
-            elif fd in self._datagrams:
-                self._datagrams.handle(fd)
+            elif fd == self._datagrams.fileno():
+                self._datagrams.run_round()
         self._scheduler.run_round(self._handle)
         connections.release()
         for port in accepting:  # last, because it reuses the descriptors of evicted clients
@@ -196,15 +199,18 @@ class Proxy:
                 self._connections.close(connection)
         self._connections.release()
 
-    def stop_listening(self) -> None:
-        """Close the listening sockets. Accepted clients keep their routes and credentials."""
-        for port in self.ports:
-            self._close(port)
+    def stop_listening(self, kept_max: int = 0) -> None:
+        """Close the listening sockets, except for those of the lowest `kept_max` ports.
+
+        Accepted clients keep their routes and credentials.
+        """
+        self._close(sorted(self.ports)[kept_max:])
 
     def close(self) -> None:
         """Close all connections and listening sockets."""
         self.stop_listening()
         self._connections.close_all()
+        self._datagrams.close()
 
     def _clients_max(self) -> int:
         """Return the client limit, which reserves a descriptor for each client's replica."""
@@ -265,14 +271,14 @@ class Proxy:
         self._ports[listener.fileno()] = port
         self._connections.epoll.register(listener.fileno(), IN)
 
-    def _close(self, port: int) -> None:
-        if port & UDP:
-            self._datagrams.close(port)
-            return
-        listener = self._listeners.pop(port)
-        del self._tables[port], self._ports[listener.fileno()]
-        self._connections.epoll.unregister(listener.fileno())
-        listener.close()
+    def _close(self, ports: Iterable[int]) -> None:
+        closed = set(ports)
+        self._datagrams.close_ports(port for port in closed if port & UDP)
+        for port in closed & self._listeners.keys():
+            listener = self._listeners.pop(port)
+            del self._tables[port], self._ports[listener.fileno()]
+            self._connections.epoll.unregister(listener.fileno())
+            listener.close()
 
 
 def _is_wanted(listener: socket.socket, port: ProxyPort | None) -> bool:

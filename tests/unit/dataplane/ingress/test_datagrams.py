@@ -10,8 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from dataplane.ingress import datagrams
 from dataplane.ingress.client import ProxyClient
+from dataplane.ingress.messages import Command, ProxyRequest
+from dataplane.ingress.proxy import Proxy
 from dataplane.ingress.routes import UDP, ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
+from dataplane.sidecar.ipc import DESCRIPTORS_MAX
 from tests.unit.dataplane.ingress.site import LOOPBACK
 
 
@@ -117,3 +121,32 @@ def test_removed_port_is_released(udp_site: UdpSite) -> None:
     udp_site.proxy.apply((), (), {})
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.bind((LOOPBACK, udp_site.port))
+
+
+def test_flooded_ports_take_turns_and_share_one_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    """TCP connections are served between the rounds, so a round's work must be bounded."""
+    monkeypatch.setattr(datagrams, "ROUND_S", 0.0)
+    with ExitStack() as stack, closing(Proxy()) as proxy:
+        backend = ProxyBackend(IPv4Address(LOOPBACK), bound(stack).getsockname()[1])
+        routes = (ProxyRoute(":53/udp", (backend,), ProtocolMode.PLAIN),)
+        listeners = {UDP + number: bound(stack) for number in range(2 * datagrams.SOCKETS_MAX)}
+        proxy.apply([ProxyPort(port, routes) for port in listeners], (), listeners)
+        for client in [bound(stack) for _ in range(3)]:
+            for listener in listeners.values():
+                client.sendto(b"flood", listener.getsockname())
+
+        proxy.handle_events()
+        assert sum(it.connections for it in proxy.stats()) == datagrams.SOCKETS_MAX
+        proxy.handle_events()
+        assert {it.connections for it in proxy.stats()} == {1}
+
+
+def test_retired_proxy_first_closes_the_sockets_that_it_cannot_hand_over(tmp_path: Path) -> None:
+    """The daemon binds those ports again as soon as it has the reply."""
+    routes = (ProxyRoute(":53/udp", (), ProtocolMode.PLAIN),)
+    with closing(ProxyClient.start(tmp_path)) as proxy:
+        with ExitStack() as stack:
+            listeners = {UDP + number: bound(stack) for number in range(DESCRIPTORS_MAX + 1)}
+            proxy.apply([ProxyPort(port, routes) for port in listeners], (), listeners)
+        status = proxy._request(ProxyRequest(Command.RETIRE))  # pyright: ignore[reportPrivateUsage]
+        assert sorted(status.ports) == sorted(listeners)[:DESCRIPTORS_MAX]
