@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 import psutil
@@ -36,6 +36,8 @@ from cluster.model.ids import TaskId
 from cluster.runtime.base import TaskRuntimeError
 from dataplane.driver import NamespaceCounters, port_target, vip_target
 from dataplane.floating.driver import AddressState
+from dataplane.ingress.messages import RouteStats
+from dataplane.ingress.routes import protocol_and_port
 
 PERIOD_S = 3.0
 """The minimum interval between two reports of this node's load and traffic.
@@ -255,17 +257,23 @@ async def _totals(backend: LocalNode) -> Totals:
     for task, sandbox in counters.sandboxes.items():
         totals |= _flattened(task, sandbox)
     totals |= {("denied", task, ""): n for task, n in (await agent.meter.filtered()).denied.items()}
-    for route in await agent.routes():
-        # On a rootless node, the HTTPS proxy also serves published ports, as routes with names such
-        # as `:8080/tcp`.
+    totals |= proxy_totals(await agent.routes())
+    if (tunnels := await backend.tunnels()) is not None:
+        totals |= {("encrypted", "", peer): t.sent_bytes for peer, t in tunnels.by_node.items()}
+    return totals
+
+
+def proxy_totals(routes: Iterable[RouteStats]) -> Totals:
+    """Return the proxy's counters, under the hostname or the published port of each route."""
+    totals: Totals = {}
+    for route in routes:
+        # Published ports, for IPv6 and on rootless nodes, have names such as `:8080/tcp`.
         is_port = route.name.startswith(":")
-        target = port_target(route.name.partition("/")[2], route.port) if is_port else route.name
+        target = port_target(*protocol_and_port(route.port)) if is_port else route.name
         proxy = f"proxy:{route.port}"
         totals["connections", proxy, target] = route.connections
         totals["requests", proxy, target] = route.requests
         totals["errors", proxy, target] = sum(route.failures.values())
-    if (tunnels := await backend.tunnels()) is not None:
-        totals |= {("encrypted", "", peer): t.sent_bytes for peer, t in tunnels.by_node.items()}
     return totals
 
 

@@ -15,7 +15,13 @@ from cluster.api.dashboard.ingress import ingress_tables
 from cluster.api.dashboard.merge import service_tables
 from cluster.api.dashboard.reports import Load, NodeReport, Replica, ServiceReport, Traffic
 from cluster.api.dashboard.rows import BalancerRow, EventRow, FloatingRow, ServiceRow, changes
-from cluster.api.dashboard.sampling import CounterOwners, Totals, rates, traffic_by_service
+from cluster.api.dashboard.sampling import (
+    CounterOwners,
+    Totals,
+    proxy_totals,
+    rates,
+    traffic_by_service,
+)
 from cluster.api.dashboard.state import RECENT_S, ServiceRows, node_row, task_rows
 from cluster.api.dashboard.worker_snapshot import worker_snapshot
 from cluster.model.assignment import Assignment, ClusterInfo
@@ -37,6 +43,8 @@ from cluster.model.task import Attachment, Task, TaskState, TaskStatus
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of
 from dataplane.addressing import GATEWAY_POOL
+from dataplane.ingress.messages import RouteStats
+from dataplane.ingress.routes import UDP, V6
 from dataplane.plan import Protocol
 from tests.fakes.backend import make_node
 
@@ -165,6 +173,16 @@ def test_rates_survive_resets_and_missed_readings() -> None:
         "web": Traffic(received_bytes=10, sent_bytes=100, networks={"net": 110}, calls={"db": 3}),
         "db": Traffic(connections=3),
     }
+
+
+def test_proxied_ipv6_and_udp_clients_count_for_their_service() -> None:
+    def totals(count: int) -> Totals:
+        ports = {53 + V6: ":53/tcp", 53 + UDP: ":53/udp", 53 + UDP + V6: ":53/udp"}
+        return proxy_totals(RouteStats(port, name, count) for port, name in ports.items())
+
+    owners = CounterOwners({}, {"tcp/53": "dns", "udp/53": "dns"})
+    found = traffic_by_service(rates(totals(0), totals(1), 1), owners)
+    assert found == {"dns": Traffic(connections=3)}
 
 
 def test_worker_snapshot_includes_remote_replicas_from_gossip() -> None:
