@@ -34,7 +34,7 @@ from cluster.api.swarm.access_warnings import access_warnings
 from cluster.api.swarm.capability_warnings import capability_warnings
 from cluster.api.swarm.hostnames import certificate_warnings, check_hostnames
 from cluster.api.swarm.https_commit import commit_service
-from cluster.api.swarm.port_checks import check_reachable, port_warnings
+from cluster.api.swarm.port_checks import check_reachable, port_warnings, without_wildcard_addresses
 from cluster.api.swarm.rebalance import start_rebalance
 from cluster.api.swarm.registries import registry_auth
 from cluster.api.swarm.traefik import traefik_warnings
@@ -115,20 +115,18 @@ class ServiceRoutes:
         name = next((key for key in body if key.lower() == "name"), "Name")
         if not body.get(name):
             body[name] = f"service-{service_id[:8]}"
-        spec = read_service_spec(body)
         snapshot = await fresh_snapshot(self._backend)
-        spec = _with_auth(_resolve(spec, snapshot), registry_auth(request))
+        body, warnings = without_wildcard_addresses(body, snapshot)
+        spec = _with_auth(_resolve(read_service_spec(body), snapshot), registry_auth(request))
         is_dry_run = query_flag(request, DRY_RUN)
         _check(spec, service_id, snapshot, self._backend.now(), is_dry_run=is_dry_run)
+        warnings += _warnings(spec, snapshot, self._backend.engine_info())
         if is_dry_run:
-            return self._dry_run_response(spec, snapshot)
+            return _dry_run_response(spec, warnings)
         now = self._backend.now()
         service = Service(id=service_id, spec=spec, meta=Meta(created_at=now, updated_at=now))
         await commit_service(self._backend, snapshot, PutService(service, expect=ABSENT))
-        return json_response(
-            {"ID": service_id, "Warnings": _warnings(spec, snapshot, self._backend.engine_info())},
-            201,
-        )
+        return json_response({"ID": service_id, "Warnings": warnings or None}, 201)
 
     async def update(self, request: web.Request) -> web.Response:
         """Handle `POST /services/{id}/update`: replace a service's spec, or roll it back.
@@ -146,6 +144,7 @@ class ServiceRoutes:
         snapshot = await fresh_snapshot(self._backend)
         service = find_service(snapshot, request.match_info["id"])
         check_version(service.meta, version)
+        body, warnings = without_wildcard_addresses(body, snapshot)
         is_dry_run = query_flag(request, DRY_RUN)
         change = update_change(
             service,
@@ -157,15 +156,11 @@ class ServiceRoutes:
             is_dry_run=is_dry_run,
         )
         spec = change.service.spec
+        warnings += _warnings(spec, snapshot, self._backend.engine_info())
         if is_dry_run:
-            return self._dry_run_response(spec, snapshot)
+            return _dry_run_response(spec, warnings)
         await commit_service(self._backend, snapshot, change)
-        return json_response({"Warnings": _warnings(spec, snapshot, self._backend.engine_info())})
-
-    def _dry_run_response(self, spec: ServiceSpec, snapshot: Snapshot) -> web.Response:
-        """Return a response with the spec that would be stored, and its warnings."""
-        warnings = _warnings(spec, snapshot, self._backend.engine_info())
-        return json_response({"Spec": spec_view(spec), "Warnings": warnings})
+        return json_response({"Warnings": warnings or None})
 
     async def delete(self, request: web.Request) -> web.Response:
         """Handle `DELETE /services/{id}`: delete a service. Its tasks stop asynchronously."""
@@ -217,7 +212,12 @@ def update_change(
     return PutService(changed, expect=service.meta.version)
 
 
-def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[str] | None:
+def _dry_run_response(spec: ServiceSpec, warnings: list[str]) -> web.Response:
+    """Return a response with the spec that would be stored, and its warnings."""
+    return json_response({"Spec": spec_view(spec), "Warnings": warnings or None})
+
+
+def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[str]:
     return [
         *ignored_setting_warnings(spec),
         *update_order_warnings(spec),
@@ -228,7 +228,7 @@ def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[
         *capability_warnings(spec, snapshot, facts),
         *certificate_warnings(spec, snapshot),
         *port_warnings(spec, _current_spec(spec, snapshot), snapshot),
-    ] or None
+    ]
 
 
 def _current_spec(spec: ServiceSpec, snapshot: Snapshot) -> ServiceSpec | None:
