@@ -19,7 +19,7 @@ from dataplane.kernel.netlink.rtnetlink import mac_bytes
 from dataplane.plan import NodePlan
 from dataplane.policy import Callers, Policy, SourceCheck
 from tests.netns.lab import Lab, connection, lab, tcp_request, udp_request
-from tests.netns.test_dual_stack import overlay6, pooled6
+from tests.netns.test_dual_stack import overlay6, pooled6, shell
 from tests.netns.test_hostile import PORT, datagram, send
 from tests.netns.wire import encode_plan
 from tests.netns.world import PUBLISHED, TCP_PORT, UDP_PORT, VIP, Replica, World, underlay
@@ -266,3 +266,30 @@ async def test_policy_and_anti_spoofing_cover_ipv6(tmp_path: Path) -> None:
             await allow()
             with pytest.raises(ConnectionResetError):
                 await reader.readline()
+
+
+async def test_neighbor_advertisement_cannot_hide_its_target(tmp_path: Path) -> None:
+    source, victim, target = (overlay6(it.address) for it in (OTHER, API, DB))
+    own, victim_mac = endpoint_mac(OTHER.address), endpoint_mac(API.address)
+    body = b"\x60\0\0\0" + target.packed + b"\x02\x01" + mac_bytes(own)
+    covered = source.packed + victim.packed + struct.pack("!III", 32, 58, 136 << 24) + body
+    advertisement = struct.pack("!BBH", 136, 0, -int.from_bytes(covered) % 0xFFFF) + body
+    behind_options = bytes((58, 0, 1, 4, 0, 0, 0, 0)) + advertisement
+    parts = ((1, advertisement[:8]), (8, advertisement[8:]))
+    fragments = [(44, struct.pack("!BBHI", 58, 0, at, 7) + part) for at, part in parts]
+
+    async with lab(tmp_path, nodes=2) as made:
+        attacker, world = made.sandbox(OTHER), replace(WORLD, is_dual_stack=True)
+
+        async def received_with(check: SourceCheck) -> int:
+            await made.nodes[OTHER.node].apply(plan_of(OTHER.node, None, check, world=world))
+            for header, data in ((0, behind_options), (60, behind_options), *fragments):
+                packet = struct.pack("!IHBB", 6 << 28, len(data), header, 255)
+                packet += source.packed + victim.packed + data
+                send_frame(attacker, own, victim_mac, 0x86DD, packet)
+            await asyncio.sleep(0.1)
+            count = "grep Icmp6InNeighborAdvertisements /proc/net/snmp6"
+            return int(shell(made.sandbox(API), count).split()[1])
+
+        assert await received_with(SourceCheck.REQUIRED) == 0
+        assert await received_with(SourceCheck.OFF) > 0

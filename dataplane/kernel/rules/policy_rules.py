@@ -142,10 +142,12 @@ def source_table(source_filter: SourceFilter) -> Table:
     if sets["own_ip6"][1]:
         targets = (f"{name} . {int(a):#x}" for name, _, a in owned if a.version == IPV6.version)
         sets["targets"] = (f"typeof iifname . {_TARGET}", frozenset(targets))
+        is_own = "iifname . ether saddr . ip6 saddr @own_ip6"
         rules += [
-            f"icmpv6 type nd-neighbor-advert iifname . {_TARGET} != @targets counter drop",
-            "icmpv6 type { nd-router-advert, nd-redirect } counter drop",
-            "iifname . ether saddr . ip6 saddr @own_ip6 accept",
+            # Not `!= @targets drop`, which a fragment that ends before the target would not match.
+            f"{is_own} icmpv6 type nd-neighbor-advert iifname . {_TARGET} @targets accept",
+            "icmpv6 type { nd-neighbor-advert, nd-router-advert, nd-redirect } counter drop",
+            f"{is_own} accept",
             "ip6 saddr :: drop",  # the kernel's MLD reports, which are not counted as forged
         ]
     hook = "type filter hook prerouting priority -300"
