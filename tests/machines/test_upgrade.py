@@ -35,6 +35,7 @@ from cluster.local import whoami
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout, LocalNode
 from cluster.model.errors import ClusterError
+from cluster.model.network import MTU_OPTION
 from cluster.model.version import VERSION
 from deploy.demo.api import Api
 from deploy.demo.traffic import HTTPS_HOSTNAME, PORT, fetch
@@ -47,6 +48,8 @@ from tests.unit.dataplane.ingress.authority import authority
 logger = logging.getLogger(__name__)
 pytestmark = [requires(LOCAL_CLUSTER, TUN), pytest.mark.timeout(600)]
 PAUSE_S = 0.01
+OLD_MTU = 1300
+"""The MTU option as the previous release reads it: the MTU of the tasks."""
 PYTHON = (sys.executable, "-I", "-S")
 """The command with which tasks run Python."""
 CALLER = """
@@ -98,6 +101,7 @@ def test_rolling_upgrade_fails_no_request(installed: Path) -> None:
                 check_logs(layout)
                 if name == "m2":
                     check_features_stay_available(lab.api_of(layout, name))
+                    check_new_features_are_rejected(lab.api_of(layout, name))
         calls = api.call("GET", "/services/caller/logs?stdout=1").decode(errors="replace")
         logger.info("from outside: %s; from tasks: %d", dict(outcomes), calls.count("<ok>"))
         assert outcomes.keys() == {"port", "https"}, outcomes
@@ -109,6 +113,8 @@ def test_rolling_upgrade_fails_no_request(installed: Path) -> None:
         kept = {task for task, node in before.items() if f"node={node} state=DEAD" not in logs}
         logger.info("tasks of nodes that were back in time: %d of %d", len(kept), len(before))
         assert kept <= tasks(api).keys()
+        assert json.loads(api.call("GET", "/swarm"))["Spec"]["IPv6Clients"] is False
+        assert json.loads(api.call("GET", "/networks/safe"))["TaskMTU"] == OLD_MTU
 
 
 def tasks(api: Api) -> dict[str, str]:
@@ -134,7 +140,8 @@ def create(api: Api, name: str, command: list[str], **more: object) -> None:
 
 def deploy(layout: Layout, api: Api) -> None:
     encrypted_ingress(api)
-    network = {"Name": "safe", "Driver": "overlay", "Options": {"encrypted": ""}}
+    options = {"encrypted": "", MTU_OPTION: str(OLD_MTU)}
+    network = {"Name": "safe", "Driver": "overlay", "Options": options}
     api.call("POST", "/networks/create", network)
     pair = authority().issue(HTTPS_HOSTNAME)
     secret = {"Name": "site", "Data": base64.b64encode(pair.chain + pair.key).decode()}
@@ -231,3 +238,20 @@ def check_features_stay_available(api: Api) -> None:
     for arguments in ("swarm update --cert-renewal-grace 1h", "user add ann --role admin"):
         result = CliRunner().invoke(main, ["-H", api.address, *arguments.split()])
         assert result.exit_code == 0, result.output
+
+
+def check_new_features_are_rejected(api: Api) -> None:
+    """Check that an upgraded manager stores nothing that the previous release would misread."""
+    for arguments in (
+        "network create --ipv6 new",
+        "network create --subnet 10.8.0.0/24 --subnet 10.9.0.0/24 new",
+        "network create --subnet 10.8.0.0/24 --aux-address a=10.8.0.9 new",
+        "service update --detach --label-add hivewire.allow=caller web",
+        "service update --detach --label-add hivewire.balance=local web",
+        f"service update --detach --label-add hivewire.port.{PORT}.from=192.0.2.0/24 web",
+        "service update --detach --publish-add 81:81/sctp web",
+        "swarm update --ipv6-clients",
+        "address add 192.0.2.99",
+    ):
+        result = CliRunner().invoke(main, ["-H", api.address, *arguments.split()])
+        assert "finish the upgrade first" in result.output, arguments
