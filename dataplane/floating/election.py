@@ -51,7 +51,7 @@ CONFLICT_S = 0.5
 """Time for which an unknown machine must claim the address before the holder yields."""
 FOREIGN_HOLD_S = 180.0
 """Time for which the address of another machine is left alone after it falls silent, as in a
-reboot.
+reboot. It applies only to a machine that has responded for longer than any lease lasts.
 """
 FOREIGN_PROBE_S = 3.0
 ANNOUNCE_AFTER_S = (0.0, 0.2, 0.4, 1.0, 2.0)
@@ -145,13 +145,20 @@ class Election:
 
     @property
     def foreign_mac(self) -> bytes | None:
-        """The MAC address of a machine that has kept the address for longer than a lease lasts."""
+        """The MAC address of a machine that seems to have the address as its own."""
         claimant = self._claimant
         if claimant is None:
             return None
         lease_s = SOLE_LEASE_S if claimant.mac in self._peers else LEASE_S
         is_foreign = claimant.heard_at - claimant.since > lease_s + _LEASE_SLACK_S
         return claimant.mac if is_foreign else None
+
+    @property
+    def _is_held_off(self) -> bool:
+        """Whether the claimant cannot be a node whose daemon stopped before this one heard it."""
+        claimant = self._claimant
+        responded_s = 0.0 if claimant is None else claimant.heard_at - claimant.since
+        return responded_s > SOLE_LEASE_S + _LEASE_SLACK_S
 
     @property
     def is_handover_over(self) -> bool:
@@ -225,14 +232,14 @@ class Election:
 
     def _expire(self, now: float) -> None:
         if self._claimant is not None:
-            timeout_s = FOREIGN_HOLD_S if self.foreign_mac else STANDBY_TIMEOUT_S
+            timeout_s = FOREIGN_HOLD_S if self._is_held_off else STANDBY_TIMEOUT_S
             if now - self._claimant.heard_at > (STALL_S if self.holds else timeout_s):
                 self._claimant = None
         if not self._heard(Role.RELEASING, now - SILENCE_S):
             self._offered_since = None
 
     def _may_take(self, fitness: Fitness, now: float) -> bool:
-        if fitness not in (Fitness.FIT, Fitness.DEGRADED) or self.foreign_mac:
+        if fitness not in (Fitness.FIT, Fitness.DEGRADED) or self._is_held_off:
             return False
         delay_s = self._rank(fitness, now) * RANK_DELAY_S - _SLACK_S
         if self._offered_since is not None:
@@ -245,7 +252,7 @@ class Election:
             self._note_answer(now)  # this node's earlier probes must not count later
             return Actions()
         rank = self._rank(fitness, now)
-        if self.foreign_mac:
+        if self._is_held_off:
             self._note_answer(now)
             interval_s = FOREIGN_PROBE_S
         elif now - self._answered_at >= SILENCE_S + rank * RANK_DELAY_S - _SLACK_S:

@@ -218,12 +218,27 @@ def test_address_of_another_machine_is_left_alone_across_its_reboot() -> None:
     segment = Segment(0, 4)
     foreign = segment.hosts[0]
     foreign.election, foreign.expires_at = None, math.inf
-    segment.run(30)
+    segment.run(SOLE_LEASE_S + 10)
     foreign.is_connected = False
     segment.run(FOREIGN_HOLD_S - 10)
     assert (segment.holders(), segment.target) == ([], None)
     segment.run(10)
     segment.settle()
+
+
+@pytest.mark.parametrize("is_power_cut", [False, True])
+def test_stopped_holder_is_succeeded_by_node_that_never_heard_it(is_power_cut: bool) -> None:
+    segment = Segment(0, 2)
+    stopped, late = segment.hosts
+    late.election = None
+    segment.settle()
+    stopped.election = None
+    segment.start(late)
+    segment.run(30)
+    stopped.is_connected = not is_power_cut
+    segment.run(SOLE_LEASE_S)
+    assert segment.holders() == [late]
+    assert segment.outage_s < FAILOVER_S
 
 
 def test_holder_yields_silently_to_another_machine(segment: Segment) -> None:
