@@ -15,6 +15,8 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from ipaddress import IPv4Interface
+from itertools import takewhile
 
 from dataplane.floating import link
 from dataplane.floating.election import LEASE_S, Election, Fitness
@@ -145,8 +147,11 @@ class FloatingDriver:
                         kept.add((_LOOPBACK_INDEX, each.address))
                     elif (index := self._join(channel, each, assigned, node, now)) is not None:
                         kept.add((index, each.address))
-                except (OSError, UnusableAddressError) as error:
+                except UnusableAddressError as error:
                     self._fail(each.address, error)
+                except OSError as error:  # if it persists, the address's lifetime ends
+                    self._fail(each.address, error)
+                    kept |= {(it.index, each.address) for it in assigned}
             for it in assigned:
                 if it.is_floating and (it.index, it.address.ip) not in kept:
                     _unassign(channel, it.index, it.address.ip)
@@ -171,6 +176,9 @@ class FloatingDriver:
             self._candidacies[address] = candidacy
         elif candidacy.election.is_leased(now) and not is_present:
             logger.warning("floating address was removed, restoring it: address=%s", address)
+            channel.request(netlink.assign(attachment.index, address, LEASE_S))
+        elif candidacy.election.is_leased(now) and _is_source(assigned, attachment.index, address):
+            _unassign(channel, attachment.index, address)
             channel.request(netlink.assign(attachment.index, address, LEASE_S))
         return attachment.index if candidacy.election.holds else None
 
@@ -241,6 +249,17 @@ def _route(channel: Channel, desired: DesiredAddress, assigned: Sequence[Assigne
 
 def _find(assigned: Sequence[Assigned], index: int, address: IpAddress) -> Assigned | None:
     return next((it for it in assigned if (it.index, it.address.ip) == (index, address)), None)
+
+
+def _is_source(assigned: Sequence[Assigned], index: int, address: IpAddress) -> bool:
+    """Return whether a floating IPv4 address precedes all of its interface's own addresses.
+
+    This happens if they are added again, as by a DHCP client. Linux uses the first address as the
+    source for gateways outside the interface's subnets.
+    """
+    ipv4 = [it for it in assigned if it.index == index and isinstance(it.address, IPv4Interface)]
+    leading = [it.address.ip for it in takewhile(lambda it: it.is_floating, ipv4)]
+    return address in leading and len(leading) < len(ipv4)
 
 
 def _unassign(channel: Channel, index: int, address: IpAddress) -> None:

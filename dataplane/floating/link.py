@@ -6,6 +6,7 @@ All functions act on the network namespace of the calling thread.
 from __future__ import annotations
 
 import contextlib
+import errno
 import socket
 import time
 from collections.abc import Sequence
@@ -16,7 +17,9 @@ from dataplane.floating import packets
 from dataplane.floating.election import FIRST_PROBES, STEP_S
 from dataplane.floating.packets import Beacon, Claim, IpAddress, Sender
 from dataplane.kernel.names import INGRESS_DEVICE, is_port_name
+from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import floating as netlink
+from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import Channel
 from dataplane.kernel.netlink.floating import Assigned
 from dataplane.kernel.socket_filter import (
@@ -24,6 +27,7 @@ from dataplane.kernel.socket_filter import (
     DROP,
     JUMP_IF_EQUAL,
     LOAD_BYTE,
+    LOAD_INTERFACE,
     LOAD_WORD,
     Instruction,
     attach_filter,
@@ -85,6 +89,7 @@ def locate(
         OSError: If the interface has just been deleted.
     """
     check_not_own(address, assigned)
+    _check_not_reserved(address, assigned)
     own = [it for it in assigned if not it.is_floating and it.address.version == address.version]
     index = _interface_index(address, interface, own)
     name = socket.if_indextoname(index)
@@ -93,6 +98,9 @@ def locate(
         raise UnusableAddressError(f"interface {name} belongs to hivewire")
     if not status.uses_arp:
         raise UnusableAddressError(f"interface {name} is not an Ethernet interface")
+    if status.master:  # the port would hear nothing, so every node would take the address
+        master = socket.if_indextoname(status.master)
+        raise UnusableAddressError(f"interface {name} is a port of {master}; use {master} instead")
     if not status.has_carrier:
         raise UnusableAddressError(f"interface {name} is down")
     if isinstance(address, IPv4Address):
@@ -105,12 +113,21 @@ def locate(
     return Attachment(index, name, Sender(status.mac, source))
 
 
-def _interface_index(address: IpAddress, interface: str, own: Sequence[Assigned]) -> int:
-    subnets = [it for it in own if address in it.address.network]
-    for network in (it.address.network for it in subnets):
+def _check_not_reserved(address: IpAddress, assigned: Sequence[Assigned]) -> None:
+    for network in (it.address.network for it in assigned if not it.is_floating):
         is_reserved = address in (network.network_address, network.broadcast_address)
         if is_reserved and network.prefixlen != _POINT_TO_POINT_PREFIX_LENGTH:
             raise UnusableAddressError(f"the address is reserved in subnet {network}")
+
+
+def _check_not_gateway(channel: Channel, address: IpAddress) -> None:
+    family = rt.AF_INET if isinstance(address, IPv4Address) else rt.AF_INET6
+    if any(it.via == address for it in dumps.read_routes(channel.dump(rt.list_routes(family)))):
+        raise AddressInUseError("the address is a gateway of the host")
+
+
+def _interface_index(address: IpAddress, interface: str, own: Sequence[Assigned]) -> int:
+    subnets = [it for it in own if address in it.address.network]
     if interface:
         try:
             return socket.if_nametoindex(interface)
@@ -138,7 +155,9 @@ class LinkSocket:
         # With protocol 0, the socket receives nothing until it is filtered and bound.
         self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK, 0)
         try:
-            attach_filter(self._socket, _filter(address))
+            # The socket also gets the frames of the interface's VLANs, which are other segments.
+            on_segment = [LOAD_INTERFACE, (JUMP_IF_EQUAL, 1, 0, attachment.index), DROP]
+            attach_filter(self._socket, [*on_segment, *_filter(address)])
             self._socket.bind((attachment.name, ethertype))
         except OSError:
             self._socket.close()
@@ -170,8 +189,11 @@ class LinkSocket:
         return found
 
     def _send(self, packet: bytes) -> None:
-        with contextlib.suppress(BlockingIOError):  # a full queue is ordinary packet loss
+        try:
             self._socket.sendto(packet, self._destination)
+        except OSError as error:
+            if error.errno not in (errno.EAGAIN, errno.ENOBUFS):  # a full queue is packet loss
+                raise
 
 
 def check_available(address: IpAddress, interface: str, *, is_routed: bool) -> None:
@@ -190,6 +212,8 @@ def check_available(address: IpAddress, interface: str, *, is_routed: bool) -> N
         assigned = read_assigned(channel)
         if is_routed:
             check_not_own(address, assigned)
+            _check_not_reserved(address, assigned)
+            _check_not_gateway(channel, address)
             return
         attachment = locate(channel, address, interface, assigned)
     with contextlib.closing(LinkSocket(address, attachment, b"")) as link:
@@ -198,6 +222,8 @@ def check_available(address: IpAddress, interface: str, *, is_routed: bool) -> N
             time.sleep(STEP_S)
             for mac, _packet in link.receive_untrusted():
                 raise AddressInUseError(in_use_by(mac))
+    with Channel() as channel:
+        _check_not_gateway(channel, address)  # it may be down, or ignore probes
 
 
 def in_use_by(mac: bytes) -> str:

@@ -18,6 +18,8 @@ Words are loaded in network byte order.
 """
 DROP: Instruction = (0x06, 0, 0, 0)
 ACCEPT: Instruction = (0x06, 0, 0, 0xFFFFFFFF)
+LOAD_INTERFACE: Instruction = (LOAD_WORD, 0, 0, 0xFFFFF008)
+"""Loads the index of the packet's interface (`SKF_AD_OFF + SKF_AD_IFINDEX`)."""
 _SO_ATTACH_FILTER = 26
 
 

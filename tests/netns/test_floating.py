@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import socket
 import subprocess
 import time
 from collections.abc import Callable, Generator
@@ -9,10 +11,11 @@ from dataclasses import dataclass
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from dataplane.floating import link
+from dataplane.floating import link, packets
 from dataplane.floating.driver import AddressState, DesiredAddress, FloatingDriver
 from dataplane.floating.election import STEP_S, Fitness
 from dataplane.kernel import netns
@@ -39,6 +42,10 @@ class Host:
         netns.run_in_namespace(
             self.namespace, lambda: self.driver.step(desired, self.number, time.monotonic())
         )
+
+    def check(self, address: str, *, interface: str = "", is_routed: bool = False) -> None:
+        check = partial(link.check_available, ip_address(address), interface, is_routed=is_routed)
+        netns.run_in_namespace(self.namespace, check)
 
     def held(self) -> int:
         """Return the number of `ADDRESSES` that the kernel has."""
@@ -134,6 +141,63 @@ def test_address_of_another_machine_is_given_up_and_not_modified(hosts: list[Hos
     assert "dynamic" not in owner.ip("address show")
     for address in ADDRESSES:
         with pytest.raises(link.AddressInUseError, match="in use by the machine"):
-            netns.run_in_namespace(
-                holder.namespace, partial(link.check_available, address, "", is_routed=False)
-            )
+            holder.check(str(address))
+
+
+def test_packets_of_a_stacked_interface_are_ignored(hosts: list[Host]) -> None:
+    """A socket on a trunk also receives the frames of its VLANs, as of this macvlan device."""
+    _, holder, attacker = hosts
+    holder.ip("link add link eth0 name other address 02:00:00:00:00:77 up type macvlan")
+    run_until(lambda: holder.is_in(AddressState.HOLDER), holder)
+    sender = packets.Sender(bytes.fromhex("020000000066"))
+    ends_at = time.monotonic() + 1
+    with netns.open_socket_in(attacker.namespace, socket.AF_PACKET, socket.SOCK_DGRAM) as raw:
+
+        def forge() -> bool:
+            for address in ADDRESSES:
+                target = ("eth0", packets.destination(address)[0], 0, 0, b"\x02\0\0\0\0\x77")
+                claim = packets.announcement(address, sender)
+                netns.run_in_namespace(attacker.namespace, partial(raw.sendto, claim, target))
+            assert holder.is_in(AddressState.HOLDER)
+            return time.monotonic() > ends_at
+
+        run_until(forge, holder)
+
+
+def test_bridge_holds_address_but_its_port_cannot(hosts: list[Host]) -> None:
+    _, host, other = hosts
+    host.ip("address flush eth0\nlink add br0 up type bridge\nlink set eth0 master br0")
+    host.ip("address add 198.18.0.2/24 dev br0\naddress add 2001:db8::2/64 dev br0 nodad")
+    with pytest.raises(link.UnusableAddressError, match="eth0 is a port of br0"):
+        host.check("198.18.0.3", interface="eth0")
+    run_until(lambda: other.is_in(AddressState.HOLDER), other)
+    other.fitness = Fitness.STOPPING
+    run_until(lambda: (host.held(), other.held()) == (2, 0), host, other)
+
+
+@pytest.mark.parametrize("is_routed", [False, True])
+def test_gateway_and_broadcast_are_rejected(hosts: list[Host], is_routed: bool) -> None:
+    host = hosts[1]
+    host.ip("route add default via 198.18.0.254\nroute add default via 2001:db8::fe")
+    for address in ("198.18.0.254", "2001:db8::fe"):
+        with pytest.raises(link.AddressInUseError, match="gateway"):
+            host.check(address, is_routed=is_routed)
+    with pytest.raises(link.UnusableAddressError, match="reserved"):
+        host.check("198.18.0.255", is_routed=is_routed)
+
+
+def test_holder_keeps_address_and_source_despite_local_faults(
+    hosts: list[Host], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = hosts[1]
+    run_until(lambda: host.is_in(AddressState.HOLDER), host)
+    # A DHCP client that restarts puts the host's own address after the floating one.
+    host.ip("address del 198.18.0.2/24 dev eth0\naddress add 198.18.0.2/24 dev eth0")
+    host.ip("route add default via 192.0.2.1 dev eth0 onlink")
+    run_until(lambda: "src 198.18.0.2 " in host.ip("route get 203.0.113.1"), host)
+    with monkeypatch.context() as patch:
+        patch.setattr(link, "locate", Mock(side_effect=OSError(errno.EMFILE, "too many files")))
+        run_until(lambda: host.is_in(AddressState.UNAVAILABLE), host)
+    assert host.held() == len(ADDRESSES)
+    run_until(lambda: host.is_in(AddressState.HOLDER), host)
+    assert host.driver.takeovers == len(ADDRESSES)

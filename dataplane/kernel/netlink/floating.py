@@ -30,7 +30,6 @@ FOREVER_S = 0xFFFFFFFF
 """The lifetime of an address that does not expire."""
 _IFADDR = struct.Struct("=BBBBI")
 _IFINFO = struct.Struct("=BxHiII")
-_AF_INET6 = 10
 _IFA_CACHEINFO, _IFA_FLAGS, _IFA_RT_PRIORITY = 6, 8, 9
 _IFA_F_NODAD, _IFA_F_TENTATIVE, _IFA_F_NOPREFIXROUTE = 0x02, 0x40, 0x200
 _IFF_RUNNING, _IFF_NOARP = 0x40, 0x80
@@ -56,6 +55,8 @@ class LinkStatus:
     mac: bytes
     has_carrier: bool
     uses_arp: bool
+    master: int
+    """The index of the bridge or bond of which the interface is a port, or 0."""
 
 
 def list_assigned() -> Message:
@@ -68,7 +69,7 @@ def read_assigned(dump: Iterable[Received]) -> list[Assigned]:
     found: list[Assigned] = []
     for received in dump:
         family, prefix_length, flags, _, index = _IFADDR.unpack_from(received.body)
-        if family not in (rt.AF_INET, _AF_INET6):
+        if family not in (rt.AF_INET, rt.AF_INET6):
             continue
         attributes = unpack_attributes(received.body[_IFADDR.size :])
         packed = attributes.get(rt.IFA_LOCAL) or attributes[rt.IFA_ADDRESS]
@@ -116,15 +117,17 @@ def get_link(index: int) -> Message:
 def read_link(received: Received) -> LinkStatus:
     """Parse the response to `get_link`."""
     _, kind, _, flags, _ = _IFINFO.unpack_from(received.body)
+    attributes = unpack_attributes(received.body[_IFINFO.size :])
     return LinkStatus(
-        mac=unpack_attributes(received.body[_IFINFO.size :]).get(rt.IFLA_ADDRESS, b""),
+        mac=attributes.get(rt.IFLA_ADDRESS, b""),
         has_carrier=bool(flags & _IFF_RUNNING),
         uses_arp=kind == _ARPHRD_ETHER and not flags & _IFF_NOARP,
+        master=number(attributes.get(rt.IFLA_MASTER, b"")),
     )
 
 
 def _address(index: int, address: IPv4Address | IPv6Address) -> bytes:
-    family = rt.AF_INET if isinstance(address, IPv4Address) else _AF_INET6
+    family = rt.AF_INET if isinstance(address, IPv4Address) else rt.AF_INET6
     header = _IFADDR.pack(family, address.max_prefixlen, 0, 0, index)
     return (
         header + attribute(rt.IFA_LOCAL, address.packed) + attribute(rt.IFA_ADDRESS, address.packed)
