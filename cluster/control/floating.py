@@ -20,6 +20,7 @@ from cluster.model.ids import NodeId
 from cluster.model.node import Availability, Node, can_start_tasks, node_name
 from cluster.state.changes import Change, PutCluster
 from cluster.state.snapshot import Snapshot
+from dataplane.dual_stack import gateway_pool6
 
 
 def exclusions(floating: FloatingAddress, snapshot: Snapshot) -> dict[NodeId, str]:
@@ -124,6 +125,9 @@ def _with_holder(floating: FloatingAddress, snapshot: Snapshot) -> FloatingAddre
 
 def _internal_subnets(cluster: Cluster, snapshot: Snapshot) -> Iterator[tuple[str, str]]:
     yield "the gateway address pool", cluster.gateway_pool
+    yield "the gateway address pool", str(gateway_pool6(cluster.id))
     for network in snapshot.networks.values():
         if not network.spec.ingress:
             yield from ((f"network {network.spec.name}", it.subnet) for it in network.subnets)
+        if network.subnet6:
+            yield f"network {network.spec.name}", network.subnet6

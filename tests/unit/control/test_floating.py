@@ -9,11 +9,13 @@ import pytest
 from cluster.control.floating import check_not_floating, decide, floating_info, with_address
 from cluster.model.errors import ClusterError, FailedPreconditionError, InvalidArgumentError
 from cluster.model.floating import FloatingAddress, parse_address
-from cluster.model.ids import NodeId
+from cluster.model.ids import NetworkId, NodeId
+from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Availability, Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.state.apply import apply
 from cluster.state.features import check_node_supports
 from cluster.state.snapshot import Snapshot
+from dataplane.dual_stack import gateway_pool6
 from tests.unit.control.world import World
 
 ADDRESS = "192.0.2.50"
@@ -65,6 +67,16 @@ def test_special_address_is_rejected(text: str) -> None:
 def test_invalid_address_is_rejected(floating: FloatingAddress, error: str) -> None:
     with pytest.raises(ClusterError, match=error):
         cluster_with(floating, node("a"))
+
+
+def test_address_in_internal_ipv6_subnet_is_rejected() -> None:
+    snapshot = cluster_with(FloatingAddress(ADDRESS))
+    network = Network(NetworkId("n"), NetworkSpec("dual"), subnet6="2001:db8::/64")
+    snapshot = replace(snapshot, networks={network.id: network})
+    assert snapshot.cluster is not None
+    for address in ("2001:db8::50", str(gateway_pool6(snapshot.cluster.id)[9])):
+        with pytest.raises(InvalidArgumentError, match="it is in"):
+            with_address(snapshot.cluster, FloatingAddress(address), snapshot)
 
 
 def test_node_cannot_join_with_floating_address_or_previous_release() -> None:
