@@ -279,7 +279,12 @@ class PlanLoop:
         routes = self._applied.https_routes
         has_keys = routes is not None and not routes.keeps_hostnames
         has_keys = has_keys or any(it[:2] == ("tcp", PORT) for it in self._proxy_ports)
-        return Serving(self._applied.reachable, has_keys, has_all_ports=not self._skipped_ports)
+        return Serving(
+            self._applied.reachable,
+            has_keys,
+            has_all_ports=not self._skipped_ports,
+            is_current=not self._error,
+        )
 
     @property
     def has_published(self) -> bool:

@@ -206,7 +206,7 @@ def plan(view: PlanInputs, cache: PlanCache | None = None) -> PlanResult | None:
         for task in starting_tasks(scopes.get(key, _Scope()).endpoints)
     )
     ingress = scopes.get(INGRESS_SCOPE, _Scope()).endpoints
-    reachable = reachable_services(view.node, ingress, view.assignment, view.phases)
+    reachable = reachable_services(view.node, ingress, view.assignment, view.phases, yielded)
     return PlanResult(made, draining, conflicts, yielded, served, known=known, reachable=reachable)
 
 

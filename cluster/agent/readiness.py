@@ -34,6 +34,8 @@ class Serving:
     """Whether the HTTPS proxy has the keys for the routes that it serves."""
     has_all_ports: bool
     """Whether no host program occupies a published port."""
+    is_current: bool = True
+    """Whether the latest attempt to apply a plan has succeeded."""
 
 
 def reachable_services(
@@ -41,6 +43,7 @@ def reachable_services(
     ingress: Iterable[Endpoint],
     assignment: Assignment,
     phases: Mapping[TaskId, Phase],
+    occupied: Collection[tuple[str, int]],
 ) -> Reachable:
     """Return the services with a serving replica behind a published port or an HTTPS hostname.
 
@@ -49,15 +52,21 @@ def reachable_services(
         ingress: The endpoints of the ingress scope, including this node's.
         assignment: This node's assignment, for tasks with host-mode ports.
         phases: The phase of each local task.
+        occupied: The published (protocol, port) pairs that host programs use on this node. A
+            service that publishes one of them is omitted.
     """
     # A worker chooses the names of its standalone containers, so they must not count as services.
     backends = [it for it in ingress if it.is_backend and not it.record.is_standalone]
     serving = (assignment.tasks.get(key) for key, it in phases.items() if it is Phase.SERVING)
     local = {it.record.service_name for it in backends if it.owner == node}
     local |= {task.service_name for task in serving if task is not None and task.host_ports}
-    return Reachable(
-        frozenset(local | {it.record.service_name for it in backends}), frozenset(local)
-    )
+    anywhere = local | {it.record.service_name for it in backends}
+    blocked = {
+        it.record.service_name
+        for it in (backends if occupied else ())
+        if any((port.protocol.value, port.published) in occupied for port in it.record.ports)
+    }
+    return Reachable(frozenset(anywhere - blocked), frozenset(local - blocked))
 
 
 def is_isolated(info: ClusterInfo, alive: Collection[str]) -> bool:

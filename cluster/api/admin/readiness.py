@@ -1,7 +1,7 @@
 """The `/ready` routes, which tell external load balancers whether to send traffic to this node.
 
-They are served without authentication on `--health-listen`, so they do not reveal whether a service
-exists. The status is 200 or 503, and the body is one line of text.
+They are served without authentication on `--health-listen`, so a missing service gets the same
+response as an unreachable one. The status is 200 or 503, and the body is one line of text.
 """
 
 from __future__ import annotations

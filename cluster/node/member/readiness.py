@@ -11,6 +11,7 @@ from cluster.model.ids import NodeId
 from dataplane.floating.election import Fitness
 
 _PORT_TAKEN = "a host program occupies a published port"
+_OUTDATED = "the node fails to update its network; see the daemon's log"
 
 
 class Readiness:
@@ -62,8 +63,8 @@ class Readiness:
             return Fitness.UNREADY, "the node is waiting for TLS keys from a manager"
         if is_isolated(self._info(), self._alive()):
             return Fitness.DEGRADED, "the node reaches fewer than half of the nodes"
-        if not serving.has_all_ports:
-            return Fitness.DEGRADED, _PORT_TAKEN
+        if not (serving.is_current and serving.has_all_ports):
+            return Fitness.DEGRADED, _PORT_TAKEN if serving.is_current else _OUTDATED
         return Fitness.FIT, ""
 
     def problem(self, service: str, is_local: bool) -> str:
@@ -76,13 +77,13 @@ class Readiness:
         if any(it.id == self._node and it.is_drained for it in self._info().nodes):
             return "the node is drained"
         _, reason = self.fitness()
-        # One occupied port must not take the node's other ports out of service.
-        if reason and reason != _PORT_TAKEN:
+        # These faults leave most ports working, and can affect all nodes at once.
+        if reason not in ("", _PORT_TAKEN, _OUTDATED):
             return reason
         serving = self._serving()
         if service and serving is not None:
             if service not in serving.reachable.anywhere:
-                return "the service has no reachable replica"
+                return "the service is not reachable through this node"
             if is_local and service not in serving.reachable.local:
                 return "the service has no serving replica on this node"
         return ""

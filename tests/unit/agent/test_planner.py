@@ -187,6 +187,10 @@ def test_published_port_is_skipped_when_a_host_program_uses_it() -> None:
     assert made is not None
     assert made.plan.ports == ()
     assert made.yielded == {("tcp", 8080)}
+    unhindered = plan(view())
+    assert unhindered is not None
+    assert unhindered.reachable.anywhere
+    assert made.reachable.anywhere == made.reachable.local == set()
 
 
 @pytest.mark.parametrize("phase", [None, Phase.STARTING, Phase.DRAINING])

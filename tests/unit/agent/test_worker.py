@@ -387,6 +387,15 @@ async def test_failing_driver_is_reported_and_tried_again(tmp_path: Path) -> Non
         await wait_until(lambda: S.RUNNING in bench.states(ONE.id))
         assert bench.status(ONE.id).error == ""
 
+        for failure in ("no such device", ""):
+            bench.driver.failure = failure
+            await asyncio.sleep(60.0)
+            worker.set_cluster_info(info())
+            await asyncio.sleep(2.0)
+            serving = worker.serving()
+            assert serving is not None
+            assert serving.is_current == (not failure)
+
 
 @virtual
 async def test_broken_sandbox_fails_its_own_task_alone(tmp_path: Path) -> None:

@@ -39,6 +39,7 @@ def readiness(serving: Serving | None, alive: str, others: NodeState) -> Readine
         (None, "abc", NodeState.READY, Fitness.UNREADY, False),
         (replace(SERVING, has_tls_keys=False), "abc", NodeState.READY, Fitness.UNREADY, False),
         (replace(SERVING, has_all_ports=False), "abc", NodeState.READY, Fitness.DEGRADED, True),
+        (replace(SERVING, is_current=False), "abc", NodeState.READY, Fitness.DEGRADED, True),
     ],
 )
 def test_fitness_follows_plan_and_gossip(
