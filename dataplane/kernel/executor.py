@@ -305,10 +305,17 @@ class Executor:
                 # Each flush scans the host's whole conntrack table, so skip those that cannot
                 # match.
                 flows = [f for f in operation.flows if f.protocol is not Protocol.UDP]
-                datagrams = [f for f in operation.flows if f.protocol is Protocol.UDP]
+                datagrams = {f for f in operation.flows if f.protocol is Protocol.UDP}
                 for family in {family_of(flow.backend) for flow in datagrams}:
-                    if not _is_without_datagrams(channel, family):
+                    if _is_without_datagrams(channel, family):
+                        continue
+                    if len(datagrams) <= conntrack.SCANS_MAX:
                         flows += (f for f in datagrams if family_of(f.backend) == family)
+                        continue
+                    entries = channel.dump(conntrack.list_datagrams(family))
+                    stale = (e for e in entries if conntrack.matches_datagram(e, datagrams))
+                    channel.request(*map(conntrack.delete, stale), ignore=_GONE)
+                    self.flushed_flows += 1
                 for flow in flows:
                     _flush_flow(channel, flow)
                 self.flushed_flows += len(flows)

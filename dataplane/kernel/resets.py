@@ -33,6 +33,7 @@ from dataplane.kernel.netlink.codec import Message, Received
 from dataplane.kernel.netlink.conntrack import Connection
 from dataplane.kernel.netlink.rtnetlink import family_of
 from dataplane.kernel.rules.family import node_families
+from dataplane.plan import Protocol
 
 _SOCK_DIAG_BY_FAMILY, _SOCK_DESTROY = 20, 21
 _SOCKET_ID = struct.Struct("!BB6xHH16s16s4x")
@@ -105,15 +106,24 @@ def reset_forbidden(operation: ResetForbidden) -> None:
     base = operation.base
     pools = [family.pooled_subnet(base.pool) for family in node_families(base)]
     with Channel(NETLINK_NETFILTER) as channel:
-        for (protocol, port, access), pool in product(operation.ports, pools):
+        for protocol, pool in product(Protocol, pools):
+            ports = {port: access for kind, port, access in operation.ports if kind is protocol}
+            requests = (
+                [conntrack.list_published(protocol, port, family_of(pool)) for port in ports]
+                if len(ports) <= conntrack.SCANS_MAX
+                else [conntrack.list_protocol(protocol, family_of(pool))]
+            )
             entries = [
                 entry
-                for entry in channel.dump(conntrack.list_published(protocol, port, family_of(pool)))
+                for request in requests
+                for entry in channel.dump(request)
                 if (it := conntrack.read_connection(entry)).backend != it.destination
                 and it.backend in pool
+                and (access := ports.get(it.destination_port)) is not None
                 and not access.admits(str(it.source), str(it.destination))
             ]
-            _reset(channel, entries)
+            if entries:
+                _reset(channel, entries)
 
 
 def tracked_backends(vips: Collection[Address]) -> set[Address]:

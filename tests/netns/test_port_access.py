@@ -16,10 +16,12 @@ from dataplane.access import Access
 from dataplane.addressing import Address
 from dataplane.kernel import netns
 from dataplane.kernel.counters import KernelMeter
-from dataplane.plan import NodePlan
+from dataplane.kernel.netlink.conntrack import SCANS_MAX
+from dataplane.plan import NodePlan, Protocol
 from tests.netns.lab import Lab, connection, tcp_request, udp_client, udp_exchange, udp_request
 from tests.netns.test_dual_stack import start
 from tests.netns.test_hostile import datagram, send
+from tests.netns.wire import encode_plan
 from tests.netns.world import CLIENT, PUBLISHED, TCP_PORT, UDP_PORT, Replica, World, lan6, underlay
 
 WEB, FOREIGN = Replica("web", 2, 12), Replica("foreign", 1, 11)
@@ -176,3 +178,28 @@ async def test_host_program_keeps_the_port_at_other_addresses(
     with netns.run_in_namespace(node, partial(socket.create_server, ("127.0.0.53", PUBLISHED))):
         async with connection(node, IPv4Address("127.0.0.53"), PUBLISHED):
             pass
+
+
+async def test_large_port_range_is_restricted_and_flushed_in_one_scan(three: Lab) -> None:
+    """A scan of the conntrack table takes about 10 ms, during which no task can start."""
+    numbers = range(PUBLISHED, PUBLISHED + 2 * SCANS_MAX)
+    targets = tuple((Protocol.UDP, it, UDP_PORT + it - PUBLISHED) for it in numbers)
+    world, node = replace(WORLD, ports=targets), three.nodes[1]
+    await three.apply(world)
+    await three.serve(WEB)
+    with (
+        udp_client(three.client, underlay(1), PUBLISHED) as denied,
+        udp_client(three.nodes[3].namespace, underlay(1), PUBLISHED) as kept,
+    ):
+        for flow in (denied, kept):
+            await udp_exchange(flow)
+        plan = restricted(Access(sources=(f"{underlay(3)}/32",)), world)
+        before = (await node.request(encode_plan(plan))).flushed_flows
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(udp_exchange(denied), SILENCE_S)
+        await udp_exchange(kept)
+
+        drained = replace(plan, ports=tuple(replace(port, backends=()) for port in plan.ports))
+        assert (await node.request(encode_plan(drained))).flushed_flows - before < SCANS_MAX
+        with pytest.raises(ConnectionRefusedError):
+            await udp_exchange(kept)

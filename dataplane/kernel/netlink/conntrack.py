@@ -11,6 +11,7 @@ Source: linux/netfilter/nfnetlink_conntrack.h, net/netfilter/nf_conntrack_netlin
 from __future__ import annotations
 
 import struct
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from ipaddress import ip_address
 
@@ -29,6 +30,11 @@ from dataplane.kernel.netlink.codec import (
 from dataplane.kernel.netlink.rtnetlink import AF_INET, AF_INET6, family_of
 from dataplane.plan import Protocol
 
+SCANS_MAX = 32
+"""Number of filtered requests above which it is cheaper to list all entries of a protocol once.
+
+Each request scans the host's whole table, and a published port range would need thousands.
+"""
 _LIST, _DELETE = (1 << 8) | 1, (1 << 8) | 2
 _CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY, _CTA_ID, _CTA_ZONE, _CTA_FILTER = 1, 2, 12, 18, 25
 _CTA_TUPLE_IP, _CTA_TUPLE_PROTO = 1, 2
@@ -58,6 +64,7 @@ class Connection:
     """The destination after DNAT."""
     is_open_tcp: bool
     """Whether it is a TCP connection that is open in at least one direction."""
+    backend_port: int = 0
 
 
 def flush(flow: Flow) -> Message:
@@ -93,12 +100,17 @@ def _filter(flow: Flow) -> bytes:
 
 def list_datagrams(family: int = AF_INET) -> Message:
     """Build a dump request for all UDP conntrack entries of one address family."""
-    protocol = nested(_CTA_TUPLE_PROTO, attribute_u8(_CTA_PROTO_NUM, _NUMBERS[Protocol.UDP]))
+    return list_protocol(Protocol.UDP, family)
+
+
+def list_protocol(protocol: Protocol, family: int) -> Message:
+    """Build a dump request for all conntrack entries of one protocol and address family."""
+    number = nested(_CTA_TUPLE_PROTO, attribute_u8(_CTA_PROTO_NUM, _NUMBERS[protocol]))
     flags = attribute_u32(_CTA_FILTER_REPLY_FLAGS, _MATCH_PROTO_NUM)
     return Message(
         _LIST,
         0,
-        _HEADER.pack(family, 0) + nested(_CTA_TUPLE_REPLY, protocol) + nested(_CTA_FILTER, flags),
+        _HEADER.pack(family, 0) + nested(_CTA_TUPLE_REPLY, number) + nested(_CTA_FILTER, flags),
     )
 
 
@@ -133,13 +145,23 @@ def is_unbalanced(entry: Received, operation: FlushUnbalanced) -> bool:
     return is_selected and flow.backend in {flow.destination, *REJECT_ADDRESSES}
 
 
+def matches_datagram(entry: Received, flows: AbstractSet[Flow]) -> bool:
+    """Return whether one of the UDP filters in `flows` selects a UDP conntrack entry."""
+    it = read_connection(entry)
+    return any(
+        Flow(it.backend, vip, Protocol.UDP, port) in flows
+        for vip in (None, it.destination)
+        for port in (None, it.backend_port)
+    )
+
+
 def read_connection(entry: Received) -> Connection:
     """Parse one entry of a conntrack dump."""
     found = unpack_attributes(entry.body[_HEADER.size :])
     original, reply = (_read_tuple(found[kind]) for kind in (_CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY))
     tcp = unpack_attributes(found.get(_CTA_PROTOINFO, b"")).get(_CTA_PROTOINFO_TCP, b"")
     state = unpack_attributes(tcp).get(_CTA_PROTOINFO_TCP_STATE)
-    return Connection(*original, backend=reply[0], is_open_tcp=state in _OPEN_TCP_STATES)
+    return Connection(*original, reply[0], state in _OPEN_TCP_STATES, backend_port=reply[1])
 
 
 def _read_tuple(value: bytes) -> tuple[Address, int, Address, int]:
