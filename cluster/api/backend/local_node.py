@@ -97,7 +97,7 @@ class LocalTasks:
     @property
     def with_guests(self) -> Assignment:
         """The node's assignment, including its attachments."""
-        guests = {} if self.guests is None else self.guests.tasks
+        guests: Mapping[TaskId, Task] = {} if self.guests is None else self.guests.tasks
         return replace(self.assignment, tasks={**self.assignment.tasks, **guests})
 
 

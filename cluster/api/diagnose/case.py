@@ -176,6 +176,7 @@ def _find_source(snapshot: Snapshot, name: str) -> Task:
         task
         for task in tasks
         if task.status.state is TaskState.RUNNING
+        and task.node is not None
         and task.node in snapshot.nodes
         and snapshot.nodes[task.node].state is not NodeState.DOWN
     ]

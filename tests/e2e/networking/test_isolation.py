@@ -217,7 +217,7 @@ def test_dual_stack_networks_are_isolated_and_restricted_in_both_families(layout
         api.call("POST", "/networks/create", {"Name": network, "EnableIPv6": True})
     lab.create_web(api, replicas=1, port=0, name="ipv4-only", network="six")
     container = {"Image": "host", "Command": [sys.executable, "-I", "-S", "-c", LISTENER]}
-    spec = {
+    spec: dict[str, object] = {
         "Name": "both",
         "Labels": {"hivewire.allow": "friend"},
         "TaskTemplate": {"ContainerSpec": container, "Networks": [{"Target": "six"}]},

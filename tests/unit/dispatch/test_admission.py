@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -190,7 +191,7 @@ async def test_joins_from_one_ipv6_prefix_share_a_rate_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cluster.dispatch.admission.JOINS_PER_ADDRESS", 1)
-    monkeypatch.setattr("cluster.dispatch.admission.check_addresses", lambda *_: None)
+    monkeypatch.setattr("cluster.dispatch.admission.check_addresses", Mock())
     rivalry = Rivalry(tmp_path, defeats=0)
     await rivalry.join("2001:db8::1")
     with pytest.raises(UnavailableError, match="too many nodes have joined"):

@@ -258,4 +258,4 @@ async def test_forced_init_accepts_unset_and_unchanged_settings(
     cluster = backend.snapshot().cluster
     assert cluster is not None
     for body in (first, unset):
-        check_forced_init(body, cluster, Availability.DRAIN)
+        check_forced_init({**body}, cluster, Availability.DRAIN)
