@@ -39,7 +39,7 @@ def exclusions(floating: FloatingAddress, snapshot: Snapshot) -> dict[NodeId, st
         if needs_keys and not terminates_tls(node, snapshot):
             return "the node does not receive TLS keys (see `swarm update --tls-constraint`)"
         if floating.uses_hook and not node.description.has_address_hook:
-            return "the daemon runs without --address-hook"
+            return "the daemon runs without --address-hook, which needs root"
         return ""
 
     return {key: reason(node) for key, node in sorted(snapshot.nodes.items())}
