@@ -116,6 +116,11 @@ def test_unusable_address_is_rejected(lab: Lab, address: str, error: str) -> Non
     assert error in lab["m1"].hivewire(f"address add {address}", status=1)
 
 
+def test_no_address_is_added_if_one_is_rejected(lab: Lab) -> None:
+    lab["m1"].hivewire(f"address add 192.168.77.99,{GATEWAY}", status=1)
+    assert "192.168.77.99" not in lab["m1"].hivewire("address ls")
+
+
 def test_ready_reports_services(lab: Lab) -> None:
     m1, w1 = lab["m1"], lab["w1"]
     m1.docker(

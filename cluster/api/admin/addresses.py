@@ -20,6 +20,7 @@ from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.http.node_client import open_node_call
 from cluster.api.http.request import (
+    DRY_RUN,
     Route,
     fresh_snapshot,
     json_response,
@@ -90,7 +91,8 @@ class AddressRoutes:
     async def create(self, request: web.Request) -> web.Response:
         """Add a floating address, after its candidates have verified that it is unused.
 
-        The request body has the fields `Address`, `Constraints`, `Interface` and `Hook`.
+        The request body has the fields `Address`, `Constraints`, `Interface` and `Hook`. A dry run
+        only performs the checks.
 
         Raises:
             InvalidArgumentError: If a field is invalid.
@@ -109,6 +111,8 @@ class AddressRoutes:
         with_address(require_cluster(snapshot), floating, snapshot)
         candidates = [key for key, reason in exclusions(floating, snapshot).items() if not reason]
         _check_usable(floating, snapshot, await self._collect(snapshot, candidates, floating))
+        if query_flag(request, DRY_RUN):
+            return json_response({"Address": floating.address})
         snapshot = await fresh_snapshot(self._backend)  # the probes took a second
         cluster = with_address(require_cluster(snapshot), floating, snapshot)
         await self._backend.propose([PutCluster(cluster, expect=cluster.meta.version)])

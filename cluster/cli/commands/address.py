@@ -57,15 +57,16 @@ def add(
 ) -> None:
     """Add one or more floating addresses.
 
-    An address is rejected if it belongs to a node, or if another machine responds to it.
+    An address is rejected if it belongs to a node, or if another machine responds to it. In that
+    case, none of the addresses is added.
     """
     daemon = client()
     settings = {"Constraints": list(constraints), "Interface": interface, "Hook": hook}
-
-    def create(text: str) -> None:
-        echo(daemon.post(f"{_PATH}/create", body={"Address": text, **settings}).text("Address"))
-
-    for_each(_split(addresses), create)
+    bodies = [{"Address": text, **settings} for text in _split(addresses)]
+    for body in bodies if len(bodies) > 1 else ():
+        daemon.post(f"{_PATH}/create", {"dryRun": "1"}, body)
+    for body in bodies:
+        echo(daemon.post(f"{_PATH}/create", body=body).text("Address"))
 
 
 @address.command("ls")
