@@ -17,7 +17,6 @@ discovery).
 from __future__ import annotations
 
 import os
-import select
 import socket
 import struct
 import time
@@ -197,10 +196,14 @@ def _collect(
     """Record echo replies in `longest` until every peer answers `size_max` or the round ends."""
     until = time.monotonic() + _ROUND_S
     while min(longest.values(), default=size_max) < size_max:
-        readable, _, _ = select.select([echoes], [], [], max(0.0, until - time.monotonic()))
-        if not readable:
+        # A raw socket also receives other ICMP packets, of which there may be no end.
+        if (remaining_s := until - time.monotonic()) <= 0:
             return
-        packet, (host, *_) = echoes.recvfrom(1 << 16)
+        echoes.settimeout(remaining_s)
+        try:
+            packet, (host, *_) = echoes.recvfrom(1 << 16)
+        except TimeoutError:
+            return
         has_header = echoes.type is socket.SOCK_RAW and icmp.family is socket.AF_INET
         offset, source = (packet[0] & 15) * 4 if has_header else 0, ip_address(host)
         if len(packet) < offset + _ECHO.size or source not in longest:
