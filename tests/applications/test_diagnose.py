@@ -18,9 +18,14 @@ ON_M1, ON_W1 = "--constraint node.hostname==m1", "--constraint node.hostname==w1
 NAMESPACES = Path("/run/hivewire") / NETNS_DIRECTORY
 IDLE = "--stop-signal KILL nginx sleep infinity"
 LOOPBACK_ONLY = "server { listen 127.0.0.1:80; return 200; }"
+IPV6_ONLY = "server { listen [::]:80; return 200; }"
 SERVICES = {
-    "client": f"{ON_M1} --network front --network vault {IDLE}",
-    "pinned": f"{ON_M1} --network front --host web:192.0.2.9 {IDLE}",
+    "client": f"{ON_M1} --network front --network vault --network dual {IDLE}",
+    "pinned": f"{ON_M1} --network front --host web:192.0.2.9 --host lan:{GATEWAY} {IDLE}",
+    "sticky": f"{ON_W1} --network front --network name=vault,alias=app --replicas 2 "
+    "--hostname www{{.Task.Slot}} --label hivewire.balance=client-ip nginx",
+    "six": f"{ON_W1} --network front --network dual "
+    "--config source=six,target=/etc/nginx/conf.d/default.conf nginx",
     "isolated": f"{ON_M1} --network inner {IDLE}",
     "web": f"{ON_W1} --network front --replicas 2 -p 8080:80 nginx",
     "encrypted": f"{ON_W1} --network vault nginx",
@@ -35,13 +40,20 @@ SERVICES = {
 def lab() -> Iterator[Lab]:
     with running_lab(NGINX, workers=1) as made:
         m1 = made["m1"]
-        for network in ("front", "back", "--internal inner", "--opt encrypted vault"):
+        for network in (
+            "--attachable front",
+            "back",
+            "--internal inner",
+            "--opt encrypted vault",
+            "--ipv6 dual",
+        ):
             m1.docker(f"network create -d overlay {network}")
         m1.docker("config create loopback -", stdin=LOOPBACK_ONLY)
+        m1.docker("config create six -", stdin=IPV6_ONLY)
         for name, options in SERVICES.items():
             m1.docker(f"service create -d --name {name} {options}")
         for name in SERVICES:
-            m1.wait_running(name, 2 if name == "web" else 1)
+            m1.wait_running(name, 2 if name in ("web", "sticky") else 1)
         wait_reachable(made, "client web:80", "client encrypted:80")
         yield made
 
@@ -94,9 +106,24 @@ def test_working_path_passes_every_step(lab: Lab) -> None:
     diagnose(lab, f"client {GATEWAY}:{lab.registry.server_port}", status=0)
 
 
+def test_other_names_of_a_working_destination_pass(lab: Lab) -> None:
+    names = ("sticky", "sticky.vault", "app", "www2", "web.hivewire.internal")
+    wait_reachable(lab, *(f"client {name}:80" for name in names))
+    diagnose(lab, f"pinned lan:{lab.registry.server_port}", status=0)
+    (six,) = lab["m1"].tasks("six")
+    attached = json.loads(lab["m1"].api.call("GET", f"/tasks/{six.id}"))["NetworksAttachments"]
+    (address,) = (a for it in attached for a in it["Addresses"] if ":" in a)
+    diagnose(lab, f"client [{address.partition('/')[0]}]:80", status=0)
+
+
 @pytest.mark.parametrize(
     ("question", "step", "text"),
     [
+        ("pinned app:80", "network", "refers to sticky only on vault"),
+        ("client 10.0.1.200:80", "network", "no current service or task has the address"),
+        ("client www2:81", "listener", "sticky.2 does not listen on 81/tcp"),
+        ("client six:80", "listener", "only over IPv6"),
+        ("client localhost:80", "connection", "is client.1 itself"),
         ("client weeb:80", "dns", "Did you mean web?"),
         ("pinned web:80", "dns", "/etc/hosts of pinned.1 maps web to 192.0.2.9"),
         ("client private:80", "policy", "hivewire.allow=web,client"),
@@ -155,6 +182,33 @@ def test_single_unreachable_replica_is_named(lab: Lab) -> None:
         step, text = failure(lab, "client web:80")
     assert step == "listener"
     assert "web.2 listens on 80/tcp, but the connection times out (affected: web.2)" in text
+
+
+def test_silent_replica_is_not_blamed_on_the_tunnel(lab: Lab) -> None:
+    with dropping(lab["w1"], "iifname eth0", slot="web.2"):
+        for destination in ("web:80", "web.2:80", "web.2", "web.2:80/udp"):
+            step, text = failure(lab, f"client {destination}")
+            assert step == "listener"
+            assert text.startswith("web.2 ")
+
+
+def test_guest_is_named_instead_of_the_tunnel(lab: Lab) -> None:
+    w1 = lab["w1"]
+    w1.run("ip netns add vm")
+    w1.hivewire("network attach front --name vm --netns /run/netns/vm")
+    w1.run("ip -n vm link set eth0 mtu 1300")
+
+    def results() -> dict[str, str]:
+        body = {"Source": "client", "Destination": "vm"}
+        steps = json.loads(lab["m1"].api.call("POST", "/hivewire/diagnose", body))["Steps"]
+        return {step["Check"]: step["Result"] for step in steps}
+
+    wait_until("the MTU causes a warning", lambda: results().get("mtu") == "warning", seconds=60)
+    chain = "chain input { type filter hook input priority 0; drop; }"
+    w1.run(f"ip netns exec vm nft 'table ip fault {{ {chain}; }}'")
+    step, text = failure(lab, "client vm:80")
+    assert step == "listener"
+    assert "Check that the guest is connected" in text
 
 
 def test_missing_network_is_named_and_its_remedy_works(lab: Lab) -> None:

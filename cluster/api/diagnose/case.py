@@ -3,20 +3,29 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
-from ipaddress import IPv4Network, IPv6Network, ip_address
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property
+from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_address
 from typing import Literal
 
 from cluster.api.http.lookup import find_task
+from cluster.model.balance import Balance, balance_of
+from cluster.model.container import HOST_GATEWAY
 from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
-from cluster.model.ids import NetworkId, NodeId
+from cluster.model.ids import NetworkId, NodeId, ServiceId
+from cluster.model.labels import ALLOW_LABEL
 from cluster.model.network import Network
 from cluster.model.node import Node, NodeState, node_name
 from cluster.model.service import EndpointMode, Service
-from cluster.model.task import Task, TaskState, is_standalone, slot_name, task_name
+from cluster.model.task import Task, TaskState, is_standalone, short_id, slot_name, task_name
+from cluster.model.templates import with_hostname
 from cluster.model.text import loggable
 from cluster.state.snapshot import Snapshot
+from dataplane.addressing import gateway_address
+from dataplane.affinity import score
+from dataplane.dns.zone import SEARCH_DOMAIN
 from dataplane.dual_stack import SubnetPair
 
 REPLICAS_MAX = 100
@@ -48,19 +57,25 @@ class Target:
 
 @dataclass(frozen=True, slots=True)
 class Destination:
-    """The service or the single task to which a target refers."""
+    """The service or the tasks to which a target refers."""
 
     name: str
     tasks: tuple[Task, ...]
     """The tasks that should be running, ordered by slot."""
     networks: tuple[NetworkId, ...]
+    """The networks in which the target has this meaning."""
     service: Service | None = None
     """The service of `tasks`, or None for a standalone container."""
     is_balanced: bool = False
     """Whether the target refers to the service's VIP instead of task addresses."""
 
+    @property
+    def balance(self) -> Balance:
+        """The method by which the target's VIP selects a replica, if it refers to one."""
+        return balance_of(self.service.spec.labels if self.service and self.is_balanced else {})
 
-@dataclass(frozen=True, slots=True)
+
+@dataclass(frozen=True)
 class Case:
     """One question of the form "can this task reach that target?", with its context."""
 
@@ -69,15 +84,22 @@ class Case:
     destination: Destination | None
     """None if the target is outside the cluster."""
     snapshot: Snapshot
+    hosts_name: str = ""
+    """The name that the user gave, if the source's /etc/hosts has turned it into `target`."""
 
-    @property
+    @cached_property
     def network(self) -> Network | None:
-        """The first of the source's networks to which the destination is attached, if any."""
+        """The first of the source's networks in which the target has its meaning, if any."""
         theirs = self.destination.networks if self.destination else ()
         shared = (it.network for it in self.source.attachments if it.network in theirs)
         return next(
             (self.snapshot.networks[n] for n in shared if n in self.snapshot.networks), None
         )
+
+    @property
+    def network_name(self) -> str:
+        """The name of `network`, or an empty string."""
+        return self.network.spec.name if self.network else ""
 
     @property
     def vip(self) -> str:
@@ -87,20 +109,56 @@ class Case:
             return ""
         return _vips(destination.service).get(network.id, "")
 
-    @property
+    @cached_property
+    def addresses(self) -> Mapping[str, Task]:
+        """All of the destination's tasks by their IPv4 address on `network`."""
+        tasks = self.destination.tasks if self.destination else ()
+        return {address: task for task in tasks if (address := self.address_of(task))}
+
+    @cached_property
     def replicas(self) -> Mapping[str, Task]:
-        """The destination's running tasks by their address on `network`, up to `REPLICAS_MAX`."""
-        destination, network = self.destination, self.network
-        if destination is None or network is None:
-            return {}
-        running = [
-            (attachment.address, task)
-            for task in destination.tasks
-            if task.status.state is TaskState.RUNNING
-            for attachment in task.attachments
-            if attachment.network == network.id
-        ]
+        """Up to `REPLICAS_MAX` running tasks of `addresses`, first those that the VIP prefers."""
+        running = [it for it in self.addresses.items() if it[1].status.state is TaskState.RUNNING]
+        if len(running) > REPLICAS_MAX and self.destination is not None:
+            if self.destination.balance is Balance.CLIENT_IP:
+                client = int(IPv4Address(self.address_of(self.source)))
+                running.sort(key=lambda it: score(client, IPv4Address(it[0])))
+            elif self.destination.balance is Balance.LOCAL:
+                running.sort(key=lambda it: it[1].node != self.source.node)
         return dict(running[:REPLICAS_MAX])
+
+    @cached_property
+    def neighbors(self) -> Mapping[str, Task]:
+        """One unrelated task on `network` for each node of `replicas`, by address.
+
+        Its replies show that the tunnel to the node works, even if the replica is silent.
+        """
+        nodes = {task.node for task in self.replicas.values()} - {self.source.node}
+        found = {
+            task.node: (address, task)
+            for task in self.snapshot.tasks.values()
+            if task.node in nodes and task.status.state is TaskState.RUNNING
+            if task.guest is None and not self.is_restricted(task)
+            if (address := self.address_of(task)) and address not in self.addresses
+        }
+        return dict(found.values())
+
+    def address_of(self, task: Task) -> str:
+        """Return a task's IPv4 address on `network`, or an empty string."""
+        network = self.network
+        return next(
+            (a.address for a in task.attachments if network and a.network == network.id), ""
+        )
+
+    def dialed(self, address: str) -> str:
+        """Return an IPv4 address on `network`, or its IPv6 counterpart if the target is IPv6."""
+        twin = self.network.address6(address) if self.network and ":" in self.target.host else None
+        return address if twin is None else str(twin.ip)
+
+    def is_restricted(self, task: Task) -> bool:
+        """Return whether a task's service has an access policy."""
+        service = self.snapshot.services.get(task.service)
+        return service is not None and ALLOW_LABEL in service.spec.labels
 
     def node(self, node_id: NodeId | None) -> Node | None:
         """Return a node of the cluster, or None if it does not exist."""
@@ -147,15 +205,15 @@ def resolve_case(snapshot: Snapshot, source_name: str, target: Target) -> Case:
         ConflictError: If the source is not running.
     """
     source = _find_source(snapshot, source_name)
-    own = {attachment.network for attachment in source.attachments}
-    found = list(_destinations(snapshot, _as_ipv4(snapshot, target), own))
-    # Several stacks may use the same alias, each on its own network.
-    destination = min(found, key=lambda it: own.isdisjoint(it.networks), default=None)
+    destination, hosts_name = _find_destination(snapshot, source, target), ""
+    if destination is None and (address := _hosts_address(snapshot, source, target.host)):
+        hosts_name, target = target.host, replace(target, host=address)
+        destination = _find_destination(snapshot, source, target)
     if destination is not None and len(destination.tasks) == 1:
         (task,) = destination.tasks
         if not is_standalone(task) and target.host == slot_name(task).lower():
             target = Target(task_name(task).lower(), target.port, target.protocol)
-    return Case(source, target, destination, snapshot)
+    return Case(source, target, destination, snapshot, hosts_name)
 
 
 def display_name(task: Task) -> str:
@@ -181,14 +239,58 @@ def _find_source(snapshot: Snapshot, name: str) -> Task:
         and snapshot.nodes[task.node].state is not NodeState.DOWN
     ]
     if not running:
+        command = f"service ps {tasks[0].service_name if tasks else name}"
+        command = "node ls" if tasks and is_standalone(tasks[0]) else command
         raise ConflictError(
-            f"{name} is not running on any available node: see `hivewire service ps {name}`"
+            f"{name} is not running on any available node: see `hivewire {command}`"
         )
     return min(running, key=lambda task: (task.desired_state, task.slot, task.id))
 
 
-def _destinations(snapshot: Snapshot, host: str, own: set[NetworkId]) -> Iterator[Destination]:
-    """Yield the services and tasks to which `host` may refer, services first."""
+def _hosts_address(snapshot: Snapshot, source: Task, host: str) -> str:
+    """Return the address that the source's /etc/hosts has for a name, or an empty string."""
+    entries = (("127.0.0.1", "localhost"), *source.spec.hosts)
+    address = next((address for address, name in entries if name.lower() == host), "")
+    node = snapshot.nodes.get(source.node) if source.node else None
+    if address == HOST_GATEWAY and snapshot.cluster is not None and node is not None:
+        pool = IPv4Network(snapshot.cluster.gateway_pool)
+        return str(gateway_address(node.index, pool))
+    return str(ip_address(address)) if "%" not in address and _is_address(address) else ""
+
+
+def _find_destination(snapshot: Snapshot, source: Task, target: Target) -> Destination | None:
+    """Return the meaning of a target, preferring the source's networks in the order of its DNS."""
+    own = [attachment.network for attachment in source.attachments]
+    query = _Query(snapshot, _as_ipv4(snapshot, target).removesuffix(f".{SEARCH_DOMAIN}"), own)
+
+    def rank(it: Destination) -> tuple[bool, bool, bool, int]:
+        shared = [own.index(network) for network in it.networks if network in own]
+        # A service's own name comes before an alias, so that the DNS step reports a shadowed one.
+        return not shared, it.service is None, it.name.lower() != query.host, min(shared, default=0)
+
+    return min(_destinations(snapshot, query), key=rank, default=None)
+
+
+@dataclass(frozen=True, slots=True)
+class _Query:
+    """A name or an IPv4 address, as seen by a task that is attached to the networks `own`."""
+
+    snapshot: Snapshot
+    host: str
+    own: list[NetworkId]
+
+    def matches(self, network_id: NetworkId, names: Iterable[str], aliases: Iterable[str]) -> bool:
+        """Return whether the host is one of these DNS names in a network, qualified or not."""
+        # An alias such as api.example.com on a foreign network does not hide the real host.
+        visible = (it for it in aliases if network_id in self.own or "." not in it)
+        known = {name.lower() for name in (*names, *visible)}
+        network = self.snapshot.networks.get(network_id)
+        suffix = f".{network.spec.name.lower()}" if network else ""
+        return self.host in known or self.host.removesuffix(suffix) in known
+
+
+def _destinations(snapshot: Snapshot, query: _Query) -> Iterator[Destination]:
+    """Yield the services and tasks to which a query may refer, services first."""
     current = sorted(
         (
             task
@@ -197,26 +299,42 @@ def _destinations(snapshot: Snapshot, host: str, own: set[NetworkId]) -> Iterato
         ),
         key=lambda task: (task.slot, task.id),
     )
-    suffixes = (f".{network.spec.name.lower()}" for network in snapshot.networks.values())
-    names = {host, *(host.removesuffix(suffix) for suffix in suffixes)}
-    for service in snapshot.services.values():
-        attached = service.spec.task.networks
-        aliases = {alias.lower() for it in attached for alias in it.aliases}
-        known = {service.spec.name.lower(), *aliases}
-        is_named = not names.isdisjoint(known) or host in _vips(service).values()
-        if is_named or any(f"tasks.{name}" in names for name in known):
+    listing = replace(query, host=query.host.removeprefix("tasks."))
+    for service, asked in ((it, q) for it in snapshot.services.values() for q in (query, listing)):
+        name, vips = service.spec.name, _vips(service)
+        networks = tuple(
+            it.target
+            for it in service.spec.task.networks
+            if asked.matches(it.target, [name], it.aliases) or vips.get(it.target) == query.host
+        )
+        if networks or asked.host == name.lower():
             tasks = tuple(task for task in current if task.service == service.id)
-            is_balanced = is_named and service.spec.endpoint_mode is EndpointMode.VIP
-            networks = tuple(it.target for it in attached)
-            yield Destination(service.spec.name, tasks, networks, service, is_balanced)
+            is_balanced = asked is query and service.spec.endpoint_mode is EndpointMode.VIP
+            yield Destination(name, tasks, networks, service, is_balanced)
+    # Several replicas may have the same hostname.
+    found = defaultdict[tuple[ServiceId, tuple[NetworkId, ...]], list[Task]](list)
     for task in current:
-        aliases = {a.lower() for it in task.attachments if it.network in own for a in it.aliases}
-        known = {display_name(task).lower(), task_name(task).lower()}
-        addressed = tuple(it.network for it in task.attachments if it.address == host)
-        if addressed or not names.isdisjoint(known | aliases if is_standalone(task) else known):
-            networks = addressed or tuple(it.network for it in task.attachments)
-            owner = snapshot.services.get(task.service)
-            yield Destination(display_name(task), (task,), networks, owner)
+        networks = _task_networks(task, query)
+        if networks or (query.host == display_name(task).lower() and not task.attachments):
+            found[task.service, networks].append(task)
+    for (service_id, networks), group in found.items():
+        name = display_name(group[0]) if len(group) == 1 else group[0].service_name
+        yield Destination(name, tuple(group), networks, snapshot.services.get(service_id))
+
+
+def _task_networks(task: Task, query: _Query) -> tuple[NetworkId, ...]:
+    """Return the networks in which a query refers to this task itself."""
+    if node := query.snapshot.nodes.get(task.node) if task.node else None:
+        task = with_hostname(task, node.description.hostname, node.description.architecture)
+    is_alone, own = is_standalone(task), [display_name(task), task_name(task)]
+    names, chosen = [short_id(task.id)], [task.spec.hostname]
+    (chosen if is_alone else names).extend(own)
+    return tuple(
+        it.network
+        for it in task.attachments
+        if it.address == query.host
+        or query.matches(it.network, names, (*chosen, *(it.aliases if is_alone else ())))
+    )
 
 
 def _as_ipv4(snapshot: Snapshot, target: Target) -> str:

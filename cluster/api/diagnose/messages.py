@@ -64,6 +64,8 @@ class ProbeResult(Struct, frozen=True, rename="pascal"):
     connections: dict[_Address, ConnectResult] = {}
     listening: Annotated[tuple[_Socket, ...], Meta(max_length=ADDRESSES_MAX)] = ()
     """The task's own listening sockets, such as `80/tcp`."""
+    bound: _Addresses = ()
+    """The addresses at which the task listens on the requested port."""
 
 
 class DoctorFinding(Struct, frozen=True, rename="pascal"):
@@ -80,7 +82,7 @@ class StepResult(StrEnum):
 
     OK = "ok"
     WARNING = "warning"
-    """Connections work, but not to all replicas."""
+    """Connections work, but with a limitation, such as a replica that is not used."""
     FAILED = "failed"
     SKIPPED = "skipped"
 

@@ -25,7 +25,7 @@ from cluster.api.diagnose.messages import (
 )
 from dataplane.dns import codec
 from dataplane.kernel import pmtu
-from dataplane.kernel.listeners import open_ports
+from dataplane.kernel.listeners import own_listeners
 from dataplane.kernel.names import RESOLVER
 
 DNS_TIMEOUT_S = 5.0
@@ -59,13 +59,20 @@ def run_probes(request: ProbeRequest) -> ProbeResult:
         *[it for it in resolved if ":" in it][:RESOLVED_CONNECTIONS_MAX],
         *[it for it in resolved if ":" not in it][:RESOLVED_CONNECTIONS_MAX],
     }
-    listening = [f"{port}/{protocol}" for protocol, port in sorted(open_ports(None))]
+    listeners = own_listeners()
+    ports = sorted({(it.protocol, it.port) for it in listeners})
+    bound = [
+        str(it.address)
+        for it in listeners
+        if (it.protocol, it.port) == (request.protocol, request.port)
+    ]
     return ProbeResult(
         dns=dns,
         mtu=mtu,
         pings={str(address): size for address, size in sizes.items()},
         connections=_connect(addresses, request.port, request.protocol) if request.port else {},
-        listening=tuple(listening[:ADDRESSES_MAX]),
+        listening=tuple(f"{port}/{protocol}" for protocol, port in ports[:ADDRESSES_MAX]),
+        bound=tuple(bound[:ADDRESSES_MAX]),
     )
 
 

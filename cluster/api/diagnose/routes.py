@@ -19,6 +19,7 @@ from cluster.api.admin import doctor
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.diagnose import steps
 from cluster.api.diagnose.case import Case, display_name, parse_target_untrusted, resolve_case
+from cluster.api.diagnose.evidence import Evidence, needs_doctor, suspects
 from cluster.api.diagnose.messages import DoctorFinding, ProbeRequest, ProbeResult, Step, StepResult
 from cluster.api.diagnose.probes import run_probes
 from cluster.api.http.node_api import NodeApi
@@ -43,8 +44,10 @@ NODE_TIMEOUT_S = 30.0
 """Maximum wait for one node's probes or `doctor` report."""
 PROBES_MAX = 2
 """Maximum number of probe requests that a node runs at once. Each occupies a thread."""
-INSPECTED_REPLICAS_MAX = 4
-"""Maximum number of unreachable replicas whose own sockets are inspected."""
+INSPECTED_NODES_MAX = 8
+"""Maximum number of nodes on which the own sockets and MTU of one suspect replica are inspected."""
+RESPONSE_BYTES_MAX = 512 * 1024
+"""Maximum size of a node's response, which the manager validates in its event loop."""
 _T = TypeVar("_T")
 
 
@@ -116,15 +119,18 @@ class DiagnoseRoutes:
 
     async def _steps(self, case: Case) -> list[Step]:
         first = steps.check_network(case)
-        if first.result is StepResult.FAILED:
+        if first.result is not StepResult.OK:
             return [first]
         if case.source.guest is not None:
             return steps.explain_without_probes(case)
         target, network = case.target, case.network
         request = ProbeRequest(
             name="" if target.is_address else target.host,
-            ping=tuple(case.replicas),
-            connect=(*case.replicas, *([target.host] if target.is_address else [])),
+            ping=(*case.replicas, *case.neighbors),
+            connect=(
+                *map(case.dialed, case.replicas),
+                *([target.host] if target.is_address else []),
+            ),
             port=target.port,
             protocol=target.protocol,
             vip=vip_target(network.id, case.vip) if network and case.vip else "",
@@ -135,7 +141,10 @@ class DiagnoseRoutes:
 
         async def inspect(address: str, task: Task) -> None:
             own = ProbeRequest(
-                connect=(address, "127.0.0.1", "::1"), port=target.port, protocol=target.protocol
+                ping=(case.address_of(case.source),) if task.node != case.source.node else (),
+                connect=(case.dialed(address),),
+                port=target.port,
+                protocol=target.protocol,
             )
             with suppress(ClusterError):
                 replicas[address] = await self._probe_from(case, task, own)
@@ -146,12 +155,11 @@ class DiagnoseRoutes:
                 findings.extend(await _response(node, node.get(doctor.PATH, list[DoctorFinding])))
 
         async with TaskGroup() as group:
-            failed = [it for it in steps.unaccepted(case, source).items() if it[1].guest is None]
-            for address, task in failed[:INSPECTED_REPLICAS_MAX]:
-                group.create_task(inspect(address, task))
-            if steps.needs_doctor(case, source):
+            for address in suspects(case, source)[:INSPECTED_NODES_MAX]:
+                group.create_task(inspect(address, case.replicas[address]))
+            if needs_doctor(case, source):
                 group.create_task(consult_doctor())
-        return steps.explain(case, steps.Evidence(source, replicas, findings))
+        return steps.explain(case, Evidence(source, replicas, findings))
 
     async def _probe_from(self, case: Case, task: Task, request: ProbeRequest) -> ProbeResult:
         node = self._node_of(case, task)
@@ -166,7 +174,7 @@ class DiagnoseRoutes:
                 f"node {node_name(node)} runs release {PREVIOUS_RELEASE}, which cannot run probes: "
                 "upgrade it first"
             )
-        return NodeApi(self._backend, node)
+        return NodeApi(self._backend, node, RESPONSE_BYTES_MAX)
 
 
 async def _response(node: NodeApi, call: Awaitable[_T]) -> _T:

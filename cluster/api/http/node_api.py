@@ -33,10 +33,13 @@ class NodeApi:
     Methods raise `ClusterError`, possibly inside an exception group.
     """
 
-    def __init__(self, backend: RemoteNodes, node: Node) -> None:
+    def __init__(
+        self, backend: RemoteNodes, node: Node, bytes_max: int = RESPONSE_BYTES_MAX
+    ) -> None:
         self.id = node.id
         self.name = node_name(node)
         self._backend = backend
+        self._bytes_max = bytes_max
 
     async def get(self, path: str, kind: type[_T]) -> _T:
         """Send a GET request, and return the JSON response decoded as `kind`."""
@@ -97,12 +100,12 @@ class NodeApi:
         """Read a JSON response body and decode it as `kind`.
 
         Raises:
-            UnavailableError: If the body is invalid or exceeds `RESPONSE_BYTES_MAX`.
+            UnavailableError: If the body is invalid or exceeds the client's `bytes_max`.
         """
         data = bytearray()
         async for chunk in body:
             data += chunk
-            if len(data) > RESPONSE_BYTES_MAX:
+            if len(data) > self._bytes_max:
                 raise UnavailableError(f"node {self.name} sent an oversized response")
         try:
             return msgspec.json.decode(data, type=kind)

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.api.diagnose.case import Case, Target, parse_target_untrusted, resolve_case
+from cluster.api.diagnose.evidence import Evidence
 from cluster.api.diagnose.messages import (
     ConnectResult,
     DnsResult,
@@ -17,7 +18,7 @@ from cluster.api.diagnose.messages import (
     ProbeResult,
     StepResult,
 )
-from cluster.api.diagnose.steps import Evidence, explain
+from cluster.api.diagnose.steps import explain
 from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec
@@ -118,6 +119,7 @@ RESULTS = st.builds(
     mtu=SIZES,
     pings=st.dictionaries(ADDRESSES, SIZES),
     connections=st.dictionaries(ADDRESSES, st.sampled_from(ConnectResult)),
+    bound=st.lists(ADDRESSES).map(tuple),
     listening=st.sampled_from([(), ("80/tcp",)]),
 )
 FINDINGS = st.builds(
