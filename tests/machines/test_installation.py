@@ -6,6 +6,7 @@ Tests marked `thorough` run only in `make vm`, because each installs the package
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import shutil
 from collections.abc import Generator
@@ -17,7 +18,7 @@ import pytest
 from cluster.model.version import VERSION
 from tests import previous_release
 from tests.e2e.lab import wait_until
-from tests.machines.hosts import DEPLOY, PACKAGES, Host, Site
+from tests.machines.hosts import CHECKOUT, DEPLOY, PACKAGES, Host, Site
 from tests.unit.dataplane.ingress.authority import authority
 
 pytestmark = pytest.mark.timeout(600)
@@ -117,6 +118,25 @@ def test_machine_is_added_runs_tasks_and_is_removed(site: Site, manager: Host) -
         assert "hw-" not in new.run("ip link")
         assert "nothing to do" in manager.run(f"hivewire machine rm root@{new.address}")
         manager.run("hivewire service rm web")
+
+
+@pytest.mark.thorough
+def test_systemd_service_joins_a_network_as_the_guide_describes(manager: Host) -> None:
+    guide = (CHECKOUT / "docs/guides/attach.md").read_text()
+    fetch = "curl -sf --retry 5 --retry-all-errors -o /dev/null"
+    database = (
+        f"[Service]\nUser=deployer\nExecStartPre={fetch} http://web:8000/\n"
+        "ExecStart=python3 -m http.server 5432\n"
+    )
+    units: dict[str, str] = dict(re.findall(r"```ini\n# (\S+)\n(.*?)```", guide, re.DOTALL))
+    for path, text in {**units, "/etc/systemd/system/postgresql@.service": database}.items():
+        manager.run(f"mkdir -p {Path(path).parent}; cat >{path}", stdin=text)
+    manager.run("hivewire network create --attachable shop; systemctl daemon-reload")
+    manager.run(f"hivewire service create --name web --network shop {WEB}")
+    for command in ("start postgresql@main", "restart db-network"):
+        manager.run(f"systemctl {command} || (systemctl status db-network 'postgresql@*'; false)")
+        manager.run(f"hivewire exec web -- {fetch} http://db:5432/")
+    manager.run("systemctl stop db-network; hivewire network detach db; hivewire service rm web")
 
 
 @pytest.mark.thorough
