@@ -40,7 +40,7 @@ from cluster.model.network import Network
 from cluster.model.port_access import with_access
 from cluster.model.port_labels import split_port_label
 from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode, TaskSpec
-from cluster.model.task import Task, TaskState, is_ended
+from cluster.model.task import Task, TaskState, guest_state, is_ended
 from cluster.state.changes import Change, PutGuest
 from cluster.state.features import require_upgraded
 from cluster.state.guests import guest_ports, guests, may_publish
@@ -151,6 +151,8 @@ def _check_once(others: Iterable[Task], request: AttachGuest, network: NetworkId
     for task in others if kind in (GuestKind.HOST, GuestKind.NETNS) else ():
         if task.guest is None or task.spec.networks[0].target != network:
             continue
+        if kind is GuestKind.NETNS and guest_state(task) == "disconnected":
+            continue  # before Linux 5.14, a new namespace can have the identity of a deleted one
         if (task.guest.kind, task.guest.namespace) == (kind, request.guest.namespace):
             subject = "this host" if kind is GuestKind.HOST else request.guest.path
             raise ConflictError(

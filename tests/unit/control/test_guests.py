@@ -222,8 +222,11 @@ def test_port_that_admits_only_unserved_ipv6_clients_is_rejected(snapshot: Snaps
 
 def test_namespace_joins_a_network_only_once(snapshot: Snapshot) -> None:
     snapshot = attached(snapshot, WORKER, request())
+    again = replace(request("again", number=2), guest=request().guest)
     with pytest.raises(ClusterError, match="already attached to network shop as db"):
-        attached(snapshot, WORKER, replace(request("again", number=2), guest=request().guest))
+        attached(snapshot, WORKER, again)
+    disconnected = TaskStatus(TaskState.RUNNING, 9.0, is_opening=True)
+    attached(after(snapshot, ReportStatus(request().id, WORKER, disconnected)), WORKER, again)
 
 
 def test_network_removal_names_the_attachment_that_prevents_it(snapshot: Snapshot) -> None:
