@@ -13,6 +13,7 @@ from cluster.control.ipam.addresses import capacity, parse_subnet
 from cluster.control.ipam.ipv6 import validate_dual_stack
 from cluster.model.errors import ConflictError, FailedPreconditionError, InvalidArgumentError
 from cluster.model.ids import ServiceId
+from cluster.model.labels import reject_service_labels
 from cluster.model.network import NetworkSpec, SubnetSpec
 from cluster.model.service import PortSpec, PublishMode, ServiceSpec
 from cluster.model.task import is_ended, task_name
@@ -36,12 +37,13 @@ UNUSABLE = tuple(
 
 
 def validate_network(spec: NetworkSpec, snapshot: Snapshot) -> None:
-    """Validate the subnets of a new network, with their IP ranges and reserved addresses.
+    """Validate a new network's labels, subnets, IP ranges and reserved addresses.
 
     Raises:
         InvalidArgumentError: If one of them is malformed or unusable.
         ConflictError: If a subnet overlaps another network or contains a node's address.
     """
+    reject_service_labels("network", spec.labels)
     if len(spec.subnets) > SUBNETS_MAX:
         raise InvalidArgumentError(f"network {spec.name} has more than {SUBNETS_MAX} subnets")
     earlier: list[IPv4Network] = []

@@ -35,7 +35,7 @@ from cluster.model.errors import (
 )
 from cluster.model.guest import GuestKind, GuestSpec, check_guest
 from cluster.model.ids import NetworkId, NodeId, TaskId, is_same_name
-from cluster.model.labels import PUBLISH_LABEL, check_container_labels
+from cluster.model.labels import PUBLISH_LABEL, reject_service_labels
 from cluster.model.network import Network
 from cluster.model.port_access import with_access
 from cluster.model.port_labels import split_port_label
@@ -136,7 +136,9 @@ def check_request(request: AttachGuest) -> None:
         raise InvalidArgumentError(
             f"invalid labels: expected at most {LABELS_LENGTH_MAX} characters in all"
         )
-    check_container_labels({k: v for k, v in request.labels.items() if not split_port_label(k)})
+    reject_service_labels(
+        "attachment", {k: v for k, v in request.labels.items() if not split_port_label(k)}
+    )
     with_access(request.guest.ports, request.labels)
 
 

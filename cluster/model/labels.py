@@ -256,8 +256,8 @@ def reject_unknown_labels(labels: Iterable[str]) -> None:
             raise InvalidArgumentError(f"unknown label {label}: {hint}")
 
 
-def check_container_labels(labels: Mapping[str, str]) -> None:
-    """Reject hivewire's service labels among container labels, where they would have no effect.
+def reject_service_labels(kind: str, labels: Mapping[str, str]) -> None:
+    """Reject hivewire's service labels on another `kind` of object, where they have no effect.
 
     Raises:
         InvalidArgumentError: If `labels` contains one of `SERVICE_LABELS`.
@@ -265,7 +265,7 @@ def check_container_labels(labels: Mapping[str, str]) -> None:
     for label in sorted(labels):
         if label in (*SERVICE_LABELS, f"{HTTPS_LABEL}.{FROM}") or split_port_label(label):
             raise InvalidArgumentError(
-                f"invalid container label {label!r}: expected it on a service "
+                f"invalid {kind} label {label!r}: expected it on a service "
                 "(`service create --label`, or `deploy.labels` in a stack file)"
             )
 

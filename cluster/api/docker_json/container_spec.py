@@ -20,7 +20,7 @@ from cluster.api.docker_json.node_network import read_dns_options, read_hosts
 from cluster.images.reference import parse_reference
 from cluster.model.container import HOST_IMAGE, is_container_image
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.labels import check_container_labels
+from cluster.model.labels import reject_service_labels
 from cluster.model.secret_config import FileKind
 from cluster.model.service import TaskSpec
 from cluster.model.templates import HOSTNAME_TEMPLATE_LENGTH_MAX, check, is_template
@@ -37,7 +37,7 @@ def read_container_spec(container: Fields) -> TaskSpec:
     """
     image = read_image(container.text("Image"))
     labels = container.text_map("Labels")
-    check_container_labels(labels)
+    reject_service_labels("container", labels)
     return TaskSpec(
         image=image,
         entry_point=container.texts("Command"),

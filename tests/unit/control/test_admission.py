@@ -68,6 +68,7 @@ def test_valid_network_is_accepted(requested: NetworkSpec) -> None:
         (spec("10.3.0.0/24", ip_range="10.3.0.1/25"), "without host bits"),
         (spec("10.3.0.0/24", ip_range="x"), "IP range 'x': expected CIDR"),
         (spec("10.3.0.0/24", ip_range="10.3.0.1/32"), "leaves no address"),
+        (NetworkSpec("n", labels={"hivewire.allow": "api"}), "expected it on a service"),
         (spec("10.3.0.0/24", ip_range="10.3.0.255/32"), "leaves no address"),
         (NetworkSpec("app", subnets=(SubnetSpec("10.3.0.0/24"),) * 2), "overlaps subnet"),
         (NetworkSpec("app", subnets=(SubnetSpec("10.3.0.0/24"),) * 17), "more than 16 subnets"),
