@@ -38,7 +38,7 @@ from cluster.agent.plan_cache import PlanCache
 from cluster.agent.port_conflicts import HostPortMonitor, Port, ProxySocket
 from cluster.agent.publisher import Gossip, Publication, Publisher
 from cluster.agent.readiness import Reachable, Serving
-from cluster.agent.start_gate import START_WAIT_S_MAX, unaware_nodes
+from cluster.agent.start_gate import START_WAIT_S_MAX, StartWaits, unaware_nodes
 from cluster.agent.tasks.stack_start import StackStart
 from cluster.aio.reconcile import reconcile
 from cluster.aio.task_group import TaskGroup
@@ -244,9 +244,7 @@ class PlanLoop:
         self._plans = 0
         self._cache = PlanCache()
         self._stack_start = StackStart()
-        self._start_deadlines: dict[TaskId, float | None] = {}
-        """Monotonic time until which each task waits for access policies, or None after that."""
-        self._start_timeouts = 0
+        self._start_waits = StartWaits()
         self._conflicts = 0
         self._failures = 0
         self._error = ""
@@ -316,20 +314,16 @@ class PlanLoop:
         if not unaware or task.desired_state is not TaskState.RUNNING:
             return not unaware
         loop = asyncio.get_running_loop()
-        if task.id not in self._start_deadlines:
-            self._start_deadlines[task.id] = loop.time() + START_WAIT_S_MAX
+        if self._start_waits.begin(task.id, loop.time()):
             loop.call_later(START_WAIT_S_MAX + _TIMER_SLACK_S, self._on_change)
-        deadline = self._start_deadlines[task.id]
-        if deadline is not None and loop.time() >= deadline:
-            self._start_deadlines[task.id] = None
-            self._start_timeouts += 1
+        if self._start_waits.expire(task.id, loop.time()):
             logger.warning(
                 "starting task that the access policies of other nodes may not include yet: "
                 "task=%s nodes=%s",
                 task.id,
                 ",".join(sorted(unaware)),
             )
-        return self._start_deadlines[task.id] is None
+        return self._start_waits.has_expired(task.id)
 
     def has_networks(self, task: Task) -> bool:
         """Return whether a task's interfaces match its networks, and are ready for traffic."""
@@ -389,8 +383,7 @@ class PlanLoop:
         loop = asyncio.get_running_loop()
         for ends_at in self._stack_start.update(local.assignment, loop.time()):
             loop.call_at(ends_at + _TIMER_SLACK_S, self._on_change)
-        waits = self._start_deadlines.items()
-        self._start_deadlines = {task: at for task, at in waits if task in local.phases}
+        self._start_waits.retain(local.phases)
         self._watcher.trust(local.info)
         tasks = filter(None, map(local.assignment.tasks.get, local.phases))
         dual_stack = (task.id for task in tasks if is_dual_stack(task, local.assignment))
@@ -481,7 +474,7 @@ class PlanLoop:
             live_nodes=len(self._watcher.reading.live),
             restricted=sum(it.policy is not None for it in plan.sandboxes),
             sticky=sum(it.is_sticky for it in plan.ports) + sum(it.is_sticky for it in vips),
-            start_timeouts=self._start_timeouts,
+            start_timeouts=self._start_waits.timeouts,
             restricted_ports=sum(it.access.is_restricted for it in (self.plan or NodePlan()).ports),
         )
 

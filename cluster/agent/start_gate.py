@@ -10,7 +10,7 @@ lose its first packets, and any other task could inherit the rights of its addre
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from cluster.agent.drain_acks import APPLIED_TASKS_MAX, task_hash
 from cluster.agent.gossip_view import DecodedRecords, Endpoint
@@ -38,3 +38,36 @@ def unaware_nodes(task: Task, reading: DecodedRecords) -> frozenset[NodeId]:
         if node in reading.live and node not in reading.unresponsive
         if task_hash(task.id) not in hashes
     )
+
+
+class StartWaits:
+    """The deadlines of the tasks that wait for other nodes. Times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self.timeouts = 0
+        """The number of waits that have expired."""
+        self._deadlines: dict[TaskId, float | None] = {}
+        """The deadline of each task, or None once it has expired."""
+
+    def begin(self, task: TaskId, now: float) -> bool:
+        """Start a task's wait unless it has one. Return whether it was started."""
+        is_new = task not in self._deadlines
+        self._deadlines.setdefault(task, now + START_WAIT_S_MAX)
+        return is_new
+
+    def expire(self, task: TaskId, now: float) -> bool:
+        """End a task's wait if its deadline has passed. Return whether this call ended it."""
+        deadline = self._deadlines[task]
+        if deadline is None or now < deadline:
+            return False
+        self._deadlines[task] = None
+        self.timeouts += 1
+        return True
+
+    def has_expired(self, task: TaskId) -> bool:
+        """Return whether a task's wait has ended."""
+        return self._deadlines[task] is None
+
+    def retain(self, tasks: Container[TaskId]) -> None:
+        """Forget the waits of all other tasks."""
+        self._deadlines = {task: at for task, at in self._deadlines.items() if task in tasks}
