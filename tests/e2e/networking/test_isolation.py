@@ -273,7 +273,7 @@ def test_guest_reaches_only_its_own_network(
     with guest.serving("visitor"):
         found, seen, _ = probe(layout, "member", ("open",), ["visitor"], [address], wait_s=20)
         assert (found, seen) == ({"visitor": [address]}, {address: True})
-        assert probe(layout, "stranger", ("red",), [], [address])[1] == {address: False}
+        assert probe(layout, "outsider", ("red",), [], [address])[1] == {address: False}
 
 
 NEIGHBOR_PROBE = """
