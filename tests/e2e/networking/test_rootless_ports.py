@@ -22,10 +22,10 @@ from tests.e2e.networking.test_published_ports import (
     hivewire_at,
     publish,
 )
-from tests.prerequisites import LOCAL_CLUSTER, USER_NAMESPACES, program, requires
+from tests.prerequisites import LOCAL_CLUSTER, TUN, USER_NAMESPACES, program, requires
 
 pytestmark = [
-    requires(LOCAL_CLUSTER, USER_NAMESPACES, program("pasta"), program("ip")),
+    requires(LOCAL_CLUSTER, USER_NAMESPACES, TUN, program("pasta"), program("ip")),
     pytest.mark.timeout(120),
 ]
 IPV4, IPV6 = ("192.0.2.1", "192.0.2.2"), ("2001:db8::1", "2001:db8::2")
