@@ -1,7 +1,8 @@
 """Throughput and connection rate over IPv6, compared with IPv4 on the same dual-stack network.
 
 Each figure is measured through a VIP (overlay), and through a published port whose replicas are on
-another node (ingress). Rounds of both families are interleaved, and the best of each is reported.
+another node (ingress). Rounds of both families are interleaved. The report has the best throughput
+and the median connection rate, which varies by 30 % between rounds on a shared host.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import time
 from collections import defaultdict
 from functools import partial
 from pathlib import Path
+from statistics import median
 
 from bench.reporting.output import print_line, ratio
 from bench.support.lab import (
@@ -35,7 +37,8 @@ from dataplane.kernel.netns import run_in_namespace
 
 ROUNDS = 4
 SECONDS = 2
-_CONNECTIONS = 5000
+CONNECTION_ROUNDS = 75
+_CONNECTIONS = 500
 _TIMEOUT_S = 5.0
 _Path = tuple[str, Path, Address, int]
 """The name of a path, the client's namespace, and the address and port to which it connects."""
@@ -48,27 +51,29 @@ def main() -> None:
 
 
 async def _main() -> None:
-    best = defaultdict[str, dict[int, float]](lambda: {4: 0.0, 6: 0.0})
+    samples = defaultdict[str, dict[int, list[float]]](lambda: {4: [], 6: []})
 
     def record(metric: str, address: Address, figure: float) -> None:
-        best[metric][address.version] = max(best[metric][address.version], figure)
+        samples[metric][address.version].append(figure)
 
     with tempfile.TemporaryDirectory(prefix="hivewire-bench-") as name:
         async with lab(Path(name), is_dual_stack=True) as testbed:
             testbed.disable_time_wait()
-            paths, server = _paths(testbed) * ROUNDS, testbed.sandbox("s1")
+            paths, server = _paths(testbed), testbed.sandbox("s1")
             iperf = inside(server, "iperf3", "-s", "-p", str(SERVER_PORT))
             async with running(*iperf, log=Path(name) / "iperf3.log"):
                 await asyncio.sleep(2)  # iperf3's start, and duplicate address detection
-                for path, client, address, port in paths:
+                for path, client, address, port in paths * ROUNDS:
                     gigabits = await tcp_gigabits(client, address, SECONDS, port)
                     record(f"ipv6_{path}", address, gigabits)
             with run_in_namespace(server, _listen) as listener:
-                for path, client, address, port in paths:
+                for path, client, address, port in paths * CONNECTION_ROUNDS:
                     rate = run_in_namespace(client, partial(_connect, listener, address, port))
                     record(f"ipv6_{path}_connections", address, rate)
-    for metric, figures in best.items():
-        unit = "connections/s" if metric.endswith("connections") else "Gb/s"
+    for metric, by_version in samples.items():
+        is_rate = metric.endswith("connections")
+        unit = "connections/s" if is_rate else "Gb/s"
+        figures = {v: median(it) if is_rate else max(it) for v, it in by_version.items()}
         print_line(f"{metric}: IPv6 {figures[6]:,.2f}, IPv4 {figures[4]:,.2f} {unit}")
         ratio(metric, figures[6], figures[4])
 
