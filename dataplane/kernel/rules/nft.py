@@ -321,6 +321,33 @@ def additions(balancer: Balancer, targets: Sequence[Target], rotation: int) -> l
     ]
 
 
+def generation_commands(verb: str, tables: Iterable[str], digest: str) -> list[str]:
+    """Return the commands that add or delete the chain which labels each table with its digest.
+
+    Args:
+        verb: `add` or `delete`.
+        tables: The address family and name of each table.
+        digest: Hash of the tables' contents.
+    """
+    return [f"{verb} chain {table} {generation_chain(digest)}" for table in tables]
+
+
+def build_in_batches(
+    empty: str, targets: Mapping[Balancer, Sequence[Target]], digest: str, rotation: int
+) -> tuple[str, ...]:
+    """Return transactions that create tables, add their targets in batches, and then label them.
+
+    Args:
+        empty: Commands that create the tables without targets.
+        targets: The VIPs or ports of each table's load balancer.
+        digest: Hash of the complete tables' contents.
+        rotation: Offset of the backend at which each round robin starts.
+    """
+    parts = [part for it in targets for part in additions(it, targets[it], rotation)]
+    labels = generation_commands("add", (it.table for it in targets), digest)
+    return transactions([empty], parts, labels, parts_max=1)
+
+
 def _change(
     balancer: Balancer,
     old: Mapping[str, Target],

@@ -133,17 +133,12 @@ def build(rendered: Rendered, rotation: int, *, is_new: bool) -> tuple[str, ...]
         return (full(rendered, rotation, is_new=is_new),)
     no_targets = dict.fromkeys(rendered.targets, ())
     empty = _tables(no_targets, nft.datagrams_block(is_new=is_new), rotation)
-    parts = [
-        part
-        for family, targets in rendered.targets.items()
-        for part in nft.additions(_balancer(family), targets, rotation)
-    ]
-    return nft.transactions([empty], parts, _generation("add", rendered), parts_max=1)
+    targets = {_balancer(family): it for family, it in rendered.targets.items()}
+    return nft.build_in_batches(empty, targets, rendered.digest, rotation)
 
 
 def _generation(verb: str, rendered: Rendered) -> list[str]:
-    name = nft.generation_chain(rendered.digest)
-    return [f"{verb} chain {family.table} {name}" for family in rendered.targets]
+    return nft.generation_commands(verb, (it.table for it in rendered.targets), rendered.digest)
 
 
 def _tables(
