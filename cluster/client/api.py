@@ -72,6 +72,15 @@ class Client:
         """Send a GET request and return the JSON response. See `Client` for the arguments."""
         return self._call("GET", path, query, headers=headers)
 
+    def find(self, path: str) -> JsonObject | None:
+        """Like `get`, but return None if the object does not exist."""
+        try:
+            return self.get(path)
+        except ApiError as error:
+            if error.status != http.client.NOT_FOUND:
+                raise
+            return None
+
     def post(
         self,
         path: str,

@@ -153,13 +153,7 @@ def _labels(container: Container) -> dict[str, str]:
 
 
 def _exists(daemon: Client, name: str) -> bool:
-    try:
-        daemon.get(f"{_ATTACHMENTS}/{segment(name)}")
-    except ApiError as error:
-        if error.status != HTTPStatus.NOT_FOUND:
-            raise
-        return False
-    return True
+    return daemon.find(f"{_ATTACHMENTS}/{segment(name)}") is not None
 
 
 def _post(daemon: Client, container: Container, labels: dict[str, str], name: str) -> JsonObject:

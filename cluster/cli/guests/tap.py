@@ -12,12 +12,11 @@ import shutil
 import signal
 import socket
 from collections.abc import Callable, Sequence
-from http import HTTPStatus
 from pathlib import Path
 from typing import NoReturn
 
 from cluster.client.api import Client
-from cluster.client.errors import ApiError, CliError
+from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from dataplane.kernel import tuntap
 from dataplane.kernel.names import GUEST_DEVICE
@@ -44,7 +43,7 @@ def run_hypervisor(
         raise CliError(f"failed to run {command[0]}: no such program")
     if os.geteuid() != 0:
         raise CliError("--tap requires root, because it opens a device in another namespace")
-    existing = _find(daemon, path)
+    existing = daemon.find(path)
     if existing is not None and existing.text("Kind") == "tap" and existing.text("Sandbox"):
         os.close(_open_tap(existing))  # do not change the settings of a VM that is running
     attachment = attach()
@@ -54,15 +53,6 @@ def run_hypervisor(
         if existing is None:
             daemon.delete(path)
         raise
-
-
-def _find(daemon: Client, path: str) -> JsonObject | None:
-    try:
-        return daemon.get(path)
-    except ApiError as error:
-        if error.status != HTTPStatus.NOT_FOUND:
-            raise
-        return None
 
 
 def _open_tap(attachment: JsonObject) -> int:

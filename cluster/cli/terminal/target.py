@@ -48,9 +48,9 @@ def find_task(daemon: Client, name: str) -> JsonObject | None:
     service, _, slot = name.rpartition(".")
     is_slot = slot.isdecimal() or len(slot) == ID_LENGTH  # a global service's slot is a node ID
     service, slot = (service, slot) if service and is_slot else (name, "")
-    found = _get(daemon, f"/services/{segment(service)}")
+    found = daemon.find(f"/services/{segment(service)}")
     if found is None:
-        return _get(daemon, f"/tasks/{segment(name)}")
+        return daemon.find(f"/tasks/{segment(name)}")
     tasks = daemon.get("/tasks", {"filters": {"service": [found.text("ID")]}}).items()
     tasks = [it for it in tasks if slot in ("", str(it.number("Slot") or it.text("NodeID")))]
     if not tasks:
@@ -67,12 +67,3 @@ def _rank(task: JsonObject) -> tuple[bool, bool, bool, int, str]:
 
 def _path(daemon: Client, container: str) -> str:
     return f"/containers/{daemon.get(f'/containers/{segment(container)}/json').text('Id')}"
-
-
-def _get(daemon: Client, path: str) -> JsonObject | None:
-    try:
-        return daemon.get(path)
-    except ApiError as error:
-        if error.status != HTTPStatus.NOT_FOUND:
-            raise
-        return None
