@@ -18,7 +18,7 @@ from aiohttp import web
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.docker_json.fields import Fields, Json
-from cluster.api.http.node_client import open_node_call
+from cluster.api.http.node_api import NodeApi
 from cluster.api.http.request import (
     DRY_RUN,
     Route,
@@ -38,7 +38,7 @@ from cluster.model.errors import (
 )
 from cluster.model.floating import FloatingAddress, check_interface, parse_address
 from cluster.model.ids import NodeId
-from cluster.model.node import NodeState, node_name
+from cluster.model.node import Node, NodeState, node_name
 from cluster.model.text import printable
 from cluster.state.changes import PutCluster
 from cluster.state.features import FLOATING_ADDRESSES, require_upgraded
@@ -156,33 +156,28 @@ class AddressRoutes:
         """Return the nodes' states of all addresses, or their checks of a `new` address."""
         up = (it for it in nodes if snapshot.nodes[it].state is not NodeState.DOWN)
         async with TaskGroup() as group:
-            tasks = {node: group.create_task(self._ask(node, new)) for node in up}
+            tasks = {node: group.create_task(self._ask(snapshot.nodes[node], new)) for node in up}
         return {node: task.result() for node, task in tasks.items()}
 
-    async def _ask(self, node: NodeId, new: FloatingAddress | None) -> _States:
+    async def _ask(self, node: Node, new: FloatingAddress | None) -> _States:
         """Return one node's response, which is empty if the node fails to give a valid one."""
         target = STATES_PATH
         if new is not None:
             query = urlencode({"interface": new.interface, "hook": new.uses_hook})
             target = f"{STATES_PATH}/{new.address}?{query}"
+        api = NodeApi(self._backend, node, RESPONSE_BYTES_MAX)
         try:
-            if node == self._backend.membership().node:
+            if node.id == self._backend.membership().node:
                 return await self._local_states(new)
-            async with self._calls, asyncio.timeout(NODE_TIMEOUT_S):
-                return decode_states_untrusted(await self._get_untrusted(node, target))
-        except (ClusterError, OSError):
-            return {}
-
-    async def _get_untrusted(self, node: NodeId, target: str) -> bytes:
-        async with open_node_call(self._backend, node) as call:
-            await call.send("GET", target, {"Connection": "close"})
-            status, _ = await call.read_head_untrusted()
-            body = b""
-            async for chunk in call.body_untrusted():
-                body += chunk
-                if len(body) > RESPONSE_BYTES_MAX:
-                    return b""
-            return body if status == HTTPStatus.OK else b""
+            async with (
+                self._calls,
+                asyncio.timeout(NODE_TIMEOUT_S),
+                api.request("GET", target) as body,
+            ):
+                return decode_states_untrusted(await api.read_untrusted(body))
+        except* (ClusterError, OSError):
+            pass
+        return {}
 
 
 def decode_states_untrusted(body: bytes) -> _States:

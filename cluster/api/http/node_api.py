@@ -96,17 +96,26 @@ class NodeApi:
                 raise ConflictError(f"node {self.name}: {loggable(error_body.message)}")
             yield self._body(call)
 
-    async def decode_untrusted(self, body: AsyncIterator[bytes], kind: type[_T]) -> _T:
-        """Read a JSON response body and decode it as `kind`.
+    async def read_untrusted(self, body: AsyncIterator[bytes]) -> bytes:
+        """Read a whole response body.
 
         Raises:
-            UnavailableError: If the body is invalid or exceeds the client's `bytes_max`.
+            UnavailableError: If the body is truncated or exceeds the client's `bytes_max`.
         """
         data = bytearray()
         async for chunk in body:
             data += chunk
             if len(data) > self._bytes_max:
                 raise UnavailableError(f"node {self.name} sent an oversized response")
+        return bytes(data)
+
+    async def decode_untrusted(self, body: AsyncIterator[bytes], kind: type[_T]) -> _T:
+        """Read a JSON response body and decode it as `kind`.
+
+        Raises:
+            UnavailableError: If the body is invalid or exceeds the client's `bytes_max`.
+        """
+        data = await self.read_untrusted(body)
         try:
             return msgspec.json.decode(data, type=kind)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
