@@ -29,7 +29,7 @@ _Port = tuple[str, int]
 
 @dataclass(frozen=True, slots=True)
 class Statement:
-    """What one source says about the restriction of one published port."""
+    """The restriction of one published port according to one source."""
 
     port: _Port
     service: ServiceId

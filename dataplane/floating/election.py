@@ -300,8 +300,8 @@ class Election:
         if claimant is None:
             return False
         # A hung holder serves the same traffic, and its lease is about to end.
-        patience_s = LEASE_S + _LEASE_SLACK_S if claimant.mac in self._peers else CONFLICT_S
-        return claimant.heard_at - claimant.since >= patience_s
+        duration_s_min = LEASE_S + _LEASE_SLACK_S if claimant.mac in self._peers else CONFLICT_S
+        return claimant.heard_at - claimant.since >= duration_s_min
 
     def _probe(self, role: Role, fitness: Fitness, interval_s: float, now: float) -> Beacon | None:
         if math.isinf(interval_s) or now - self._probed_at < interval_s - _SLACK_S:

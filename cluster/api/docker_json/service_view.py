@@ -90,7 +90,7 @@ def service_view(
 
 
 def _access_policy(spec: ServiceSpec, snapshot: Snapshot) -> Json:
-    """Return what the names in a service's `hivewire.allow` label currently stand for."""
+    """Return the services and attachments that a service's `hivewire.allow` label admits now."""
     names = service_names(snapshot.services.values())
     policy = access_policy(spec, names) or AccessPolicy()
     return {

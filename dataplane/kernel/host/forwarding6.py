@@ -99,7 +99,7 @@ def restore(run_directory: Path) -> None:
 
 
 def _is_ours(saved: _Settings | None) -> bool:
-    """Return whether hivewire turned the switch on, and nobody has asked for forwarding since."""
+    """Return whether hivewire enabled forwarding, and no other program has enabled it since."""
     return saved is not None and (saved.is_pending or _read(_DEFAULT, "forwarding") == "0")
 
 
