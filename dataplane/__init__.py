@@ -17,6 +17,7 @@ Modules:
     floating: Floating addresses: IP addresses that move between the nodes on one layer-2 segment.
     guests: The desired and the observed state of guests: workloads that hivewire does not run
         (pure).
+    haproxy: Routes HTTP requests with the distribution's HAProxy, behind the HTTPS proxy.
     ingress: The HTTPS proxy: terminates TLS or routes it by SNI, and load-balances across replicas.
     kernel: The kernel driver, which implements a plan with namespaces, bridges, VXLAN and nftables.
     libseccomp: The binding to libseccomp, which compiles system call rules into a BPF filter.

@@ -16,6 +16,7 @@ from cluster.model.ids import FileId, NodeId, ServiceId
 from cluster.model.node import NodeState
 from dataplane.access import IPV4, IPV6, Access, IpNetwork, networks, of_family
 from dataplane.addressing import ingress_address
+from dataplane.haproxy.sites import Site
 from dataplane.ingress.routes import (
     UDP,
     V6,
@@ -39,6 +40,8 @@ class HttpsRoutes:
     """The transparent proxy settings, or None if the proxy serves nothing."""
     keeps_hostnames: bool = False
     """Whether `ports` has only published ports, and the proxy keeps the hostnames that it has."""
+    sites: tuple[Site, ...] = ()
+    """The path rules and options of each route whose mode is `ProtocolMode.ROUTED`."""
 
     def without_hostnames(self) -> HttpsRoutes:
         """Return the part of the configuration that needs no secrets."""

@@ -49,6 +49,11 @@ class ProtocolMode(StrEnum):
     H2 = "h2"
     """HTTP/2 or gRPC, relayed unchanged after TLS termination."""
     BYTES = "bytes"
+    ROUTED = "routed"
+    """HTTP/1.1 or HTTP/2, handed to HAProxy after TLS termination (see `dataplane.haproxy`).
+
+    The route has no backends, because HAProxy selects one for each request.
+    """
     FORWARD = "forward"
     """Pass the TLS connection, still encrypted, to another node.
 

@@ -1,0 +1,1 @@
+"""Tests of `dataplane.haproxy`, which routes HTTP requests."""
