@@ -2,8 +2,8 @@
 
 Docker ignores the case of JSON keys, and clients rely on that: docker-py sends `replicated` for
 `Replicated`. This module changes each known key to Docker's spelling. The module `request_keys`
-lists the keys that each object in a request may have. Any other key produces a warning, but is kept
-unchanged, so that a newer client reads back the data that it wrote.
+lists the keys that each object in a request may have. Any other key is dropped, as in Docker, and
+produces a warning. Such keys are common: dockerode repeats its query parameters in the body.
 """
 
 from __future__ import annotations
@@ -16,17 +16,16 @@ from cluster.api.docker_json.request_keys import ANY_KEYS, KeyTree
 
 WARNINGS_MAX = 10
 _PATH_CHARS_MAX = 200
-_NO_KEYS = KeyTree()
 
 
 def canonical(body: Json, keys: KeyTree) -> Json:
-    """Return a copy of `body` without nulls, in which the valid keys have Docker's spelling."""
+    """Return a copy of `body` with only the valid keys that are not null, in Docker's spelling."""
     if keys is ANY_KEYS:
         return {key: value for key, value in body.items() if value is not None}
     result: Json = {}
     for key, value in body.items():
-        if value is not None:
-            spelling, subtree = keys.children.get(key.lower(), (key, _NO_KEYS))
+        if value is not None and (child := keys.child(key)):
+            spelling, subtree = child
             result[spelling] = _canonical_value(value, subtree)
     return result
 
@@ -64,7 +63,7 @@ def _unknown_keys(value: object, keys: KeyTree, path: str) -> Iterator[tuple[str
         yield from _unknown_keys(item, keys, path)
     for key, item in (as_object(value) or {}).items():
         item_path = f"{path}.{key}" if path else key
-        if child := keys.children.get(key.lower()):
+        if child := keys.child(key):
             yield from _unknown_keys(item, child[1], item_path)
         else:
             yield item_path, item

@@ -276,8 +276,8 @@ def _gateway_pool(text: str) -> str:
 
 def cluster_spec_view(spec: ClusterSpec) -> Json:
     """Return the swarm settings as the `Spec` object of `GET /swarm`."""
-    sent = as_object(msgspec.json.decode(spec.docker)) or {}
-    known: Json = {
+    sent = canonical(as_object(msgspec.json.decode(spec.docker)) or {}, SWARM_SPEC)
+    return {
         "Name": "default",
         "Labels": spec.labels,
         "Orchestration": {
@@ -301,7 +301,6 @@ def cluster_spec_view(spec: ClusterSpec) -> Json:
         "TaskDefaults": as_object(sent.get("TaskDefaults")) or {},
         "EncryptionConfig": {"AutoLockManagers": spec.autolock},
     }
-    return {**sent, **known}
 
 
 def _non_zero(values: Json) -> Json:

@@ -106,10 +106,9 @@ def _options_view(spec: NetworkSpec) -> Json:
     return {**spec.options, **given}
 
 
-def network_warning(spec: NetworkSpec) -> str:
-    """Return a warning about unknown keys in the network's create request, or an empty string."""
-    sent = as_object(msgspec.json.decode(spec.docker)) or {}
-    return "; ".join(unknown_key_warnings(sent, NETWORK_CREATE))
+def network_warning(body: Json) -> str:
+    """Return a warning about unknown keys in a network's create request, or an empty string."""
+    return "; ".join(unknown_key_warnings(body, NETWORK_CREATE))
 
 
 def _check_kind(request: Fields) -> None:

@@ -2,7 +2,8 @@
 
 The module `canonical` uses these trees to correct the case of keys, and to warn about keys that are
 unknown or are in the wrong object. Every key that a `read_*` function uses must be listed here.
-Otherwise, the client gets a false warning that the key has no effect.
+Otherwise, it is dropped before that function sees it. The same applies to the keys that Docker
+defines and that hivewire rejects.
 
 Source: the Engine API specification v1.51, plus hivewire's extensions and the older keys that
 clients still send. The `read_*` functions look up `Healthcheck`, `TTY` and `NanoCPUs`, so the trees
@@ -26,9 +27,31 @@ class KeyTree:
         self.children = {key.lower(): (key, tree) for key, tree in children.items()}
         """Docker's spelling and the subtree of each key, indexed by the lowercase key."""
 
+    def child(self, key: str) -> tuple[str, KeyTree] | None:
+        """Return Docker's spelling and the subtree of a key, or None if the key is not valid."""
+        return self.children.get(key.lower())
+
+
+class MapOf(KeyTree):
+    """An object whose keys are names that the user chose, and whose values share one tree."""
+
+    def __init__(self, values: KeyTree) -> None:
+        super().__init__()
+        self._values = values
+
+    def child(self, key: str) -> tuple[str, KeyTree] | None:
+        """Return the key unchanged, with the tree of its value."""
+        return key, self._values
+
 
 ANY_KEYS = KeyTree()
 """Marks an object whose keys are neither respelled nor checked, such as a map of labels."""
+
+
+def _unchecked(keys: str) -> dict[str, KeyTree]:
+    """Return branches for space-separated keys whose values are passed on unchanged."""
+    return dict.fromkeys(keys.split(), ANY_KEYS)
+
 
 _DRIVER = KeyTree("Name", Options=ANY_KEYS)
 _HEALTH_CHECK = KeyTree("Test Interval Timeout Retries StartPeriod StartInterval")
@@ -72,6 +95,7 @@ SERVICE_SPEC = KeyTree(
         "ForceUpdate Runtime",
         ContainerSpec=CONTAINER_SPEC,
         PluginSpec=ANY_KEYS,
+        NetworkAttachmentSpec=ANY_KEYS,
         Resources=KeyTree(
             Limits=KeyTree("NanoCPUs MemoryBytes Pids", GenericResources=ANY_KEYS),
             Reservations=KeyTree("NanoCPUs MemoryBytes", GenericResources=ANY_KEYS),
@@ -108,7 +132,13 @@ NETWORK_CREATE = KeyTree(
     Options=ANY_KEYS,
     Labels=ANY_KEYS,
 )
-NETWORK_CONNECT = KeyTree("Container Force", EndpointConfig=ANY_KEYS)
+_ENDPOINT_SETTINGS = KeyTree(
+    "Aliases DNSNames Links MacAddress GwPriority NetworkID EndpointID Gateway IPAddress "
+    "IPPrefixLen IPv6Gateway GlobalIPv6Address GlobalIPv6PrefixLen",
+    IPAMConfig=KeyTree("IPv4Address IPv6Address LinkLocalIPs"),
+    DriverOpts=ANY_KEYS,
+)
+NETWORK_CONNECT = KeyTree("Container Force", EndpointConfig=_ENDPOINT_SETTINGS)
 SWARM_SPEC = KeyTree(
     "Name TLSConstraints IPv6Clients",
     Labels=ANY_KEYS,
@@ -130,6 +160,8 @@ SWARM_INIT = KeyTree(
     Spec=SWARM_SPEC,
 )
 SWARM_JOIN = KeyTree("ListenAddr AdvertiseAddr DataPathAddr RemoteAddrs JoinToken Availability")
+SWARM_UNLOCK = KeyTree("UnlockKey")
+AUTH_CONFIG = KeyTree("username password serveraddress")
 NODE_SPEC = KeyTree("Name Role Availability", Labels=ANY_KEYS)
 SECRET_CONFIG_SPEC = KeyTree("Name Data", Labels=ANY_KEYS, Driver=_DRIVER, Templating=_DRIVER)
 VOLUME_CREATE = KeyTree(
@@ -139,9 +171,11 @@ EXEC_CREATE = KeyTree(
     "Cmd Env User WorkingDir Privileged TTY ConsoleSize AttachStdin AttachStdout AttachStderr "
     "Detach DetachKeys"
 )
+EXEC_START = KeyTree("Detach TTY ConsoleSize")
 CONTAINER_CREATE = KeyTree(
     "Image Cmd Entrypoint Env Hostname User WorkingDir TTY OpenStdin StdinOnce StopSignal "
-    "StopTimeout AttachStdin AttachStdout AttachStderr OnBuild ArgsEscaped",
+    "StopTimeout AttachStdin AttachStdout AttachStderr OnBuild ArgsEscaped Domainname MacAddress "
+    "NetworkDisabled Shell",
     Labels=ANY_KEYS,
     Volumes=ANY_KEYS,
     ExposedPorts=ANY_KEYS,
@@ -156,10 +190,20 @@ CONTAINER_CREATE = KeyTree(
         Sysctls=ANY_KEYS,
         Tmpfs=ANY_KEYS,
         Ulimits=_ULIMIT,
+        **_unchecked(
+            "Annotations BlkioDeviceReadBps BlkioDeviceReadIOps BlkioDeviceWriteBps "
+            "BlkioDeviceWriteIOps BlkioWeight BlkioWeightDevice Cgroup CgroupParent CgroupnsMode "
+            "ContainerIDFile CpuCount CpuPercent CpuPeriod CpuQuota CpuRealtimePeriod "
+            "CpuRealtimeRuntime CpuShares CpusetCpus CpusetMems DeviceCgroupRules DeviceRequests "
+            "Devices IOMaximumBandwidth IOMaximumIOps IpcMode Isolation KernelMemory "
+            "KernelMemoryTCP Links MaskedPaths MemoryReservation MemorySwap MemorySwappiness "
+            "OomKillDisable PidMode Privileged PublishAllPorts ReadonlyPaths Runtime ShmSize "
+            "StorageOpt UTSMode UsernsMode VolumeDriver VolumesFrom"
+        ),
     ),
-    NetworkingConfig=KeyTree(EndpointsConfig=ANY_KEYS),
+    NetworkingConfig=KeyTree(EndpointsConfig=MapOf(_ENDPOINT_SETTINGS)),
 )
-"""The supported JSON keys of a `POST /containers/create` request.
+"""The JSON keys that Docker defines for a `POST /containers/create` request.
 
-The module `run_spec` rejects a request that sets any other key to a non-default value.
+The module `run_spec` rejects a request that sets an unsupported one to a non-default value.
 """

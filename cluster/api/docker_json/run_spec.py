@@ -84,7 +84,7 @@ def read_run(body: Json) -> TaskSpec:
 def run_warnings(body: Json) -> list[str]:
     """Return warnings about the settings that `read_run` accepts but that have no effect."""
     config = canonical(body, CONTAINER_CREATE)
-    warnings = unknown_key_warnings(config, CONTAINER_CREATE, is_unset=_is_unset)
+    warnings = unknown_key_warnings(body, CONTAINER_CREATE, is_unset=_is_unset)
     if not _is_unset(Fields(config).fields("HostConfig").raw().get("LogConfig")):
         warnings.append("HostConfig.LogConfig has no effect: only services support log options")
     return warnings

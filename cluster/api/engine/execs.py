@@ -16,6 +16,7 @@ from hashlib import sha256
 from aiohttp import web
 
 from cluster.api.backend.local_node import LocalNode, LocalTasks
+from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.docker_json.exec_spec import (
     TERMINAL_SIZE_MAX,
@@ -24,6 +25,7 @@ from cluster.api.docker_json.exec_spec import (
     read_exec,
 )
 from cluster.api.docker_json.fields import Fields, Json
+from cluster.api.docker_json.request_keys import EXEC_START
 from cluster.api.engine.containers import find_container
 from cluster.api.engine.hijack import attach_streams, send_error_output
 from cluster.api.http.request import Route, json_response, query_integer, read_body_untrusted
@@ -99,7 +101,7 @@ class ExecRoutes:
                 that error as output instead.
         """
         instance = self._find(request)
-        body = Fields(await read_body_untrusted(request))
+        body = Fields(canonical(await read_body_untrusted(request), EXEC_START))
         if instance.is_started:
             raise ConflictError(f"exec {instance.id} has already been started")
         instance.is_started = True

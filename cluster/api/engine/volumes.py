@@ -81,7 +81,8 @@ class VolumeRoutes:
         Raises:
             UnimplementedError: If the request is for a cluster volume or an unsupported driver.
         """
-        body = Fields(canonical(await read_body_untrusted(request), VOLUME_CREATE))
+        sent = await read_body_untrusted(request)
+        body = Fields(canonical(sent, VOLUME_CREATE))
         if body.has("ClusterVolumeSpec"):
             raise UnimplementedError(
                 "cluster volumes (CSI) are not supported: each volume is local to one node"
@@ -90,7 +91,7 @@ class VolumeRoutes:
         volume = await self._backend.volumes.create(
             body.text("Name"), body.text_map("Labels"), body.text_map("DriverOpts")
         )
-        warnings = warnings_field(body.raw(), VOLUME_CREATE)
+        warnings = warnings_field(sent, VOLUME_CREATE)
         return json_response({**volume_view(self._backend.volumes, volume), **warnings}, 201)
 
     async def delete(self, request: web.Request) -> web.Response:

@@ -9,7 +9,7 @@ from aiohttp import web
 from cluster.api.backend.cluster_store import RaftView, Reachability
 from cluster.api.backend.interfaces import StoreAndMembership
 from cluster.api.backend.node_context import LocalState
-from cluster.api.docker_json.canonical import warnings_field
+from cluster.api.docker_json.canonical import canonical, warnings_field
 from cluster.api.docker_json.cluster import (
     cluster_view,
     read_ca_rotation,
@@ -20,7 +20,7 @@ from cluster.api.docker_json.cluster import (
 )
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.forced_init import check_forced_init
-from cluster.api.docker_json.request_keys import SWARM_SPEC
+from cluster.api.docker_json.request_keys import SWARM_SPEC, SWARM_UNLOCK
 from cluster.api.http.errors import ALREADY_IN_SWARM, NOT_PART_OF_SWARM, NodeRoleError
 from cluster.api.http.request import (
     Route,
@@ -205,7 +205,7 @@ class SwarmRoutes:
             NodeRoleError: If the node is not in a cluster.
             ConflictError: If the node is not locked.
         """
-        key = Fields(await read_body_untrusted(request)).text("UnlockKey")
+        key = Fields(canonical(await read_body_untrusted(request), SWARM_UNLOCK)).text("UnlockKey")
         match self._backend.membership().state:
             case LocalState.INACTIVE:
                 raise NodeRoleError(NOT_PART_OF_SWARM)

@@ -197,7 +197,7 @@ class NetworkRoutes:
         require_upgraded(snapshot, network_features(spec))
         _check_network(spec, snapshot)
         if query_flag(request, DRY_RUN):
-            return json_response({"Warning": network_warning(spec)})
+            return json_response({"Warning": network_warning(body)})
         now = self._backend.now()
         network = Network(
             id=NetworkId(new_id(self._backend.rng)),
@@ -207,7 +207,7 @@ class NetworkRoutes:
             has_anti_spoofing=is_upgraded(snapshot),
         )
         await self._backend.propose([PutNetwork(network, expect=ABSENT)])
-        return json_response({"Id": network.id, "Warning": network_warning(spec)}, 201)
+        return json_response({"Id": network.id, "Warning": network_warning(body)}, 201)
 
     async def delete(self, request: web.Request) -> web.Response:
         """Handle `DELETE /networks/{id}`: delete an unused network.

@@ -9,8 +9,10 @@ from __future__ import annotations
 from aiohttp import web
 
 from cluster.api.backend.local_node import LocalNode
+from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.container_spec import read_image
 from cluster.api.docker_json.fields import Fields
+from cluster.api.docker_json.request_keys import AUTH_CONFIG
 from cluster.api.http.errors import UnauthorizedError
 from cluster.api.http.request import Route, json_response, read_body_untrusted
 from cluster.images.image import (
@@ -87,7 +89,7 @@ class RegistryRoutes:
             UnauthorizedError: If the registry rejects the credentials.
             UnavailableError: If the registry cannot be reached.
         """
-        body = Fields(await read_body_untrusted(request))
+        body = Fields(canonical(await read_body_untrusted(request), AUTH_CONFIG))
         credentials = Credentials(body.text("username"), body.text("password"))
         if not credentials.username:
             raise UnimplementedError(

@@ -10,7 +10,9 @@ from aiohttp import web
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.backend.node_context import EngineInfo
+from cluster.api.docker_json.canonical import unknown_key_warnings
 from cluster.api.docker_json.fields import Json
+from cluster.api.docker_json.request_keys import SERVICE_SPEC
 from cluster.api.docker_json.service_spec import (
     ignored_setting_warnings,
     read_service_spec,
@@ -121,6 +123,7 @@ class ServiceRoutes:
         is_dry_run = query_flag(request, DRY_RUN)
         _check(spec, service_id, snapshot, self._backend.now(), is_dry_run=is_dry_run)
         warnings += _warnings(spec, snapshot, self._backend.engine_info())
+        warnings += unknown_key_warnings(body, SERVICE_SPEC)
         if is_dry_run:
             return _dry_run_response(spec, warnings)
         now = self._backend.now()
@@ -157,6 +160,7 @@ class ServiceRoutes:
         )
         spec = change.service.spec
         warnings += _warnings(spec, snapshot, self._backend.engine_info())
+        warnings += unknown_key_warnings(body, SERVICE_SPEC)
         if is_dry_run:
             return _dry_run_response(spec, warnings)
         await commit_service(self._backend, snapshot, change)

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
 import pytest
 
+from cluster.api.backend.node_context import LocalState
 from cluster.api.docker_json.canonical import unknown_key_warnings
 from cluster.api.docker_json.request_keys import NETWORK_CREATE, SECRET_CONFIG_SPEC, SERVICE_SPEC
 from cluster.api.docker_json.run_spec import read_run, run_warnings
 from cluster.model.errors import UnimplementedError
+from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, container, service_spec
 from tests.unit.compose.record import RECORDED
 from tests.unit.migration.recorded import recorded
@@ -88,3 +91,38 @@ def test_specs_recorded_from_docker_produce_no_warnings() -> None:
                 assert unknown_key_warnings(body, trees[kind]) == []
     for service in recorded()["services"]:
         assert unknown_key_warnings(service["Spec"], SERVICE_SPEC) == []
+
+
+async def test_keys_that_docker_does_not_define_are_not_stored(api: Caller) -> None:
+    """The dockerode client repeats its query parameters and registry login in the body."""
+    extra = {"version": 3, "authconfig": {"password": "hunter2"}}
+    created = await api.post("/services/create", {**service_spec(), **extra}, 201)
+    assert created["Warnings"] == [warning("version"), warning("authconfig")]
+    assert extra.keys().isdisjoint((await api.get("/services/web"))["Spec"])
+    swarm = await api.get("/swarm")
+    await api.post("/swarm/update", swarm["Spec"] | extra, version=str(swarm["Version"]["Index"]))
+    assert (await api.get("/swarm"))["Spec"] == swarm["Spec"]
+
+
+def test_container_ignores_keys_that_docker_does_not_define() -> None:
+    endpoints = {"EndpointsConfig": {"net": {"aliases": ["a"], "Color": "red"}}}
+    body: dict[str, object] = {"name": "a", "Image": "nginx", "NetworkingConfig": endpoints}
+    assert read_run(body).networks[0].aliases == ("a",)
+    assert run_warnings(body) == [
+        warning("name"),
+        warning("NetworkingConfig.EndpointsConfig.net.Color"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("setting", "name"),
+    [({"privileged": True}, "Privileged"), ({"devices": [{"PathOnHost": "/dev/a"}]}, "Devices")],
+)
+def test_container_rejects_unsupported_keys_in_any_case(setting: object, name: str) -> None:
+    with pytest.raises(UnimplementedError, match=f"HostConfig.{name} is not supported"):
+        read_run({"Image": "nginx", "hostconfig": setting})
+
+
+async def test_unlock_key_is_read_in_any_case(api: Caller, backend: MemoryBackend) -> None:
+    backend.set_membership(replace(backend.membership(), state=LocalState.LOCKED))
+    await api.post("/swarm/unlock", {"unlockkey": "SWMKEY-1-right"})

@@ -99,7 +99,7 @@ async def test_create_accepts_keys_in_any_case(api: Caller, backend: MemoryBacke
     view = (await api.get("/services/py"))["Spec"]
     assert view["Mode"] == {"Replicated": {"Replicas": 3}}
     assert view["TaskTemplate"]["ContainerSpec"]["Labels"] == {"Image": "kept"}
-    assert view["Custom"] == {"deep": [1]}
+    assert "Custom" not in view
     assert view["EndpointSpec"] == {"Mode": "vip"}
     assert view["Labels"] == {}
 
