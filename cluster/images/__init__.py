@@ -23,6 +23,8 @@ Modules:
         (pure).
     skopeo: Runs skopeo as a child process, and defines the `Runner` interface that `relay` also
         implements.
+    staging: Holds the blobs of an image while they arrive from a client or from another node.
     store: The image store, which pulls and unpacks each image once and then serves it offline.
+    transfer: Moves images into and out of the store without pulling them.
     unpack: Helper process that unpacks one image layer on top of the layers below it.
 """

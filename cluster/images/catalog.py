@@ -33,6 +33,12 @@ class Entry(msgspec.Struct, frozen=True):
     """Digest of the manifest for this host's CPU architecture."""
     config: str
     """Digest of the image configuration, which is the image ID."""
+    is_local: bool = False
+    """Whether the image was loaded or uploaded under this name, instead of being pulled.
+
+    Such a name is never resolved in a registry, where anyone might own it, until it is pulled
+    explicitly.
+    """
 
     @property
     def reference(self) -> Reference:

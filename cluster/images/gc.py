@@ -72,6 +72,7 @@ class GarbageCollector:
         """Remove expired images and unreferenced files. `now` is the Unix time in seconds."""
         if not self._store.directory.is_dir():
             return RemovalResult()
+        self._store.staging.remove_abandoned(now)
         images = self._store.stored()
         used = self._used()
         for image in images:
@@ -109,12 +110,12 @@ class GarbageCollector:
         names = tuple(names)
         for name in names:
             self._store.catalog.remove(name)
-        freed = self._sweep() if self._store.directory.is_dir() else 0
+        freed = self.sweep() if self._store.directory.is_dir() else 0
         used = self._used()
         gone = [it.id for it in images if {*it.tags, *it.digests} <= {*names} and it.id not in used]
         return RemovalResult(tuple(name.familiar() for name in names), tuple(gone), freed)
 
-    def _sweep(self) -> int:
+    def sweep(self) -> int:
         """Delete files that no reference or task needs, and return the bytes freed."""
         store = self._store
         with try_locked(store.directory / LOCK, WAIT_S) as is_locked:
@@ -128,8 +129,8 @@ class GarbageCollector:
             for entry, _ in store.catalog.entries():
                 try:
                     layers.update(store.layers_of(store.describe(entry)))
-                    # needed to unpack it again
-                    with_layers = has_space or store.image(entry) is None
+                    # needed to send it to other nodes, or to unpack it again
+                    with_layers = has_space or entry.is_local or store.image(entry) is None
                     blobs.update(store.blobs_of(entry, with_layers=with_layers))
                 except (ImageError, FileNotFoundError):
                     store.catalog.remove(entry.reference)  # corrupt; the next pull restores it

@@ -57,6 +57,11 @@ class StoredImage:
         return tuple(it.reference for it in self.names if it.reference.digest)
 
     @property
+    def has_local_tag(self) -> bool:
+        """Whether a tag of the image was loaded or uploaded, so that no pull can restore it."""
+        return any(it.is_local and it.reference.tag for it in self.names)
+
+    @property
     def size_bytes(self) -> int:
         """Total size of the files in all layers of the image."""
         return sum(layer.size_bytes for layer in self.layers)
@@ -106,6 +111,9 @@ def expired(
 ) -> list[StoredImage]:
     """Return the unused images whose retention time has passed.
 
+    An image with a local tag never expires. It may be the only copy, and without it, the tag would
+    be resolved in a registry.
+
     Args:
         images: All stored images.
         used: IDs of the images that tasks use.
@@ -113,4 +121,5 @@ def expired(
         disk_used: Fraction of the disk that is in use, from 0 to 1.
     """
     keep_s = KEEP_WHEN_FULL_S if disk_used > DISK_FULL_RATIO else KEEP_S
-    return [it for it in images if it.id not in used and it.used_at < now - keep_s]
+    unused = (it for it in images if it.id not in used and not it.has_local_tag)
+    return [it for it in unused if it.used_at < now - keep_s]

@@ -171,6 +171,11 @@ class ImageDescription:
     history: tuple[HistoryEntry, ...]
 
 
+def is_digest(text: str) -> bool:
+    """Return whether `text` is a SHA-256 digest: `sha256:` and 64 hexadecimal digits."""
+    return _DIGEST.fullmatch(text) is not None
+
+
 def read_manifest_untrusted(content: bytes) -> Manifest:
     """Parse and validate an image manifest.
 

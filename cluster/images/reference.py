@@ -90,6 +90,10 @@ class Reference:
         return f"{':' if self.tag else ''}{self.tag}{'@' if self.digest else ''}{self.digest}"
 
 
+UNNAMED = Reference("localhost", "hivewire/unnamed")
+"""The repository of images that were loaded without a name, because the catalog needs one."""
+
+
 def parse_reference(text: str) -> Reference:
     """Parse an image reference. If it has neither a tag nor a digest, the tag is `latest`.
 

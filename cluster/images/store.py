@@ -4,6 +4,7 @@
     names/...          the mapping from references to images (`catalog`)
     layers/...         unpacked layers (`layers`)
     pulls/...          pulls in progress
+    staging/...        loads, uploads and transfers in progress (`staging`)
     uses/...           the images that tasks use (`leases`)
     lock               held shared to add or lease layers, and exclusively to delete them
 
@@ -39,18 +40,23 @@ from cluster.images.locks import locked
 from cluster.images.manifest import (
     MANIFEST_BYTES_MAX,
     ImageDescription,
+    Manifest,
+    ManifestOrIndex,
     chains,
     layout_index,
     legacy_chains,
     read_description_untrusted,
+    read_manifest_or_index_untrusted,
     read_manifest_untrusted,
 )
-from cluster.images.reference import Reference, parse_reference
+from cluster.images.reference import UNNAMED, Reference, parse_reference
 from cluster.images.registry import Registry
+from cluster.images.staging import StagingArea
 from cluster.linux import syscalls
 from cluster.linux.file_tree import measure_tree, remove_tree
 from cluster.linux.free_space import check_space
 from cluster.model.errors import InvalidArgumentError
+from cluster.model.service import Platform
 
 logger = logging.getLogger(__name__)
 
@@ -86,7 +92,18 @@ class ImageStore:
         self.catalog = Catalog(directory / "names")
         self.layers = Layers(directory / "layers")
         self.leases = ImageLeases(directory / "uses")
+        self.staging = StagingArea(directory / "staging", directory / "blobs" / "sha256")
         self._pulls = asyncio.Semaphore(PULLS_MAX)
+
+    def create_directories(self) -> None:
+        """Create the store's directories, unless they exist."""
+        for name in ("blobs", "blobs/sha256", "names", "layers", "pulls"):
+            (self.directory / name).mkdir(mode=0o700, parents=True, exist_ok=True)
+
+    def local(self, reference: Reference) -> Entry | None:
+        """Return the catalog entry of a name that was loaded or uploaded, or None."""
+        entry = self.catalog.find(reference)
+        return entry if entry is not None and entry.is_local else None
 
     def find(self, reference: str) -> Image | None:
         """Return the unpacked image for a reference, or None if it is not stored."""
@@ -166,7 +183,7 @@ class ImageStore:
                 locked(self.directory / LOCK, is_shared=True),
             ):
                 try:
-                    await self._unpack(entry.manifest, layout, on_progress)
+                    await self.unpack(entry.manifest, layout, on_progress)
                 finally:
                     await asyncio.to_thread(remove_tree, layout, ignore_errors=True)
         except (ImageError, OSError) as error:
@@ -174,10 +191,15 @@ class ImageStore:
         return self.image(entry)
 
     async def tag(self, image: StoredImage, name: Reference) -> None:
-        """Add the tag `name` to a stored image."""
-        await self._save_name(msgspec.structs.replace(image.names[0], name=str(name)))
+        """Add the tag `name` to a stored image. The tag is local if the image is."""
+        source = max(image.names, key=lambda entry: entry.is_local)
+        if source.is_local:  # services refer to it by digest, and cannot pull that reference
+            pinned = replace(name, tag="", digest=source.digest)
+            await self.save_name(msgspec.structs.replace(source, name=str(pinned)))
+        await self.save_name(msgspec.structs.replace(source, name=str(name)))
+        self.catalog.remove(replace(UNNAMED, digest=source.digest))
 
-    async def _save_name(self, entry: Entry) -> None:
+    async def save_name(self, entry: Entry) -> None:
         """Add a catalog entry, under a lock because other daemons may write the same one."""
         async with locked(self.directory / _NAMES_LOCK):
             self.catalog.add(entry)
@@ -189,7 +211,23 @@ class ImageStore:
             ImageError: If the configuration is corrupt.
             FileNotFoundError: If it is not stored.
         """
-        return read_description_untrusted(self._read(entry.config))
+        return read_description_untrusted(self.read_blob(entry.config))
+
+    async def resolve(self, reference: Reference, auth: str = "") -> ManifestOrIndex:
+        """Return the digest and platforms of a name, from the registry unless the name is local.
+
+        Raises:
+            ImageError: If the image is not found, access is denied or the registry is unreachable.
+        """
+        entry = self.local(reference)
+        if entry is None:
+            return await self.registry.describe(reference, auth)
+        try:
+            found = read_manifest_or_index_untrusted(self.read_blob(entry.manifest))
+            image = self.describe(entry)
+        except FileNotFoundError:
+            raise _damaged(reference) from None
+        return replace(found, platforms=(Platform(image.os, image.architecture),))
 
     async def ensure(
         self,
@@ -202,7 +240,7 @@ class ImageStore:
         """Return an image that is ready to run, pulling and unpacking it if necessary.
 
         A tag is resolved in the registry on every call. If that fails, a stored image is used
-        instead.
+        instead. A local name is never resolved in a registry.
 
         Args:
             reference: Name of the image.
@@ -220,7 +258,10 @@ class ImageStore:
         except InvalidArgumentError as error:
             raise ImageError(f"{reference!r}: {error}") from None
         found = await self.restore(reference, on_progress)
-        if found is None or not (requested.digest or is_restart):
+        if self.local(requested):
+            if found is None:
+                raise _damaged(requested)
+        elif found is None or not (requested.digest or is_restart):
             try:
                 found = await self.pull(requested, auth, on_progress)
             except ImageError as error:
@@ -268,8 +309,7 @@ class ImageStore:
             raise ImageError(reason) from error
 
     async def _pull(self, requested: Reference, auth: str, on_progress: OnProgress) -> Image:
-        for name in ("blobs", "names", "layers", "pulls"):
-            (self.directory / name).mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.create_directories()
         digest = requested.digest or await self.registry.digest(requested, auth)
         pinned = replace(requested, tag="", digest=digest)
         async with locked(self.directory / "pulls" / f"{_key(pinned)}.lock") as lock:
@@ -278,9 +318,9 @@ class ImageStore:
                 async with self._pulls:
                     entry = await self._pull_pinned(pinned, auth, on_progress, lock)
         if requested.tag and (not requested.digest or self.catalog.find(requested.tagged) is None):
-            entry = msgspec.structs.replace(entry, name=str(requested.tagged))
+            entry = msgspec.structs.replace(entry, name=str(requested.tagged), is_local=False)
             if self.catalog.find(requested.tagged) != entry:
-                await self._save_name(entry)
+                await self.save_name(entry)
         found = self.image(entry)
         if found is None:
             raise ImageError(f"image {requested.familiar()} was removed during the pull")
@@ -297,11 +337,11 @@ class ImageStore:
                 async with locked(self.directory / LOCK, is_shared=True):
                     index = msgspec.json.decode((layout / "index.json").read_bytes())
                     manifest = index["manifests"][0]["digest"]
-                    config = await self._unpack(manifest, layout, on_progress)
+                    config = await self.unpack(manifest, layout, on_progress)
                     # skopeo does not sync manifests, and they must be on disk before the reference.
                     await asyncio.to_thread(syscalls.sync_file_system, str(self.directory))
                     entry = Entry(str(pinned), pinned.digest, manifest, config)
-                    await self._save_name(entry)
+                    await self.save_name(entry)
                     return entry
             except FileNotFoundError:
                 if attempt == ATTEMPTS:
@@ -343,14 +383,17 @@ class ImageStore:
         if failures:
             raise failures[0]
 
-    async def _unpack(self, digest: str, layout: Path, on_progress: OnProgress) -> str:
+    async def unpack(self, digest: str, layout: Path, on_progress: OnProgress) -> str:
         """Verify and unpack the layers of a manifest, and return its configuration's digest.
 
+        The caller holds `LOCK`, and deletes the scratch directory `layout` afterward.
+
         Raises:
+            ImageError: If the image is invalid.
             FileNotFoundError: If a blob was collected.
         """
-        manifest = read_manifest_untrusted(self._read(digest))
-        diff_ids = read_description_untrusted(self._read(manifest.config)).diff_ids
+        manifest = self.manifest(digest)
+        diff_ids = read_description_untrusted(self.read_blob(manifest.config)).diff_ids
         names = chains(diff_ids)
         if len(names) != len(manifest.layers):
             raise ImageError(
@@ -390,15 +433,24 @@ class ImageStore:
             ImageError: If the manifest is corrupt.
             FileNotFoundError: If it is not stored.
         """
-        manifest = read_manifest_untrusted(self._read(entry.manifest))
+        manifest = self.manifest(entry.manifest)
         return {entry.manifest, entry.config, *(manifest.layers if with_layers else ())}
+
+    def manifest(self, digest: str) -> Manifest:
+        """Read and parse a stored manifest.
+
+        Raises:
+            ImageError: If the manifest is invalid.
+            FileNotFoundError: If it is not stored.
+        """
+        return read_manifest_untrusted(self.read_blob(digest))
 
     def blob(self, digest: str) -> Path:
         """Return the path of the blob with this digest, whether or not it exists."""
         algorithm, _, value = digest.partition(":")
         return self.directory / "blobs" / algorithm / value
 
-    def _read(self, digest: str) -> bytes:
+    def read_blob(self, digest: str) -> bytes:
         """Read a manifest or configuration, raising ImageError if it does not match its digest."""
         with self.blob(digest).open("rb") as file:
             content = file.read(MANIFEST_BYTES_MAX + 1)
@@ -407,6 +459,10 @@ class ImageStore:
                 f"stored blob {digest} is corrupt or larger than {MANIFEST_BYTES_MAX} bytes"
             )
         return content
+
+
+def _damaged(reference: Reference) -> ImageError:
+    return ImageError(f"local image {reference.familiar()} is damaged: load it again")
 
 
 def _key(reference: Reference) -> str:

@@ -64,7 +64,7 @@ class RegistryRoutes:
             )
         reference = parse_reference(name)
         try:
-            offer = await self._backend.images.registry.describe(reference, registry_auth(request))
+            offer = await self._backend.images.resolve(reference, registry_auth(request))
         except ImageError as failure:
             raise api_error_for(failure) from failure
         return json_response(

@@ -1,0 +1,92 @@
+"""Verifies staged images and adds them to the store: the only way in besides a pull.
+
+Invariants: no name changes unless every image is complete and matches its digests. After a failure,
+the blobs and layers that were added are deleted again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from cluster.images.catalog import Entry
+from cluster.images.gc import GarbageCollector
+from cluster.images.image import ImageError, OnProgress
+from cluster.images.locks import locked
+from cluster.images.reference import UNNAMED, Reference
+from cluster.images.staging import Staging
+from cluster.images.store import LOCK, ImageStore
+from cluster.linux import syscalls
+
+
+@dataclass(frozen=True, slots=True)
+class NewImage:
+    """An image whose blobs are staged or already stored."""
+
+    manifest: str
+    """Digest of the image's manifest, which must not be an index."""
+    names: tuple[Reference, ...] = ()
+    """Names to store. Each tag is set, and each repository gets a reference by digest.
+
+    That digest is the name's own if it has one, and otherwise `manifest`. If the two differ, the
+    caller must have verified that the name's digest is an index that lists the manifest.
+    """
+    is_local: bool = True
+    """Whether the image is in no registry. See `Entry.is_local`."""
+
+
+async def add_images(
+    store: ImageStore,
+    staging: Staging,
+    images: Sequence[NewImage],
+    on_progress: OnProgress = lambda _: None,
+) -> list[Entry]:
+    """Verify and unpack untrusted images, and then store their names.
+
+    Args:
+        store: The store.
+        staging: The manifests, configurations and layers that the store does not have yet.
+        images: The images.
+        on_progress: Called with `Extracting` and `Pull complete` for the layers.
+
+    Returns:
+        For each image, a catalog entry that names it by digest.
+
+    Raises:
+        ImageError: If an image is incomplete or invalid, or does not fit on the disk.
+    """
+    try:
+        store.create_directories()
+        async with locked(store.directory / LOCK, is_shared=True):
+            entries = [await _unpack(store, staging, image, on_progress) for image in images]
+            await asyncio.to_thread(syscalls.sync_file_system, str(store.directory))
+            for names in entries:
+                for entry in names:
+                    await store.save_name(entry)
+    except BaseException as error:
+        with contextlib.suppress(OSError):  # the next collection tries again
+            await asyncio.to_thread(GarbageCollector(store).sweep)
+        if isinstance(error, OSError):
+            raise ImageError(f"failed to store image: {error.strerror or error}") from error
+        raise
+    return [names[0] for names in entries]
+
+
+async def _unpack(
+    store: ImageStore, staging: Staging, image: NewImage, on_progress: OnProgress
+) -> list[Entry]:
+    """Unpack an image, and return the catalog entries to add, those by digest first."""
+    staging.publish(image.manifest)
+    manifest = store.manifest(image.manifest)
+    for digest in (manifest.config, *manifest.layers):
+        staging.publish(digest)
+    await store.unpack(image.manifest, staging.directory, on_progress)
+    names = [replace(it, digest=it.digest or image.manifest) for it in image.names or (UNNAMED,)]
+    references = [(it.pinned, it.digest) for it in names]
+    references += [(it.tagged, it.digest) for it in names if it.tag]
+    return [
+        Entry(str(reference), digest, image.manifest, manifest.config, image.is_local)
+        for reference, digest in dict.fromkeys(references)
+    ]

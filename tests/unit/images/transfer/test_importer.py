@@ -1,0 +1,98 @@
+"""Local images: how they enter the store, and why they stay there."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from cluster.images.catalog import Entry
+from cluster.images.gc import GarbageCollector
+from cluster.images.image import ImageError
+from cluster.images.inventory import KEEP_S
+from cluster.images.reference import parse_reference
+from cluster.images.staging import IDLE_S
+from cluster.images.store import ImageStore
+from cluster.images.transfer.importer import NewImage, add_images
+from deploy.demo.registry import packing
+from deploy.demo.registry.server import Registry
+from tests.prerequisites import IMAGES, requires
+from tests.unit.images.test_gc import now
+
+pytestmark = requires(IMAGES)
+
+NAME = parse_reference("shop-web")
+
+
+def layer(text: str) -> packing.Layer:
+    return packing.layer([packing.Entry("file", text.encode())])
+
+
+async def add(store: ImageStore, *layers: packing.Layer) -> Entry:
+    image = packing.pack(layers, {}, is_docker=False)
+    async with store.staging.temporary() as staging:
+        for blob in (*image.manifests, *image.blobs):
+            staging.put(blob.content)
+        (entry,) = await add_images(store, staging, [NewImage(image.manifests[0].digest, (NAME,))])
+    return entry
+
+
+def contents(store: ImageStore) -> list[Path]:
+    """Return all files of the store except its lock files."""
+    return [it for it in store.directory.glob("*/**/*") if it.is_file()]
+
+
+async def test_local_name_is_not_resolved_in_registry_until_it_is_pulled(
+    image_store: ImageStore, registry: Registry
+) -> None:
+    entry = await add(image_store, layer("mine"))
+    registry.requests.clear()
+
+    assert (await image_store.ensure("shop-web")).id == entry.config
+    assert (await image_store.resolve(NAME)).digest == entry.manifest
+    await image_store.tag(image_store.stored()[0], parse_reference("other"))
+    assert (await image_store.ensure("other")).id == entry.config
+    assert (await image_store.ensure(f"other:latest@{entry.manifest}")).id == entry.config
+    assert registry.requests == []
+
+    assert (await image_store.pull(NAME)).id != entry.config
+    assert image_store.local(NAME) is None
+
+
+async def test_local_image_expires_only_after_it_lost_its_tag(
+    image_store: ImageStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(GarbageCollector, "_disk_used", lambda _: 0.99)
+    old, new = await add(image_store, layer("old")), await add(image_store, layer("new"))
+
+    assert GarbageCollector(image_store).collect(now() + 2 * KEEP_S).ids == (old.config,)
+    assert image_store.blob(image_store.manifest(new.manifest).layers[0]).exists()
+
+
+async def test_image_with_wrong_diff_id_leaves_nothing_behind(image_store: ImageStore) -> None:
+    forged = packing.Layer(layer("evil").blob, layer("good").diff_id)
+    with pytest.raises(ImageError, match="invalid diff ID"):
+        await add(image_store, layer("base"), forged)
+    assert contents(image_store) == []
+
+
+async def test_staged_blob_must_match_digest_and_limit(tmp_path: Path) -> None:
+    async def chunks() -> AsyncIterator[bytes]:
+        yield b"content"
+
+    store = ImageStore(tmp_path)
+    staging, digest = store.staging.create(), packing.Blob(b"content").digest
+    with pytest.raises(ImageError, match="its content has digest"):
+        await staging.receive(packing.Blob(b"other").digest, chunks())
+    with pytest.raises(ImageError, match="at most 3 bytes"):
+        await staging.receive(digest, chunks(), 3)
+    with pytest.raises(ImageError, match="invalid digest"):
+        await staging.receive("sha256:../../lock", chunks())
+    assert contents(store) == []
+
+    await staging.receive(digest, chunks())
+    GarbageCollector(store).collect(now())
+    assert contents(store) == [staging.path(digest)]
+    GarbageCollector(store).collect(now() + IDLE_S + 1)
+    assert store.staging.count() == 0
