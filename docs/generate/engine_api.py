@@ -39,7 +39,6 @@ with one of these statuses:
   [Differences from Docker Swarm](swarm-differences.md) and [Containers](containers.md).
 - **Partial**: The endpoint is implemented with the limitation in its note.
 - **Rejected**: The daemon responds with status 501 and an explanation.
-- **Not implemented**: The daemon responds with status 404.
 """  # noqa: E501  (the line is shorter after substitution)
 _EXTENSIONS = """
 ## hivewire endpoints
@@ -53,17 +52,30 @@ _INTERNAL_ENDPOINTS = """
 Nodes, the dashboard and `hivewire machine` use these endpoints. Do not call them from your own
 programs.
 """
-_BUILD = "Use `podman build` or `buildah`."
+_BUILD = "Use `build:` in `hivewire stack deploy`, or build locally and use `docker load`."
+_PLUGINS = "Use overlay networks and `local` volumes."
 _ARCHIVE = "Use `skopeo copy`."
 _REJECTED: Mapping[str, str] = {
-    "GET /containers/{id}/changes": "",
+    "GET /containers/{id}/changes": "Inspect files with `docker exec`.",
+    "GET /containers/{id}/attach/ws": "Use `POST /containers/{id}/attach`.",
     "GET /containers/{id}/export": "Copy files with `docker cp`.",
-    "POST /containers/{id}/pause": "",
-    "POST /containers/{id}/unpause": "",
+    "POST /containers/{id}/pause": "Use `docker stop`.",
+    "POST /containers/{id}/unpause": "Use `docker start`.",
     "POST /containers/{id}/rename": "",
     "POST /containers/{id}/update": "Use `docker service update`.",
     "POST /build": _BUILD,
     "POST /commit": _BUILD,
+    "POST /session": _BUILD,
+    "PUT /volumes/{name}": "Create a new volume.",
+    "GET /plugins/privileges": _PLUGINS,
+    "POST /plugins/pull": _PLUGINS,
+    "POST /plugins/create": _PLUGINS,
+    "DELETE /plugins/{name}": _PLUGINS,
+    "POST /plugins/{name}/enable": _PLUGINS,
+    "POST /plugins/{name}/disable": _PLUGINS,
+    "POST /plugins/{name}/upgrade": _PLUGINS,
+    "POST /plugins/{name}/push": _PLUGINS,
+    "POST /plugins/{name}/set": _PLUGINS,
     "POST /images/{name}/push": "Push with `podman` or `buildah`.",
     "GET /images/search": "Search on the registry's website.",
     "GET /images/{name}/get": _ARCHIVE,
@@ -101,6 +113,7 @@ _PARTIAL: Mapping[str, str] = {
 }
 """The limitation of each endpoint that is partially supported."""
 _OWN: Mapping[str, str] = {
+    "POST /grpc": "Respond to BuildKit clients with status 501.",
     "GET /metrics": "Get the node's [metrics](metrics.md).",
     "POST /containers/{id}/port-forward": "Relay a connection to a port of a container.",
     "GET /hivewire/backup": "Download an encrypted backup of the cluster.",
@@ -158,7 +171,6 @@ class EndpointSupport(StrEnum):
     SUPPORTED = "Supported"
     PARTIAL = "Partial"
     REJECTED = "Rejected"
-    NOT_IMPLEMENTED = "Not implemented"
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,15 +217,19 @@ def blocks() -> Iterator[str]:
 
 
 def docker_endpoints() -> Iterator[DockerEndpoint]:
-    """Yield every endpoint of the supported API version, in the order of Docker's reference."""
+    """Yield every endpoint of the supported API version, in the order of Docker's reference.
+
+    Raises:
+        ValueError: If an endpoint has no route.
+    """
     routes = _routes()
     source = Path(__file__).with_name(f"engine-api-v{API_VERSION}.tsv")
     for line in source.read_text(encoding="utf-8").splitlines():
         tag, method, path, summary = line.split("\t")
         name = f"{method} {path}"
         if _pattern(name) not in routes:
-            support = EndpointSupport.NOT_IMPLEMENTED
-        elif name in _REJECTED:
+            raise ValueError(f"endpoint {name} has no route: serve it, or respond with 501")
+        if name in _REJECTED:
             support = EndpointSupport.REJECTED
         else:
             support = EndpointSupport.PARTIAL if name in _PARTIAL else EndpointSupport.SUPPORTED

@@ -34,7 +34,8 @@ def read_options(container: Fields, *, is_container: bool) -> ContainerOptions:
     for key in _CONTAINER_ONLY_KEYS:
         if container.has(key) and container.raw()[key] and not is_container:
             raise UnimplementedError(
-                f"{container.path(key)} is supported only for container images"
+                f"{container.path(key)} is supported only for container images: omit it, or run "
+                "the program from an image"
             )
     return ContainerOptions(
         groups=container.texts("Groups"),

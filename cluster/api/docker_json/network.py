@@ -29,6 +29,7 @@ LINK_MTU_MAX = 65535
 ENCRYPTED_VALUES = ("", "true", "1", "false", "0")
 """Valid values of the `encrypted` option. Docker's clients send "" for `--opt encrypted`."""
 _VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
+_COMPOSE_LABEL = "com.docker.compose.network"
 _PREDEFINED = frozenset({"bridge", "host", "none", "default", "container"})
 """Network names that have a special meaning to Docker's clients."""
 
@@ -36,7 +37,7 @@ _PREDEFINED = frozenset({"bridge", "host", "none", "default", "container"})
 def read_network_spec(
     body: Json, *, must_encrypt: bool = False, is_over_ipv6: bool = False
 ) -> NetworkSpec:
-    """Parse the body of `POST /networks/create`, without checking for overlapping subnets.
+    """Parse the body of `POST /networks/create`, without checking the driver or subnet overlaps.
 
     Args:
         body: The request body.
@@ -44,7 +45,7 @@ def read_network_spec(
         is_over_ipv6: Whether the cluster's nodes have IPv6 addresses.
 
     Raises:
-        InvalidArgumentError: If the name, driver, scope or an option is invalid.
+        InvalidArgumentError: If the name, scope or an option is invalid.
         ForbiddenError: If the name belongs to a predefined network such as `host`.
         UnimplementedError: If the request uses a Docker feature that is not supported.
     """
@@ -111,19 +112,42 @@ def network_warning(body: Json) -> str:
     return "; ".join(unknown_key_warnings(body, NETWORK_CREATE))
 
 
-def _check_kind(request: Fields) -> None:
-    driver = request.text("Driver") or "overlay"
-    if driver != "overlay":
-        raise InvalidArgumentError(
-            f"network driver {driver!r} is not supported: create an overlay network (--driver "
-            "overlay)"
+def check_network_driver(body: Json, *, is_manager: bool) -> None:
+    """Check that the body of `POST /networks/create` requests an overlay network.
+
+    Docker's default driver is `bridge`. Here a manager defaults to `overlay`, except for `docker
+    compose`, whose containers could not use a network that is not attachable.
+
+    Raises:
+        UnimplementedError: If it requests another kind of network.
+    """
+    request = Fields(canonical(body, NETWORK_CREATE))
+    is_compose = _COMPOSE_LABEL in request.text_map("Labels")
+    has_overlay_default = is_manager and (request.flag("Attachable") or not is_compose)
+    driver = request.text("Driver") or ("overlay" if has_overlay_default else "bridge")
+    if driver == "overlay":
+        return
+    remedy = "create an overlay network (--driver overlay --attachable)"
+    if is_compose:
+        remedy = (
+            "deploy the Compose file with `hivewire stack deploy`, or give each network "
+            "`driver: overlay` and `attachable: true`"
         )
+    if not is_manager:
+        remedy += ", on a manager. To start a cluster, run `docker swarm init`"
+    raise UnimplementedError(f"node-local {driver} networks are not supported: {remedy}")
+
+
+def _check_kind(request: Fields) -> None:
     if request.text("Scope") not in ("", "swarm"):
         raise InvalidArgumentError(
             f"invalid scope {request.text('Scope')!r}: expected 'swarm' for an overlay network"
         )
     if request.flag("ConfigOnly") or request.fields("ConfigFrom").text("Network"):
-        raise UnimplementedError("configuration-only networks are not supported")
+        raise UnimplementedError(
+            "configuration-only networks (ConfigOnly, ConfigFrom) are not supported: set the "
+            "subnet on the overlay network itself"
+        )
     if not request.flag("EnableIPv4", default=True):
         raise InvalidArgumentError("IPv4 cannot be disabled on an overlay network")
 
@@ -138,7 +162,10 @@ def _options(request: Fields) -> dict[str, str]:
                 )
             continue
         if option != MTU_OPTION:
-            raise UnimplementedError(f"network option {option!r} is not supported")
+            remedy = f"the options are {ENCRYPTED_OPTION} and {MTU_OPTION}"
+            if option == _VNI_OPTION:
+                remedy = "omit it, because the managers assign the VXLAN ID"
+            raise UnimplementedError(f"network option {option!r} is not supported: {remedy}")
     return options
 
 
@@ -148,7 +175,7 @@ def _subnets(ipam: Fields) -> tuple[SubnetSpec, ...]:
             f"IPAM driver {ipam.text('Driver')!r} is not supported: use 'default'"
         )
     if ipam.text_map("Options"):
-        raise UnimplementedError(f"{ipam.path('Options')} is not supported")
+        raise UnimplementedError(f"{ipam.path('Options')} is not supported: omit --ipam-opt")
     subnets: list[SubnetSpec] = []
     for config in ipam.items("Config"):
         subnet = SubnetSpec(

@@ -51,11 +51,11 @@ REMOVAL_TIMEOUT_S = 10.0
 POLL_S = 0.02
 """The polling interval while waiting for a container's state to change."""
 _UNSUPPORTED = {
-    ("GET", "changes"): "`docker diff` is not supported",
-    ("GET", "export"): "`docker export` is not supported",
-    ("POST", "pause"): "`docker pause` is not supported",
-    ("POST", "unpause"): "`docker unpause` is not supported",
-    ("POST", "rename"): "`docker rename` is not supported",
+    ("GET", "changes"): "`docker diff` is not supported: inspect files with `docker exec`",
+    ("GET", "export"): "`docker export` is not supported: copy files with `docker cp`",
+    ("POST", "pause"): "`docker pause` is not supported: use `docker stop`",
+    ("POST", "unpause"): "`docker unpause` is not supported: use `docker start`",
+    ("POST", "rename"): "`docker rename` is not supported: create a new container",
     ("POST", "update"): "`docker update` is not supported: use `docker service update`",
 }
 

@@ -14,11 +14,29 @@ from cluster.model.errors import NotFoundError, UnimplementedError
 
 _MISSING = (("/plugins/{id:.+}/json", 'plugin "{}" not found'),)
 _EMPTY = ("/plugins",)
-_BUILD = "build images with `podman build` or `buildah`, which also push them to a registry"
+_BUILD = (
+    "use `build:` in a Compose file with `hivewire stack deploy`, or build on your computer (for "
+    "example with `podman build`) and upload the image with `docker load`"
+)
+_PLUGINS = (
+    "use overlay networks, and volumes of the `local` driver, which can also mount NFS and CIFS"
+)
 _ARCHIVE = "use `skopeo copy` to transfer images between archives and registries"
+_WEBSOCKET = "attaching over a WebSocket is not supported: use `POST /containers/{id}/attach`"
 _UNSUPPORTED = (
     ("POST", "/build", "build", _BUILD),
+    ("POST", "/session", "build", _BUILD),
+    ("POST", "/grpc", "build", _BUILD),
     ("POST", "/commit", "commit", _BUILD),
+    ("GET", "/plugins/privileges", "plugin install", _PLUGINS),
+    ("POST", "/plugins/pull", "plugin install", _PLUGINS),
+    ("POST", "/plugins/create", "plugin create", _PLUGINS),
+    ("DELETE", "/plugins/{name:.+}", "plugin rm", _PLUGINS),
+    *(
+        ("POST", f"/plugins/{{name:.+}}/{verb}", f"plugin {verb}", _PLUGINS)
+        for verb in ("enable", "disable", "upgrade", "push", "set")
+    ),
+    ("PUT", "/volumes/{id}", "volume update", "create a new volume instead"),
     ("POST", "/images/{name:.+}/push", "push", _BUILD),
     ("POST", "/images/load", "load", _ARCHIVE),
     ("GET", "/images/get", "save", _ARCHIVE),
@@ -40,6 +58,7 @@ class UnsupportedRoutes:
             )
             for method, path, verb, instead in _UNSUPPORTED
         ]
+        routes.append(Route("GET", "/containers/{id}/attach/ws", _unsupported_handler(_WEBSOCKET)))
         routes.append(Route("POST", "/build/prune", self.nothing_pruned))
         return routes
 

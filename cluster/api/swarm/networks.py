@@ -22,6 +22,7 @@ from cluster.api.docker_json.local_network import (
     services_view,
 )
 from cluster.api.docker_json.network import (
+    check_network_driver,
     network_view,
     network_warning,
     peers_view,
@@ -183,8 +184,10 @@ class NetworkRoutes:
 
         Raises:
             ForbiddenError: If this node is not a manager.
+            UnimplementedError: If the request is for another kind of network.
         """
         body = await read_body_untrusted(request)
+        check_network_driver(body, is_manager=self._backend.membership().is_manager)
         try:
             require_manager(self._backend.membership())
         except NodeRoleError as error:

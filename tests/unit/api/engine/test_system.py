@@ -108,8 +108,7 @@ async def test_unsupported_features_suggest_alternatives(outside: Caller) -> Non
 
 @pytest.mark.parametrize(
     ("method", "path"),
-    [("GET", "/nothing"), ("GET", "/"), ("PUT", "/services"), ("GET", "/vx/info"),
-     ("POST", "/v1.51/session")],
+    [("GET", "/nothing"), ("GET", "/"), ("PUT", "/services"), ("GET", "/vx/info")],
 )  # fmt: skip
 async def test_unknown_route_is_not_found(outside: Caller, method: str, path: str) -> None:
     assert await outside.refused(method, path, 404) == "page not found"
@@ -156,7 +155,9 @@ async def test_cluster_routes_require_active_manager(
 
 
 async def test_overlay_networks_need_a_manager(outside: Caller) -> None:
-    text = await outside.refused("POST", "/networks/create", 403, {"Name": "n"})
+    text = await outside.refused(
+        "POST", "/networks/create", 403, {"Name": "n", "Driver": "overlay"}
+    )
     assert text.startswith("This node is not a swarm manager.")
     networks = await outside.get("/networks")
     assert [n["Name"] for n in networks] == ["bridge", "host", "none"]
