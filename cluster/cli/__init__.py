@@ -12,6 +12,8 @@ Modules:
     guests: The client's side of attaching a VM or a WireGuard peer to a network.
     main: Entry point of `hivewire`, which imports each command on first use.
     provision: Installs hivewire on remote hosts over SSH.
+    service_options: The options of `hivewire service create` and `update`, and their effect on a
+        service spec.
     stack: Deploys a stack and reports its progress.
     terminal: Option parsing and terminal output that several commands share.
 """

@@ -24,13 +24,6 @@ class Unsupported:
 
 
 @dataclass(frozen=True, slots=True)
-class MissingFlag:
-    """Marks a flag of `docker service create` that the CLI lacks; the test fails once it exists."""
-
-    name: str
-
-
-@dataclass(frozen=True, slots=True)
 class Reported:
     """Marks a field that the import cannot preserve, but lists among the differences."""
 
@@ -46,7 +39,7 @@ class Row:
     """Expected non-default values by path in `ServiceSpec`; None resets a field of the base."""
     api: Json | Unsupported
     """Values by dotted path in the body of `POST /services/create`."""
-    cli: str | MissingFlag | Unsupported
+    cli: str | Unsupported
     """Options of `hivewire service create`, optionally followed by `-- IMAGE COMMAND`."""
     compose: str | Unsupported
     """Keys of the service in a Compose file, in YAML flow style."""
@@ -71,12 +64,12 @@ def under(prefix: str, **values: object) -> Json:
     return {f"{prefix}.{name}": value for name, value in values.items()}
 
 
-def option(name: str, value: object, api: Json, flag: str, compose: str) -> Row:
+def option(name: str, value: object, api: Json, flags: str, compose: str) -> Row:
     """Return the row of a field of `ContainerOptions`; some of them require a container image."""
     return Row(
         {"task.image": "nginx:1", f"task.options.{name}": value},
         container(Image="nginx:1", **api),
-        MissingFlag(flag),
+        f"{flags} -- nginx:1 sleep",
         f"image: 'nginx:1', {compose}",
     )
 
@@ -119,7 +112,6 @@ DERIVED = {"docker": "holds the request body itself, so that clients read back w
 
 _VOLUME = under("task.mounts", kind="volume", source="data", target="/d")
 _BIND = under("task.mounts", kind="bind", source="/srv", target="/d")
-_NO_MOUNT_KEY = Unsupported("--mount does not have this key of Docker's yet")
 _NO_SUBPATH = Unsupported("the API rejects VolumeOptions.Subpath as not supported")
 _NOT_IN_DOCKER = Unsupported("Docker has a process limit, but no process reservation")
 _PORT_LABELS = {"hivewire.port.8080.address": "10.0.0.5", "hivewire.port.8080.from": "192.0.2.0/24"}
@@ -132,6 +124,10 @@ _UPDATE = {
     "Parallelism": 2, "Delay": 3 * SECOND_NS, "Monitor": 4 * SECOND_NS, "MaxFailureRatio": 0.5,
     "FailureAction": "continue", "Order": "start-first",
 }  # fmt: skip
+_UPDATE_FLAGS = (
+    "{0}-parallelism 2 {0}-delay 3s {0}-monitor 4s {0}-max-failure-ratio 0.5 "
+    "{0}-failure-action continue {0}-order start-first"
+)
 _UPDATE_YAML = (
     "{parallelism: 2, delay: 3s, monitor: 4s, max_failure_ratio: 0.5, failure_action: continue, "
     "order: start-first}"
@@ -159,7 +155,7 @@ ROWS = [
     Row(
         {"task.entry_point": ("env",)},
         container(Command=["env"]),
-        MissingFlag("--entrypoint"),
+        "--entrypoint env",
         "entrypoint: env",
     ),
     Row(
@@ -188,14 +184,15 @@ ROWS = [
             | {"Timeout": 2 * SECOND_NS, "StartPeriod": 4 * SECOND_NS}
             | {"StartInterval": 5 * SECOND_NS}
         ),
-        MissingFlag("--health-cmd"),
+        "--health-cmd true --health-interval 1s --health-timeout 2s --health-retries 3 "
+        "--health-start-period 4s --health-start-interval 5s",
         "healthcheck: {test: 'true', interval: 1s, timeout: 2s, retries: 3, start_period: 4s, "
         "start_interval: 5s}",
     ),
     Row(
         under("task.log_driver", name="local", bytes_max=2_000_000),
         task(LogDriver={"Name": "local", "Options": {"max-size": "1m", "max-file": "2"}}),
-        MissingFlag("--log-driver"),
+        "--log-driver local --log-opt max-size=1m --log-opt max-file=2",
         "logging: {driver: local, options: {max-size: 1m, max-file: '2'}}",
     ),
     Row(
@@ -206,28 +203,34 @@ ROWS = [
         Unsupported("the counter has no effect on a new service"),
     ),
     # Container options
-    option("groups", ("audio",), {"Groups": ["audio"]}, "--group", "group_add: [audio]"),
+    option("groups", ("audio",), {"Groups": ["audio"]}, "--group audio", "group_add: [audio]"),
     option(
         "capabilities_added",
         ("CAP_BPF",),
         {"CapabilityAdd": ["CAP_BPF"]},
-        "--cap-add",
+        "--cap-add bpf",
         "cap_add: [BPF]",
     ),
     option(
         "capabilities_dropped",
         ("ALL",),
         {"CapabilityDrop": ["ALL"]},
-        "--cap-drop",
+        "--cap-drop ALL",
         "cap_drop: [ALL]",
     ),
     option(
-        "sysctls", (("net.a", "1"),), {"Sysctls": {"net.a": "1"}}, "--sysctl", "sysctls: [net.a=1]"
+        "sysctls",
+        (("net.a", "1"),),
+        {"Sysctls": {"net.a": "1"}},
+        "--sysctl net.a=1",
+        "sysctls: [net.a=1]",
     ),
     option("has_init", True, {"Init": True}, "--init", "init: true"),
     option("is_read_only", True, {"ReadOnly": True}, "--read-only", "read_only: true"),
     option("has_tty", True, {"TTY": True}, "--tty", "tty: true"),
-    option("oom_score_adjustment", -5, {"OomScoreAdj": -5}, "--oom-score-adj", "oom_score_adj: -5"),
+    option(
+        "oom_score_adjustment", -5, {"OomScoreAdj": -5}, "--oom-score-adj -5", "oom_score_adj: -5"
+    ),
     Row(
         under("task.options", is_stdin_open=True, has_no_new_privileges=True),
         container(OpenStdin=True, Privileges={"NoNewPrivileges": True}),
@@ -237,7 +240,7 @@ ROWS = [
     Row(
         {"task.image": "nginx:1", **under("task.options.ulimits", name="nofile", soft=1, hard=2)},
         container(Image="nginx:1", Ulimits=[{"Name": "nofile", "Soft": 1, "Hard": 2}]),
-        MissingFlag("--ulimit"),
+        "--ulimit nofile=1:2 -- nginx:1 sleep",
         "image: 'nginx:1', ulimits: {nofile: {soft: 1, hard: 2}}",
     ),
     Row(
@@ -245,7 +248,7 @@ ROWS = [
         container(
             DNSConfig={"Nameservers": ["192.0.2.1"], "Search": ["lan"], "Options": ["rotate"]}
         ),
-        MissingFlag("--dns"),
+        "--dns 192.0.2.1 --dns-search lan --dns-option rotate",
         "dns: 192.0.2.1, dns_search: lan, dns_opt: [rotate]",
     ),
     # Mounts, secrets and configs
@@ -286,7 +289,8 @@ ROWS = [
                 }
             ]
         ),
-        _NO_MOUNT_KEY,
+        "--mount src=data,dst=/d,volume-label=a=b,volume-driver=local,volume-opt=device=tmpfs,"
+        "volume-opt=type=tmpfs",
         "volumes: ['data:/d']",
         volumes="{data: {name: data, labels: {a: b}, driver: local, "
         "driver_opts: {device: tmpfs, type: tmpfs}}}",
@@ -296,7 +300,7 @@ ROWS = [
         container(
             Mounts=[{"Type": "volume", "Target": "/d", "VolumeOptions": {"Labels": {"a": "b"}}}]
         ),
-        _NO_MOUNT_KEY,
+        "--mount target=/d,volume-label=a=b",
         "volumes: [{type: volume, target: /d, volume: {labels: {a: b}}}]",
     ),
     Row({"task.mounts.subpath": "a"}, _NO_SUBPATH, _NO_SUBPATH, _NO_SUBPATH, _NO_SUBPATH),
@@ -327,7 +331,7 @@ ROWS = [
                 }
             ]
         ),
-        _NO_MOUNT_KEY,
+        "--mount type=bind,source=/srv,target=/d,bind-recursive=disabled,bind-create-src",
         "volumes: [{type: bind, source: /srv, target: /d, "
         "bind: {recursive: disabled, create_host_path: true}}]",
     ),
@@ -340,7 +344,7 @@ ROWS = [
     Row(
         under("task.mounts", kind="tmpfs", target="/d", mode=0o700),
         container(Mounts=[{"Type": "tmpfs", "Target": "/d", "TmpfsOptions": {"Mode": 0o700}}]),
-        _NO_MOUNT_KEY,
+        "--mount type=tmpfs,target=/d,tmpfs-mode=700",
         "tmpfs: '/d:mode=700'",
     ),
     file_reference("secret", "key"),
@@ -444,13 +448,13 @@ ROWS = [
     Row(
         under("update", **_UPDATE_FIELDS),
         {"UpdateConfig": _UPDATE},
-        MissingFlag("--update-failure-action"),
+        _UPDATE_FLAGS.format("--update"),
         f"deploy: {{update_config: {_UPDATE_YAML}}}",
     ),
     Row(
         under("rollback", **_UPDATE_FIELDS),
         {"RollbackConfig": _UPDATE},
-        MissingFlag("--rollback-parallelism"),
+        _UPDATE_FLAGS.format("--rollback"),
         f"deploy: {{rollback_config: {_UPDATE_YAML}}}",
     ),
     # Networking

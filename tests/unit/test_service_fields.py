@@ -14,13 +14,11 @@ from functools import cache
 from pathlib import Path
 from typing import Any, cast
 
-import click
 import msgspec
 import pytest
 from msgspec import inspect
 
 from cluster.api.server import serve
-from cluster.cli.main import main
 from cluster.compose.reader import read_yaml
 from cluster.compose.tree import plain
 from cluster.images.reference import parse_reference
@@ -36,7 +34,6 @@ from tests.unit.service_fields import (
     PRIVATE_IMAGE,
     ROWS,
     Json,
-    MissingFlag,
     Reported,
     Row,
     Unsupported,
@@ -210,15 +207,6 @@ async def test_cli_sets_fields(cluster: Cluster, row: Row) -> None:
         words = ["--network", "bridge", *words]
     await cluster.shell.run("service", "create", "--detach", "--name", "st_web", *words)
     cluster.check(row)
-
-
-@rows_where("cli", MissingFlag)
-def test_flag_marked_as_missing_does_not_exist(row: Row) -> None:
-    group = main.get_command(click.Context(main), "service")
-    assert isinstance(group, click.Group)
-    assert isinstance(row.cli, MissingFlag)
-    flags = {flag for option in group.commands["create"].params for flag in option.opts}
-    assert row.cli.name not in flags, "use the new flag in its row"
 
 
 @rows_where("compose", str)

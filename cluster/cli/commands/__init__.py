@@ -8,8 +8,6 @@ Modules:
     daemon: `hivewire daemon`: run a node in the foreground.
     doctor: `hivewire doctor`: diagnoses problems and suggests fixes.
     execute: `hivewire exec`: runs a command in a task on any node.
-    file_reference: Converts the `--secret` and `--config` options of services to Engine API
-        references.
     gossip: `hivewire gossip`: shows what this node has learned from the other nodes by gossip.
     image: `hivewire image`: manages this node's image store.
     import_swarm: `hivewire import`: reads a Docker Swarm and writes the files that re-create it on
@@ -22,7 +20,6 @@ Modules:
     rebalance: `hivewire service rebalance`: spreads a service's replicas evenly across nodes.
     secret_config: `hivewire secret` and `hivewire config`, which share their subcommands.
     service: `hivewire service`: manages services.
-    service_spec: Builds an Engine API service spec from command-line options.
     sim: `hivewire sim`: simulates gossip among many nodes in virtual time.
     stack: `hivewire stack`: manages the services, networks, secrets and configs of Compose files.
     swarm: `hivewire swarm`: creates, joins, configures and leaves a swarm.

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import shlex
-
 import click
 
-from cluster.cli.commands.file_reference import with_references
 from cluster.cli.commands.rebalance import rebalance
-from cluster.cli.commands.service_spec import MODES, changed_spec, new_spec, single_options, texts
 from cluster.cli.commands.task import show_tasks
+from cluster.cli.service_options.declarations import create_options, update_options
+from cluster.cli.service_options.document import Options, Spec, texts
+from cluster.cli.service_options.file_reference import with_references
+from cluster.cli.service_options.spec import changed_spec, new_spec
+from cluster.cli.terminal.go_flags import GoFlagsCommand
 from cluster.cli.terminal.hostnames import format_hostnames
 from cluster.cli.terminal.logs import LogStyle, print_logs
 from cluster.cli.terminal.options import client, detach_options, format_option, list_options
@@ -34,6 +35,7 @@ def service() -> None:
     """Manage services."""
 
 
+service.command_class = GoFlagsCommand
 service.add_command(rebalance)
 
 
@@ -91,91 +93,7 @@ def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
     }
 
 
-@service.command(context_settings={"ignore_unknown_options": False})
-@click.option("--name", default="", help="Service name. If omitted, a name is generated.")
-@click.option(
-    "--mode",
-    type=click.Choice(MODES),
-    default="replicated",
-    show_default=True,
-    help="Service mode. Tasks of the job modes run to completion.",
-)
-@click.option(
-    "--max-concurrent",
-    type=click.IntRange(min=1),
-    metavar="N",
-    help="Number of tasks of a replicated job to run concurrently. Defaults to --replicas.",
-)
-@click.option(
-    "--mount",
-    multiple=True,
-    metavar="MOUNT",
-    help="Attach a file system mount, such as type=volume,source=data,target=/data.",
-)
-@click.option(
-    "--with-registry-auth", is_flag=True, help="Send your registry credentials to the nodes."
-)
-@click.option(
-    "-e",
-    "--env",
-    multiple=True,
-    metavar="KEY=VALUE",
-    help="Set an environment variable. KEY alone uses the value from your environment.",
-)
-@click.option(
-    "--env-file", multiple=True, metavar="FILE", help="Read environment variables from a file."
-)
-@click.option("-l", "--label", multiple=True, metavar="KEY=VALUE", help="Set a service label.")
-@click.option(
-    "--container-label",
-    multiple=True,
-    metavar="KEY=VALUE",
-    help="Set a label on the service's containers.",
-)
-@click.option(
-    "--constraint",
-    multiple=True,
-    metavar="EXPR",
-    help="Add a placement constraint, such as node.role==worker.",
-)
-@click.option(
-    "--placement-pref",
-    multiple=True,
-    metavar="spread=LABEL",
-    help="Spread tasks evenly over the values of a label, such as spread=node.labels.zone.",
-)
-@click.option(
-    "--network",
-    multiple=True,
-    metavar="NETWORK",
-    help="Attach to a network: NAME, or name=NAME,alias=ALIAS.",
-)
-@click.option(
-    "-p",
-    "--publish",
-    multiple=True,
-    metavar="PORT",
-    help="Publish a port (8080:80, 53:53/udp, 10.0.0.5:8080:80, "
-    "published=8080,target=80,mode=host) or "
-    "an HTTPS hostname (target=80,host=app.example.com).",
-)
-@click.option(
-    "--secret",
-    multiple=True,
-    metavar="SECRET",
-    help="Expose a secret to the service: NAME, or source=NAME,target=PATH,uid=0,gid=0,mode=0400.",
-)
-@click.option(
-    "--config",
-    multiple=True,
-    metavar="CONFIG",
-    help="Expose a config to the service, with the same syntax as --secret. The "
-    "default target is /NAME.",
-)
-@click.option(
-    "--host", multiple=True, metavar="NAME:ADDRESS", help="Add a host-to-IP mapping to /etc/hosts."
-)
-@single_options
+@service.command(params=create_options())
 @detach_options
 @click.argument(
     "image",
@@ -189,24 +107,15 @@ def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
     help="Command and arguments to run instead of the image's default command.",
 )
 def create(
-    *,
-    image: str,
-    command: tuple[str, ...],
-    with_registry_auth: bool,
-    detach: bool,
-    quiet: bool,
-    **options: object,
+    *, image: str, command: tuple[str, ...], detach: bool, quiet: bool, **options: object
 ) -> None:
     """Create a new service.
 
-    Options must come before IMAGE. For settings that have no option here, use a Compose file with
-    `hivewire stack deploy`.
+    Options must come before IMAGE.
     """
-    from cluster.cli.stack.images import ImageResolver  # noqa: PLC0415  (slow import)
-
     daemon = client()
-    images = ImageResolver(daemon, "always", has_login=with_registry_auth)
-    spec, headers = images.pinned(new_spec(image, command, with_references(daemon, options)))
+    spec = new_spec(image, command, with_references(daemon, options))
+    spec, headers = _with_pinned_image(daemon, spec, options, is_new=True)
     response = daemon.post("/services/create", body=spec, headers=headers)
     service_id = response.text("ID")
     echo(service_id)
@@ -217,6 +126,19 @@ def create(
 
 
 create.allow_interspersed_args = False
+
+
+def _with_pinned_image(
+    daemon: Client, spec: Spec, options: Options, *, is_new: bool
+) -> tuple[Spec, dict[str, str]]:
+    """Return the spec with the digest of a new image, and the registry authentication headers."""
+    from cluster.cli.stack.images import ImageResolver, login_header  # noqa: PLC0415  (slow import)
+
+    has_login = bool(options["with_registry_auth"])
+    if is_new and not options["no_resolve_image"]:
+        return ImageResolver(daemon, "always", has_login=has_login).pinned(spec)
+    image = JsonObject(spec).text("TaskTemplate.ContainerSpec.Image")
+    return spec, login_header(image) if has_login else {}
 
 
 @service.command()
@@ -280,102 +202,33 @@ def _scale(daemon: Client, name: str, replicas: int) -> str:
     return item.text("ID")
 
 
-@service.command()
+@service.command(params=update_options())
 @click.argument("name", metavar="SERVICE", help="Service name or ID.")
-@click.option(
-    "--image", help="New container image, `host`, or the path of a root file system on the node."
-)
-@click.option("--args", help="New command and arguments, split into words as in a shell.")
-@click.option(
-    "--env-add", multiple=True, metavar="KEY=VALUE", help="Add or update an environment variable."
-)
-@click.option("--env-rm", multiple=True, metavar="KEY", help="Remove an environment variable.")
-@click.option(
-    "--label-add", multiple=True, metavar="KEY=VALUE", help="Add or update a service label."
-)
-@click.option("--label-rm", multiple=True, metavar="KEY", help="Remove a service label.")
-@click.option(
-    "--container-label-add",
-    multiple=True,
-    metavar="KEY=VALUE",
-    help="Add or update a container label.",
-)
-@click.option(
-    "--container-label-rm", multiple=True, metavar="KEY", help="Remove a container label."
-)
-@click.option("--constraint-add", multiple=True, metavar="EXPR", help="Add a placement constraint.")
-@click.option(
-    "--constraint-rm", multiple=True, metavar="EXPR", help="Remove a placement constraint."
-)
-@click.option(
-    "--secret-add",
-    multiple=True,
-    metavar="SECRET",
-    help="Add or update a secret: NAME, or source=NAME,target=PATH,uid=0,gid=0,mode=0400.",
-)
-@click.option(
-    "--secret-rm", multiple=True, metavar="NAME", help="Remove a secret from the service."
-)
-@click.option(
-    "--config-add",
-    multiple=True,
-    metavar="CONFIG",
-    help="Add or update a config, with the same syntax as --secret-add.",
-)
-@click.option(
-    "--config-rm", multiple=True, metavar="NAME", help="Remove a config from the service."
-)
-@click.option(
-    "--network-add", multiple=True, metavar="NETWORK", help="Attach the service to a network."
-)
-@click.option(
-    "--network-rm", multiple=True, metavar="NETWORK", help="Detach the service from a network."
-)
-@click.option(
-    "--publish-add",
-    multiple=True,
-    metavar="PORT",
-    help="Add or update a published port or an HTTPS hostname.",
-)
-@click.option(
-    "--publish-rm",
-    multiple=True,
-    metavar="TARGET_PORT",
-    help="Remove a published port by its target port, or an HTTPS hostname with host=NAME.",
-)
-@click.option("--force", is_flag=True, help="Replace all tasks even if no change requires it.")
 @click.option("--rollback", is_flag=True, help="Roll back to the previous specification.")
-@single_options
 @detach_options
 def update(*, name: str, rollback: bool, detach: bool, quiet: bool, **options: object) -> None:
     """Update a service.
 
     Tasks are replaced in a rolling update if the change requires it.
     """
-    if rollback and any(it is not False and it not in (None, ()) for it in options.values()):
+    if rollback and any(it not in (None, ()) for it in options.values()):
         raise click.UsageError("other flags may not be combined with --rollback")
     daemon = client()
     item = daemon.get(f"/services/{segment(name)}")
     if rollback:
         _post_update(daemon, item, item.fields("Spec"), {"rollback": "previous"})
     else:
-        prepared = _prepare(daemon, options)
-        spec = changed_spec(item.fields("Spec"), prepared)
-        if options["image"]:
-            from cluster.cli.stack.images import ImageResolver  # noqa: PLC0415  (slow import)
-
-            spec, _ = ImageResolver(daemon, "always", has_login=False).pinned(spec)
-        _post_update(daemon, item, spec, {})
+        spec = changed_spec(item.fields("Spec"), _prepare(daemon, options))
+        spec, headers = _with_pinned_image(daemon, spec, options, is_new=bool(options["image"]))
+        _post_update(daemon, item, spec, {}, headers)
     echo(name)
     if not detach:
         wait_until_converged(daemon, item.text("ID"), quiet=quiet, is_rollback=rollback)
 
 
 def _prepare(daemon: Client, options: dict[str, object]) -> dict[str, object]:
-    """Return the options with `--args` split into words and object names resolved to IDs."""
+    """Return the options with object names resolved to IDs."""
     prepared = with_references(daemon, options)
-    if options["args"] is not None:
-        prepared["args"] = shlex.split(str(options["args"]))
     prepared["network_rm"] = tuple(
         daemon.get(f"/networks/{segment(network)}").text("Id")
         for network in texts(options, "network_rm")
@@ -384,11 +237,15 @@ def _prepare(daemon: Client, options: dict[str, object]) -> dict[str, object]:
 
 
 def _post_update(
-    daemon: Client, item: JsonObject, spec: dict[str, object], query: dict[str, str]
+    daemon: Client,
+    item: JsonObject,
+    spec: Spec,
+    query: dict[str, str],
+    headers: dict[str, str] | None = None,
 ) -> None:
     version = str(item.number("Version.Index"))
     path = f"/services/{segment(item.text('ID'))}/update"
-    response = daemon.post(path, {"version": version, **query}, spec)
+    response = daemon.post(path, {"version": version, **query}, spec, headers=headers)
     for warning in response.texts("Warnings"):
         echo(warning, err=True)
 
@@ -436,6 +293,7 @@ def remove(*, names: tuple[str, ...]) -> None:
 )
 @click.option("--since", default="", help="Show logs since a timestamp (RFC 3339 or Unix seconds).")
 @click.option("-t", "--timestamps", is_flag=True, help="Show timestamps.")
+@click.option("--details", is_flag=True, help="Show the node, service and task IDs of each line.")
 @click.option("--raw", is_flag=True, help="Do not prefix lines with the task and node name.")
 @click.option("--no-task-ids", is_flag=True, help="Do not include task IDs in the output.")
 @click.option("--no-trunc", is_flag=True, help="Do not truncate task IDs.")
@@ -447,6 +305,7 @@ def logs(
     tail: str,
     since: str,
     timestamps: bool,
+    details: bool,
     raw: bool,
     no_task_ids: bool,
     no_trunc: bool,
@@ -463,7 +322,9 @@ def logs(
         )
         if value
     }  # fmt: skip
-    style = LogStyle(raw=raw, task_ids=not no_task_ids, full=no_trunc, resolve=not no_resolve)
+    style = LogStyle(
+        raw=raw, task_ids=not no_task_ids, full=no_trunc, resolve=not no_resolve, details=details
+    )
     try:
         print_logs(daemon, f"/services/{segment(name)}/logs", query, style)
     except ApiError as error:

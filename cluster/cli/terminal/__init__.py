@@ -2,6 +2,8 @@
 
 Modules:
     console: Draws tables, progress bars and full-screen views on a terminal, with rich.
+    go_flags: Accepts boolean options with a value, such as `--detach=false`, as the Docker CLI
+        does.
     hostnames: Converts between HTTPS hostnames in `hivewire service` options and service labels
         (pure).
     ipam: Groups the address options of `network create` by subnet, as Docker's CLI does (pure).
@@ -13,6 +15,5 @@ Modules:
         (pure).
     target: Resolves a service name, slot (`web.2`), task ID or container name to a container.
     template: The subset of Go's text/template that `--format` supports (pure).
-    values: Parses option values: durations, sizes, addresses, ports, mounts and `key=value` pairs
-        (pure).
+    values: Parses option values: durations, sizes, addresses, ports and `key=value` pairs (pure).
 """

@@ -82,6 +82,7 @@ class LogStyle:
     task_ids: bool = True
     full: bool = False
     resolve: bool = True
+    details: bool = False
 
 
 def print_logs(daemon: Client, path: str, query: dict[str, str], style: LogStyle) -> None:
@@ -100,6 +101,8 @@ def print_logs(daemon: Client, path: str, query: dict[str, str], style: LogStyle
             prefix = f"{line.timestamp} " if line.timestamp else ""
             if not style.raw:
                 prefix += f"{names.name(line.details)} | "
+            if style.details:
+                prefix += ",".join(f"{key}={value}" for key, value in line.details.items()) + " "
             click.echo(prefix.encode() + line.text.rstrip(b"\n"), err=line.is_stderr)
 
 

@@ -1,4 +1,4 @@
-"""Parses option values: durations, sizes, addresses, ports, mounts and `key=value` pairs (pure)."""
+"""Parses option values: durations, sizes, addresses, ports and `key=value` pairs (pure)."""
 
 from __future__ import annotations
 
@@ -27,6 +27,13 @@ def size_bytes(text: str) -> int:
 def nano_cpus(text: str) -> int:
     """Convert an option such as `0.5` to billionths of a CPU, or raise `click.BadParameter`."""
     return _parse_option(parse_nano_cpus, text)
+
+
+def boolean(text: str) -> bool:
+    """Parse a boolean like Go's `strconv.ParseBool`, or raise `click.BadParameter`."""
+    if text.lower() not in ("1", "t", "true", "0", "f", "false"):
+        raise click.BadParameter(f"invalid boolean {text!r}: expected true or false")
+    return text.lower() in ("1", "t", "true")
 
 
 def _parse_option(parse: Callable[[str], int], text: str) -> int:
@@ -99,50 +106,6 @@ def _ports(text: str) -> list[tuple[dict[str, object], str]]:
         )
     pairs = zip(targets, publisheds, strict=True)
     return [(_port(t, p, protocol or "tcp", "ingress"), address) for t, p in pairs]
-
-
-def mounts(texts: Iterable[str]) -> list[dict[str, object]]:
-    """Parse `--mount` options such as `type=volume,source=data,target=/data` into API objects.
-
-    Raises:
-        click.UsageError: If an option has an unknown key or an invalid size.
-    """
-    return [_mount(text) for text in texts]
-
-
-def _mount(text: str) -> dict[str, object]:
-    mount: dict[str, object] = {"Type": "volume"}
-    for part in text.split(","):
-        name, has_value, value = part.partition("=")
-        match name:
-            case "type":
-                mount["Type"] = value
-            case "source" | "src":
-                mount["Source"] = value
-            case "target" | "destination" | "dst":
-                mount["Target"] = value
-            case "readonly" | "ro":
-                mount["ReadOnly"] = _mount_flag(name, value) if has_value else True
-            case "volume-nocopy":
-                mount["VolumeOptions"] = {"NoCopy": _mount_flag(name, value) if has_value else True}
-            case "bind-propagation":
-                mount["BindOptions"] = {"Propagation": value}
-            case "tmpfs-size":
-                mount["TmpfsOptions"] = {"SizeBytes": size_bytes(value)}
-            case _:
-                raise click.UsageError(
-                    f"invalid mount {text!r}: unknown key {name!r}; expected type, source, "
-                    "target, "
-                    "readonly, volume-nocopy, bind-propagation or tmpfs-size"
-                )
-    return mount
-
-
-def _mount_flag(name: str, value: str) -> bool:
-    """Parse a boolean of `--mount` like Go's `strconv.ParseBool`, but in any case."""
-    if value.lower() not in ("1", "t", "true", "0", "f", "false"):
-        raise click.UsageError(f"invalid mount option {name} {value!r}: expected true or false")
-    return value.lower() in ("1", "t", "true")
 
 
 def _long_port(text: str) -> tuple[dict[str, object], str]:

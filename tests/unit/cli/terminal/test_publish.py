@@ -7,7 +7,7 @@ from collections import defaultdict
 import click
 import pytest
 
-from cluster.cli.commands.service_spec import changed_spec
+from cluster.cli.service_options.spec import changed_spec
 from cluster.cli.terminal.publish import read_publish
 from cluster.client.json_object import JsonObject
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from cluster.cli.commands.service_spec import Options, texts
+from cluster.cli.service_options.document import Options, texts
 from cluster.cli.terminal.values import key_values
 from cluster.client.api import Client, segment
 
