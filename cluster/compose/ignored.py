@@ -34,6 +34,10 @@ TRANSLATED: Mapping[str, str] = {
     "services.*.deploy.resources": "limits reservations",
     "services.*.deploy.resources.limits": "cpus memory pids",
     "services.*.deploy.resources.reservations": "cpus generic_resources memory",
+    "services.*.deploy.resources.reservations.generic_resources": "discrete_resource_spec",
+    "services.*.deploy.resources.reservations.generic_resources.discrete_resource_spec": (
+        "kind value"
+    ),
     "services.*.deploy.restart_policy": "condition delay max_attempts window",
     "services.*.deploy.rollback_config": _UPDATE,
     "services.*.deploy.update_config": _UPDATE,

@@ -16,6 +16,8 @@ import msgspec
 
 from cluster.model.assignment import Assignment, ClusterInfo, NodeInfo
 from cluster.model.conditions import Condition
+from cluster.model.errors import InvalidArgumentError
+from cluster.model.generic_resources import check_resources
 from cluster.model.ids import ID_LENGTH, FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.logs import LogOptions, LogStream
 from cluster.model.node import NodeDescription, sanitized_description
@@ -349,7 +351,8 @@ def validated_registration(registration: Registration) -> Registration:
             IPv4Address(address)
         for network in registration.description.networks:
             IPv4Network(network)
-    except ValueError as error:
+        check_resources(registration.description.generic_resources)
+    except (ValueError, InvalidArgumentError) as error:
         raise MalformedMessageError(str(error)) from error
     return replace(registration, description=sanitized_description(registration.description))
 

@@ -22,6 +22,8 @@ Modules:
     errors: The errors with which the cluster rejects a request (pure).
     finding: Results of the host and connectivity checks of `hivewire doctor` (pure).
     floating: Floating addresses: IP addresses that one node holds at a time (pure).
+    generic_resources: Generic resources: countable things, such as GPUs, that nodes offer and tasks
+        reserve (pure).
     guest: Attachments: standalone tasks that put a guest on a network instead of running a process
         (pure).
     health: The health status of a task, as determined by its health check (pure).

@@ -1,7 +1,7 @@
 """Generic resources: countable things, such as GPUs, that nodes offer and tasks reserve (pure).
 
-A node offers each kind either as a number (`seat=4`) or as named units (`gpu=a`, `gpu=b`). A service
-reserves only numbers, and the scheduler selects the named units. The rules and the environment
+A node offers each kind either as a number (`seat=4`) or as named units (`gpu=a`, `gpu=b`). A
+service reserves only numbers, and the scheduler selects the named units. The rules and environment
 variables follow SwarmKit's `api/genericresource`.
 """
 
@@ -78,7 +78,9 @@ def check_resources(resources: Sequence[GenericResource]) -> None:
     variables: set[str] = set()
     for resource in resources:
         if problem := _problem(resource, variables):
-            raise InvalidArgumentError(f"invalid generic resource {resource.kind[:64]!r}: {problem}")
+            raise InvalidArgumentError(
+                f"invalid generic resource {resource.kind[:64]!r}: {problem}"
+            )
         variables.add(_variable(resource.kind))
 
 

@@ -7,6 +7,7 @@ from enum import StrEnum
 
 from cluster.model.conditions import Condition
 from cluster.model.errors import FailedPreconditionError
+from cluster.model.generic_resources import GenericResource
 from cluster.model.ids import NodeId
 from cluster.model.meta import Meta
 from cluster.model.text import printable
@@ -142,6 +143,7 @@ class NodeDescription:
     """Whether the kernel has no IPv6, so that the node cannot run dual-stack networks."""
     has_address_hook: bool = False
     """Whether the daemon runs with `--address-hook`."""
+    generic_resources: tuple[GenericResource, ...] = ()
 
 
 def sanitized_description(description: NodeDescription) -> NodeDescription:
@@ -172,6 +174,7 @@ def with_status(description: NodeDescription, source: NodeDescription) -> NodeDe
         has_sctp=source.has_sctp,
         lacks_ipv6=source.lacks_ipv6,
         has_address_hook=source.has_address_hook,
+        generic_resources=source.generic_resources,
     )
 
 

@@ -7,6 +7,7 @@ from enum import IntEnum
 from hashlib import sha256
 
 from cluster.model.container import NodeNetwork
+from cluster.model.generic_resources import GenericResource
 from cluster.model.guest import GuestSpec
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.meta import Meta
@@ -168,6 +169,8 @@ class Task:
     """Set if the task is an attachment: a standalone task with one network and no process."""
     interfaces: tuple[str, ...] = ()
     """The result of `interface_layout`, once a container's networks have changed."""
+    generic_resources: tuple[GenericResource, ...] = ()
+    """The units that the scheduler selected for `spec.generic_reservations` on the task's node."""
 
 
 def interface_layout(task: Task) -> tuple[str, ...]:

@@ -502,6 +502,7 @@ def _merged_task(
                 node=change.node,
                 gateway_host=change.gateway_host,
                 host_ports=change.host_ports or task.host_ports,
+                generic_resources=change.generic_resources,
                 status=assigned,
                 meta=meta,
             )

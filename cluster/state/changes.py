@@ -17,6 +17,7 @@ from enum import StrEnum
 
 from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.cluster import Cluster
+from cluster.model.generic_resources import GenericResource
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network
 from cluster.model.node import Absence, Node, NodeDescription, NodeState
@@ -217,6 +218,7 @@ class AssignTask:
     timestamp: float
     host_ports: tuple[PortSpec, ...] = ()
     """The task's host-mode ports, if the scheduler chose a number for any of them."""
+    generic_resources: tuple[GenericResource, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

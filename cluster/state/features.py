@@ -36,6 +36,14 @@ FLOATING_ADDRESSES = "floating addresses"
 
 def service_features(spec: ServiceSpec) -> Iterator[str]:
     """Yield the features of a service that the previous release does not support."""
+    yield from _label_features(spec)
+    if publishes_sctp(spec):
+        yield "sctp ports"
+    if spec.task.generic_reservations:
+        yield "generic resources"
+
+
+def _label_features(spec: ServiceSpec) -> Iterator[str]:
     if f"{HTTPS_LABEL}.backend-protocol" in spec.labels:
         yield f"label {HTTPS_LABEL}.backend-protocol (the old name is {HTTPS_LABEL}.speaks)"
     for label in (ALLOW_LABEL, ANTI_SPOOFING_LABEL, BALANCE_LABEL):
@@ -49,8 +57,6 @@ def service_features(spec: ServiceSpec) -> Iterator[str]:
             yield f"label {label}"
     if spec.https is not None and any(":" in cidr for cidr in spec.https.balancers):
         yield f"IPv6 addresses in label {HTTPS_LABEL}.balancers"
-    if publishes_sctp(spec):
-        yield "sctp ports"
 
 
 def cluster_features(spec: ClusterSpec) -> Iterator[str]:
@@ -117,7 +123,13 @@ def storable_description(snapshot: Snapshot, description: NodeDescription) -> No
     """
     managers = (node for node in snapshot.nodes.values() if node.spec.role is Role.MANAGER)
     if any(runs_release(node.description, PREVIOUS_RELEASE) for node in managers):
-        return replace(description, has_sctp=False, lacks_ipv6=False, has_address_hook=False)
+        return replace(
+            description,
+            has_sctp=False,
+            lacks_ipv6=False,
+            has_address_hook=False,
+            generic_resources=(),
+        )
     return description
 
 

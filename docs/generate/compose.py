@@ -51,7 +51,6 @@ _SECTIONS: Mapping[str, str] = {
 }
 """The heading of each table, by the prefix of its key paths."""
 _REJECTED: Mapping[str, str] = {
-    "services.*.deploy.resources.reservations.generic_resources": "Use a placement constraint.",
     "services.*.networks.*.driver_opts": "",
     "services.*.volumes.volume.subpath": "",
     "secrets.*.driver": "Use `file` or `environment`.",

@@ -366,6 +366,17 @@ ROWS = [
         "reservations: {cpus: 0.001, memory: 8m}}}",
     ),
     Row(
+        {"task.generic_reservations": (("gpu", 2),)},
+        {
+            "TaskTemplate.Resources.Reservations.GenericResources": [
+                {"DiscreteResourceSpec": {"Kind": "gpu", "Value": 2}}
+            ]
+        },
+        "--generic-resource gpu=2",
+        "deploy: {resources: {reservations: {generic_resources: "
+        "[{discrete_resource_spec: {kind: gpu, value: 2}}]}}}",
+    ),
+    Row(
         {"task.reservations.pids": 9},
         _NOT_IN_DOCKER,
         _NOT_IN_DOCKER,

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 import msgspec
 
 from cluster.model.container import HOST_GATEWAY, NodeNetwork
+from cluster.model.generic_resources import environment
 from cluster.model.service import TaskSpec
 from cluster.model.task import SlotHistory, Task, hostname, task_name
 from cluster.model.templates import Value, expand, values_of
@@ -62,7 +63,7 @@ def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
         image=spec.image,
         entry_point=spec.entry_point,
         command=spec.command,
-        environment=(*identity(task), *spec.environment),
+        environment=(*identity(task), *spec.environment, *environment(task.generic_resources)),
         working_directory=spec.working_directory,
         hostname=name,
         user=spec.user,

@@ -7,6 +7,7 @@ from enum import StrEnum
 from random import Random
 from typing import Protocol
 
+from cluster.model.generic_resources import GenericResource
 from cluster.model.ids import NodeId
 from cluster.model.node import Feature
 
@@ -84,6 +85,7 @@ class EngineInfo:
     """The host and port of the API's TCP listener, or None if it is disabled."""
     allows_ui_actions: bool = False
     has_address_hook: bool = False
+    generic_resources: tuple[GenericResource, ...] = ()
 
 
 class NodeContext(Protocol):

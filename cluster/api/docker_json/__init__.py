@@ -26,6 +26,8 @@ Modules:
     forced_init: Rejects the options of `swarm init --force-new-cluster` that would have no effect
         (pure).
     formats: Parses and formats timestamps, names and signals in the Engine API's notation (pure).
+    generic_resources: Converts generic resources to and from Docker's `GenericResources` lists
+        (pure).
     health: Converts health checks and their results to and from Docker's JSON (pure).
     image: Renders a node's images in Docker's JSON (pure).
     local_network: Renders the parts of `network inspect` that a node knows without a manager

@@ -11,7 +11,7 @@ import re
 import msgspec
 
 from cluster.api.docker_json.container_options import read_options
-from cluster.api.docker_json.fields import Fields, as_list, as_object
+from cluster.api.docker_json.fields import Fields
 from cluster.api.docker_json.file_reference import read_references
 from cluster.api.docker_json.formats import check_dns_name, signal_name
 from cluster.api.docker_json.health import read_health_check
@@ -127,11 +127,3 @@ def _hostname(container: Fields) -> str:
     if name and not is_template(name):
         check_dns_name(container.path("Hostname"), name)
     return name
-
-
-def has_content(value: object) -> bool:
-    """Return whether a JSON value contains anything other than nulls, zeros and empty values."""
-    inner = as_object(value)
-    if inner is not None:
-        return any(has_content(item) for item in inner.values())
-    return bool(as_list(value) != ["NONE"] and value)  # ["NONE"] disables a health check

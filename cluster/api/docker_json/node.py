@@ -9,6 +9,7 @@ from cluster.api.backend.cluster_store import RaftView
 from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.cluster import read_availability
 from cluster.api.docker_json.fields import Fields, Json
+from cluster.api.docker_json.generic_resources import generic_resources_view
 from cluster.api.docker_json.request_keys import NODE_SPEC
 from cluster.api.docker_json.service_view import meta_view
 from cluster.model.errors import InvalidArgumentError
@@ -91,6 +92,7 @@ def _description(node: Node, tls_info: Mapping[str, str]) -> Json:
         "Resources": {
             "NanoCPUs": description.nano_cpus,
             "MemoryBytes": description.memory_bytes,
+            **generic_resources_view(description.generic_resources),
         },
         "Engine": {**engine, "Plugins": [dict(p) for p in _PLUGINS]},
         "Networking": {

@@ -98,7 +98,12 @@ SERVICE_SPEC = KeyTree(
         NetworkAttachmentSpec=ANY_KEYS,
         Resources=KeyTree(
             Limits=KeyTree("NanoCPUs MemoryBytes Pids", GenericResources=ANY_KEYS),
-            Reservations=KeyTree("NanoCPUs MemoryBytes", GenericResources=ANY_KEYS),
+            Reservations=KeyTree(
+                "NanoCPUs MemoryBytes",
+                GenericResources=KeyTree(
+                    DiscreteResourceSpec=KeyTree("Kind Value"), NamedResourceSpec=ANY_KEYS
+                ),
+            ),
         ),
         RestartPolicy=KeyTree("Condition Delay MaxAttempts Window"),
         Placement=KeyTree(

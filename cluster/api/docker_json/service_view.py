@@ -10,12 +10,14 @@ from cluster.api.docker_json.container_options import options_view
 from cluster.api.docker_json.fields import Json, as_object
 from cluster.api.docker_json.file_reference import references_view
 from cluster.api.docker_json.formats import nanoseconds, timestamp
+from cluster.api.docker_json.generic_resources import generic_resources_view
 from cluster.api.docker_json.health import health_check_view
 from cluster.api.docker_json.mounts import mount_view
 from cluster.api.docker_json.node_network import dns_options_view
 from cluster.api.docker_json.updates import update_config_view, update_status_view
 from cluster.model.access import AccessPolicy, access_policy, service_names
 from cluster.model.acme_certificate import certificate_key
+from cluster.model.generic_resources import GenericResource
 from cluster.model.https import Https
 from cluster.model.ids import NetworkId, ServiceId
 from cluster.model.labels import ALLOW_LABEL
@@ -169,7 +171,8 @@ def task_spec_view(spec: TaskSpec) -> Json:
         "ContainerSpec": container,
         "Resources": {
             "Limits": _resources(spec.limits),
-            "Reservations": _resources(spec.reservations),
+            "Reservations": _resources(spec.reservations)
+            | generic_resources_view(GenericResource(*it) for it in spec.generic_reservations),
         },
         "RestartPolicy": _restart(spec.restart),
         "Placement": _placement(spec),

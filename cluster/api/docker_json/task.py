@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp
+from cluster.api.docker_json.generic_resources import generic_resources_view
 from cluster.api.docker_json.network import attached_network_view
 from cluster.api.docker_json.service_view import (
     meta_view,
@@ -71,6 +72,7 @@ def _view(task: Task, spec: Json, snapshot: Snapshot) -> Json:
         "Labels": {},
         "Spec": spec,
         "ServiceID": task.service,
+        **generic_resources_view(task.generic_resources),
     }
     service = snapshot.services.get(task.service)
     is_job = service is not None and service.spec.mode.is_job

@@ -14,6 +14,7 @@ from cluster.api.docker_json.cluster import cluster_view, membership_view
 from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp
+from cluster.api.docker_json.generic_resources import generic_resources_view
 from cluster.api.http.request import API_VERSION, API_VERSION_MIN, Route, json_response
 from cluster.api.swarm.tls_info import desired_tls_info
 from cluster.model.node import Feature, Role, go_architecture
@@ -128,6 +129,7 @@ class SystemRoutes:
                 "KernelVersion": facts.kernel_version,
                 "NCPU": facts.cpus,
                 "MemTotal": facts.memory_bytes,
+                **generic_resources_view(facts.generic_resources),
                 "DockerRootDir": facts.data_root,
                 "SecurityOptions": [_SECCOMP, *([] if has_root else [_ROOTLESS])],
                 "Labels": labels,

@@ -14,6 +14,7 @@ from cluster.cli.config_option import load_config, overridden_keys
 from cluster.cli.terminal.values import PORT_MAX, duration_ns, host_and_port, key_values
 from cluster.linux.user_namespace import lowest_port
 from cluster.model.errors import ClusterError
+from cluster.model.generic_resources import GenericResource, parse_offers
 from cluster.model.node import GOSSIP_PORT
 from cluster.node.process import log_format, memory_tuning, rootless
 from cluster.node.process.log_format import LogFormat
@@ -30,6 +31,15 @@ def _interval_ns(text: str) -> int:
     if interval <= 0:
         raise click.BadParameter(f"invalid interval {text!r}: expected a positive duration")
     return interval
+
+
+def _generic_resources(
+    _context: click.Context, _option: click.Parameter, texts: tuple[str, ...]
+) -> tuple[GenericResource, ...]:
+    try:
+        return parse_offers(texts)
+    except ClusterError as error:
+        raise click.BadParameter(str(error)) from None
 
 
 @click.command()
@@ -226,6 +236,15 @@ def _interval_ns(text: str) -> int:
     help="Engine label for placement constraints. Repeatable.",
 )
 @click.option(
+    "--node-generic-resource",
+    "generic_resources",
+    multiple=True,
+    metavar="KIND=VALUE",
+    callback=_generic_resources,
+    help="Offer a resource that services can reserve: a count, such as seat=4, or one named unit, "
+    "such as gpu=card0. Repeatable.",
+)
+@click.option(
     "--log-level",
     type=click.Choice(_LEVELS),
     default="info",
@@ -268,6 +287,7 @@ def daemon(
     backup_keep: int,
     node_namespace: Path | None,
     labels: tuple[str, ...],
+    generic_resources: tuple[GenericResource, ...],
     log_level: str,
     log_format_name: str,
 ) -> None:
@@ -317,6 +337,7 @@ def daemon(
         is_host_writable=is_host_writable,
         allows_ui_actions=allows_ui_actions,
         labels=tuple(key_values(labels).items()),
+        generic_resources=generic_resources,
         shared_images=image_root,
         registry_relay=registry_relay,
         backups=BackupPlan(backup_dir, backup_every / 1e9, backup_keep) if backup_dir else None,

@@ -16,6 +16,7 @@ import click
 from cluster.cli.service_options.document import (
     CONTAINER,
     PLACEMENT,
+    RESOURCES,
     Options,
     Spec,
     put,
@@ -148,6 +149,13 @@ def _ulimit(text: str) -> Spec:
         raise click.UsageError(f"invalid ulimit {text!r}: expected NAME=SOFT[:HARD]") from None
 
 
+def _generic_resource(text: str) -> Spec:
+    kind, _, count = text.partition("=")
+    if not (count.isascii() and count.isdecimal()):
+        raise click.UsageError(f"invalid generic resource {text!r}: expected KIND=COUNT")
+    return {"DiscreteResourceSpec": {"Kind": kind, "Value": int(count)}}
+
+
 _DNS = f"{CONTAINER}.DNSConfig"
 _PAIR = ("KEY=VALUE", "KEY")
 _FILE_SYNTAX = "Use NAME, or source=NAME,target=PATH,uid=0,gid=0,mode=0400."
@@ -219,6 +227,14 @@ REPEATED_OPTIONS = (
         f"{CONTAINER}.Ulimits",
         _edit_objects(_ulimit, "Name"),
         "Example: nofile=65536.",
+    ),
+    RepeatedOption(
+        "--generic-resource",
+        ("KIND=COUNT", "KIND"),
+        "a reservation of a generic resource",
+        f"{RESOURCES}.Reservations.GenericResources",
+        _edit_objects(_generic_resource, "DiscreteResourceSpec.Kind"),
+        "Example: gpu=1.",
     ),
     RepeatedOption(
         "--constraint",

@@ -104,7 +104,10 @@ class _Scheduler:
         if not all(port.published_port for port in task.host_ports or ()):
             ports = self._filters.host_ports.choose(task, chosen.load.host_ports) or ()
             task = replace(task, host_ports=ports)
-        return [*bindings, AssignTask(task.id, chosen.node.id, chosen.add(task), self._now, ports)]
+        if units := chosen.free_units(task) or ():
+            task = replace(task, generic_resources=units)
+        host = chosen.add(task)
+        return [*bindings, AssignTask(task.id, chosen.node.id, host, self._now, ports, units)]
 
     def error_for(self, task: Task, profile: _Profile) -> str:
         """Return the "no suitable node" error of a task that could not be assigned."""

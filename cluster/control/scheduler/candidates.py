@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 
 from cluster.control.slot_history import FAILURES_WINDOW_S
 from cluster.control.slots import should_run
+from cluster.model.generic_resources import GenericResource, named_units, select_units
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import Node
 from cluster.model.service import Resources
@@ -31,6 +32,10 @@ class NodeLoad:
 
     nano_cpus: int = 0
     memory_bytes: int = 0
+    generic_counts: Counter[str] = field(default_factory=Counter[str])
+    """Number of reserved units of each kind of generic resource."""
+    generic_names: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
+    """The named units that tasks have, as (kind, name)."""
     active: Counter[ServiceId] = field(default_factory=Counter[ServiceId])
     """Number of tasks that should be running, by service."""
     active_total: int = 0
@@ -45,7 +50,7 @@ class NodeLoad:
     """
 
     def hold(self, task: Task, gateway_host: int, partner: Task | None = None) -> None:
-        """Count a task's CPU and memory reservations, ports and address as in use on the node.
+        """Count a task's reservations, ports and address as in use on the node.
 
         Args:
             task: An unfinished task.
@@ -58,6 +63,9 @@ class NodeLoad:
         shared = partner.spec.reservations if partner else _NO_RESOURCES
         self.nano_cpus += max(0, own.nano_cpus - shared.nano_cpus)
         self.memory_bytes += max(0, own.memory_bytes - shared.memory_bytes)
+        if task.spec.generic_reservations:
+            self.generic_counts += _generic_counts(task) - _generic_counts(partner)
+            self.generic_names.update(named_units(task.generic_resources))
         self.host_ports.update(host_port_keys(task))
         self.gateway_hosts.add(gateway_host)
         if should_run(task) and not (partner and should_run(partner)):
@@ -65,13 +73,15 @@ class NodeLoad:
             self.active_total += 1
 
     def release(self, task: Task) -> None:
-        """Stop counting a task's CPU and memory reservations and its ports as in use on the node.
+        """Stop counting a task's reservations and ports as in use on the node.
 
         The task's IP address stays in use. The task must have been added by `hold` without
         `partner`.
         """
         self.nano_cpus -= task.spec.reservations.nano_cpus
         self.memory_bytes -= task.spec.reservations.memory_bytes
+        self.generic_counts -= _generic_counts(task)
+        self.generic_names.difference_update(named_units(task.generic_resources))
         self.host_ports.difference_update(host_port_keys(task))
         self.active[task.service] -= should_run(task)
         self.active_total -= should_run(task)
@@ -80,10 +90,16 @@ class NodeLoad:
         """Return a copy that `hold` and `release` can modify without affecting the original."""
         return replace(
             self,
+            generic_counts=Counter(self.generic_counts),
+            generic_names=set(self.generic_names),
             active=Counter(self.active),
             host_ports=set(self.host_ports),
             gateway_hosts=set(self.gateway_hosts),
         )
+
+
+def _generic_counts(task: Task | None) -> Counter[str]:
+    return Counter(dict(task.spec.generic_reservations if task else ()))
 
 
 def _load(tasks: Group) -> NodeLoad:
@@ -134,6 +150,16 @@ class Candidate:
         if not self.owns_load:
             self.load, self.owns_load = self.load.copy(), True
         return self.load
+
+    def free_units(self, task: Task) -> tuple[GenericResource, ...] | None:
+        """Return the generic resources that a task would get here, or None if too few are free."""
+        needed, offers = task.spec.generic_reservations, self.node.description.generic_resources
+        if not needed:
+            return ()
+        free = Counter({it.kind: it.count for it in offers}) - self.load.generic_counts
+        if any(count > free[kind] for kind, count in needed):
+            return None
+        return select_units(needed, offers, self.load.generic_names)
 
     def add(self, task: Task) -> int:
         """Count a task as assigned to this node, and allocate its node-local IP address.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 from cluster.control.scheduler.candidates import Candidates
 from cluster.control.scheduler.filters import Filters
@@ -33,7 +34,7 @@ class TrialPlacement:
         candidate = self._candidates.of(node)
         if rejection := self._filters.rejection(task, candidate):
             return rejection.format(nodes=f"node {node_name(candidate.node)}")
-        candidate.add(task)
+        candidate.add(replace(task, generic_resources=candidate.free_units(task) or ()))
         return None
 
 

@@ -122,6 +122,7 @@ def _has_resources(task: Task, candidate: Candidate) -> bool:
     return not (
         (needed.nano_cpus and needed.nano_cpus > total.nano_cpus - used.nano_cpus)
         or (needed.memory_bytes and needed.memory_bytes > total.memory_bytes - used.memory_bytes)
+        or candidate.free_units(task) is None
     )
 
 

@@ -46,6 +46,7 @@ def describe(config: NodeConfig, *, features: frozenset[Feature]) -> EngineInfo:
         allows_ui_actions=config.allows_ui_actions,
         has_sctp=config.node_namespace is None and has_sctp(),
         has_address_hook=config.address_hook is not None,
+        generic_resources=config.generic_resources,
     )
 
 
@@ -73,6 +74,7 @@ def describe_node(engine: EngineInfo, run_root: Path, address: str = "") -> Node
         engine_version=engine.version,
         engine_labels=engine.labels,
         has_address_hook=engine.has_address_hook,
+        generic_resources=engine.generic_resources,
         features=features,
         networks=tuple(map(str, widest)),
         addresses=tuple(sorted(chain(*interfaces.values())))[:MACHINE_FACTS_MAX],

@@ -8,6 +8,7 @@ from enum import StrEnum
 from pathlib import Path
 
 from cluster.linux.default_paths import API_SOCKET_NAME, default_data_root, default_run_root
+from cluster.model.generic_resources import GenericResource
 from cluster.model.node import GOSSIP_PORT
 
 CONTROL_PORT = 2377
@@ -49,6 +50,8 @@ class NodeConfig:
     """TCP address that serves `/ready` without authentication, or None to disable it."""
     health_stop_delay_s: float = 10.0
     """Time for which `/ready` fails before a planned stop, if `health_listen` is set."""
+    generic_resources: tuple[GenericResource, ...] = ()
+    """Resources other than CPU and memory that this node offers to tasks."""
     address_hook: Path | None = None
     """Program that makes a cloud provider route a floating address to this node."""
     api_listen: tuple[str, int] | None = None

@@ -60,7 +60,10 @@ services:
         max_replicas_per_node: 1
       resources:
         limits: {cpus: "2", memory: 2g, pids: 9}
-        reservations: {cpus: "1", memory: 1g}
+        reservations:
+          cpus: "1"
+          memory: 1g
+          generic_resources: [{discrete_resource_spec: {kind: gpu, value: 1}}]
       restart_policy: {condition: on-failure, delay: 1s, max_attempts: 2, window: 3s}
       update_config: &update
         parallelism: 2

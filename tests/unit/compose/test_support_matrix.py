@@ -36,9 +36,6 @@ SCHEMAS = {path: schema for path, _, schema in schema_keys()}
 ONLY_DEFAULT = {"networks.*.driver", "networks.*.ipam.driver"}
 """Supported keys that accept only their default value."""
 REJECTED_VALUES: dict[str, object] = {
-    "services.*.deploy.resources.reservations.generic_resources": [
-        {"discrete_resource_spec": {"kind": "gpu", "value": 1}}
-    ],
     "services.*.networks.*.driver_opts": {"a": "b"},
     "services.*.volumes.volume.subpath": "a",
     "secrets.*.driver": "vault",

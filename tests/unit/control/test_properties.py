@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from cluster.control.batch import BATCH_BYTES_MAX, decide_all
 from cluster.control.scheduler.filters import TASKS_PER_NODE_MAX
 from cluster.control.slots import should_run, slot_key
+from cluster.model.generic_resources import named_units
 from cluster.model.node import Availability, NodeState
 from cluster.model.task import TaskState, TaskStatus, is_ended
 from cluster.state.changes import AssignTask, Change, PutService, ReportStatus
@@ -26,7 +27,8 @@ from tests.unit.control.world import World
 
 NODES = ("a", "b", "c")
 SERVICES = ("web", "api")
-SETUP = "cluster\nnetwork app\nnetwork db\n" + "\n".join(f"node {n}" for n in NODES)
+OFFERS = "offers=gpu:g0,gpu:g1,gpu:g2,gpu:g3"
+SETUP = "cluster\nnetwork app\nnetwork db\n" + "\n".join(f"node {n} {OFFERS}" for n in NODES)
 NEXT_STATES = (
     TaskState.PREPARING,
     TaskState.RUNNING,
@@ -36,7 +38,7 @@ NEXT_STATES = (
 )
 
 services = st.builds(
-    "service {} replicas={} networks={} image={} delay={} max={} cpus={}".format,
+    "service {} replicas={} networks={} image={} delay={} max={} cpus={} gpus={}".format,
     st.sampled_from(SERVICES),
     st.integers(0, 6),
     st.sampled_from(["app", "app,db", ""]),
@@ -44,10 +46,11 @@ services = st.builds(
     st.sampled_from([0, 5]),
     st.sampled_from([0, 3]),
     st.sampled_from([0, 1]),
+    st.sampled_from([0, 1]),
 )
 agents = st.builds("service agent mode=global networks=app image={}".format, st.integers(1, 2))
 nodes = st.builds(
-    "node {} state={} availability={}".format,
+    f"node {{}} state={{}} availability={{}} {OFFERS}".format,
     st.sampled_from(NODES),
     st.sampled_from(["ready", "ready", "down", "unknown"]),
     st.sampled_from(["active", "active", "drain", "pause"]),
@@ -126,6 +129,8 @@ def check_state(snapshot: Snapshot) -> None:
         may_run = [t for t in unended if t.node == node.id and not t.standby_for]
         reserved = sum(t.spec.reservations.nano_cpus for t in may_run)
         assert reserved <= node.description.nano_cpus
+        units = [unit for t in may_run for unit in named_units(t.generic_resources)]
+        assert len(units) == len(set(units))
     subnets = [IPv4Network(n.subnet) for n in snapshot.networks.values() if n.subnet]
     assert not any(a.overlaps(b) for a, b in combinations(subnets, 2))
 

@@ -7,7 +7,7 @@ import pytest
 from cluster.model.task import TaskState, is_ended
 from tests.unit.control.world import World
 
-ONE_NODE = "cluster\nnode a\nnetwork full subnet=10.9.0.0/30"
+ONE_NODE = "cluster\nnode a offers=gpu:g0,seat:2\nnetwork full subnet=10.9.0.0/30"
 FITS_ONCE = [
     "",
     "volumes=data",
@@ -18,6 +18,7 @@ FITS_ONCE = [
     "ports=80:80/tcp/host",
     "max=1",
     "cpus=3 memory=5",
+    "gpus=1 seats=2",
     "restart=none",
     "networks=full endpoint=dnsrr",
     "networks=full endpoint=dnsrr volumes=data restart=none",

@@ -4,13 +4,13 @@ Each line is one command, with options written as `key=value`. Times are seconds
 
     cluster [pool=CIDR,...] [size=24] [history=5]
     node NAME [role=worker] [state=ready] [availability=active] [cpus=4] [memory=8] [label.K=V]
-        [lacks=users,...] [version=0.2.0] [conditions=DiskPressure,...]
+        [lacks=users,...] [version=0.2.0] [conditions=DiskPressure,...] [offers=gpu:a,seat:2,...]
     network NAME [subnet=CIDR] [gateway=IP] [range=CIDR] [ingress=yes]
     service NAME [replicas=1] [mode=replicated] [networks=A,B] [ports=8080:80/tcp/ingress,...]
         [endpoint=vip] [image=X] [constraints=node.role==manager,...] [spread=node.labels.K,...]
         [max=N] [platforms=s390x,...] [cpus=1] [memory=1] [restart=any] [delay=5] [attempts=0]
         [window=0] [user=] [concurrent=1] [volumes=A,B:ro] [label.K=V] [name=NAME]
-        [update|rollback=KEY:VALUE,...]
+        [gpus=0] [seats=0] [update|rollback=KEY:VALUE,...]
                                   create or update a service; e.g. update=parallelism:2,delay:10,
                                   monitor:5,ratio:0.3,action:rollback,order:start-first
     delete service|node|network NAME
@@ -39,6 +39,7 @@ from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
 from cluster.model.conditions import Condition
 from cluster.model.container import Mount, MountKind
 from cluster.model.errors import ClusterError, NotFoundError
+from cluster.model.generic_resources import parse_offers
 from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import (
@@ -230,6 +231,9 @@ class World:
                 memory_bytes=int(options.get("memory", "8")) << 30,
                 networks=tuple(filter(None, options.get("uses", "").split(","))),
                 features=frozenset(Feature) - set(options.get("lacks", "").split(",")),
+                generic_resources=parse_offers(
+                    filter(None, options.get("offers", "").replace(":", "=").split(","))
+                ),
                 lacks_ipv6=options.get("lacks") == "ipv6",
                 conditions=frozenset(it for it in Condition if it in options.get("conditions", "")),
             ),
@@ -374,6 +378,11 @@ def _service_spec(name: str, options: Options) -> ServiceSpec:
         user=options.get("user", ""),
         reservations=Resources(
             int(float(options.get("cpus", "0")) * 1e9), int(options.get("memory", "0")) << 30
+        ),
+        generic_reservations=tuple(
+            (kind, count)
+            for kind in ("gpu", "seat")
+            if (count := int(options.get(f"{kind}s", "0")))
         ),
         restart=RestartPolicy(
             RestartCondition(options.get("restart", "any")),

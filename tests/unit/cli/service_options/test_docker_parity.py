@@ -18,13 +18,15 @@ from tests.unit.cli.conftest import Shell
 
 pytestmark = requires(DOCKER)
 
-HEALTH = "--health-cmd 'test -e /a' --health-interval 2s --health-retries 2"
+HEALTH = (
+    "--health-cmd 'test -e /a' --health-interval 2s --health-retries 2 --health-start-interval 1s"
+)
 HOSTS = "--host a:192.0.2.1 --host a:192.0.2.2 --host b:192.0.2.1"
-NFS = 'src=nn,dst=/n,volume-opt=type=nfs,volume-opt=device=:/x,"volume-opt=o=addr=192.0.2.1,ro"'
+NFS = 'src=nn,dst=/n,volume-opt=device=:/x,"volume-opt=o=addr=192.0.2.1,ro",volume-opt=type=nfs'
 CASES = [
     ("--entrypoint \"sh -c 'a b'\" --init --read-only -t", "--read-only=false --tty=false"),
     ("--entrypoint env --oom-score-adj 5", "--entrypoint '' --args 'a \"b c\"' --init"),
-    (HEALTH, "--health-timeout 3s --health-start-period 1m --health-start-interval 1s"),
+    (HEALTH, "--health-timeout 3s --health-start-period 1m"),
     (HEALTH, "--no-healthcheck"),
     (HEALTH, "--health-cmd ''"),
     ("--no-healthcheck", "--health-retries 4"),
@@ -54,6 +56,8 @@ CASES = [
         "--update-max-failure-ratio 0.25 --rollback-delay 2s --rollback-parallelism 0",
     ),
     ("--rollback-failure-action continue", "--rollback-monitor 1s --isolation default"),
+    ("--generic-resource b=1 --generic-resource a=2", "--generic-resource-add b=3"),
+    ("--generic-resource b=1 --generic-resource a=2", "--generic-resource-rm a"),
     ("-e A=1 -e B=2 -l a=1 -l b=2", "--env-rm A --env-add B=3 --label-rm a --label-add b=3"),
 ]
 """Options of `service create`, and of a `service update` that follows it."""
