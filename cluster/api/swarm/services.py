@@ -58,7 +58,7 @@ from cluster.model.errors import (
 )
 from cluster.model.ids import ServiceId, is_same_name, new_id
 from cluster.model.meta import Meta
-from cluster.model.service import Service, ServiceSpec, UpdateState, UpdateStatus
+from cluster.model.service import Service, ServiceSpec, UpdateState, UpdateStatus, with_sorted_maps
 from cluster.state.changes import ABSENT, DeleteService, PutService
 from cluster.state.features import require_upgraded, service_features
 from cluster.state.snapshot import Snapshot
@@ -202,6 +202,8 @@ def update_change(
         spec = _previous(service)
     else:
         spec = _resolve(read_service_spec(body), snapshot)
+        if with_sorted_maps(spec.task) == with_sorted_maps(service.spec.task):
+            spec = replace(spec, task=service.spec.task)  # another order must not replace the tasks
         spec = _with_auth(spec, auth or _kept_auth(service, auth_from, spec.task.image))
     _check_unchangeable(service.spec, spec)
     _check(spec, service.id, snapshot, now, is_dry_run=is_dry_run)

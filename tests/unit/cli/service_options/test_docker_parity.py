@@ -100,3 +100,13 @@ async def test_both_clients_store_the_same_spec(shell: Shell, created: str, upda
     await shell.run(*update, "ours")
     first, second = stored_specs(shell)
     assert first == second != ours
+
+
+async def test_scaling_with_a_client_that_sorts_maps_keeps_the_tasks(shell: Shell) -> None:
+    mount = "src=data,dst=/d,volume-opt=type=tmpfs,volume-opt=device=tmpfs"
+    mount += ",volume-label=b,volume-label=a"
+    options = f"--no-resolve-image --sysctl net.b=1 --sysctl net.a=1 --mount {mount} nginx:1"
+    await shell.run("service", "create", "-d", "--name=db", *options.split())
+    (before,) = stored_specs(shell)
+    await docker(shell, "service", "scale", "-d", "db=2")
+    assert stored_specs(shell) == [replace(before, replicas=2)]
