@@ -18,6 +18,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
+from cluster.aio.local_events import LocalEvents
 from cluster.api.backend.agent_view import AgentView
 from cluster.api.backend.cluster_store import RaftView
 from cluster.api.backend.exposition import MetricFamily
@@ -72,9 +73,10 @@ class Node:
         self._cgroups = Cgroups.detect()
         features = find_features(self._cgroups, is_rootless=config.node_namespace is not None)
         self._engine_info = description.describe(config, features=features)
+        self.local_events = LocalEvents()
         self.images = ImageStore(config.image_root, _registry(config.registry_relay))
         self._rng = secrets.SystemRandom()
-        self.volumes = VolumeStore(config.data_root, self.now)
+        self.volumes = VolumeStore(config.data_root, self.now, self.local_events)
         self._lifecycle = MembershipLifecycle(
             config, self._engine_info, self._new_member, self.now, self._rng
         )

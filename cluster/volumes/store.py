@@ -22,12 +22,13 @@ from pathlib import Path
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
+from cluster.aio.local_events import LocalEvents
 from cluster.linux.confinement import helper_command
 from cluster.linux.file_tree import measure_tree, remove_tree
 from cluster.model.errors import FailedPreconditionError
 from cluster.volumes.catalog import Catalog, Volume, VolumeRequest
 from cluster.volumes.commands import run
-from cluster.volumes.driver import BoundDirectory, FileSystem, backing
+from cluster.volumes.driver import DRIVER, BoundDirectory, FileSystem, backing
 
 MOUNT_TIMEOUT_S = 60.0
 """Timeout for mounting a volume whose server does not respond. Docker has no such timeout."""
@@ -51,8 +52,17 @@ class AttachedVolume:
 class VolumeStore:
     """Manages the named and anonymous volumes of a node. Methods raise OSError on disk errors."""
 
-    def __init__(self, data_root: Path, now: Callable[[], float]) -> None:
-        """Use the node's state directory, lazily. `now` returns the Unix time in seconds."""
+    def __init__(
+        self, data_root: Path, now: Callable[[], float], events: LocalEvents | None = None
+    ) -> None:
+        """Use the node's state directory, lazily.
+
+        Args:
+            data_root: The node's state directory.
+            now: Returns the Unix time in seconds.
+            events: Receives an event for each volume that is created or deleted.
+        """
+        self._events = events or LocalEvents()
         self._catalog = Catalog(data_root.resolve(), now)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="volumes")
         self._busy: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -98,7 +108,7 @@ class VolumeStore:
             UnimplementedError: If the options are not supported.
         """
         backing(options)
-        return await self._in_thread(partial(self._catalog.create, name, labels, options))
+        return await self._change(partial(self._catalog.create, name, labels, options))
 
     async def remove(self, name: str, ended: Collection[str] = ()) -> None:
         """Remove a volume and delete its files.
@@ -111,7 +121,7 @@ class VolumeStore:
             NotFoundError: If the volume does not exist.
             ConflictError: If another task uses it.
         """
-        await self._in_thread(partial(self._catalog.remove, name, ended))
+        await self._change(partial(self._catalog.remove, name, ended))
         await self._delete_files()
         await self._in_thread(self._catalog.save)  # in case the disk was full until now
 
@@ -138,7 +148,7 @@ class VolumeStore:
 
         `move` is the ID of the volume move. See `Catalog.install`.
         """
-        await self._in_thread(partial(self._catalog.install, move, volume))
+        await self._change(partial(self._catalog.install, move, volume))
 
     async def delete_leftovers(self) -> None:
         """Try to delete the files that interrupted volume moves and removals left on disk."""
@@ -160,7 +170,7 @@ class VolumeStore:
         Raises:
             ClusterError: If a volume is invalid or cannot be mounted.
         """
-        volumes = await self._in_thread(partial(self._catalog.attach, task, requested))
+        volumes = await self._change(partial(self._catalog.attach, task, requested))
         attached: dict[str, AttachedVolume] = {}
         for target, volume in volumes.items():
             async with self._lock_for(volume.name):
@@ -203,7 +213,7 @@ class VolumeStore:
 
     async def release(self, task: str) -> None:
         """Release a task's volumes, unmounting unused ones and deleting anonymous ones."""
-        for name in await self._in_thread(partial(self._catalog.release, task)):
+        for name in await self._change(partial(self._catalog.release, task)):
             async with self._lock_for(name):
                 data = self._catalog.data(name)
                 if data.is_mount() and not await self.users(name):
@@ -216,6 +226,18 @@ class VolumeStore:
 
     async def _in_thread(self, function: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, function)
+
+    async def _change(self, function: Callable[[], T]) -> T:
+        """Run a catalog operation, and report the volumes that it has created or deleted."""
+
+        def names() -> set[str]:
+            return {volume.name for volume in self._catalog.volumes()}
+
+        before, result, after = await self._in_thread(lambda: (names(), function(), names()))
+        for name in sorted(before ^ after):
+            action = "create" if name in after else "destroy"
+            self._events.emit("volume", action, name, {"driver": DRIVER})
+        return result
 
     def _lock_for(self, name: str) -> asyncio.Lock:
         return self._busy.setdefault(name, asyncio.Lock())

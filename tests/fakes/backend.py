@@ -20,6 +20,7 @@ from aiohttp.test_utils import TestClient
 from yarl import URL
 
 from cluster.agent.tasks.run_spec import NodeFacts, build_run_spec
+from cluster.aio.local_events import LocalEvents
 from cluster.api.backend.agent_view import AgentView
 from cluster.api.backend.cluster_store import RaftView, Reachability
 from cluster.api.backend.exposition import Metric, MetricFamily, MetricKind, collect
@@ -92,6 +93,7 @@ class MemoryBackend:
 
     def __init__(self, hostname: str = "n1") -> None:
         self.replica = Replica()
+        self.local_events = LocalEvents()
         self.images = ImageStore(Path("/nowhere"))
         self.has_leader = True
         self.concurrent_changes: Sequence[Change] = ()

@@ -9,6 +9,7 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
+from cluster.aio.local_events import LocalEvents
 from cluster.api.backend.agent_view import AgentView
 from cluster.api.backend.exposition import MetricFamily
 from cluster.api.backend.local_guests import LocalGuests
@@ -152,6 +153,11 @@ class LocalNode(NodeContext, Protocol):
     @property
     def volumes(self) -> VolumeStore:
         """The node's volume store, which is available even outside a cluster."""
+        ...
+
+    @property
+    def local_events(self) -> LocalEvents:
+        """The channel through which this node's components report to `docker events`."""
         ...
 
     def local_tasks(self) -> LocalTasks | None:

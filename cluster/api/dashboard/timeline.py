@@ -10,7 +10,7 @@ import heapq
 from collections.abc import Iterable, Mapping
 
 from cluster.api.dashboard.rows import EventRow
-from cluster.api.engine.event_diff import CONTAINER, Event
+from cluster.api.engine.event_diff import Event
 from cluster.model.task import Task, TaskState
 
 EVENTS_MAX = 500
@@ -52,7 +52,7 @@ def event_row(event: Event) -> EventRow | None:
     """Return an event's timeline row, or None for container events and insignificant updates."""
     details = event.attributes
     at, subject = event.time_ns / 1e9, details.get("name", "")
-    if event.kind == CONTAINER:
+    if event.is_local:
         return None
     if event.action != "update":
         return EventRow(at, "change", subject, f"{event.kind} {event.action}d")

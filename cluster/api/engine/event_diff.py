@@ -6,6 +6,7 @@ As in Docker, tasks have no swarm events.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
@@ -18,6 +19,9 @@ from cluster.model.service import Service, ServiceMode
 from cluster.state.snapshot import Snapshot
 
 CONTAINER = "container"
+_TAG = re.compile(r"(:[^:/@]+)?(@.*)?$")
+"""The tag and the digest of an image reference."""
+_LOCAL_KINDS = (CONTAINER, "image", "volume")
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,16 +29,18 @@ class Event:
     """A change to one object, as reported by `docker events`."""
 
     kind: str
-    """The object's type: node, service, network, secret, config or container.
-
-    Container events are local, and are never sent to other nodes.
-    """
+    """The object's type: node, service, network, secret, config, container, image or volume."""
     action: str
     """The type of change, such as create, update or remove."""
     id: str
     attributes: Mapping[str, str] = field(default_factory=dict[str, str])
     labels: Mapping[str, str] = field(default_factory=dict[str, str])
     time_ns: int = 0
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the event concerns only its own node, and is never sent to other nodes."""
+        return self.kind in _LOCAL_KINDS or self.action in ("connect", "disconnect")
 
 
 class _Identified(Protocol):
@@ -76,6 +82,7 @@ def events_between(old: Snapshot, new: Snapshot, now: float) -> list[Event]:
 def event_view(event: Event) -> Json:
     """Return an event in the JSON format of `GET /events`."""
     return {
+        **_legacy_fields(event),
         "Type": event.kind,
         "Action": event.action,
         "Actor": {"ID": event.id, "Attributes": dict(event.attributes)},
@@ -87,22 +94,36 @@ def event_view(event: Event) -> Json:
 
 def matches_filters(event: Event, filters: Filters) -> bool:
     """Return whether an event matches the filters of a `GET /events` request."""
-    name = event.attributes.get("name", "")
+    # Some actions have a detail after a colon, as in `health_status: healthy`.
+    actions = (event.action, event.action.partition(":")[0])
     return (
         filters.exact("scope", _scope(event))
         and filters.exact("type", event.kind)
-        and filters.exact("event", event.action)
+        and filters.exact("event", *actions)
         and filters.labels("label", {**event.labels, **event.attributes})
-        and all(
-            event.kind == kind and filters.exact(kind, event.id, name)
-            for kind in _OBJECT_FILTERS
-            if filters.values(kind)
-        )
+        and all(_concerns(event, kind, filters) for kind in _OBJECT_FILTERS if filters.values(kind))
     )
 
 
+def _concerns(event: Event, kind: str, filters: Filters) -> bool:
+    """Return whether an event is about one of the objects that the filter `kind` names."""
+    name = event.attributes.get("name", "")
+    if kind == "image" and event.kind in (kind, CONTAINER):
+        image = name if event.kind == kind else event.attributes.get("image", "")
+        references = (event.id, image)
+        return filters.exact(kind, *references, *(_TAG.sub("", it) for it in references))
+    return event.kind == kind and (filters.exact(kind, name) or filters.prefix(kind, event.id))
+
+
+def _legacy_fields(event: Event) -> Json:
+    """Return the fields that API 1.22 replaced, which Docker still sends."""
+    if event.kind == CONTAINER:
+        return {"status": event.action, "id": event.id, "from": event.attributes.get("image", "")}
+    return {"status": event.action, "id": event.id} if event.kind == "image" else {}
+
+
 def _scope(event: Event) -> str:
-    return "local" if event.kind == CONTAINER else "swarm"
+    return "local" if event.is_local else "swarm"
 
 
 _OBJECT_FILTERS = (

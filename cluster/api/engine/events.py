@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import logging
 from collections import deque
-from collections.abc import AsyncIterator, Generator
+from collections.abc import AsyncIterator, Generator, Mapping
 
 import msgspec
 from aiohttp import web
@@ -24,7 +24,6 @@ from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.docker_json.formats import read_time_ns_untrusted
 from cluster.api.engine.container_events import container_events
 from cluster.api.engine.event_diff import (
-    CONTAINER,
     FILTERS,
     Event,
     event_view,
@@ -68,11 +67,13 @@ class EventRoutes:
         self._barrier = FaultBarrier("events")
         self._history: deque[tuple[int, Event]] = deque(maxlen=EVENTS_KEPT_MAX)
         self._count = 0
-        self._added = asyncio.Condition()
+        self._added = asyncio.Event()
+        """Set and replaced whenever events are added."""
         self._listeners = 0
         self._has_listeners = asyncio.Event()
         """Set while at least one client is streaming events."""
         self._has_no_listeners = asyncio.Event()
+        backend.local_events.subscribe(self._add_local)
 
     def routes(self) -> list[Route]:
         """Return the `/events` route."""
@@ -104,7 +105,7 @@ class EventRoutes:
                 latest = self._backend.snapshot()
                 if seen.index and latest.index:  # joining or leaving generates no events
                     with self._barrier("snapshot"):
-                        await self._add(events_between(seen, latest, self._backend.now()))
+                        self._add(events_between(seen, latest, self._backend.now()))
                 seen = latest
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(WATCH_PERIOD_S):
@@ -120,7 +121,7 @@ class EventRoutes:
             local = self._backend.local_tasks()
             latest = Assignment() if local is None else local.assignment
             if seen is not None:
-                await self._add(container_events(seen, latest, self._backend.now()))
+                self._add(container_events(seen, latest, self._backend.now()))
             seen = latest
             await asyncio.sleep(CONTAINERS_PERIOD_S)
 
@@ -143,17 +144,20 @@ class EventRoutes:
                         async for line in lines(reply.pieces):
                             event = msgspec.json.decode(line, type=Event)
                             since_ns = event.time_ns + 1
-                            await self._add([event])
+                            self._add([event])
                 except (ClusterError, msgspec.DecodeError) as error:
                     logger.debug("failed to receive events from a manager: error=%s", error)
             await asyncio.sleep(MANAGERS_RETRY_S)
 
-    async def _add(self, events: list[Event]) -> None:
-        async with self._added:
-            for event in events:
-                self._count += 1
-                self._history.append((self._count, event))
-            self._added.notify_all()
+    def _add_local(self, kind: str, action: str, actor: str, attributes: Mapping[str, str]) -> None:
+        self._add([Event(kind, action, actor, attributes, time_ns=int(self._backend.now() * 1e9))])
+
+    def _add(self, events: list[Event]) -> None:
+        for event in events:
+            self._count += 1
+            self._history.append((self._count, event))
+        self._added.set()
+        self._added = asyncio.Event()
 
     async def stream(self, request: web.Request) -> web.StreamResponse:
         """Stream the events that match the query parameters `filters`, `since` and `until`."""
@@ -169,9 +173,7 @@ class EventRoutes:
         """Stream all cluster events from the time `since` to a worker, as encoded `Event` lines."""
         since_ns = read_time_ns_untrusted(request.query.get("since", ""))
         events = self._events(Filters({}), since_ns, 0)
-        views = (
-            msgspec.json.encode(event) + b"\n" async for event in events if event.kind != CONTAINER
-        )
+        views = (msgspec.json.encode(event) + b"\n" async for event in events if not event.is_local)
         return await stream(request, "application/json", views)
 
     @contextlib.contextmanager
@@ -203,7 +205,8 @@ class EventRoutes:
 
     async def _wait_for_more(self, seen: int, timeout_s: float | None) -> None:
         try:
-            async with asyncio.timeout(timeout_s), self._added:
-                await self._added.wait_for(lambda: self._count > seen)
+            async with asyncio.timeout(timeout_s):
+                while self._count <= seen:
+                    await self._added.wait()
         except TimeoutError:
             return

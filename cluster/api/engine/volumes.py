@@ -133,6 +133,7 @@ class VolumeRoutes:
                 continue
             deleted.append(volume.name)
             reclaimed += size
+        self._backend.local_events.emit("volume", "prune", "", {"reclaimed": str(reclaimed)})
         return {"VolumesDeleted": deleted or None, "SpaceReclaimed": reclaimed}
 
     async def _remove(self, name: str, *, is_offline: bool = False) -> None:
