@@ -62,6 +62,9 @@ from cluster.api.http.request import (
     API_VERSION,
     API_VERSION_MIN,
     BODY_BYTES_MAX,
+    HEADER_BYTES_MAX,
+    HEADERS_MAX,
+    REQUEST_LINE_BYTES_MAX,
     Route,
     error_response,
     version_numbers,
@@ -91,6 +94,8 @@ CONNECTIONS_MAX = 128
 """The connection limit of the Unix socket, including event streams and followed logs."""
 METRICS_CONNECTIONS_MAX = 32
 """The connection limit of each unauthenticated TCP port: metrics and health checks."""
+PUBLIC_LINE_BYTES_MAX = 8 * 1024
+"""The size limit of the request line and of each header on the unauthenticated TCP ports."""
 SHUTDOWN_TIMEOUT_S = 0.1
 """How long open requests may continue after the server stops.
 
@@ -251,7 +256,8 @@ async def _serve_public(
     app = web.Application(middlewares=[_error_middleware])
     for route in routes:
         app.router.add_route(route.method, route.path, route.handler)
-    protocols = _limited(await _run(app, stack), METRICS_CONNECTIONS_MAX, _peer_address)
+    runner = await _run(app, stack, is_public=True)
+    protocols = _limited(runner, METRICS_CONNECTIONS_MAX, _peer_address)
     server = await asyncio.get_running_loop().create_server(protocols, host, port)
     stack.callback(server.close)
     logger.info(
@@ -259,9 +265,17 @@ async def _serve_public(
     )
 
 
-async def _run(app: web.Application, stack: AsyncExitStack) -> web.AppRunner:
+async def _run(
+    app: web.Application, stack: AsyncExitStack, *, is_public: bool = False
+) -> web.AppRunner:
     runner = web.AppRunner(
-        app, access_log=None, shutdown_timeout=SHUTDOWN_TIMEOUT_S, auto_decompress=False
+        app,
+        access_log=None,
+        shutdown_timeout=SHUTDOWN_TIMEOUT_S,
+        auto_decompress=False,
+        max_line_size=PUBLIC_LINE_BYTES_MAX if is_public else REQUEST_LINE_BYTES_MAX,
+        max_field_size=PUBLIC_LINE_BYTES_MAX if is_public else HEADER_BYTES_MAX,
+        max_headers=HEADERS_MAX,
     )
     await runner.setup()
     stack.push_async_callback(runner.cleanup)

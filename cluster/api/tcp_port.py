@@ -28,7 +28,13 @@ from cluster.aio.task_group import TaskGroup
 from cluster.aio.tls_bridge import TlsBridge
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.http.access import ROLE_HEADER, USER_HEADER
-from cluster.api.http.request import API_VERSION, error_response
+from cluster.api.http.request import (
+    API_VERSION,
+    HEADER_BYTES_MAX,
+    HEADERS_MAX,
+    REQUEST_LINE_BYTES_MAX,
+    error_response,
+)
 from cluster.model.cluster import RootCa
 from cluster.model.user import User
 from gossip.connections import AcceptQueue, ConnectionLimit
@@ -123,6 +129,9 @@ class TcpPort:
             request_factory=partial(self._make_request, fingerprint),
             access_log=None,
             auto_decompress=False,
+            max_line_size=REQUEST_LINE_BYTES_MAX,
+            max_field_size=HEADER_BYTES_MAX,
+            max_headers=HEADERS_MAX,
         )
         ours, theirs = socket.socketpair()
         transport, _ = await asyncio.get_running_loop().connect_accepted_socket(server, theirs)

@@ -27,6 +27,7 @@ from cluster.dispatch.requests import (
     CONTENT_TYPE,
     ERROR_HEADER,
     RESPONSE_BYTES_MAX,
+    TARGET_BYTES_MAX,
     Body,
     ErrorBody,
     decode_untrusted,
@@ -166,7 +167,13 @@ async def reading(
 
     Raises:
         ClusterError: If the manager is unreachable or denies access.
+        InvalidArgumentError: If the path exceeds `TARGET_BYTES_MAX`.
     """
+    if len(path) > TARGET_BYTES_MAX:
+        raise InvalidArgumentError(
+            f"a worker cannot forward a request whose query exceeds {TARGET_BYTES_MAX} bytes: "
+            "send it to a manager"
+        )
 
     async def begin() -> aiohttp.ClientResponse:
         async with asyncio.timeout(REQUEST_TIMEOUT_S):

@@ -27,6 +27,7 @@ from cluster.ca.errors import CertificateError
 from cluster.ca.tls import ALPN_RAFT, identity_of, selected_protocol
 from cluster.dispatch.channel import notice_dead_peer
 from cluster.dispatch.connections import UNAUTHENTICATED_TIMEOUT_S, ConnectionSlots, PortLimits
+from cluster.dispatch.requests import TARGET_BYTES_MAX
 from cluster.model.ids import ClusterId
 from cluster.model.node import Role
 from cluster.store.replica import Replica
@@ -103,6 +104,7 @@ class ControlPort:
             shutdown_timeout=SHUTDOWN_S,
             keepalive_timeout=KEEPALIVE_S,
             auto_decompress=False,
+            max_line_size=TARGET_BYTES_MAX,
         )
         self._raft = raft
         self._cluster = cluster

@@ -60,6 +60,11 @@ REQUEST_BYTES_MAX = 64 * 1024
 """Maximum body size of a request from a worker or an unauthenticated client."""
 REPORT_BYTES_MAX = 1024 * 1024
 """Maximum body size of a request from another manager."""
+TARGET_BYTES_MAX = 64 * 1024
+"""Maximum size of a request's path and query, which may have the filters of an Engine API request.
+
+It is below the Engine API's limit, because unauthenticated clients can reach the control port.
+"""
 RESPONSE_BYTES_MAX = 1024 * 1024
 
 

@@ -15,8 +15,16 @@ from pathlib import Path
 
 from cluster.api.admin.metrics import RequestStats
 from cluster.api.engine.events import EventRoutes
-from cluster.api.http.request import API_VERSION, API_VERSION_MIN
+from cluster.api.http.filters import VALUES_MAX
+from cluster.api.http.request import (
+    API_VERSION,
+    API_VERSION_MIN,
+    BODY_BYTES_MAX,
+    HEADER_BYTES_MAX,
+    REQUEST_LINE_BYTES_MAX,
+)
 from cluster.api.server import make_app
+from cluster.dispatch.requests import TARGET_BYTES_MAX
 from docs.generate.markdown import escape, paragraph, table
 from tests.fakes.backend import MemoryBackend
 
@@ -39,6 +47,19 @@ with one of these statuses:
   [Differences from Docker Swarm](swarm-differences.md) and [Containers](containers.md).
 - **Partial**: The endpoint is implemented with the limitation in its note.
 - **Rejected**: The daemon responds with status 501 and an explanation.
+"""  # noqa: E501  (the line is shorter after substitution)
+_REQUESTS = f"""
+## Requests
+
+As in Docker, the case of JSON keys does not matter, and keys that Docker does not define are
+ignored. hivewire also reports them in the response's `Warnings`.
+
+| Part of a request | Limit |
+|---|---|
+| Path and query | {REQUEST_LINE_BYTES_MAX // 1024} KiB; {TARGET_BYTES_MAX // 1024} KiB if a worker forwards it to a manager |
+| One header | {HEADER_BYTES_MAX // 1024} KiB |
+| JSON body | {BODY_BYTES_MAX // 1024} KiB |
+| Values of one filter | {VALUES_MAX} |
 """  # noqa: E501  (the line is shorter after substitution)
 _EXTENSIONS = """
 ## hivewire endpoints
@@ -210,6 +231,7 @@ def blocks() -> Iterator[str]:
                 if it.tag == tag
             ),
         )
+    yield _REQUESTS
     yield _EXTENSIONS
     yield table(("Endpoint", "Description"), ((f"`{name}`", text) for name, text in _OWN.items()))
     yield _INTERNAL_ENDPOINTS

@@ -15,6 +15,8 @@ from cluster.api.docker_json.fields import as_list, as_object
 from cluster.api.http.patterns import Pattern
 from cluster.model.errors import InvalidArgumentError
 
+VALUES_MAX = 4096
+"""The maximum number of values per filter key. Each may be compared with every listed object."""
 PATTERNS_MAX = 128
 """The maximum number of regular expressions per filter key, which bounds a request's memory."""
 UNICODE_CLASSES_MAX = 32
@@ -43,7 +45,7 @@ class Filters:
     def prefix(self, key: str, *candidates: str) -> bool:
         """Return whether any candidate starts with one of the key's values, or the key is unset."""
         values = self.values(key)
-        return not values or any(c.startswith(v) for c in candidates for v in values)
+        return not values or any(c.startswith(values) for c in candidates)
 
     def contains(self, key: str, *candidates: str) -> bool:
         """Return whether any candidate contains one of the key's values, or the key is unset."""
@@ -113,7 +115,8 @@ def read_filters_untrusted(text: str, allowed: frozenset[str]) -> Filters:
         allowed: The filter keys that the route supports.
 
     Raises:
-        InvalidArgumentError: If the JSON is malformed or has an unsupported key.
+        InvalidArgumentError: If the JSON is malformed, or has an unsupported key or too many
+            values.
     """
     if not text:
         return Filters({})
@@ -129,6 +132,10 @@ def read_filters_untrusted(text: str, allowed: frozenset[str]) -> Filters:
         if key not in allowed:
             raise InvalidArgumentError(f"invalid filter '{key}'")
         selected[key] = _values(key, item)
+        if len(selected[key]) > VALUES_MAX:
+            raise InvalidArgumentError(
+                f"invalid filter '{key}': expected at most {VALUES_MAX} values"
+            )
     return Filters(selected)
 
 
@@ -142,4 +149,4 @@ def _values(key: str, item: object) -> tuple[str, ...]:
     values = tuple(i for i in items if isinstance(i, str))
     if len(values) != len(items):
         raise InvalidArgumentError(f"invalid filter '{key}'")
-    return values
+    return tuple(dict.fromkeys(values))

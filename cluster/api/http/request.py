@@ -44,6 +44,14 @@ BODY_BYTES_MAX = 4 * 1024 * 1024
 
 A smaller request may still be rejected later, because Raft has a lower limit for one change.
 """
+REQUEST_LINE_BYTES_MAX = 1024 * 1024
+"""The size limit of a request's path and query, which is Go's limit for the whole head.
+
+dockerode repeats a service's spec in the query string, and other clients filter by many IDs.
+"""
+HEADER_BYTES_MAX = 64 * 1024
+"""The size limit of one header. Registry logins can contain a token or a key of several KiB."""
+HEADERS_MAX = 64
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 

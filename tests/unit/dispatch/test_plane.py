@@ -295,14 +295,17 @@ async def test_worker_reads_the_api_only_if_a_task_mounts_the_socket(world: Worl
     async with running(manager), worker.peers() as peers:
         await world.add_node(worker, Role.WORKER)
 
-        async def ask() -> tuple[int, bytes]:
-            async with peers.reading([manager.at], "/v1.51/services?filters=%7B%7D") as reply:
+        async def ask(filters: str = "%7B%7D") -> tuple[int, bytes]:
+            async with peers.reading([manager.at], f"/v1.51/services?filters={filters}") as reply:
                 return reply.status, b"".join([piece async for piece in reply.pieces])
 
         with pytest.raises(ForbiddenError, match="mounts the engine's socket"):
             await ask()
         await world.propose(PutTask(task))
         assert await ask() == (404, b'{"message": "/v1/api/v1.51/services?filters=%7B%7D"}')
+        assert (await ask("x" * 60_000))[0] == 404
+        with pytest.raises(InvalidArgumentError, match="send it to a manager"):
+            await ask("x" * 200_000)
         await world.propose(DeleteTask(task.id))
         with pytest.raises(ForbiddenError):
             await ask()

@@ -7,9 +7,10 @@ from dataclasses import replace
 import pytest
 
 from cluster.api.docker_json.task import task_view
-from cluster.api.http.filters import Filters
+from cluster.api.http.filters import VALUES_MAX, Filters, read_filters_untrusted
 from cluster.api.http.request import json_response
 from cluster.api.swarm.tasks import list_tasks
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import TaskId
 from cluster.model.task import TaskState, TaskStatus, container_id
 from cluster.state.apply import apply
@@ -125,3 +126,10 @@ async def test_node_filter_includes_pending_tasks(backend: MemoryBackend, web: s
     for services in ((), (web, "web")):
         found = await list_tasks(snapshot, Filters({"node": ("n1",), "service": services}))
         assert found.body == json_response(views).body
+
+
+def test_number_of_filter_values_is_limited() -> None:
+    ids = [str(number) for number in range(VALUES_MAX + 1)]
+    assert read_filters_untrusted(filters(id=ids[1:]), frozenset({"id"})).prefix("id", "1")
+    with pytest.raises(InvalidArgumentError, match=f"at most {VALUES_MAX} values"):
+        read_filters_untrusted(filters(id=ids), frozenset({"id"}))

@@ -157,3 +157,7 @@ async def test_read_only_users_cannot_exhaust_admin_connections(site: Site) -> N
             site.client("ann").get("/info", headers=passed_on)
 
     await asyncio.to_thread(crowd)
+
+
+async def test_long_query_is_accepted_over_tcp(site: Site) -> None:
+    assert "ApiVersion" in await site.get("rob", f"/version?x={'x' * 60_000}")
