@@ -125,7 +125,6 @@ _PARTIAL: Mapping[str, str] = {
     "GET /system/df": "Reports images and volumes.",
     "POST /volumes/create": "Only the `local` driver.",
     "POST /networks/create": "Only overlay networks. IPv4 cannot be disabled.",
-    "POST /networks/prune": "Only the `label` filter.",
     "GET /plugins": "The list is always empty.",
     "GET /plugins/{name}/json": "No plugin is ever found.",
     "POST /swarm/init": "No external CA. Set a custom root CA afterward.",

@@ -14,6 +14,7 @@ from cluster.api.backend.local_node import LocalTunnels
 from cluster.api.docker_json.attachment import attachment_view
 from cluster.api.docker_json.container import Container, container_of
 from cluster.api.docker_json.fields import Json
+from cluster.api.docker_json.formats import read_until_filter_untrusted
 from cluster.api.docker_json.local_network import (
     containers_view,
     known_networks,
@@ -48,7 +49,6 @@ from cluster.model.errors import (
     FailedPreconditionError,
     ForbiddenError,
     NotFoundError,
-    UnimplementedError,
 )
 from cluster.model.ids import NetworkId, is_same_name, new_id
 from cluster.model.meta import Meta
@@ -116,15 +116,13 @@ class NetworkRoutes:
     def _matches(self, network: Network, snapshot: Snapshot, filters: Filters) -> bool:
         dangling, is_manager = filters.flag("dangling"), self._backend.membership().is_manager
         return (
-            filters.prefix("id", network.id)
+            filters.contains("id", network.id)
             and filters.pattern("name", network.spec.name)
             and filters.exact("driver", network.spec.driver)
             and filters.exact("scope", "swarm", "global")
-            and filters.exact("type", "builtin" if network.spec.ingress else "custom")
+            and filters.exact("type", "custom")
             and filters.labels("label", network.spec.labels)
-            and (
-                dangling is None or dangling is (is_manager and not _is_used(network.id, snapshot))
-            )
+            and (dangling is None or dangling is (is_manager and _is_dangling(network, snapshot)))
         )
 
     async def inspect(self, request: web.Request) -> web.Response:
@@ -238,20 +236,19 @@ class NetworkRoutes:
         """Handle `POST /networks/prune`: delete all unused networks except ingress.
 
         Like `delete`, this first waits for tasks that are being stopped.
-
-        Raises:
-            UnimplementedError: If the request has an `until` or `label!` filter.
         """
         filters = read_filters_untrusted(request.query.get("filters", ""), _PRUNE_FILTERS)
-        if filters.values("until") or filters.values("label!"):
-            raise UnimplementedError("network prune supports only the `label` filter")
+        now = self._backend.now()
+        before = [read_until_filter_untrusted(text, now) for text in filters.values("until")]
         if not self._backend.membership().is_manager:
             return json_response({"NetworksDeleted": None})
         snapshot = await fresh_snapshot(self._backend)
         selected = [
             network
             for network in snapshot.networks.values()
-            if not network.spec.ingress and filters.labels("label", network.spec.labels)
+            if not network.spec.ingress
+            and filters.prunes(network.spec.labels)
+            and all(network.meta.created_at < moment for moment in before)
         ]
         await self._wait_for_stopping_tasks([network.id for network in selected])
         deleted = [n.spec.name for n in selected if await self._delete_if_unused(n.id)]
@@ -320,6 +317,12 @@ def _is_unreachable(snapshot: Snapshot, task: Task) -> bool:
     return node is not None and node.state in (NodeState.DOWN, NodeState.DISCONNECTED)
 
 
+def _is_dangling(network: Network, snapshot: Snapshot) -> bool:
+    """Return whether `network prune` would delete a network without waiting for tasks."""
+    is_attached = bool(_attached_tasks(snapshot, network.id))
+    return not (network.spec.ingress or is_attached or _is_used(network.id, snapshot))
+
+
 def _is_used(network_id: NetworkId, snapshot: Snapshot) -> bool:
     return any(
         attachment.target == network_id
@@ -330,8 +333,8 @@ def _is_used(network_id: NetworkId, snapshot: Snapshot) -> bool:
 
 def _node_network_matches(network: NodeNetwork, filters: Filters) -> bool:
     return (
-        filters.flag("dangling") is None
-        and filters.prefix("id", network)
+        not filters.flag("dangling")
+        and filters.contains("id", network)
         and filters.pattern("name", network)
         and filters.exact("driver", str(node_network_view(network)["Driver"]))
         and filters.exact("scope", "local")

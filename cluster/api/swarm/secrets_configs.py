@@ -188,7 +188,7 @@ def _replaced(file: SecretOrConfig, services: Sequence[Service]) -> web.Response
 def _matches(file: SecretOrConfig, filters: Filters) -> bool:
     return (
         filters.prefix("id", file.id)
-        and filters.contains("name", file.name)
+        and filters.prefix("name", file.name)
         and filters.exact("names", file.name)
         and filters.labels("label", file.labels)
     )

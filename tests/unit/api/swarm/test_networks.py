@@ -165,11 +165,34 @@ async def test_list_applies_filters(api: Caller) -> None:
     for wanted, count in (
         ({"name": ["shop"]}, 1), ({"name": ["^(shop|x)-.*t$"]}, 1), ({"id": [network_id[:5]]}, 1),
         ({"driver": ["overlay"]}, 2), ({"driver": ["null"]}, 1), ({"scope": ["local"]}, 3),
-        ({"type": ["custom"]}, 1), ({"label": ["a=b"]}, 1), ({"label": ["a=c"]}, 0),
-        ({"dangling": ["true"]}, 2),
+        ({"type": ["custom"]}, 2), ({"label": ["a=b"]}, 1), ({"label": ["a=c"]}, 0),
+        ({"dangling": ["true"]}, 1), ({"dangling": ["false"]}, 4), ({"type": ["builtin"]}, 3),
+        ({"id": [network_id[3:12]]}, 1),
     ):  # fmt: skip
         assert len(await api.get("/networks", filters=filters(**wanted))) == count, wanted
     await api.refused("GET", "/networks", 400, filters='{"dangling":["maybe"]}')
+
+
+async def test_network_of_a_container_is_not_dangling(api: Caller) -> None:
+    await create(api, "net", Attachable=True)
+    body = {"Image": "host", "Cmd": ["true"], "HostConfig": {"NetworkMode": "net"}}
+    await api.post("/containers/create", body, 201)
+    assert await api.get("/networks", filters=filters(dangling=["true"])) == []
+
+
+async def test_prune_applies_filters(api: Caller, backend: MemoryBackend) -> None:
+    await create(api, "old")
+    await create(api, "kept", Labels={"keep": "yes"})
+    backend.set_time(backend.now() + 7200)
+    await create(api, "new")
+    await api.refused("POST", "/networks/prune", 400, filters=filters(until=["soon"]))
+    selected = filters(**{"until": ["1h"], "label!": ["keep"]})
+    assert await api.post("/networks/prune", filters=selected) == {"NetworksDeleted": ["old"]}
+
+
+async def test_system_prune_with_until_succeeds_outside_a_cluster(outside: Caller) -> None:
+    for kind in ("containers", "networks", "images", "build"):
+        await outside.post(f"/{kind}/prune", filters=filters(until=["24h"]))
 
 
 async def test_predefined_networks_are_usable_but_not_deletable(api: Caller) -> None:

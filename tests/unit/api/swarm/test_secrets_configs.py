@@ -35,6 +35,8 @@ async def test_secret_data_is_not_returned(api: Caller) -> None:
     assert view["Spec"] == {"Name": "key", "Labels": {"a": "b"}}
     assert await api.get("/secrets", filters=filters(names=["key"], label=["a=b"])) == [view]
     assert await api.get("/secrets", filters=filters(name=["other"])) == []
+    assert await api.get("/secrets", filters=filters(name=["ke"])) == [view]
+    assert await api.get("/secrets", filters=filters(name=["ey"])) == []
     assert await api.get("/configs") == []
 
 
