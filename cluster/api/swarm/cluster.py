@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
 
 from aiohttp import web
@@ -42,6 +43,8 @@ from cluster.model.cluster import JoinTokens
 from cluster.model.errors import ConflictError, FailedPreconditionError
 from cluster.state.changes import PutCluster
 from cluster.state.features import cluster_features, require_upgraded
+
+logger = logging.getLogger(__name__)
 
 LEAVE_WARNING = (
     "The only way to restore a swarm that has lost consensus is to reinitialize it with "
@@ -86,6 +89,10 @@ class SwarmRoutes:
         """
         body = await read_body_untrusted(request)
         parsed = read_init(body)
+        if parsed.is_forced and self._backend.membership().state is LocalState.INACTIVE:
+            # As in Docker. Ansible's `force` sends the option regardless of the node's state.
+            logger.warning("no cluster state to recover, creating an empty cluster")
+            parsed = replace(parsed, is_forced=False)
         if parsed.is_forced:
             self._check_forced(body)
         else:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 from cluster.api.backend.cluster_store import RaftView, Reachability
@@ -259,3 +261,13 @@ async def test_forced_init_accepts_unset_and_unchanged_settings(
     assert cluster is not None
     for body in (first, unset):
         check_forced_init({**body}, cluster, Availability.DRAIN)
+
+
+async def test_forced_init_creates_a_cluster_on_a_node_without_one(
+    outside: Caller, backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swarm_init = AsyncMock(wraps=backend.swarm_init)
+    monkeypatch.setattr(backend, "swarm_init", swarm_init)
+    await outside.post("/swarm/init", {"ForceNewCluster": True, "DataPathPort": 4790})
+    assert not swarm_init.call_args.args[0].is_forced
+    assert (await outside.get("/swarm"))["DataPathPort"] == 4790
