@@ -318,8 +318,14 @@ def _is_unreachable(snapshot: Snapshot, task: Task) -> bool:
 
 
 def _is_dangling(network: Network, snapshot: Snapshot) -> bool:
-    """Return whether `network prune` would delete a network without waiting for tasks."""
-    is_attached = bool(_attached_tasks(snapshot, network.id))
+    """Return whether no service, container or attachment uses a network. Ingress is in use."""
+    is_requested = any(
+        attachment.target == network.id
+        for task in snapshot.tasks.values()
+        if task.status.state <= TaskState.RUNNING
+        for attachment in task.spec.networks
+    )
+    is_attached = is_requested or bool(_attached_tasks(snapshot, network.id))
     return not (network.spec.ingress or is_attached or _is_used(network.id, snapshot))
 
 
