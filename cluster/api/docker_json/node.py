@@ -10,6 +10,7 @@ from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.cluster import read_availability
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.generic_resources import generic_resources_view
+from cluster.api.docker_json.log_driver import SUPPORTED_DRIVERS
 from cluster.api.docker_json.request_keys import NODE_SPEC
 from cluster.api.docker_json.service_view import meta_view
 from cluster.model.errors import InvalidArgumentError
@@ -21,8 +22,10 @@ from cluster.model.node import (
     sanitized_description,
     without_zone,
 )
+from cluster.volumes.driver import DRIVER
 
-_PLUGINS: tuple[Mapping[str, str], ...] = ({"Type": "Network", "Name": "overlay"},)
+PLUGINS = {"Log": SUPPORTED_DRIVERS, "Network": ("overlay",), "Volume": (DRIVER,)}
+"""The drivers of every node, by type. Clients such as Portainer fill their menus from them."""
 
 
 def read_node_spec(body: Json, old: NodeSpec) -> NodeSpec:
@@ -86,6 +89,7 @@ def _description(node: Node, tls_info: Mapping[str, str]) -> Json:
     engine: Json = {"EngineVersion": description.engine_version}
     if description.engine_labels:
         engine["Labels"] = description.engine_labels
+    plugins = [{"Type": kind, "Name": name} for kind, names in PLUGINS.items() for name in names]
     return {
         "Hostname": description.hostname,
         "Platform": {"Architecture": description.architecture, "OS": description.os},
@@ -94,7 +98,7 @@ def _description(node: Node, tls_info: Mapping[str, str]) -> Json:
             "MemoryBytes": description.memory_bytes,
             **generic_resources_view(description.generic_resources),
         },
-        "Engine": {**engine, "Plugins": [dict(p) for p in _PLUGINS]},
+        "Engine": {**engine, "Plugins": plugins},
         "Networking": {
             "IPv6": not description.lacks_ipv6,
             "SCTP": description.has_sctp,

@@ -15,9 +15,12 @@ from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp
 from cluster.api.docker_json.generic_resources import generic_resources_view
+from cluster.api.docker_json.log_driver import SUPPORTED_DRIVERS
+from cluster.api.docker_json.node import PLUGINS
 from cluster.api.http.request import API_VERSION, API_VERSION_MIN, Route, json_response
 from cluster.api.swarm.tls_info import desired_tls_info
 from cluster.model.node import Feature, Role, go_architecture
+from cluster.model.version import docker_version
 
 OS_TYPE = "linux"
 TWO_MANAGERS = (
@@ -73,7 +76,7 @@ class SystemRoutes:
     async def version(self, _request: web.Request) -> web.Response:
         """Respond with the daemon, API and kernel versions, for `docker version`."""
         facts = self._backend.engine_info()
-        architecture = go_architecture(facts.architecture)
+        architecture, version = go_architecture(facts.architecture), docker_version(facts.version)
         details: Json = {
             "ApiVersion": API_VERSION,
             "MinAPIVersion": API_VERSION_MIN,
@@ -86,8 +89,11 @@ class SystemRoutes:
         return json_response(
             {
                 "Platform": {"Name": "hivewire"},
-                "Components": [{"Name": "Engine", "Version": facts.version, "Details": details}],
-                "Version": facts.version,
+                "Components": [
+                    {"Name": "Engine", "Version": version, "Details": details},
+                    {"Name": "hivewire", "Version": facts.version},
+                ],
+                "Version": version,
                 "ApiVersion": API_VERSION,
                 "MinAPIVersion": API_VERSION_MIN,
                 "Os": OS_TYPE,
@@ -118,11 +124,12 @@ class SystemRoutes:
                 "DefaultRuntime": runtime,
                 "CgroupDriver": "cgroupfs" if has_limits else "none",
                 "MemoryLimit": has_limits,
+                "PidsLimit": has_limits,
                 "CpuCfsPeriod": has_limits,
                 "CpuCfsQuota": has_limits,
                 "ID": facts.engine_id,
                 "Name": facts.hostname,
-                "ServerVersion": facts.version,
+                "ServerVersion": docker_version(facts.version),
                 "OperatingSystem": facts.operating_system,
                 "OSType": OS_TYPE,
                 "Architecture": facts.architecture,
@@ -172,18 +179,18 @@ def _constant_info() -> Json:
     return {
         "Driver": "process",
         "DriverStatus": [],
-        "Plugins": {"Volume": [], "Network": ["overlay"], "Authorization": None, "Log": []},
+        "Plugins": {**PLUGINS, "Authorization": None},
         "SwapLimit": False,
-        "CPUShares": True,
-        "CPUSet": True,
-        "PidsLimit": True,
+        "CPUShares": False,
+        "CPUSet": False,
         "IPv4Forwarding": True,
         "Debug": False,
         "NFd": 0,
         "OomKillDisable": False,
         "NGoroutines": 0,
-        "LoggingDriver": "file",
+        "LoggingDriver": SUPPORTED_DRIVERS[0],
         "NEventsListener": 0,
+        "IndexServerAddress": "https://index.docker.io/v1/",
         "RegistryConfig": None,
         "GenericResources": None,
         "HttpProxy": "",

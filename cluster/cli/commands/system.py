@@ -14,7 +14,7 @@ from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.errors import DaemonUnreachableError
 from cluster.client.json_object import JsonObject, decode
 from cluster.model.units import human_size
-from cluster.model.version import VERSION
+from cluster.model.version import VERSION, release_of
 
 
 @click.command()
@@ -26,9 +26,10 @@ def version(style: str) -> None:
         problem = None
     except DaemonUnreachableError as error:
         server, problem = None, error
+    release = release_of(server.text("Version")) if server is not None else ""
     versions = {
         "Client": {"Version": VERSION},
-        "Server": server.raw() if server is not None else None,
+        "Server": {**server.fields(), "Version": release} if server is not None else None,
     }
     if style == "json":
         echo(json.dumps(versions))
@@ -37,7 +38,7 @@ def version(style: str) -> None:
     else:
         echo(f"Client:  {VERSION}")
         if server is not None:
-            echo(f"Server:  {server.text('Version')}")
+            echo(f"Server:  {release}")
             echo(f"API:     {server.text('ApiVersion')} (from {server.text('MinAPIVersion')})")
     if problem is not None:
         raise problem
@@ -63,7 +64,7 @@ def _lines(engine: JsonObject) -> list[tuple[str, str]]:
     swarm = engine.at("Swarm")
     lines = [
         ("Name", engine.text("Name")),
-        ("Version", engine.text("ServerVersion")),
+        ("Version", release_of(engine.text("ServerVersion"))),
         ("System", f"{engine.text('OperatingSystem')}, kernel {engine.text('KernelVersion')}"),
         ("CPUs", str(engine.number("NCPU"))),
         ("Memory", human_size(engine.number("MemTotal"), is_binary=True)),

@@ -41,7 +41,7 @@ async def test_info_reflects_cluster_membership(outside: Caller) -> None:
     assert (swarm["Nodes"], swarm["Managers"]) == (1, 1)
     assert swarm["RemoteManagers"] == [{"NodeID": node_id, "Addr": "10.9.0.1:2377"}]
     assert "JoinTokens" not in swarm["Cluster"]
-    assert (info["NCPU"], info["ServerVersion"]) == (2, "1.0.0")
+    assert (info["NCPU"], info["ServerVersion"]) == (2, "28.3.0+hivewire.1.0.0")
 
 
 async def test_info_reports_resource_limit_support(outside: Caller, backend: MemoryBackend) -> None:
@@ -49,6 +49,19 @@ async def test_info_reports_resource_limit_support(outside: Caller, backend: Mem
         backend.features = frozenset({Feature.LIMITS} if has_limits else ())
         info = await outside.get("/info")
         assert {info["MemoryLimit"], info["CpuCfsPeriod"], info["CpuCfsQuota"]} == {has_limits}
+
+
+async def test_info_lists_only_drivers_that_services_can_use(api: Caller) -> None:
+    info = await api.get("/info")
+    plugins = info["Plugins"]
+    assert (plugins["Volume"], plugins["Log"]) == (["local"], ["json-file", "local"])
+    assert info["LoggingDriver"] in plugins["Log"]
+    assert not info["CPUShares"]
+    assert not info["CPUSet"]
+    (node,) = await api.get("/nodes")
+    engine = node["Description"]["Engine"]
+    assert {"Type": "Volume", "Name": "local"} in engine["Plugins"]
+    assert engine["EngineVersion"] == "1.0.0"  # upgrades are tracked by this field
 
 
 async def test_info_reports_rootless_mode(outside: Caller, backend: MemoryBackend) -> None:
@@ -92,7 +105,9 @@ async def test_request_is_retried_when_manager_restarts(
 async def test_api_version_is_reported_and_enforced(outside: Caller) -> None:
     version = await outside.get("/version")
     assert (version["ApiVersion"], version["MinAPIVersion"]) == ("1.51", "1.24")
-    (engine,) = version["Components"]
+    engine, own = version["Components"]
+    assert version["Version"] == engine["Version"] == "28.3.0+hivewire.1.0.0"
+    assert (own["Name"], own["Version"]) == ("hivewire", "1.0.0")
     for key in ("GoVersion", "GitCommit", "BuildTime"):  # `docker version` prints them
         assert version[key] == engine["Details"][key] != ""
     assert "too new" in await outside.refused("GET", "/v1.52/version", 400)
