@@ -2,7 +2,8 @@
 
 The proxy is a sidecar on each node (see `dataplane.sidecar`). The daemon opens the listening
 sockets and passes them to it, together with the routes and certificates. It also relays published
-TCP and UDP ports for IPv6 clients, and for all clients of a rootless node.
+TCP and UDP ports for IPv6 clients, and for all clients of a rootless node. Under load, it
+adds worker processes (see `workers`).
 
     control: daemon's controller ── client ──► Unix socket ──► process ── proxy
     data:    client ──► acceptor ──► connector ──► relay ──► replica
@@ -29,7 +30,7 @@ Modules:
     messages: JSON requests and replies between the daemon and the HTTPS proxy (pure).
     packet_info: Finds the local address that a datagram was sent to, so that the reply can come
         from it.
-    process: Main loop of the HTTPS proxy: serves clients and the daemon's requests.
+    process: Main loop of each process of the HTTPS proxy: serves clients and the daemon's requests.
     proxy: The proxy's core: owns the listening sockets and dispatches events to each stage.
     proxy_protocol: Reads and writes PROXY protocol headers, which carry a client's original address
         (pure).
@@ -37,11 +38,12 @@ Modules:
     responses: HTTP responses that the proxy generates itself: errors, redirects and ACME challenges
         (pure).
     routes: The proxy's configuration: ports, routes, backends and credentials (pure).
-    scheduler: Shares the proxy's only thread equally among client addresses.
+    scheduler: Shares a process's only thread equally among client addresses.
     shares: Tracks how much of a limited resource, such as connections, each client IP address uses
         (pure).
     table: Looks up routes by hostname and selects a replica for each connection (pure).
     tls: Server-side TLS on a non-blocking socket, with a bound on the work of each call.
     tls_contexts: Creates and caches the `SSLContext` of each credential on first use.
     transparent: Binds outgoing sockets to the client's IP address with IP_TRANSPARENT (see ip(7)).
+    workers: Worker processes, with which the HTTPS proxy uses several CPU cores.
 """

@@ -42,8 +42,6 @@ from dataplane.ingress.tls import TlsStream
 from dataplane.ingress.tls_contexts import TlsContexts
 from dataplane.sidecar.privileges import reset_connection
 
-ACCEPTS_MAX = 256
-"""Maximum number of connections accepted per listener and event loop iteration."""
 HANDSHAKES_MAX = 4096
 """Maximum number of TLS handshakes in progress at once.
 
@@ -89,36 +87,36 @@ class Acceptor:
         self._scheduler = scheduler
         self._buffer = bytearray(HEAD_BYTES_MAX)
 
-    def accept(self, listener: socket.socket, table: RouteTable, clients_max: int) -> None:
-        """Accept the pending connections on a listening socket and queue them for reading.
+    def add(self, sock: socket.socket, table: RouteTable, clients_max: int) -> None:
+        """Take ownership of an accepted connection and queue it for reading.
 
         Args:
-            listener: The listening socket.
-            table: The routes of the socket's port.
+            sock: The client's socket.
+            table: The routes of the port that it connected to.
             clients_max: Maximum number of client connections. When it is exceeded, the proxy closes
                 one connection of the client IP address that has the most.
         """
         connections = self._connections
-        for _ in range(ACCEPTS_MAX):
-            try:
-                sock, (address, *_) = listener.accept()
-            except OSError:  # no pending connection, or it was aborted
-                return
-            sock.setblocking(False)
-            is_balancer = table.is_balancer(address) or self._is_other_proxy(sock, address, table)
-            client = Connection(sock, State.PROXY_HEADER if is_balancer else State.HELLO, table)
-            connections.add(client)
-            connections.charge(client, holder_of(address))
-            if not is_balancer and self._exceeds_address_limit(client):
-                connections.close(client)
-            else:
-                connections.limit(client, HELLO_S_MAX)
-                self._scheduler.add(client, IN)
-            if len(connections.handshaking) > HANDSHAKES_MAX:
-                connections.evict(connections.handshaking.victim())
-            while len(connections.clients) > clients_max:
-                connections.evict(connections.clients.victim())
-            connections.release()
+        try:
+            address: str = sock.getpeername()[0]
+        except OSError:  # the client has already reset the connection
+            sock.close()
+            return
+        sock.setblocking(False)
+        is_balancer = table.is_balancer(address) or self._is_other_proxy(sock, address, table)
+        client = Connection(sock, State.PROXY_HEADER if is_balancer else State.HELLO, table)
+        connections.add(client)
+        connections.charge(client, holder_of(address))
+        if not is_balancer and self._exceeds_address_limit(client):
+            connections.close(client)
+        else:
+            connections.limit(client, HELLO_S_MAX)
+            self._scheduler.add(client, IN)
+        if len(connections.handshaking) > HANDSHAKES_MAX:
+            connections.evict(connections.handshaking.victim())
+        while len(connections.clients) > clients_max:
+            connections.evict(connections.clients.victim())
+        connections.release()
 
     def read_proxy_header(self, balancer: Connection) -> None:
         """Read the client's address from a load balancer's PROXY header, once it is complete."""

@@ -15,6 +15,7 @@ from dataplane.ingress.messages import (
     encode_request,
 )
 from dataplane.ingress.routes import Credential, ProxyPort, TproxyConfig, socket_of
+from dataplane.ingress.workers.scaling import ProcessLimits
 from dataplane.sidecar.client import SidecarClient
 from dataplane.sidecar.ipc import DESCRIPTORS_MAX
 from dataplane.sidecar.spawn import code_version
@@ -94,6 +95,16 @@ class ProxyClient(SidecarClient[ProxyStatus]):
                 keeps_hostnames,
             )
             self._request(request, [listener.fileno() for _, listener in part])
+
+    def scale(self, limits: ProcessLimits, link: socket.socket | None = None) -> ProxyStatus:
+        """Set the range for the number of processes, and return the status without counters.
+
+        Args:
+            limits: The range. Surplus workers exit after their last connection.
+            link: The link to a new, configured worker. The caller closes the original.
+        """
+        request = ProxyRequest(Command.SCALE, limits=limits)
+        return self._request(request, [] if link is None else [link.fileno()])
 
     def is_current(self) -> bool:
         """Return whether the running proxy has the installed code, and so needs no upgrade."""

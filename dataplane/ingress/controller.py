@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import operator
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import ExitStack
 from dataclasses import replace
@@ -20,6 +21,8 @@ from dataplane.ingress.client import LOG, SOCKET, ProxyClient
 from dataplane.ingress.listening import has_ipv6, listen
 from dataplane.ingress.messages import RouteStats
 from dataplane.ingress.routes import V6, Credential, ProxyPort, TproxyConfig, socket_of
+from dataplane.ingress.workers.launcher import Configure, InNamespace, Launcher
+from dataplane.ingress.workers.scaling import ONE_PROCESS, ProcessLimits
 from dataplane.sidecar.controller import SidecarController
 
 logger = logging.getLogger(__name__)
@@ -31,17 +34,28 @@ class ProxyController(SidecarController):
     """Starts, updates and replaces the HTTPS proxy of this node."""
 
     def __init__(
-        self, directory: Path, start: Callable[[Path], ProxyClient] = ProxyClient.start
+        self,
+        directory: Path,
+        in_namespace: InNamespace = operator.call,
+        limits: ProcessLimits = ONE_PROCESS,
     ) -> None:
         """Initialize the controller. A proxy from a previous daemon is left alone until `apply`.
 
         Args:
             directory: Run directory, which holds the control socket and the log.
-            start: Calls `ProxyClient.start` in the network namespace that can reach the replicas.
+            in_namespace: Starts a process in the network namespace that can reach the replicas.
+            limits: The range for the number of processes.
         """
         super().__init__(ProxyClient.name, directory / SOCKET, directory / LOG)
         self._directory = directory
-        self._start = start
+        self._in_namespace = in_namespace
+        self._workers = Launcher(directory, limits, in_namespace)
+        self._is_served = False
+        """Whether the proxy runs the installed code and has accepted the latest configuration."""
+        self._configure_worker: Configure | None = None
+        """Sends that configuration, or None if it lacks the credentials that a new worker needs."""
+        self.processes = 0
+        """Number of the proxy's processes at the last check."""
         self._unavailable: frozenset[int] = frozenset()
         """Ports that could not be bound, usually because another program uses them."""
         self._held: frozenset[int] = frozenset()
@@ -99,12 +113,18 @@ class ProxyController(SidecarController):
             return found.stats()
 
     def _check(self) -> bool:
-        """Restart the proxy if it has exited. The caller of `apply` retries other failures."""
+        """Restart the proxy if it has exited, and start the workers that it needs.
+
+        The caller of `apply` retries other failures.
+        """
         ports, *_ = self._desired
         if not any(port.is_listening for port in ports):
             return True
         if (found := ProxyClient.find(self._directory)) is not None:
-            found.close()
+            with found:
+                if self._is_served:
+                    self._workers.configure(ProxyClient.status)  # kills those that hang
+                    self.processes = self._workers.scale(found, self._configure_worker)
             return True
         if self._is_converged:
             self._log_restart()
@@ -113,6 +133,7 @@ class ProxyController(SidecarController):
     def _reconcile(self) -> bool:
         ports, _, _, keeps_hostnames = self._desired
         is_needed = any(port.is_listening for port in ports)
+        self._is_served, self._configure_worker = False, None
         found = ProxyClient.find(self._directory) if keeps_hostnames or not is_needed else None
         if found is None:
             self._held = self._serve() if is_needed else frozenset()
@@ -124,6 +145,9 @@ class ProxyController(SidecarController):
         else:
             found.stop()
             self._held = frozenset()
+        if not is_needed and (found is None or not keeps_hostnames):
+            self._workers.stop()
+            self.processes = 0
         return True
 
     def _serve(self) -> frozenset[int]:
@@ -136,10 +160,14 @@ class ProxyController(SidecarController):
             known = held | unavailable.keys()
             return [port for port in ports if port.is_listening and port.port not in known]
 
+        def configure(process: ProxyClient, sockets: Mapping[int, socket.socket] = {}) -> None:
+            process.apply(served, keys, sockets, transparency, keeps_hostnames=keeps_hostnames)
+
         with ExitStack() as opened:
             listeners = self._retire_old(opened)
+            self._workers.configure(configure)  # before they get connections for a new port
             found = ProxyClient.find(self._directory)
-            proxy = opened.enter_context(found or self._start(self._directory))
+            proxy = opened.enter_context(found or self._start())
             held = proxy.ports().union(listeners)
             # The proxy closes a socket whose address has changed. The second round replaces it.
             for _ in range(2):
@@ -148,16 +176,21 @@ class ProxyController(SidecarController):
                         listeners[port.port] = opened.enter_context(listen(port))
                     except OSError as error:
                         unavailable[port.port] = str(error)
-                proxy.apply(served, keys, listeners, transparency, keeps_hostnames=keeps_hostnames)
+                configure(proxy, listeners)
                 while listeners:
                     listeners.popitem()[1].close()
                 if not missing(held := proxy.ports()):
                     break
+            self._is_served, self._configure_worker = True, None if keeps_hostnames else configure
+            self.processes = self._workers.scale(proxy, self._configure_worker)
         if unavailable.keys() - self._unavailable:
             errors = {_name(port): error for port, error in unavailable.items()}
             logger.warning("failed to bind ports for the HTTPS proxy, retrying: errors=%s", errors)
         self._unavailable = frozenset(unavailable)
         return held
+
+    def _start(self) -> ProxyClient:
+        return self._in_namespace(lambda: ProxyClient.start(self._directory))
 
     def _retire_old(self, opened: ExitStack) -> dict[int, socket.socket]:
         """Retire a proxy of another version and return its listening sockets."""
@@ -176,6 +209,7 @@ class ProxyController(SidecarController):
             sorted(listeners),
         )
         self._socket_path.unlink(missing_ok=True)
+        self._workers.abandon()
         return {port: opened.enter_context(it) for port, it in listeners.items()}
 
 

@@ -8,7 +8,7 @@ removed.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from ipaddress import IPv4Address, IPv4Network, ip_network
@@ -23,6 +23,7 @@ from dataplane.ingress.routes import (
     ProxyRoute,
     TproxyConfig,
 )
+from dataplane.ingress.workers.scaling import ONE_PROCESS, ProcessLimits
 from dataplane.sidecar import replies
 
 
@@ -91,6 +92,10 @@ class Command(StrEnum):
     sockets.
     """
     STOP = "stop"
+    SCALE = "scale"
+    """Set the limits for the number of processes, and add the worker whose link is attached, if
+    any. The reply has no counters. The proxy of 0.2.0 rejects this command.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +118,8 @@ class ProxyRequest:
     """For APPLY, the transparent proxying settings. If None, replicas see the proxy's address."""
     keeps_hostnames: bool = False
     """For APPLY, whether to replace only the PLAIN ports, and to keep the credentials."""
+    limits: ProcessLimits = ONE_PROCESS
+    """For SCALE, the range for the number of processes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +131,10 @@ class ProxyStatus:
     routes: tuple[RouteStats, ...] = ()
     version: str = ""
     """Digest of the code that the proxy runs."""
+    processes: int = 1
+    """Number of processes, including the main one."""
+    needs_worker: bool = False
+    """Whether the daemon should start another worker process."""
 
 
 def encode_request(request: ProxyRequest) -> bytes:
@@ -142,6 +153,7 @@ def encode_request(request: ProxyRequest) -> bytes:
             "transparency": tproxy and [list(map(str, tproxy.nodes)), str(tproxy.pool)],
             "tunnel_address": str(tproxy.tunnel_address or "") if tproxy else "",
             "keeps_hostnames": request.keeps_hostnames,
+            "processes": [request.limits.minimum, request.limits.maximum],
         }
     ).encode()
 
@@ -164,6 +176,7 @@ def decode_request(document: bytes) -> ProxyRequest:
             tuple(read["listeners"]),
             _transparency(read["transparency"], read.get("tunnel_address", "")),
             read.get("keeps_hostnames", False),
+            limits=ProcessLimits(*read.get("processes", ())),
         )
     except (ValueError, LookupError, TypeError, AttributeError) as error:
         # The original error may quote the input, which contains private keys.
@@ -172,12 +185,15 @@ def decode_request(document: bytes) -> ProxyRequest:
 
 def encode_status(status: ProxyStatus) -> bytes:
     """Encode the proxy's status as JSON."""
-    routes = [
-        [route.port, route.name, route.connections, route.requests, dict(route.failures)]
-        for route in status.routes
-    ]
-    ports = sorted(status.ports)
-    return json.dumps({"ports": ports, "routes": routes, "version": status.version}).encode()
+    return json.dumps(
+        {
+            "ports": sorted(status.ports),
+            "routes": plain_stats(status.routes),
+            "version": status.version,
+            "processes": status.processes,
+            "needs_worker": status.needs_worker,
+        }
+    ).encode()
 
 
 def decode_status(document: bytes) -> ProxyStatus:
@@ -188,21 +204,35 @@ def decode_status(document: bytes) -> ProxyStatus:
     """
     try:
         read = json.loads(document)
-        # A proxy of a later version may send additional fields.
-        routes = tuple(
-            RouteStats(
-                replies.integer(port),
-                replies.text(name),
-                replies.integer(connections),
-                replies.integer(requests),
-                replies.counters(failures),
-            )
-            for port, name, connections, requests, failures, *_ in read["routes"]
+        return ProxyStatus(
+            frozenset(map(replies.integer, read["ports"])),
+            read_stats(read["routes"]),
+            replies.text(read.get("version", "")),
+            replies.integer(read.get("processes", 1)),
+            read.get("needs_worker") is True,
         )
-        ports = frozenset(map(replies.integer, read["ports"]))
-        return ProxyStatus(ports, routes, replies.text(read.get("version", "")))
     except replies.DECODE_ERRORS as error:
         raise ValueError(f"invalid status reply from the HTTPS proxy: {error!r:.200}") from error
+
+
+def plain_stats(routes: Iterable[RouteStats]) -> list[object]:
+    """Convert counters to JSON values."""
+    return [[it.port, it.name, it.connections, it.requests, dict(it.failures)] for it in routes]
+
+
+def read_stats(plain: Any) -> tuple[RouteStats, ...]:  # noqa: ANN401  (JSON from `plain_stats`)
+    """Validate counters and convert them back. Raises one of `replies.DECODE_ERRORS`."""
+    # A proxy of a later version may send additional fields.
+    return tuple(
+        RouteStats(
+            replies.integer(port),
+            replies.text(name),
+            replies.integer(connections),
+            replies.integer(requests),
+            replies.counters(failures),
+        )
+        for port, name, connections, requests, failures, *_ in plain
+    )
 
 
 def _plain_port(port: ProxyPort) -> dict[str, object]:

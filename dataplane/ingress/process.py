@@ -1,4 +1,4 @@
-"""Main loop of the HTTPS proxy: serves clients and the daemon's requests.
+"""Main loop of each process of the HTTPS proxy: serves clients and the daemon's requests.
 
 Invariants: a failed request or client connection affects only that connection. The process releases
 its ports once its control socket is deleted. Credentials are never written to disk or to the log.
@@ -14,6 +14,9 @@ from time import monotonic
 
 from dataplane.ingress.messages import Command, ProxyStatus, decode_request, encode_status
 from dataplane.ingress.proxy import Proxy
+from dataplane.ingress.workers.member import Member
+from dataplane.ingress.workers.pool import Pool
+from dataplane.ingress.workers.scaling import LoadMeter, ProcessLimits
 from dataplane.sidecar.ipc import DESCRIPTORS_MAX
 from dataplane.sidecar.privileges import TLS_PROXY, drop_privileges
 from dataplane.sidecar.server import ORPHAN_CHECK_S, ControlServer, log, prepare_process
@@ -31,11 +34,14 @@ def run(listening: socket.socket, arguments: Sequence[str]) -> None:
 
     Args:
         listening: The listening control socket.
-        arguments: One element, the code version to report to the daemon.
+        arguments: The code version to report to the daemon. For a worker, the descriptor of its
+            link to the main process follows.
     """
-    (version,) = arguments
+    version, *link = arguments
     prepare_process(FILE_BYTES_MAX)
-    process = ProxyProcess(listening, Proxy(), version)
+    proxy = Proxy(is_worker=bool(link))
+    role = Member(proxy, socket.socket(fileno=int(link[0]))) if link else Pool(proxy)
+    process = ProxyProcess(listening, proxy, role, version)
     drop_privileges(TLS_PROXY)
     gc.collect()
     gc.freeze()
@@ -46,16 +52,20 @@ def run(listening: socket.socket, arguments: Sequence[str]) -> None:
 class ProxyProcess:
     """Runs a `Proxy` in an event loop and applies the daemon's requests to it."""
 
-    def __init__(self, listening: socket.socket, proxy: Proxy, version: str) -> None:
+    def __init__(
+        self, listening: socket.socket, proxy: Proxy, role: Pool | Member, version: str
+    ) -> None:
         """Take ownership of the control socket and the proxy.
 
         Args:
             listening: The listening control socket.
             proxy: The proxy to run.
+            role: Connects the main process to its workers, or a worker to the main process.
             version: Code version to report to the daemon.
         """
         self._control, self._proxy = ControlServer(listening, self._handle_request), proxy
-        self._version = version
+        self._role, self._version = role, version
+        self._meter = LoadMeter(monotonic())
         self._check_at = 0.0
         self._retired_at: float | None = None
         self._is_stopping = False
@@ -63,21 +73,30 @@ class ProxyProcess:
     def run(self) -> None:
         """Serve clients until the proxy is stopped.
 
-        A proxy that an upgrade has replaced also returns once its last connection closes.
+        A proxy that an upgrade has replaced, and a worker whose link has ended, also return once
+        their last connection closes.
         """
-        control, proxy = self._control, self._proxy
+        control, proxy, role, meter = self._control, self._proxy, self._role, self._meter
+        is_worker = isinstance(role, Member)
         with select.epoll() as epoll:
-            epoll.register(proxy.fileno(), select.EPOLLIN)
-            epoll.register(control.fileno(), select.EPOLLIN)
+            for source in (proxy, control, role):
+                epoll.register(source.fileno(), select.EPOLLIN)
             while not self._is_stopping:
                 has_work = proxy.has_work
-                wake_at = 0.0 if has_work else min(proxy.wake_at(), self._check_at)
-                ready = dict(epoll.poll(max(0.0, wake_at - monotonic())))
+                # The workers' reports wake the main process, which otherwise may sleep longer.
+                timer_at = meter.due_at if is_worker else self._check_at
+                wake_at = 0.0 if has_work else min(proxy.wake_at(), timer_at)
+                before = monotonic()
+                ready = dict(epoll.poll(max(0.0, wake_at - before)))
+                meter.waited_s += monotonic() - before
+                if role.fileno() in ready:
+                    role.handle_events()
                 if has_work or proxy.fileno() in ready:
                     proxy.handle_events()
                 if control.fileno() in ready:
                     control.handle_events()
                 self._tick(monotonic())
+        role.close()
         proxy.close()  # free the ports before the daemon sees the disconnect
         control.close()
 
@@ -85,6 +104,10 @@ class ProxyProcess:
         proxy = self._proxy
         if proxy.wake_at() <= now:
             proxy.handle_timeouts()
+        if self._meter.due_at <= now:
+            self._role.sample(now, self._meter.sample(now))
+        if self._retired_at is None and self._role.is_closed:
+            self._retired_at = now
         if self._check_at <= now:
             self._check_at = now + ORPHAN_CHECK_S
             proxy.close_idle()
@@ -92,6 +115,7 @@ class ProxyProcess:
                 log("control socket was deleted; exiting after the last connection")
                 self._retired_at = now
         if self._retired_at is not None:
+            self._role.close()
             proxy.stop_listening()
             self._is_stopping |= proxy.is_idle or now - self._retired_at > RETIRED_S_MAX
 
@@ -117,8 +141,18 @@ class ProxyProcess:
                 self._retired_at = monotonic()
             case Command.STOP:
                 self._is_stopping = True
+            case Command.SCALE:
+                return encode_status(self._scale(request.limits, sockets)), ()
             case Command.STATUS:
                 pass
-        return encode_status(
-            ProxyStatus(self._proxy.ports, self._proxy.stats(), self._version)
-        ), attached
+        status = ProxyStatus(self._proxy.ports, self._proxy.stats(), self._version)
+        return encode_status(status), attached
+
+    def _scale(self, limits: ProcessLimits, links: list[socket.socket]) -> ProxyStatus:
+        pool = self._role
+        if not isinstance(pool, Pool):
+            raise ConnectionAbortedError("invalid request: only the main process has workers")
+        pool.set_limits(limits)
+        for link in links:
+            pool.add(link)
+        return ProxyStatus(self._proxy.ports, (), self._version, pool.processes, pool.needs_worker)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import resource
 import socket
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from time import monotonic
 
 from dataplane.access import Access
@@ -27,8 +27,10 @@ from dataplane.ingress.scheduler import Scheduler
 from dataplane.ingress.table import RouteTable
 from dataplane.ingress.tls_contexts import TlsContexts
 
+ACCEPTS_MAX = 256
+"""Maximum number of connections accepted per listener and event loop iteration."""
 CLIENTS_MAX = 100_000
-"""Maximum number of client TCP connections in any state. That many use about 2.2 GB of memory."""
+"""Maximum number of client TCP connections in all processes. They use about 2.2 GB of memory."""
 FLOWS_MAX = 16_384
 """Maximum number of UDP flows."""
 DESCRIPTORS_SPARE = 64
@@ -47,9 +49,19 @@ _OPTIONS = (
 
 
 class Proxy:
-    """Serves all proxied TCP and UDP ports of a node on one thread."""
+    """Serves the proxied TCP and UDP ports of a node on one thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_worker: bool = False) -> None:
+        """Initialize a proxy without ports.
+
+        Args:
+            is_worker: Serve TCP ports without their listening sockets. Clients arrive by `adopt`.
+        """
+        self._is_worker = is_worker
+        self.dispatch: Callable[[socket.socket, int], None] = self.adopt
+        """Takes each accepted connection, with its port. It may pass it to another process."""
+        self.descriptors_reserved = 0
+        """Number of descriptors kept free for connections that are moving between processes."""
         descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self._descriptors = descriptors - DESCRIPTORS_SPARE
         self._flows_max = min(FLOWS_MAX, descriptors // 2)
@@ -65,7 +77,7 @@ class Proxy:
         self._connections.epoll.register(self._datagrams.fileno(), IN)
         self._listeners: dict[int, socket.socket] = {}
         self._tables: dict[int, RouteTable] = {}
-        """Like `_listeners`, keyed by port."""
+        """Keyed by port, like `_listeners`. A worker has tables but no listeners."""
         self._ports: dict[int, int] = {}
         """The port of each listener, by descriptor."""
         self._route_credentials: set[tuple[str, str]] = set()
@@ -85,6 +97,20 @@ class Proxy:
     def is_idle(self) -> bool:
         """Whether the proxy has no TCP connections."""
         return not len(self._connections)
+
+    @property
+    def clients(self) -> int:
+        """The number of client TCP connections in any state."""
+        return len(self._connections.clients)
+
+    @property
+    def ticket_secret(self) -> bytes:
+        """The secret for TLS session tickets. Replace it only before the first connection."""
+        return self._contexts.ticket_secret
+
+    @ticket_secret.setter
+    def ticket_secret(self, secret: bytes) -> None:
+        self._contexts.ticket_secret = secret
 
     @property
     def has_work(self) -> bool:
@@ -143,6 +169,9 @@ class Proxy:
                 self._listen(port, listener)
             else:
                 listener.close()
+        if self._is_worker:
+            served = kept | {it.port for it in ports if it.is_listening and not it.port & UDP}
+            self._tables = {port: self._tables.get(port) or RouteTable() for port in served}
         for port in self._tables.keys() & desired.keys():
             self._tables[port].apply(desired[port])
         self._datagrams.apply(desired[port] for port in self._datagrams.listeners)
@@ -163,6 +192,34 @@ class Proxy:
         found = (it for port, table in self._tables.items() for it in table.stats(port))
         return (*found, *self._datagrams.stats())
 
+    def take_stats(self) -> tuple[RouteStats, ...]:
+        """Return the nonzero counters of the TCP routes, and reset them."""
+        found = tuple(it for it in self.stats() if it.connections or it.requests or it.failures)
+        for table in self._tables.values():
+            table.reset_stats()
+        return found
+
+    def add_stats(self, routes: Iterable[RouteStats]) -> None:
+        """Add the result of `take_stats` to the counters of the routes that still exist."""
+        for route in routes:
+            if route.port in self._tables:
+                self._tables[route.port].add_stats(route)
+
+    def adopt(self, sock: socket.socket, port: int, *, is_full: bool = False) -> None:
+        """Take ownership of an accepted connection that no process has read from, and serve it.
+
+        Args:
+            sock: The client's socket.
+            port: The `ProxyPort.port` that it connected to.
+            is_full: Evict one client, because all processes together have `CLIENTS_MAX`.
+        """
+        table = self._tables.get(port)
+        if table is None:  # the port has just been removed
+            sock.close()
+            return
+        limit = self._clients_max()
+        self._acceptor.add(sock, table, max(1, min(limit, self.clients) if is_full else limit))
+
     def handle_events(self) -> None:
         """Process a bounded batch of socket events without blocking."""
         connections = self._connections
@@ -178,7 +235,7 @@ class Proxy:
         self._scheduler.run_round(self._handle)
         connections.release()
         for port in accepting:  # last, because it reuses the descriptors of evicted clients
-            self._acceptor.accept(self._listeners[port], self._tables[port], self._clients_max())
+            self._accept(port)
 
     def close_idle(self) -> None:
         """Close inactive connections and UDP flows. Call it every few seconds."""
@@ -212,12 +269,20 @@ class Proxy:
         self._connections.close_all()
         self._datagrams.close()
 
+    def _accept(self, port: int) -> None:
+        for _ in range(ACCEPTS_MAX):
+            try:
+                sock, _ = self._listeners[port].accept()
+            except OSError:  # no pending connection, or it was aborted
+                return
+            self.dispatch(sock, port)
+
     def _clients_max(self) -> int:
         """Return the client limit, which reserves a descriptor for each client's replica."""
-        free = self._descriptors - len(self._listeners)
+        free = self._descriptors - self.descriptors_reserved - len(self._listeners)
         if udp_ports := len(self._datagrams.listeners):
             free -= udp_ports + self._flows_max
-        return max(1, min(CLIENTS_MAX, free // 2))
+        return min(CLIENTS_MAX, free // 2)
 
     def _handle(self, connection: Connection, events: int) -> None:
         peer = connection.peer

@@ -1,4 +1,4 @@
-"""Shares the proxy's only thread equally among client addresses.
+"""Shares a process's only thread equally among client addresses.
 
 Ready sockets wait in one queue per address. In each round, every queue gets the same time slice,
 however many connections it has and however expensive their events are. No time is left unused.

@@ -157,6 +157,20 @@ class RouteTable:
             failures = target.failures if name else target.failures + unrouted
             yield RouteStats(port, name, target.connections, target.requests, _plain(failures))
 
+    def reset_stats(self) -> None:
+        """Set all counters to zero."""
+        for target in (self.unrouted, *self._targets.values()):
+            target.connections = target.requests = 0
+            target.failures.clear()
+
+    def add_stats(self, stats: RouteStats) -> None:
+        """Add another process's counts to a route, if it exists."""
+        target = self._targets.get(stats.name, None if stats.name else self.unrouted)
+        if target is not None:
+            target.connections += stats.connections
+            target.requests += stats.requests
+            target.failures.update({Failure(it): count for it, count in stats.failures.items()})
+
 
 def _plain(failures: Counter[Failure]) -> dict[str, int]:
     return {str(failure): number for failure, number in failures.items()}

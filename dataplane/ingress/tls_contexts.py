@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import BinaryIO
 
 from dataplane.ingress.routes import Credential, ProtocolMode
+from dataplane.ingress.workers.tickets import SECRET_BYTES, share_tickets
 from dataplane.memfd import memfd_create
 from dataplane.sidecar.privileges import descriptor_path
 
@@ -31,6 +32,8 @@ class TlsContexts:
     def __init__(self) -> None:
         self._credentials: dict[str, Credential] = {}
         self._made: dict[tuple[str, ProtocolMode], ssl.SSLContext | None] = {}
+        self.ticket_secret = os.urandom(SECRET_BYTES)
+        """Processes with the same secret accept each other's session tickets."""
 
     def set_credentials(self, credentials: Sequence[Credential]) -> None:
         """Replace the set of credentials. Established connections keep their contexts."""
@@ -50,9 +53,13 @@ class TlsContexts:
             if credential is None:
                 return None
             try:
-                self._made[key] = server_context(credential, mode)
+                context = self._made[key] = server_context(credential, mode)
             except (OSError, ValueError):  # SSLError is an OSError
                 self._made[key] = None
+            else:
+                # Once the private key is gone, the secret alone cannot decrypt old tickets.
+                scope = f"{digest} {mode} ".encode() + credential.key
+                share_tickets(context, self.ticket_secret, scope)
         return self._made[key]
 
 

@@ -79,19 +79,25 @@ class SidecarClient(ABC, Generic[_Status]):
 
     @classmethod
     def start_at(
-        cls, path: Path, arguments: Sequence[str] = (), descriptors: Sequence[int] = ()
+        cls,
+        path: Path,
+        arguments: Sequence[str] = (),
+        descriptors: Sequence[int] = (),
+        *,
+        log: Path | None = None,
     ) -> Self:
         """Start a sidecar and return a connection to it once it replies.
 
         Args:
-            path: Path of the control socket. The log is written to the same directory.
+            path: Path of the control socket.
             arguments: Passed to the sidecar's `run` function.
             descriptors: File descriptors that the process inherits under the same numbers.
+            log: Path of the log. The default is `log_name` in the directory of the socket.
 
         Raises:
             OSError: If the process fails to start.
         """
-        log = path.with_name(cls.log_name)
+        log = log or path.with_name(cls.log_name)
         start_sidecar(cls.package, path, log, arguments, descriptors)
         try:
             with contextlib.ExitStack() as on_failure:

@@ -18,8 +18,9 @@ from cluster.model.generic_resources import GenericResource, parse_offers
 from cluster.model.node import GOSSIP_PORT
 from cluster.node.process import log_format, memory_tuning, rootless
 from cluster.node.process.log_format import LogFormat
-from cluster.node.storage.config import BackupPlan, NodeConfig, Profile
+from cluster.node.storage.config import BackupPlan, NodeConfig, Profile, proxy_limits
 from cluster.node.storage.config_file import NO_FILE
+from dataplane.ingress.workers.scaling import DEFAULT_PROCESSES_MAX, PROCESSES_MAX
 
 logger = logging.getLogger(__name__)
 
@@ -201,6 +202,23 @@ def _generic_resources(
     ),
 )
 @click.option(
+    "--proxy-processes-min",
+    type=click.IntRange(1, PROCESSES_MAX),
+    default=1,
+    show_default=True,
+    metavar="N",
+    help="Number of processes that the HTTPS proxy keeps while it is idle.",
+)
+@click.option(
+    "--proxy-processes-max",
+    type=click.IntRange(1, PROCESSES_MAX),
+    metavar="N",
+    help=(
+        "Number of processes that the HTTPS proxy may use under load. [default: one per CPU, at "
+        f"most {DEFAULT_PROCESSES_MAX}]"
+    ),
+)
+@click.option(
     "--backup-dir",
     type=click.Path(path_type=Path, file_okay=False, exists=True),
     metavar="DIR",
@@ -282,6 +300,8 @@ def daemon(
     allows_ui_actions: bool,
     image_root: Path | None,
     registry_relay: Path | None,
+    proxy_processes_min: int,
+    proxy_processes_max: int | None,
     backup_dir: Path | None,
     backup_every: int,
     backup_keep: int,
@@ -307,6 +327,8 @@ def daemon(
             )
     if api_names and not api_listen:
         raise click.UsageError("--api-name has no effect without --api-listen")
+    if proxy_processes_max is not None and proxy_processes_max < proxy_processes_min:
+        raise click.UsageError("--proxy-processes-max must not be less than --proxy-processes-min")
     defaults = NodeConfig()
     if not rootless.has_capabilities():
         if address_hook is not None:
@@ -340,6 +362,7 @@ def daemon(
         generic_resources=generic_resources,
         shared_images=image_root,
         registry_relay=registry_relay,
+        proxy_processes=proxy_limits(proxy_processes_min, proxy_processes_max),
         backups=BackupPlan(backup_dir, backup_every / 1e9, backup_keep) if backup_dir else None,
         node_namespace=node_namespace,
     )

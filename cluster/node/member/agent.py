@@ -180,7 +180,7 @@ class Agent:
             lambda task: b"" if self.worker is None else self.worker.tunnel_key(task),
             self._clock,
         )
-        self._proxy = HttpsProxy(config.run_root, config.node_namespace)
+        self._proxy = HttpsProxy(config.run_root, config.node_namespace, config.proxy_processes)
         self._info: asyncio.Future[ClusterInfo] = asyncio.get_running_loop().create_future()
         saved = StateFile(self._worker_directory).load()
         if saved.info is not None:

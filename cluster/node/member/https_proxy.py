@@ -11,6 +11,7 @@ import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from cluster.acme.crypto import validity
@@ -18,10 +19,10 @@ from cluster.agent.https_routes import HttpsRoutes, credentials, secrets_named
 from cluster.agent.tasks.files import Contents
 from cluster.aio.task_group import TaskGroup
 from cluster.model.https import LABEL
-from dataplane.ingress.client import ProxyClient
 from dataplane.ingress.controller import ProxyController
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.routes import V6, Credential, ProtocolMode, ProxyPort
+from dataplane.ingress.workers.scaling import ONE_PROCESS, ProcessLimits
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.node import prepare_for_proxy
 
@@ -53,20 +54,29 @@ class ProxyStats:
     routes: tuple[RouteStats, ...] = ()
     expiries: Mapping[str, float] = field(default_factory=dict[str, float])
     """Expiry of each hostname's certificate, in Unix seconds."""
+    processes: int = 0
 
 
 class HttpsProxy:
-    """Starts, configures and monitors the separate process that runs this node's HTTPS proxy."""
+    """Starts, configures and monitors the separate processes that run this node's HTTPS proxy."""
 
-    def __init__(self, run_root: Path, node_namespace: Path | None = None) -> None:
+    def __init__(
+        self,
+        run_root: Path,
+        node_namespace: Path | None = None,
+        limits: ProcessLimits = ONE_PROCESS,
+    ) -> None:
         """Initialize the handle. The proxy is not started before `apply`.
 
         Args:
             run_root: Directory of the proxy's control socket.
             node_namespace: Network namespace for the proxy, or None for that of the daemon.
+            limits: The range for the number of the proxy's processes.
         """
         self._node = node_namespace
-        self._controller = ProxyController(run_root, self._start)
+        self._controller = ProxyController(
+            run_root, partial(run_in_namespace, node_namespace), limits
+        )
         self._routes: tuple[RouteStats, ...] = ()
         self._expiries: dict[str, float] = {}
         self._ports: tuple[ProxyPort, ...] = ()
@@ -139,12 +149,9 @@ class HttpsProxy:
             message = _NO_TLS_NODE if name in forwarded else _WARNINGS[reason]
             logger.warning("%s: name=%s clients=%d", message, name, clients)
 
-    def _start(self, directory: Path) -> ProxyClient:
-        return run_in_namespace(self._node, lambda: ProxyClient.start(directory))
-
     def stats(self) -> ProxyStats:
         """Return the statistics from the last poll."""
-        return ProxyStats(self._routes, self._expiries)
+        return ProxyStats(self._routes, self._expiries, self._controller.processes)
 
 
 def new_failures(

@@ -79,4 +79,10 @@ HTTPS_PROXY: tuple[Metric[ProxyStats], ...] = (
         _expiries,
         ("name",),
     ),
+    Metric(
+        MetricKind.GAUGE,
+        "hivewire_proxy_processes",
+        "Processes of the HTTPS proxy. More than the configured minimum indicates sustained load.",
+        lambda s: s.processes,
+    ),
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -10,8 +11,14 @@ from pathlib import Path
 from cluster.linux.default_paths import API_SOCKET_NAME, default_data_root, default_run_root
 from cluster.model.generic_resources import GenericResource
 from cluster.model.node import GOSSIP_PORT
+from dataplane.ingress.workers.scaling import ProcessLimits
 
 CONTROL_PORT = 2377
+
+
+def proxy_limits(minimum: int = 1, maximum: int | None = None) -> ProcessLimits:
+    """Return the range for the HTTPS proxy's processes, given the CPUs that this daemon may use."""
+    return ProcessLimits.for_cpus(len(os.sched_getaffinity(0)), minimum, maximum)
 
 
 class Profile(StrEnum):
@@ -89,6 +96,8 @@ class NodeConfig:
     registry_relay: Path | None = None
     """Unix socket of a relay that contacts registries for this node, or None to connect directly.
     """
+    proxy_processes: ProcessLimits = field(default_factory=proxy_limits)
+    """The range for the number of the HTTPS proxy's processes."""
 
     @property
     def api_socket(self) -> Path:

@@ -171,6 +171,7 @@ def test_hostname_series_are_limited() -> None:
     found = collect(
         HTTPS_PROXY, ProxyStats(routes, {name: 9.0 + at for at, name in enumerate(names)})
     )
+    found = [family for family in found if family.name != "hivewire_proxy_processes"]
     assert {len(family.samples) for family in found} == {NAMES_MAX + 1}
     last = {family.name: family.samples[-1][1] for family in found}
     assert last == {

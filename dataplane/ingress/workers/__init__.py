@@ -1,0 +1,20 @@
+"""Worker processes, with which the HTTPS proxy uses several CPU cores.
+
+The main process owns the listening sockets and relays UDP. It accepts every TCP connection, and
+serves it itself or passes it to a worker, in turn. A worker runs the same code with the same
+privileges. The daemon starts workers, because a confined process cannot, and sends them the same
+configuration as the main process.
+
+    daemon (launcher) ── control sockets ──► main process (pool) ── link ──► worker (member)
+
+Invariants: exactly one process reads from a client's socket. A worker gets no connection before it
+has the current configuration, and none after the main process has stopped listening.
+
+Modules:
+    launcher: Starts, configures and stops the workers. This runs in the daemon.
+    link: Messages between the main process and a worker, over a Unix socket pair.
+    member: A worker's end of its link: adopts connections, and reports its load and counters.
+    pool: The main process's end of the links: distributes connections and releases idle workers.
+    scaling: Decides how many processes should accept connections (pure).
+    tickets: Makes a TLS session ticket of one process valid in the others.
+"""

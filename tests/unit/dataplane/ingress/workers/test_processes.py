@@ -1,0 +1,190 @@
+"""A real main process and worker under the daemon's controller."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import AsyncGenerator, Callable
+from dataclasses import replace
+from pathlib import Path
+
+import psutil
+import pytest
+
+from dataplane.ingress import client
+from dataplane.ingress.client import ProxyClient
+from dataplane.ingress.controller import ProxyController
+from dataplane.ingress.routes import Credential, ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
+from dataplane.ingress.workers.scaling import ProcessLimits
+from dataplane.sidecar.spawn import kill, process_id
+from tests.unit.dataplane.ingress.authority import authority
+from tests.unit.dataplane.ingress.site import LOOPBACK, Site, Streams, client_context, replica
+from tests.unit.dataplane.ingress.test_access import FRIEND, FRIENDS, echo, is_open
+from tests.unit.free_port import free_port
+
+APP = authority().issue("app.test")
+MUTUAL = replace(APP, client_ca=authority("clients").pem)
+TWO = ProcessLimits(2, 2)
+
+
+class Node:
+    """A proxy with two processes that serves an echo replica."""
+
+    def __init__(self, directory: Path, backend: ProxyBackend) -> None:
+        self.directory, self.port = directory, free_port()
+        self.main, self.worker = directory / client.SOCKET, directory / "edge-1.sock"
+        self.route = ProxyRoute("app.test", (backend,), ProtocolMode.BYTES, "own")
+        self.controller = ProxyController(directory, limits=TWO)
+        self._clients: list[Streams] = []
+
+    async def apply(self, credential: Credential = APP) -> None:
+        ports = (ProxyPort(self.port, (self.route,)),)
+        await self.controller.apply(ports, {"own": credential}, None)
+
+    async def connect_to_both(self, source: str = LOOPBACK) -> list[Streams]:
+        """Return two working connections. Consecutive ones go to different processes."""
+        with ProxyClient(self.main) as proxy:
+            site = Site(proxy)
+        site.port = self.port
+        made = [await site.connect(source=source) for _ in range(2)]
+        self._clients += made
+        assert await are_open(made) == [True, True]
+        return made
+
+    async def close(self) -> None:
+        await self.controller.apply((), {}, None)
+        for _, writer in self._clients:
+            writer.transport.abort()
+
+
+async def are_open(clients: list[Streams]) -> list[bool]:
+    return sorted([await is_open(it) for it in clients])
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    async with asyncio.timeout(30):
+        while not condition():
+            await asyncio.sleep(0.02)
+
+
+def has_exited(process: psutil.Process) -> bool:
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncGenerator[Node]:
+    async with replica(echo) as backend:
+        made = Node(tmp_path, backend)
+        await made.apply()
+        yield made
+        await made.close()
+    assert not made.worker.exists()
+
+
+async def test_changes_reach_every_process_after_a_daemon_restart(node: Node) -> None:
+    friends, strangers = await node.connect_to_both(FRIEND), await node.connect_to_both()
+    worker = process_id(node.worker)
+    node.controller = ProxyController(node.directory, limits=TWO)
+    node.route = replace(node.route, access=FRIENDS)
+    await node.apply()
+    assert await are_open(friends + strangers) == [False, False, True, True]
+    assert await are_open(friends) == [True, True]
+
+    async with replica(echo) as successor:
+        node.route = replace(node.route, backends=(successor,))
+        await node.apply()
+        moved = await node.connect_to_both(FRIEND)
+    assert await are_open(moved) == [False, False], "a process used the drained replica"
+    assert await are_open(friends) == [True, True]
+
+    await node.apply(MUTUAL)
+    assert await are_open(friends) == [False, False]
+    assert (process_id(node.worker), node.controller.processes) == (worker, 2)
+    with ProxyClient(node.main) as main:
+        await until(lambda: main.stats()[0].connections == 6)
+        assert main.stats()[0].failures["denied"] == 2
+
+
+async def test_crash_of_a_process_affects_only_its_connections(node: Node) -> None:
+    clients = await node.connect_to_both()
+    process = psutil.Process(process_id(node.worker))
+    kill(node.worker)
+    await until(lambda: has_exited(process))
+    assert await are_open(clients) == [False, True]
+    await node.connect_to_both()
+    await node.apply()
+    assert process_id(node.worker) != process.pid
+
+    clients, process = await node.connect_to_both(), psutil.Process(process_id(node.main))
+    kill(node.main)
+    await until(lambda: has_exited(process))
+    await node.apply()
+    assert await are_open(clients) == [False, True]
+    await node.connect_to_both()
+    await node.apply(MUTUAL)  # also reaches the worker of the crashed process
+    assert await are_open(clients) == [False, False]
+
+
+async def test_worker_that_misses_a_change_is_killed(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def find_at(path: Path) -> ProxyClient:
+        return ProxyClient(path, timeout_s=0.1 if path == node.worker else 15)
+
+    clients, process = await node.connect_to_both(), psutil.Process(process_id(node.worker))
+    process.suspend()
+    monkeypatch.setattr(ProxyClient, "find_at", find_at)
+    await node.apply(MUTUAL)
+    monkeypatch.undo()
+    await until(lambda: has_exited(process))
+    assert await are_open(clients) == [False, False]
+
+
+async def test_upgrade_keeps_the_connections_of_all_processes(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clients = await node.connect_to_both()
+    old = [psutil.Process(process_id(path)) for path in (node.main, node.worker)]
+    monkeypatch.setattr(client, "code_version", lambda _: "new")
+    await node.apply()
+    await node.connect_to_both()
+    assert await are_open(clients) == [True, True]
+    assert not {process_id(node.main), process_id(node.worker)} & {it.pid for it in old}
+    for _, writer in clients:
+        writer.transport.abort()
+    await until(lambda: all(map(has_exited, old)))
+
+
+async def test_no_worker_is_started_without_credentials(node: Node) -> None:
+    node.controller = ProxyController(node.directory, limits=ProcessLimits(3, 3))
+    await node.controller.apply((), {}, None, keeps_hostnames=True)
+    assert node.controller.processes == 2
+    await node.connect_to_both()
+
+
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+async def test_session_resumes_in_every_process_but_only_with_its_credential(
+    node: Node, version: ssl.TLSVersion
+) -> None:
+    context = client_context()
+    context.maximum_version = version
+
+    def connect(session: ssl.SSLSession | None) -> tuple[ssl.SSLSession | None, bool | None]:
+        raw = socket.create_connection((LOOPBACK, node.port), 10)
+        with context.wrap_socket(raw, server_hostname="app.test", session=session) as secure:
+            secure.sendall(b"ping\n")
+            if not secure.recv(5):
+                raise ConnectionResetError
+            return secure.session, secure.session_reused
+
+    session, _ = await asyncio.to_thread(connect, None)
+    for _ in range(2):
+        assert (await asyncio.to_thread(connect, session))[1]
+    await node.apply(MUTUAL)
+    for _ in range(2):
+        with pytest.raises((ssl.SSLError, ConnectionError)):
+            await asyncio.to_thread(connect, session)
