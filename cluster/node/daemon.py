@@ -13,6 +13,7 @@ import grp
 import logging
 import os
 import signal
+import stat
 import sys
 from collections.abc import Generator
 from contextlib import contextmanager
@@ -41,6 +42,7 @@ EXIT_STORAGE = 70
 """Exit code for a corrupt membership file or certificate (EX_SOFTWARE in sysexits.h)."""
 EXIT_CONFIG = 78
 """Exit code for a configuration or host that the daemon cannot run with (EX_CONFIG)."""
+_GROUP_TRAVERSES = stat.S_IRWXU | stat.S_IXGRP
 LOCK_FILE = "daemon.lock"
 
 
@@ -127,6 +129,19 @@ def _group(config: NodeConfig) -> int | None:
 def _make_directories(config: NodeConfig) -> None:
     for path in (config.data_root, config.run_root, config.api_socket.parent):
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if config.api_socket.parent == config.run_root:
+        allow_traversal(config.run_root, _group(config))
+
+
+def allow_traversal(run_root: Path, group: int | None) -> None:
+    """Let the API socket's group reach the socket in a private run root, or revoke that access.
+
+    A directory with any other mode was set up by the operator, and is left alone.
+    """
+    mode = stat.S_IMODE(run_root.stat().st_mode)
+    if mode == _GROUP_TRAVERSES or (mode == stat.S_IRWXU and group is not None):
+        os.chown(run_root, -1, os.getegid() if group is None else group)
+        run_root.chmod(stat.S_IRWXU if group is None else _GROUP_TRAVERSES)
 
 
 @contextmanager
