@@ -115,9 +115,34 @@ def test_machine_is_added_runs_tasks_and_is_removed(site: Site, manager: Host) -
         assert manager.run("hivewire service ls --format {{.Replicas}}") == "2/2"
         left = "find /run /usr/bin /usr/lib /var/lib -maxdepth 1 -name 'hivewire*'; nft list tables"
         assert new.run(left) == ""
+        new.run("test ! -L /run/docker.sock; ! grep -s stand-in /usr/bin/docker")
         assert "hw-" not in new.run("ip link")
         assert "nothing to do" in manager.run(f"hivewire machine rm root@{new.address}")
         manager.run("hivewire service rm web")
+
+
+def test_docker_paths_are_provided_and_yield_to_docker(manager: Host) -> None:
+    """The test host shares the real host's programs, so the test first hides Docker."""
+    ping = "curl -sSf --unix-socket /var/run/docker.sock http://localhost/_ping"
+    restart = "systemctl restart hivewire-docker"
+    manager.run(f"rm -f /usr/bin/docker* /usr/sbin/dockerd /usr/local/*bin/docker*; {restart}")
+    assert manager.run(ping) == "OK"
+    request = "GET /_ping HTTP/1.0\r\n\r\n"
+    assert "200 OK" in manager.run("ssh localhost docker system dial-stdio", stdin=request)
+
+    # The units and files of Docker's packages
+    manager.run(
+        "mkdir -p /root/deb/DEBIAN /root/deb/usr/bin; cd /root/deb; echo real >usr/bin/docker;"
+        " cat >DEBIAN/control; dpkg-deb -b . ../docker.deb; dpkg -i ../docker.deb;"
+        " systemd-run --unit docker --socket-property ListenStream=/run/docker.sock true",
+        stdin="Package: docker-test\nVersion: 1\nArchitecture: all\nDescription: x\n",
+    )
+    check = "test -S /run/docker.sock; test ! -L /run/docker.sock; grep -q real /usr/bin/docker"
+    manager.run(f"{check}; {restart}; {check}; hivewire node ls")
+
+    manager.run("systemctl stop docker.socket; rm -f /run/docker.sock; dpkg -r docker-test")
+    manager.run(f"{restart}; {ping}; systemctl stop hivewire-docker")
+    manager.run("test ! -L /run/docker.sock; test ! -e /usr/bin/docker")
 
 
 @pytest.mark.thorough
