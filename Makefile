@@ -15,7 +15,7 @@ PYTHONS ?= 3.11 3.12 3.13
 MODE ?= root
 
 .PHONY: help setup demo test check format lint types unit sim netns e2e coverage docs reference fresh
-.PHONY: applications guests examples postgres machines vm vm-quick chaos fuzz bench ui browser package lock clean
+.PHONY: applications guests examples tutorial postgres machines vm vm-quick chaos fuzz bench ui browser package lock clean
 
 help:
 	@echo "make demo          Run a five-node cluster on this host, send traffic and kill nodes"
@@ -28,6 +28,7 @@ help:
 	@echo "make applications  Test PostgreSQL, nginx and HAProxy under faults (root)"
 	@echo "make guests        Attach podman containers, a VM and a WireGuard client to a network (root)"
 	@echo "make examples      Deploy the stacks in deploy/examples and check that they serve (root)"
+	@echo "make tutorial      Deploy an application from source, with sshd, buildah and Chromium (root)"
 	@echo "make postgres      Run the short PostgreSQL test (root; HIVEWIRE_MINUTES=30 adds faults)"
 	@echo "make machines      Test installation with SSH and Ansible, and an upgrade under load"
 	@echo "make vm            Test clusters of virtual machines with Debian's kernels (root)"
@@ -38,7 +39,7 @@ help:
 	@echo "make fuzz          Fuzz each decoder for SECONDS (600) (one of them: NAME=gossip_body|...)"
 
 # setup-GROUP also installs the system packages of a group in deploy/setup.
-SETUP_GROUPS := $(addprefix setup-,demo test nodejs browser bench docs fresh applications guests examples vm)
+SETUP_GROUPS := $(addprefix setup-,demo test nodejs browser bench docs fresh applications guests examples tutorial vm)
 .PHONY: $(SETUP_GROUPS)
 .NOTPARALLEL:
 setup $(SETUP_GROUPS):
@@ -107,6 +108,9 @@ guests: setup-guests
 # Debian has no Traefik package. It comes from conda-forge, so its test needs micromamba on PATH.
 examples: setup-examples
 	$(BIN)/python -m pytest tests/examples -n 2 --dist loadfile --timeout 900
+
+tutorial: setup-tutorial
+	$(BIN)/python -m pytest tests/tutorial -n 3 --dist loadfile --timeout 300
 
 postgres: setup-applications
 	$(BIN)/python -m pytest tests/applications/test_postgres.py --log-cli-level INFO

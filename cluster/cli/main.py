@@ -17,6 +17,7 @@ _COMMANDS: Mapping[str, tuple[str, str]] = {
     "config": ("cluster.cli.commands.secret_config", "config"),
     "cp": ("cluster.cli.commands.copy", "copy"),
     "daemon": ("cluster.cli.commands.daemon", "daemon"),
+    "dial-stdio": ("cluster.cli.commands.dial", "dial_stdio"),
     "doctor": ("cluster.cli.commands.doctor", "doctor"),
     "events": ("cluster.cli.commands.system", "events"),
     "exec": ("cluster.cli.commands.execute", "execute"),
@@ -49,6 +50,7 @@ _HELP: Mapping[str, str] = {
     "config": "Manage configs.",
     "cp": "Copy files between a task and the local file system.",
     "daemon": "Run a node in the foreground.",
+    "dial-stdio": "Connect standard input and output to the daemon.",
     "doctor": "Diagnose problems with this node and its connectivity.",
     "events": "Stream real-time events from the cluster.",
     "exec": "Run a command in a running task on any node.",
@@ -120,8 +122,8 @@ class _Commands(click.Group):
     "--host",
     default="",
     metavar="URL",
-    help="Daemon to connect to: unix://PATH or tcp://HOST:PORT. Defaults to "
-    "HIVEWIRE_HOST, then DOCKER_HOST, then the local socket.",
+    help="Daemon to connect to: unix://PATH, ssh://[USER@]HOST[:PORT][/SOCKET] or "
+    "tcp://HOST:PORT. Defaults to HIVEWIRE_HOST, then DOCKER_HOST, then the local socket.",
 )
 @click.option(
     "-c",

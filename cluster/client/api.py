@@ -53,7 +53,7 @@ class Client:
         """Configure the client without connecting.
 
         Args:
-            host: URL of the daemon, `unix:///PATH` or `tcp://HOST:PORT`.
+            host: URL of the daemon, in one of the forms that `Endpoint` accepts.
             certificates: Directory with the TLS client files. See `Endpoint`.
             timeout_s: Timeout of each socket operation, or None to wait indefinitely.
             prefix: API version prefix of every path.

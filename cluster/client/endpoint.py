@@ -1,4 +1,4 @@
-"""Locates the daemon as Docker's clients do, and connects over a Unix socket or TLS.
+"""Locates the daemon as Docker's clients do, and connects over a Unix socket, SSH or TLS.
 
 The order of precedence is `--host`, `--context`, HIVEWIRE_HOST, DOCKER_HOST, DOCKER_CONTEXT, and
 the local default socket. The context selected by `docker context use` is ignored, because it
@@ -7,17 +7,20 @@ usually refers to a Docker Engine.
 
 from __future__ import annotations
 
+import grp
 import os
 import socket
 import ssl
 import threading
+from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from cluster.client.errors import CliError, DaemonUnreachableError
 from cluster.client.json_object import decode
-from cluster.linux.default_paths import API_SOCKET_NAME, default_run_root
+from cluster.client.ssh_address import parse_ssh_address
+from cluster.linux.default_paths import default_api_socket
 
 CA_FILE, CERTIFICATE_FILE, KEY_FILE = "ca.pem", "cert.pem", "key.pem"
 TLS_PORT = 2376
@@ -41,7 +44,7 @@ def resolve_host(host: str, context: str) -> tuple[str, Path | None]:
         host = host or os.environ.get("HIVEWIRE_HOST") or os.environ.get("DOCKER_HOST", "")
     context = context or os.environ.get("DOCKER_CONTEXT") or "default"
     if host or context == "default":
-        return host or f"unix://{default_run_root() / API_SOCKET_NAME}", None
+        return host or f"unix://{default_api_socket()}", None
     store, key = _docker_directory() / "contexts", sha256(context.encode()).hexdigest()
     try:
         meta = decode((store / "meta" / key / "meta.json").read_bytes())
@@ -57,7 +60,7 @@ class Endpoint:
         """Parse the URL and, for TCP, load the TLS client files.
 
         Args:
-            url: `unix:///PATH` or `tcp://HOST:PORT`.
+            url: `unix:///PATH`, `ssh://[USER@]HOST[:PORT][/SOCKET]` or `tcp://HOST:PORT`.
             certificates: Directory with the TLS files. None means DOCKER_CERT_PATH, or `~/.docker`.
 
         Raises:
@@ -65,9 +68,12 @@ class Endpoint:
         """
         self._url = url
         scheme, _, self._path = url.partition("://")
-        invalid = CliError(f"invalid host {url!r}: expected unix:///PATH or tcp://HOST:PORT")
-        if scheme not in ("unix", "tcp") or not self._path:
+        invalid = CliError(
+            f"invalid host {url!r}: expected unix:///PATH, ssh://USER@HOST or tcp://HOST:PORT"
+        )
+        if scheme not in ("unix", "ssh", "tcp") or not self._path:
             raise invalid
+        self._ssh = parse_ssh_address(url) if scheme == "ssh" else None
         self._tls: ssl.SSLContext | None = None
         if scheme == "tcp":
             try:
@@ -88,9 +94,13 @@ class Endpoint:
                 support it, so a TLS connection is then relayed through a plain socket pair.
 
         Raises:
-            DaemonUnreachableError: If the connection or the TLS handshake fails.
+            DaemonUnreachableError: If the connection, the SSH login or the TLS handshake fails.
         """
         try:
+            if self._ssh is not None:
+                from cluster.client.ssh_tunnel import shared_tunnel  # noqa: PLC0415  (slow import)
+
+                return shared_tunnel(self._ssh).connect()
             if self._tls is None:
                 return _connect_unix(self._path)
             with socket.create_connection(self._address, CONNECT_S) as tcp:
@@ -104,6 +114,10 @@ class Endpoint:
             ) from error
 
     def _explain(self, error: OSError) -> str:
+        if self._ssh is not None:
+            return f"({error.strerror}). The SSH connection was lost."
+        if self._tls is None and isinstance(error, PermissionError):
+            return f"({error.strerror}). {_permission_remedy(Path(self._path))}"
         if self._tls is None:
             return (
                 f"({error.strerror}). Is the daemon running? Set DOCKER_HOST to select a "
@@ -121,6 +135,22 @@ class Endpoint:
                 f"Start it with `hivewire daemon --api-name {self._address[0]}`."
             )
         return f"({error.verify_message}). The client certificates may be for another cluster."
+
+
+def _permission_remedy(path: Path) -> str:
+    """Explain how the current user gets access to an API socket."""
+    group = ""
+    for it in (path.resolve().parent, path):  # the directory may hide the socket
+        with suppress(OSError, KeyError):
+            group = grp.getgrgid(gid).gr_name if (gid := it.stat().st_gid) else ""
+    add_user = f"usermod -aG {group or 'hivewire'} {os.environ.get('USER', 'USER')}"
+    if group:
+        return f"As root on that host, run `{add_user}`. Then log in again."
+    return (
+        f"Only root can open the socket. As root on that host, run `groupadd -f hivewire && "
+        f'{add_user}`, set `socket-group = "hivewire"` in /etc/hivewire/config.toml, and run '
+        "`systemctl restart hivewire`. Then log in again. The group is equivalent to root."
+    )
 
 
 def _docker_directory() -> Path:

@@ -6,6 +6,7 @@ Modules:
     backup: `hivewire swarm backup`, `backup-key` and `restore`.
     copy: `hivewire cp`: copies files to or from a task, with the path rules of `docker cp`.
     daemon: `hivewire daemon`: run a node in the foreground.
+    dial: `hivewire dial-stdio`: the remote end of `ssh://` hosts, like `docker system dial-stdio`.
     doctor: `hivewire doctor`: diagnoses problems and suggests fixes.
     execute: `hivewire exec`: runs a command in a task on any node.
     gossip: `hivewire gossip`: shows what this node has learned from the other nodes by gossip.

@@ -11,6 +11,7 @@ from cluster.cli.terminal.output import echo
 from cluster.client.api import Client, segment
 from cluster.client.endpoint import resolve_host
 from cluster.client.errors import ApiError, CliError, DaemonUnreachableError
+from cluster.client.ssh_address import parse_ssh_address
 from cluster.linux.atomic_file import write_private
 from cluster.migration.bundle import GUIDE, SCRIPT, ImportBundle, bundle_untrusted
 from cluster.model.errors import ClusterError
@@ -59,6 +60,8 @@ def import_swarm(*, host: str, side_by_side: bool, port_offset: int, directory: 
     host, certificates = resolve_host(
         host or chosen["host"] or ("" if context else _DOCKER), context
     )
+    if host.startswith("ssh://") and not parse_ssh_address(host).socket:
+        host = host.rstrip("/") + _DOCKER.removeprefix("unix://")  # the default is hivewire's
     try:
         # Omit the API version: an older Docker rejects ours, and defaults to its own.
         responses = _read(Client(host, certificates, timeout_s=_TIMEOUT_S, prefix=""))

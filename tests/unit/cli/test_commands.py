@@ -313,7 +313,7 @@ def test_command_exits_125_without_daemon(tmp_path: Path) -> None:
     assert "Is the daemon running?" in result.output
 
 
-@pytest.mark.parametrize("arguments", [["-H", "ssh://x:1", "info"], ["-H", "nonsense", "info"]])
+@pytest.mark.parametrize("arguments", [["-H", "npipe://x", "info"], ["-H", "nonsense", "info"]])
 async def test_unsupported_host_scheme_is_rejected(outside: Shell, arguments: list[str]) -> None:
     assert "expected unix:" in await outside.run(*arguments, code=1)
 

@@ -1,0 +1,58 @@
+"""Parses `ssh://[USER@]HOST[:PORT][/SOCKET]`, the address syntax of Docker's clients (pure).
+
+Invariant: no part of an accepted address can be read as an option of ssh, or contains a character
+that a shell or ssh expands. ssh passes the user and the host to the shell of a `ProxyCommand`
+(CVE-2023-51385), and an address may come from a shared Docker context.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from cluster.client.errors import CliError
+
+_PORT_MAX = 65535
+_ADDRESS = re.compile(
+    r"ssh://(?:(?P<user>\w[\w.@-]*)@)?"
+    r"(?:(?P<name>\w[\w.-]*)|\[(?P<ipv6>[0-9A-Fa-f:.]+)\])"
+    r"(?::(?P<port>[0-9]{1,5}))?"
+    r"(?P<socket>/[\w./@+-]*)?",
+    re.ASCII,
+)
+
+
+class SshAddress(NamedTuple):
+    """A daemon behind an SSH server. Empty parts are left to the SSH configuration or the node."""
+
+    user: str
+    host: str
+    port: str
+    socket: str
+    """Absolute path of the API socket on the host."""
+
+    def arguments(self) -> list[str]:
+        """Return the arguments of ssh that follow its options and precede the remote command."""
+        user = ["-l", self.user] if self.user else []
+        port = ["-p", self.port] if self.port else []
+        return [*user, *port, "--", self.host]
+
+
+def parse_ssh_address(url: str) -> SshAddress:
+    """Parse an `ssh://` URL.
+
+    Raises:
+        CliError: If the URL is invalid. The message does not repeat a password.
+    """
+    if ":" in url.removeprefix("ssh://").rpartition("@")[0].partition("/")[0]:
+        raise CliError("invalid SSH host: the URL must not contain a password. Use an SSH key")
+    match = _ADDRESS.fullmatch(url)
+    if match is None or not 0 < int(match["port"] or 1) <= _PORT_MAX:
+        raise CliError(f"invalid host {url!r}: expected ssh://[USER@]HOST[:PORT][/SOCKET]")
+    socket = match["socket"] or ""
+    return SshAddress(
+        match["user"] or "",
+        match["name"] or match["ipv6"],
+        match["port"] or "",
+        socket if socket.strip("/") else "",
+    )

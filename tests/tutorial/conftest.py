@@ -1,0 +1,27 @@
+"""The cluster that the tests of one file share."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+
+import pytest
+
+from tests.prerequisites import (
+    CGROUPS,
+    CONTAINERS,
+    DOCKER,
+    IMAGES,
+    KERNEL_NETWORKING,
+    LOOP_DEVICES,
+    program,
+    require,
+)
+from tests.tutorial.site import Site, running_site
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Generator[Site]:
+    require(KERNEL_NETWORKING, LOOP_DEVICES, CGROUPS, CONTAINERS, IMAGES, DOCKER)
+    require(*map(program, ("ssh", "sshd", "buildah")))
+    with running_site(tmp_path_factory.mktemp("workstation")) as made:
+        yield made
