@@ -42,6 +42,7 @@ Modules:
         (pure).
     run_spec: Parses the container create request of `docker run` into a `TaskSpec` (pure).
     secret_config: Converts secrets and configs to and from Docker's JSON (pure).
+    service_defaults: Adds the defaults that Swarm stores in a service spec to its JSON (pure).
     service_spec: Parses Docker's ServiceSpec JSON into a `ServiceSpec` (pure).
     service_view: Renders services and their task specs in Docker's JSON (pure).
     task: Renders tasks in Docker's JSON (pure).

@@ -12,6 +12,7 @@ from cluster.api.backend.local_node import LocalTasks
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp
 from cluster.api.docker_json.health import health_view
+from cluster.api.docker_json.node_network import NODE_NETWORK_IDS
 from cluster.images.image import Image, ImageConfig
 from cluster.model.assignment import Assignment
 from cluster.model.container import Mount, MountKind, NodeNetwork, is_container_image
@@ -287,7 +288,7 @@ def endpoints_of(container: Container) -> dict[str, Json]:
 def gateway_endpoint(container: Container) -> Json:
     """Return the endpoint on the container's node-local network, which is `bridge` by default."""
     own = str(container.task.spec.options.network or NodeNetwork.BRIDGE)
-    return _endpoint(container, own, *_own_address(container))
+    return _endpoint(container, NODE_NETWORK_IDS[own], *_own_address(container))
 
 
 def _endpoint(

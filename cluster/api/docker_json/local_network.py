@@ -39,7 +39,7 @@ def containers_view(
 
     Args:
         containers: The node's containers.
-        network_id: The ID of an overlay network, or the name of a predefined network.
+        network_id: The ID of an overlay network or a predefined network.
         is_ingress: Whether it is the ingress network. That lists the containers behind published
             ports, each with the address at which it receives their traffic.
     """

@@ -1,12 +1,14 @@
 """Converts a task's DNS and hosts options, and the predefined node-local networks (pure).
 
 As in Docker, every node has the networks `bridge`, `host` and `none`, and services may attach to
-them. They are not stored in the cluster state; the API uses their names as their IDs.
+them. They are not stored in the cluster state; the model refers to them by name, and the API gives
+them the same fixed IDs on every node.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from hashlib import sha256
 from ipaddress import ip_address
 
 from cluster.api.docker_json.fields import Fields, Json
@@ -14,10 +16,27 @@ from cluster.api.docker_json.formats import timestamp
 from cluster.model.container import HOST_GATEWAY, DnsOptions, NodeNetwork
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.service import NetworkAttachmentSpec, PortSpec
+from cluster.model.task import SHORT_ID_LENGTH
 
 RESOLVERS_MAX = 3
 """Maximum number of upstream DNS servers for a task, as in resolv.conf(5)."""
 _DRIVERS = {NodeNetwork.BRIDGE: "bridge", NodeNetwork.HOST: "host", NodeNetwork.NONE: "null"}
+NODE_NETWORK_IDS: Mapping[str, str] = {
+    network.value: f"0000{sha256(network.encode()).hexdigest()[4:]}" for network in NodeNetwork
+}
+"""The ID of each predefined network, by name.
+
+Ansible mistakes a network name for any ID that starts with it, which the zeros make unlikely.
+"""
+
+
+def find_node_network(text: str) -> NodeNetwork | None:
+    """Return the predefined network with the given name, ID or short ID, or None."""
+    is_id = len(text) >= SHORT_ID_LENGTH
+    for name, network_id in NODE_NETWORK_IDS.items():
+        if text == name or (is_id and network_id.startswith(text)):
+            return NodeNetwork(name)
+    return None
 
 
 def read_dns_options(container: Fields) -> DnsOptions:
@@ -89,9 +108,8 @@ def split_networks(
         InvalidArgumentError: If `host` or `none` is combined with another network or with published
             ports.
     """
-    names = {str(network) for network in NodeNetwork}
-    own = [NodeNetwork(a.target) for a in attachments if a.target in names]
-    others = tuple(a for a in attachments if a.target not in names)
+    own = [network for a in attachments if (network := find_node_network(a.target))]
+    others = tuple(a for a in attachments if not find_node_network(a.target))
     if not own:
         return others, None
     if own != [NodeNetwork.BRIDGE] and len(attachments) > 1:
@@ -110,7 +128,7 @@ def node_network_view(network: NodeNetwork) -> Json:
     """Return `bridge`, `host` or `none` as the response to `GET /networks/{id}`."""
     return {
         "Name": network.value,
-        "Id": network.value,
+        "Id": NODE_NETWORK_IDS[network],
         "Created": timestamp(0.0),
         "Scope": "local",
         "Driver": _DRIVERS[network],

@@ -13,7 +13,8 @@ from cluster.api.docker_json.formats import nanoseconds, timestamp
 from cluster.api.docker_json.generic_resources import generic_resources_view
 from cluster.api.docker_json.health import health_check_view
 from cluster.api.docker_json.mounts import mount_view
-from cluster.api.docker_json.node_network import dns_options_view
+from cluster.api.docker_json.node_network import NODE_NETWORK_IDS, dns_options_view
+from cluster.api.docker_json.service_defaults import normalized_spec, replace_network_targets
 from cluster.api.docker_json.updates import update_config_view, update_status_view
 from cluster.model.access import AccessPolicy, access_policy, service_names
 from cluster.model.acme_certificate import certificate_key
@@ -126,8 +127,9 @@ def _last_execution_at(service: Service, snapshot: Snapshot) -> float:
 
 
 def spec_view(spec: ServiceSpec, *, insert_defaults: bool = False) -> Json:
-    """Return a service spec as the client sent it, optionally with default values filled in."""
-    view = dict(as_object(msgspec.json.decode(spec.docker)) or {})
+    """Return a service spec as Swarm would store it, optionally with all default values."""
+    view = normalized_spec(as_object(msgspec.json.decode(spec.docker)) or {})
+    replace_network_targets(view, lambda text: NODE_NETWORK_IDS.get(text, text))
     if not insert_defaults:
         return view
     task = as_object(view.get("TaskTemplate")) or {}

@@ -14,6 +14,7 @@ from aiohttp import web
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.fields import Fields
+from cluster.api.docker_json.node_network import find_node_network
 from cluster.api.docker_json.request_keys import NETWORK_CONNECT
 from cluster.api.docker_json.run_spec import read_endpoint
 from cluster.api.engine.containers import POLL_S, find_container
@@ -91,7 +92,7 @@ class ContainerNetworkRoutes:
                 f"container {task_name(task)} is a task of a service: use `docker service update "
                 "--network-add` or `--network-rm`"
             )
-        network = request.match_info["id"]
+        network: str = find_node_network(request.match_info["id"]) or request.match_info["id"]
         if network in (NodeNetwork.HOST, NodeNetwork.NONE):
             raise InvalidArgumentError(
                 f"network {network} cannot be connected or disconnected: choose it with `docker "

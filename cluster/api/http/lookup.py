@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Protocol, TypeVar
 
-from cluster.model.container import NodeNetwork
+from cluster.api.docker_json.node_network import find_node_network
 from cluster.model.errors import ForbiddenError, InvalidArgumentError, NotFoundError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.network import Network
@@ -46,8 +46,8 @@ def find_network(snapshot: Snapshot, text: str) -> Network:
         NotFoundError: If no network matches.
         InvalidArgumentError: If several networks match.
     """
-    if text in set(NodeNetwork):
-        raise ForbiddenError(f"{text} is a pre-defined network and cannot be modified or removed")
+    if name := find_node_network(text):
+        raise ForbiddenError(f"{name} is a pre-defined network and cannot be modified or removed")
     return _find("network", text, snapshot.networks.values(), lambda n: n.spec.name)
 
 

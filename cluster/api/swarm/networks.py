@@ -29,7 +29,11 @@ from cluster.api.docker_json.network import (
     peers_view,
     read_network_spec,
 )
-from cluster.api.docker_json.node_network import node_network_view
+from cluster.api.docker_json.node_network import (
+    NODE_NETWORK_IDS,
+    find_node_network,
+    node_network_view,
+)
 from cluster.api.http.errors import NodeRoleError
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_network
@@ -132,9 +136,9 @@ class NetworkRoutes:
             NotFoundError: If the network does not exist, or this worker has no task on it.
         """
         name = request.match_info["id"]
-        if name in set(NodeNetwork):
-            containers = containers_view(self._containers(), name)
-            return json_response({**node_network_view(NodeNetwork(name)), "Containers": containers})
+        if own := find_node_network(name):
+            containers = containers_view(self._containers(), NODE_NETWORK_IDS[own])
+            return json_response({**node_network_view(own), "Containers": containers})
         snapshot = await self._visible()
         network = find_network(snapshot, name)
         if request.query.get("scope", "swarm") not in ("", "swarm", "global"):
@@ -340,7 +344,7 @@ def _is_used(network_id: NetworkId, snapshot: Snapshot) -> bool:
 def _node_network_matches(network: NodeNetwork, filters: Filters) -> bool:
     return (
         not filters.flag("dangling")
-        and filters.contains("id", network)
+        and filters.contains("id", NODE_NETWORK_IDS[network])
         and filters.pattern("name", network)
         and filters.exact("driver", str(node_network_view(network)["Driver"]))
         and filters.exact("scope", "local")

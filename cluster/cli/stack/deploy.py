@@ -284,10 +284,12 @@ class Deployment:
             container[key] = JsonObject(self._with_ids(spec)).get(
                 f"TaskTemplate.ContainerSpec.{key}"
             )
-        new = {**new, "TaskTemplate": {**task, "ContainerSpec": container},
-               "EndpointSpec": {**desired.fields("EndpointSpec"),
-                                "Mode": validated.text("Spec.EndpointSpec.Mode")}}  # fmt: skip
-        return differences(stored.raw(), new)
+        ports = validated.items("Spec.EndpointSpec.Ports")  # these have the daemon's defaults
+        checked = set(map(_port, ports))
+        ports += [it for it in desired.items("EndpointSpec.Ports") if _port(it) not in checked]
+        endpoint = {**validated.fields("Spec.EndpointSpec"), "Ports": [it.raw() for it in ports]}
+        task["ContainerSpec"] = container
+        return differences(stored.raw(), {**new, "TaskTemplate": task, "EndpointSpec": endpoint})
 
     def _removal(self, service: JsonObject) -> _Step:
         path = f"/services/{segment(service.text('ID'))}"

@@ -171,3 +171,19 @@ async def test_file_without_services_is_rejected(
 ) -> None:
     (here / "stack.yml").write_text(text)
     assert reason in await shell.run("stack", "deploy", "x", code=1)
+
+
+async def test_redeploy_is_unchanged_when_the_file_omits_defaults(shell: Shell, here: Path) -> None:
+    (here / "compose.yaml").write_text("""
+services:
+  web:
+    image: host
+    command: "true"
+    ports: [{target: 80, published: 80}]
+    deploy: {restart_policy: {delay: 1s}, update_config: {delay: 1s}}
+  agent: {image: host, command: "true", networks: [host]}
+networks: {host: {external: true}}
+""")
+    await shell.run("stack", "deploy", "--detach")
+    again = await shell.run("stack", "deploy", "--detach")
+    assert [line.split()[0] for line in again.splitlines()] == ["unchanged"] * 3

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from dataclasses import replace
 
 import msgspec
@@ -197,13 +198,28 @@ async def test_system_prune_with_until_succeeds_outside_a_cluster(outside: Calle
 
 async def test_predefined_networks_are_usable_but_not_deletable(api: Caller) -> None:
     host = await api.get("/networks/host", scope="swarm")
-    assert (host["Id"], host["Driver"], host["Scope"]) == ("host", "host", "local")
-    assert "pre-defined" in await api.refused("DELETE", "/networks/host", 403)
+    assert (host["Name"], host["Driver"], host["Scope"]) == ("host", "host", "local")
+    assert await api.get(f"/networks/{host['Id'][:12]}") == host
+    for text in ("host", host["Id"]):
+        assert "pre-defined" in await api.refused("DELETE", f"/networks/{text}", 403)
     for name in ("bridge", "host", "none"):
         spec = service_spec(Networks=[{"Target": name, "Aliases": ["web"]}])
         await api.post("/services/create", {**spec, "Name": f"on-{name}"}, 201)
         found = (await api.get(f"/services/on-{name}"))["Spec"]["Networks"]
-        assert found == [{"Target": name, "Aliases": ["web"]}]
+        network_id = (await api.get(f"/networks/{name}"))["Id"]
+        assert found == [{"Target": network_id, "Aliases": ["web"]}]
+
+
+async def test_predefined_network_has_an_id_that_no_name_resembles(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    """Ansible takes a network to exist if its name is a prefix of any network's ID."""
+    ids = {it["Name"]: it["Id"] for it in await api.get("/networks")}
+    assert all(re.fullmatch(r"\d{4}[0-9a-f]{60}", ids[name]) for name in ("bridge", "host", "none"))
+    await api.post("/services/create", service_spec(Networks=[{"Target": ids["host"]}]), 201)
+    (service,) = backend.snapshot().services.values()
+    assert service.spec.task.options.network == "host"
+    assert ids["host"] not in service.spec.docker  # a 0.2 manager knows only the name
 
 
 async def test_delete_and_prune_remove_only_unused_networks(api: Caller) -> None:

@@ -83,7 +83,12 @@ async def test_create_accepts_docker_cli_request(api: Caller, backend: MemoryBac
     ]
     view = await api.get("/services/full")
     assert view["Spec"]["TaskTemplate"]["Networks"] == [{"Target": network, "Aliases": ["fulla"]}]
-    assert view["Spec"]["UpdateConfig"] == {"Parallelism": 2, "Order": "start-first"}
+    assert view["Spec"]["UpdateConfig"] == {
+        "Parallelism": 2,
+        "Order": "start-first",
+        "FailureAction": "pause",
+        "MaxFailureRatio": 0,
+    }
     assert view["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"] == "host:latest"
 
 
