@@ -116,16 +116,17 @@ def choose_advertised(
         if not ipaddress.ip_address(held[0]).is_loopback
     )
     found = [it for it in found if is_ipv6(it[1]) is is_ipv6(listen[0])] or found
+    # These messages differ from Docker's, to which the Docker CLI would append the advice again.
     if not found:
         raise InvalidArgumentError(
-            "could not find the system's IP address - specify one with --advertise-addr"
+            "failed to find an address to advertise: specify one with --advertise-addr"
         )
     if len(found) > 1:
         (first_name, first), (second_name, second) = found[:2]
         raise InvalidArgumentError(
-            "could not choose an IP address to advertise since this system has multiple "
+            "failed to choose an address to advertise: this host has multiple "
             f"addresses on different interfaces ({first} on {first_name} and {second} on "
-            f"{second_name}) - specify one with --advertise-addr"
+            f"{second_name}): specify one with --advertise-addr"
         )
     return found[0][1], listen[1]
 

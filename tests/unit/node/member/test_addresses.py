@@ -214,3 +214,12 @@ async def test_join_with_nonlocal_address_contacts_no_manager(tmp_path: Path) ->
                 await node.swarm_join(request)
         with pytest.raises(BlockingIOError):
             manager.accept()
+
+
+@pytest.mark.parametrize("interfaces", [{"lo": ("127.0.0.1",)}, INTERFACES])
+def test_docker_cli_does_not_repeat_the_advice(interfaces: dict[str, tuple[str, ...]]) -> None:
+    """The CLI appends its own advice to messages that contain one of these phrases."""
+    with pytest.raises(InvalidArgumentError, match="--advertise-addr") as caught:
+        addresses.choose_advertised("", ANYWHERE, interfaces)
+    assert "could not choose an IP address to advertise" not in str(caught.value)
+    assert "could not find the system's IP address" not in str(caught.value)
