@@ -48,6 +48,7 @@ from cluster.api.engine.containers import ContainerRoutes
 from cluster.api.engine.disk_usage import DiskUsageRoutes
 from cluster.api.engine.events import EventRoutes
 from cluster.api.engine.execs import ExecRoutes
+from cluster.api.engine.image_transfers import ImageTransferRoutes
 from cluster.api.engine.images import ImageRoutes
 from cluster.api.engine.port_forward import PortForwardRoutes
 from cluster.api.engine.pulls import PullRoutes
@@ -170,6 +171,7 @@ def _routes(backend: Backend, events: EventRoutes, requests: RequestStats) -> li
         VolumeMoveRoutes(backend),
         VolumeTransferRoutes(backend),
         PullRoutes(backend),
+        ImageTransferRoutes(backend),
         DiskUsageRoutes(backend),
         SecretConfigRoutes(backend, FileKind.SECRET),
         SecretConfigRoutes(backend, FileKind.CONFIG),

@@ -16,4 +16,6 @@ Modules:
         service spec.
     stack: Deploys a stack and reports its progress.
     terminal: Option parsing and terminal output that several commands share.
+    upload: Uploads images from an archive or an OCI layout, sending only the layers that the node
+        lacks.
 """

@@ -5,6 +5,7 @@ helper process unpacks each layer once, and the runtime mounts the layers with o
 
 Modules:
     catalog: Maps image references to stored images, with one small JSON file per reference.
+    download: Watches skopeo while it writes to the store: progress, stalls and free disk space.
     error_messages: Translates skopeo's errors into image errors, with Docker's wording where it
         exists (pure).
     gc: Removes images on request or when they are unused, and deletes unreferenced files.

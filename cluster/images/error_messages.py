@@ -55,6 +55,17 @@ def explain_login(error: str, domain: str) -> ImageError:
     return (LoginRequiredError if is_refused else ImageError)(f"login to {domain} failed: {text}")
 
 
+def explain_push(error: str, reference: Reference) -> ImageError:
+    """Convert skopeo's error output for a push into the matching `ImageError`."""
+    text = _registry_message(error)
+    if any(word in text.lower() for word in (*_UNAUTHORIZED, _DENIED)):
+        return AccessDeniedError(
+            f"push access denied for {reference.familiar_name}, repository does not exist or may "
+            f"require 'docker login': {text}"
+        )
+    return ImageError(f"failed to push {reference.familiar()}: {text}")
+
+
 def _registry_message(error: str) -> str:
     fatal = _FATAL.findall(error)
     text = (

@@ -44,6 +44,8 @@ class RemovalResult:
     ids: tuple[str, ...] = ()
     """IDs of the images that lost their last reference and were deleted."""
     freed_bytes: int = 0
+    untagged_ids: tuple[str, ...] = ()
+    """IDs of the images that lost a reference."""
 
 
 class GarbageCollector:
@@ -113,7 +115,10 @@ class GarbageCollector:
         freed = self.sweep() if self._store.directory.is_dir() else 0
         used = self._used()
         gone = [it.id for it in images if {*it.tags, *it.digests} <= {*names} and it.id not in used]
-        return RemovalResult(tuple(name.familiar() for name in names), tuple(gone), freed)
+        owners = {name: it.id for it in images for name in (*it.tags, *it.repo_digests)}
+        shown = [name for name in names if name in owners]
+        untagged = dict.fromkeys(owners[name] for name in shown)
+        return RemovalResult(tuple(it.familiar() for it in shown), tuple(gone), freed, (*untagged,))
 
     def sweep(self) -> int:
         """Delete files that no reference or task needs, and return the bytes freed."""

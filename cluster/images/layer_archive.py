@@ -21,7 +21,7 @@ TRAILER_BYTES_MAX = 16 * 1024**2
 _PADDING_BYTES = 3 * tarfile.BLOCKSIZE
 """Zeros to append, because some tools omit the final padding and end-of-archive blocks."""
 _CHUNK_BYTES = 1024 * 1024
-_GZIP = b"\x1f\x8b"
+GZIP_MAGIC = b"\x1f\x8b"
 
 
 class LayerArchive(io.RawIOBase):
@@ -36,7 +36,7 @@ class LayerArchive(io.RawIOBase):
     def __init__(self, blob: io.BufferedReader, diff_id: str) -> None:
         """Read `blob`, plain or gzip. This initializes OpenSSL, so do it before `confine`."""
         # Not tarfile's r|gz: it stops after the first gzip member, and eStargz has thousands.
-        is_gzip = blob.peek(len(_GZIP)).startswith(_GZIP)
+        is_gzip = blob.peek(len(GZIP_MAGIC)).startswith(GZIP_MAGIC)
         self._stream = gzip.GzipFile(fileobj=blob) if is_gzip else blob
         self._diff_id = diff_id
         self._hash = hashlib.sha256()
@@ -69,7 +69,7 @@ class LayerArchive(io.RawIOBase):
                 match.
         """
         self._allow(HEADER_BYTES_MAX, "header")
-        with tarfile.open(fileobj=self, mode="r|", tarinfo=_StrictHeader) as archive:
+        with tarfile.open(fileobj=self, mode="r|", tarinfo=StrictHeader) as archive:
             while (member := archive.next()) is not None:
                 vars(archive)["members"].clear()  # tarfile would keep every header in memory
                 if not 0 <= member.size <= LAYER_BYTES_MAX:
@@ -103,7 +103,7 @@ class LayerArchive(io.RawIOBase):
         self._part = part
 
 
-class _StrictHeader(tarfile.TarInfo):
+class StrictHeader(tarfile.TarInfo):
     """Rejects a damaged header, which tarfile would treat as the end of the archive."""
 
     @classmethod

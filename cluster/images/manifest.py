@@ -36,7 +36,7 @@ _PATH_BYTES_MAX = 4095
 _Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 CHAIN_CHARS = 24
 """Number of characters in the directory name of an unpacked layer."""
-_IMAGE_TYPE = "application/vnd.oci.image.manifest.v1+json"
+IMAGE_TYPE = "application/vnd.oci.image.manifest.v1+json"
 _INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
 """Default media types. The `mediaType` field is required by Docker, but optional in OCI."""
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
@@ -229,7 +229,7 @@ def read_manifest_or_index_untrusted(content: bytes) -> ManifestOrIndex:
     platforms = [Platform(it.os, it.architecture) for it in listed if it.os != "unknown"]
     is_index = found.manifests is not None
     return ManifestOrIndex(
-        media_type=found.mediaType or (_INDEX_TYPE if is_index else _IMAGE_TYPE),
+        media_type=found.mediaType or (_INDEX_TYPE if is_index else IMAGE_TYPE),
         digest=f"sha256:{hashlib.sha256(content).hexdigest()}",
         size_bytes=len(content),
         is_index=is_index,
@@ -239,7 +239,7 @@ def read_manifest_or_index_untrusted(content: bytes) -> ManifestOrIndex:
 
 def layout_index(digest: str, size_bytes: int) -> bytes:
     """Return the `index.json` of an OCI layout that contains one manifest."""
-    listed = {"mediaType": _IMAGE_TYPE, "digest": digest, "size": size_bytes}
+    listed = {"mediaType": IMAGE_TYPE, "digest": digest, "size": size_bytes}
     return msgspec.json.encode({"schemaVersion": 2, "manifests": [listed]})
 
 

@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from cluster.images import skopeo
-from cluster.images.error_messages import explain, explain_login
+from cluster.images.error_messages import explain, explain_login, explain_push
 from cluster.images.image import ImageError
 from cluster.images.manifest import (
     MANIFEST_BYTES_MAX,
@@ -35,8 +35,10 @@ from cluster.model.service import Platform
 
 ANSWER_TIMEOUT_S = 60.0
 """Timeout of lookups and logins. A pull has no timeout as long as data keeps arriving."""
+PUSH_TIMEOUT_S = 6 * 3600.0
+"""Timeout of a push. skopeo does not report whether data is still flowing."""
 RETRIES = 2
-"""Number of times that skopeo retries a pull after a transient failure, with backoff."""
+"""Number of times that skopeo retries a pull or push after a transient failure, with backoff."""
 AUTH_CHARS_MAX = 64 * 1024
 _COPYING = re.compile(r"Copying blob (sha256:[0-9a-f]{64})")
 _MEMORY = "/dev/shm"  # noqa: S108
@@ -136,13 +138,34 @@ class Registry:
         ]
         options += ["--src-tls-verify=false"] if reference.is_local else []
         arguments = [*options, f"docker://{reference.pinned}", f"oci:{layout}:image"]
-
-        def read(line: str) -> None:
-            if copying := _COPYING.match(line):
-                on_layer(copying[1])
-
         call = SkopeoCall("copy", arguments, _authfile(reference.domain, auth))
-        await self._perform(call, reference, read, lock)
+        await self._perform(call, reference, _layer_reader(on_layer), lock)
+
+    async def push(
+        self, directory: Path, reference: Reference, auth: str, on_layer: Callable[[str], object]
+    ) -> None:
+        """Upload an image without changing its manifest.
+
+        Args:
+            directory: The image, in skopeo's `dir:` format.
+            reference: The tag to create in the registry.
+            auth: X-Registry-Auth header value.
+            on_layer: Called with the digest of each layer when its upload starts.
+
+        Raises:
+            ImageError: If access is denied or the upload fails.
+        """
+        options = ["--preserve-digests", f"--retry-times={RETRIES}"]
+        options += ["--dest-tls-verify=false"] if reference.is_local else []
+        arguments = [*options, f"dir:{directory}", f"docker://{reference}"]
+        call = SkopeoCall("copy", arguments, _authfile(reference.domain, auth))
+        try:
+            async with asyncio.timeout(PUSH_TIMEOUT_S):
+                outcome = await self._run(call, _layer_reader(on_layer), None)
+        except TimeoutError:
+            raise ImageError(f"failed to push {reference.familiar()}: timed out") from None
+        if outcome.code != 0:
+            raise explain_push(outcome.error, reference)
 
     async def login(self, domain: str, credentials: Credentials) -> None:
         """Verify a username and password with a registry, without storing them.
@@ -208,6 +231,16 @@ class Registry:
         if outcome.code != 0:
             raise explain(outcome.error, reference)
         return outcome.output
+
+
+def _layer_reader(on_layer: Callable[[str], object]) -> OnLine:
+    """Return a function that finds the start of each layer's transfer in skopeo's output."""
+
+    def read(line: str) -> None:
+        if copying := _COPYING.match(line):
+            on_layer(copying[1])
+
+    return read
 
 
 def _ignore(_line: str) -> None:

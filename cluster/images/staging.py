@@ -2,6 +2,7 @@
 
     staging/ID/HEX     a complete blob, named after its SHA-256 digest
     staging/ID/*.part  a blob that is being written
+    staging/ID/lock    held shared while a request uses the directory
 
 Invariant: a file that is named after a digest has that digest. Nothing in a staging directory is
 part of the store until `transfer.importer.add_images` has verified the whole image.
@@ -21,6 +22,7 @@ from typing import IO
 
 from cluster.images.image import ImageError
 from cluster.images.layer_archive import LAYER_BYTES_MAX
+from cluster.images.locks import locked, try_locked
 from cluster.images.manifest import is_digest
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.free_space import check_space
@@ -29,6 +31,7 @@ IDLE_S = 900.0
 """Time without a write after which a staging directory counts as abandoned."""
 _WRITE_BYTES = 1024 * 1024
 """Amount of data that is collected before a thread hashes and writes it."""
+_LOCK = "lock"
 _ID = re.compile(r"[0-9a-f]{32}")
 
 
@@ -155,6 +158,10 @@ class Staging:
         with contextlib.suppress(FileExistsError):
             os.link(path, self._blobs / path.name)
 
+    def in_use(self) -> contextlib.AbstractAsyncContextManager[int]:
+        """Return a context during which the directory does not count as abandoned."""
+        return locked(self.directory / _LOCK, is_shared=True)
+
     def remove(self) -> None:
         """Delete the directory, blocking."""
         remove_tree(self.directory, ignore_errors=True)
@@ -181,7 +188,8 @@ class StagingArea:
         """Yield an empty staging directory, and delete it afterward."""
         staging = self.create()
         try:
-            yield staging
+            async with staging.in_use():
+                yield staging
         finally:
             await asyncio.to_thread(staging.remove)
 
@@ -198,7 +206,9 @@ class StagingArea:
     def remove_abandoned(self, now: float) -> None:
         """Delete the directories without a recent write. `now` is the Unix time in seconds."""
         for directory in self._directory.glob("*"):
-            with contextlib.suppress(FileNotFoundError):  # it is in use, or already gone
+            with contextlib.suppress(FileNotFoundError):  # it is changing, or already gone
                 written_at = max(it.lstat().st_mtime for it in (directory, *directory.iterdir()))
                 if written_at < now - IDLE_S:
-                    remove_tree(directory, ignore_errors=True)
+                    with try_locked(directory / _LOCK) as is_unused:
+                        if is_unused:
+                            remove_tree(directory, ignore_errors=True)

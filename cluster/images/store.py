@@ -24,16 +24,15 @@ import contextlib
 import hashlib
 import logging
 import os
-from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from pathlib import Path
 
 import msgspec
 
-from cluster.aio.task_group import TaskGroup, causes
 from cluster.images.catalog import Catalog, Entry
+from cluster.images.download import received_bytes, supervise
 from cluster.images.image import Image, ImageError, OnProgress, Progress
-from cluster.images.inventory import Layer, StoredImage
+from cluster.images.inventory import Layer, StoredImage, find, is_id_prefix, is_image_id
 from cluster.images.layers import Layers, LayerSource
 from cluster.images.leases import ImageLeases
 from cluster.images.locks import locked
@@ -54,20 +53,13 @@ from cluster.images.registry import Registry
 from cluster.images.staging import StagingArea
 from cluster.linux import syscalls
 from cluster.linux.file_tree import measure_tree, remove_tree
-from cluster.linux.free_space import check_space
-from cluster.model.errors import InvalidArgumentError
+from cluster.model.errors import InvalidArgumentError, NotFoundError
 from cluster.model.service import Platform
 
 logger = logging.getLogger(__name__)
 
 PULLS_MAX = 3
 """Maximum number of concurrent pulls, as in Docker."""
-STALLED_S = 120.0
-"""Time without any received data after which a pull fails."""
-PROGRESS_S = 0.5
-"""Minimum interval between download progress events."""
-WATCH_S = 0.05
-"""Interval between free-space checks during a pull. skopeo can write gigabytes per second."""
 ATTEMPTS = 2
 """Maximum number of attempts per image pull.
 
@@ -164,13 +156,10 @@ class ImageStore:
     async def restore(self, reference: str, on_progress: OnProgress = _ignore) -> Image | None:
         """Return a locally stored image, or None if it is unavailable. No registry is contacted.
 
-        Layers that are not unpacked yet are first unpacked from their previously downloaded
-        archives.
+        `reference` may also be an image ID or a prefix of one. Layers that are not unpacked yet are
+        first unpacked from their previously downloaded archives.
         """
-        try:
-            entry = self.catalog.find(parse_reference(reference))
-        except InvalidArgumentError:
-            return None
+        entry = await self._entry(reference)
         if entry is None:
             return None
         if found := self.image(entry):
@@ -189,6 +178,16 @@ class ImageStore:
         except (ImageError, OSError) as error:
             logger.warning("failed to unpack a stored image: image=%s error=%s", reference, error)
         return self.image(entry)
+
+    async def _entry(self, name: str) -> Entry | None:
+        """Return the catalog entry for a reference, an image ID or a unique prefix of an ID."""
+        with contextlib.suppress(InvalidArgumentError):
+            if entry := self.catalog.find(parse_reference(name)):
+                return entry
+        if is_id_prefix(name):
+            with contextlib.suppress(InvalidArgumentError, NotFoundError):
+                return find(await asyncio.to_thread(self.stored), name).names[0]
+        return None
 
     async def tag(self, image: StoredImage, name: Reference) -> None:
         """Add the tag `name` to a stored image. The tag is local if the image is."""
@@ -240,7 +239,7 @@ class ImageStore:
         """Return an image that is ready to run, pulling and unpacking it if necessary.
 
         A tag is resolved in the registry on every call. If that fails, a stored image is used
-        instead. A local name is never resolved in a registry.
+        instead. A local name or an image ID is never resolved in a registry.
 
         Args:
             reference: Name of the image.
@@ -253,11 +252,16 @@ class ImageStore:
             ImageError: If the reference is invalid, or the image is not stored and cannot be
                 pulled.
         """
+        found = await self.restore(reference, on_progress)
+        if is_image_id(reference):
+            if found is None:
+                raise ImageError(f"No such image: {reference}")
+            self.catalog.touch(parse_reference(found.references[0]))
+            return found
         try:
             requested = parse_reference(reference)
         except InvalidArgumentError as error:
             raise ImageError(f"{reference!r}: {error}") from None
-        found = await self.restore(reference, on_progress)
         if self.local(requested):
             if found is None:
                 raise _damaged(requested)
@@ -363,25 +367,9 @@ class ImageStore:
         blobs = self.directory / "blobs"
         on_progress(Progress("Pulling"))
         copy = self.registry.copy(pinned, layout, blobs, auth=auth, on_layer=begin, lock=lock)
-        await self._supervise(copy, lambda: _received(layout, blobs, downloading), on_progress)
-
-    async def _supervise(
-        self, copy: Coroutine[None, None, None], written: Callable[[], int], on_progress: OnProgress
-    ) -> None:
-        """Run a copy by skopeo, and abort it if it stalls or the disk runs low."""
-
-        def measure() -> int:
-            check_space(self.directory)
-            return written()
-
-        failures: list[BaseException] = []
-        try:
-            async with TaskGroup() as group:
-                await _watch(group.create_task(copy), measure, on_progress)
-        except* (ImageError, OSError) as failed:
-            failures += causes(failed)
-        if failures:
-            raise failures[0]
+        await supervise(
+            self.directory, copy, lambda: received_bytes(layout, blobs, downloading), on_progress
+        )
 
     async def unpack(self, digest: str, layout: Path, on_progress: OnProgress) -> str:
         """Verify and unpack the layers of a manifest, and return its configuration's digest.
@@ -417,7 +405,7 @@ class ImageStore:
         plain.mkdir(parents=True)
         (layout / "index.json").write_bytes(layout_index(digest, self.blob(digest).stat().st_size))
         copy = self.registry.decompress(layout, self.directory / "blobs", plain)
-        await self._supervise(copy, lambda: measure_tree(plain).size_bytes, _ignore)
+        await supervise(self.directory, copy, lambda: measure_tree(plain).size_bytes, _ignore)
         layers = read_manifest_untrusted((plain / "manifest.json").read_bytes()).layers
         return [plain / layer.removeprefix("sha256:") for layer in layers]
 
@@ -467,31 +455,3 @@ def _damaged(reference: Reference) -> ImageError:
 
 def _key(reference: Reference) -> str:
     return hashlib.sha256(str(reference).encode()).hexdigest()[:32]
-
-
-async def _watch(
-    copying: asyncio.Task[None], received: Callable[[], int], on_progress: OnProgress
-) -> None:
-    """Report download progress until the copy finishes, and raise ImageError if it stalls."""
-    clock = asyncio.get_running_loop().time
-    last, last_at = 0, clock()
-    while not copying.done():
-        await asyncio.wait((copying,), timeout=WATCH_S)
-        now = await asyncio.to_thread(received)
-        if now != last and (copying.done() or clock() >= last_at + PROGRESS_S):
-            last, last_at = now, clock()
-            on_progress(Progress("Downloading", received_bytes=now))
-        elif clock() > last_at + STALLED_S:
-            raise ImageError(
-                f"pull stalled: no data received from the registry for {STALLED_S:.0f} s"
-            )
-
-
-def _received(layout: Path, blobs: Path, downloading: list[str]) -> int:
-    """Return the number of bytes downloaded so far, including partial blobs."""
-    paths = [*layout.glob("*-put-blob*"), *(blobs / it.replace(":", "/") for it in downloading)]
-    size = 0
-    for path in paths:
-        with contextlib.suppress(FileNotFoundError):
-            size += path.stat().st_size
-    return size

@@ -75,7 +75,6 @@ programs.
 """
 _BUILD = "Use `build:` in `hivewire stack deploy`, or build locally and use `docker load`."
 _PLUGINS = "Use overlay networks and `local` volumes."
-_ARCHIVE = "Use `skopeo copy`."
 _REJECTED: Mapping[str, str] = {
     "GET /containers/{id}/changes": "Inspect files with `docker exec`.",
     "GET /containers/{id}/attach/ws": "Use `POST /containers/{id}/attach`.",
@@ -97,11 +96,7 @@ _REJECTED: Mapping[str, str] = {
     "POST /plugins/{name}/upgrade": _PLUGINS,
     "POST /plugins/{name}/push": _PLUGINS,
     "POST /plugins/{name}/set": _PLUGINS,
-    "POST /images/{name}/push": "Push with `podman` or `buildah`.",
     "GET /images/search": "Search on the registry's website.",
-    "GET /images/{name}/get": _ARCHIVE,
-    "GET /images/get": _ARCHIVE,
-    "POST /images/load": _ARCHIVE,
 }
 """The alternative to each endpoint that responds with status 501."""
 _PARTIAL: Mapping[str, str] = {
@@ -121,6 +116,7 @@ _PARTIAL: Mapping[str, str] = {
     "POST /containers/{id}/exec": "`Privileged` is rejected.",
     "POST /build/prune": "Does nothing, because there is no build cache.",
     "POST /images/create": "Pulls one tag for the node's platform. No import.",
+    "POST /images/load": "Only the node's platform. The archive itself cannot use zstd.",
     "POST /auth": "No identity tokens.",
     "GET /system/df": "Reports images and volumes.",
     "POST /volumes/create": "Only the `local` driver.",
@@ -146,6 +142,10 @@ _OWN: Mapping[str, str] = {
     "POST /hivewire/secrets/{id}/rollback": "Restore the previous version of a secret.",
     "POST /hivewire/diagnose": "Find out why a task cannot reach a destination.",
     "GET /hivewire/doctor": "Run the node's diagnostic checks.",
+    "POST /hivewire/image-uploads": "Start an image upload, and list the layers to send.",
+    "PUT /hivewire/image-uploads/{id}/blobs/{digest}": "Upload one layer.",
+    "POST /hivewire/image-uploads/{id}/commit": "Verify and name the uploaded images.",
+    "DELETE /hivewire/image-uploads/{id}": "Cancel an image upload.",
     "GET /hivewire/gossip/members": "List the gossip members known to the node.",
     "GET /hivewire/gossip/tables": "Summarize the node's gossip logs.",
     "GET /hivewire/gossip/tables/{scope}": "List the gossip records of one network.",

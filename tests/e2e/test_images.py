@@ -95,3 +95,22 @@ def test_sdk_manages_images(layout: Layout) -> None:
     assert client.images.prune()["SpaceReclaimed"] == 0
     assert not any("postgres:16" in it["RepoTags"] for it in client.df()["Images"])
     client.close()
+
+
+def test_image_is_saved_loaded_run_by_id_and_pushed(
+    docker: Docker, registry: Registry, tmp_path: Path
+) -> None:
+    name, archive = f"{registry.address}/shop/tool:1", str(tmp_path / "tool.tar")
+    docker("pull", "alpine:saved")
+    docker("tag", "alpine:saved", name)
+    docker("save", "--output", archive, name)
+    assert "Deleted" in docker("rmi", "alpine:saved", name)
+    assert f"Loaded image: {name}" in docker("load", "--input", archive)
+
+    registry.requests.clear()
+    image = docker("image", "inspect", "--format", "{{.Id}}", name)
+    for given in (name, image, image[7:], image[7:19]):
+        assert docker("run", "--rm", given, "cat", "/srv/www/tag") == "saved"
+    assert registry.requests == []
+    assert "1: digest: sha256:" in docker("push", name)
+    docker("rmi", "--force", name)

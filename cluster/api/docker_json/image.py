@@ -33,7 +33,7 @@ def image_summaries(images: Sequence[StoredImage], users: Mapping[str, int]) -> 
             "Id": image.id,
             "ParentId": "",
             "RepoTags": [it.familiar() for it in image.tags],
-            "RepoDigests": [it.familiar() for it in image.digests],
+            "RepoDigests": [it.familiar() for it in image.repo_digests],
             "Created": int(created_at(image)),
             "Size": image.size_bytes,
             "SharedSize": shared[image.id],
@@ -50,7 +50,7 @@ def image_view(image: StoredImage) -> Json:
     return {
         "Id": image.id,
         "RepoTags": [it.familiar() for it in image.tags],
-        "RepoDigests": [it.familiar() for it in image.digests],
+        "RepoDigests": [it.familiar() for it in image.repo_digests],
         "Parent": "",
         "Comment": "",
         "Created": description.created or timestamp(0),

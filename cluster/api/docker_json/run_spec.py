@@ -24,6 +24,7 @@ from cluster.api.docker_json.node_network import split_networks
 from cluster.api.docker_json.request_keys import CONTAINER_CREATE
 from cluster.api.docker_json.service_view import task_spec_view
 from cluster.control.standalone import ConnectContainer, CreateContainer
+from cluster.images.manifest import is_digest
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.model.ids import NetworkId
 from cluster.model.service import NetworkAttachmentSpec, Resources, TaskSpec
@@ -161,6 +162,8 @@ def _container(config: Fields, host: Fields) -> Json:
     for key in ("Command", "Args"):  # clients may send a string instead of a list
         if isinstance(container.get(key), str):
             container[key] = [container[key]]
+    if is_digest(f"sha256:{config.text('Image')}"):  # an ID, which is not a valid reference
+        container["Image"] = f"sha256:{config.text('Image')}"
     if config.has("StopTimeout"):
         container["StopGracePeriod"] = config.integer("StopTimeout") * 1_000_000_000
     container["Mounts"] = [

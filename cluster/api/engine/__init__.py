@@ -18,8 +18,11 @@ Modules:
     execs: The `docker exec` routes, which run additional processes in this node's containers.
     hijack: Hijacked HTTP connections, which carry the standard streams of a container or exec
         process.
+    image_transfers: The routes of `docker load`, `save` and `push`, and the incremental upload of
+        hivewire's CLI.
     images: The `/images` routes, which manage this node's image store.
     port_forward: Forwards a client's connection to any TCP port of a local container.
+    progress: Streams the progress of a pull, push or load as Docker's JSON messages.
     pulls: The `/images/create` route, which implements `docker pull`.
     stats: The `docker top` and `docker stats` routes: a container's processes and resource usage.
     system: The `/_ping`, `/version` and `/info` routes.

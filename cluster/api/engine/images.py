@@ -85,15 +85,16 @@ class ImageRoutes:
         if name.digest:
             raise InvalidArgumentError("refusing to create a tag with a digest reference")
         await self._backend.images.tag(image, name)
+        emit_image_event(self._backend, "tag", image.id, name.familiar())
         return web.Response(status=201)
 
     async def delete(self, request: web.Request) -> web.Response:
         """Remove a tag, and delete the image if that was its last one."""
         collector, name = GarbageCollector(self._backend.images), request.match_info["name"]
         is_forced = query_flag(request, "force")
-        return json_response(
-            _removed_view(await asyncio.to_thread(collector.remove, name, is_forced=is_forced))
-        )
+        removed = await asyncio.to_thread(collector.remove, name, is_forced=is_forced)
+        self._emit_removed(removed)
+        return json_response(_removed_view(removed))
 
     async def prune(self, request: web.Request) -> web.Response:
         """Delete unused images: only untagged ones, or all with the filter `dangling=false`."""
@@ -107,6 +108,9 @@ class ImageRoutes:
             return is_selected and _matches(image, filters, now)
 
         removed = await asyncio.to_thread(GarbageCollector(self._backend.images).prune, is_prunable)
+        self._emit_removed(removed)
+        reclaimed = {"reclaimed": str(removed.freed_bytes)}
+        self._backend.local_events.emit("image", "prune", "", reclaimed)
         return json_response(
             {
                 "ImagesDeleted": _removed_view(removed) or None,
@@ -114,11 +118,21 @@ class ImageRoutes:
             }
         )
 
+    def _emit_removed(self, removed: RemovalResult) -> None:
+        for action, images in (("untag", removed.untagged_ids), ("delete", removed.ids)):
+            for image in images:
+                emit_image_event(self._backend, action, image)
+
     async def _find(self, request: web.Request) -> StoredImage:
         return find(await self._stored(), request.match_info["name"])
 
     async def _stored(self) -> Sequence[StoredImage]:
         return await asyncio.to_thread(self._backend.images.stored)
+
+
+def emit_image_event(backend: LocalNode, action: str, actor: str, name: str = "") -> None:
+    """Report an event about `actor`, an image ID or a reference, which is also the default name."""
+    backend.local_events.emit("image", action, actor, {"name": name or actor})
 
 
 async def summarize(store: ImageStore, images: Sequence[StoredImage]) -> Sequence[Json]:

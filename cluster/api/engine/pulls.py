@@ -2,29 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator
+from functools import partial
 
-import msgspec
 from aiohttp import web
 
-from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.fields import Json
-from cluster.api.engine.images import image_reference
+from cluster.api.engine.images import emit_image_event, image_reference
+from cluster.api.engine.progress import Report, layer_message, stream_progress
 from cluster.api.http.request import Route
-from cluster.api.http.streaming import stream
 from cluster.api.swarm.registries import api_error_for, registry_auth
 from cluster.images.image import ImageError, ImageNotFoundError, Progress
 from cluster.images.reference import Reference
 from cluster.model.errors import NotFoundError, UnimplementedError
 from cluster.model.node import go_architecture
-
-_LAYER_CHARS = 12
-"""The number of digits of a layer's digest that progress messages show."""
-
-_Lines = asyncio.Queue[Json | ImageError | None]
-"""A pull's progress messages, terminated by an error or by None on success."""
 
 
 class PullRoutes:
@@ -47,28 +38,14 @@ class PullRoutes:
         query = request.query
         if "fromSrc" in query:
             raise UnimplementedError(
-                "`docker import` is not supported: push the image to a registry"
+                "`docker import` is not supported: build an image and use `docker load`"
             )
         source = query.get("fromImage", "")
         name = image_reference(source, query.get("tag", ""))
         if not query.get("tag") and ":" not in source.rpartition("/")[2]:
             raise UnimplementedError("`docker pull --all-tags` is not supported: specify a tag")
         self._check_platform(query.get("platform", ""))
-        auth, lines = registry_auth(request), _Lines()
-        async with TaskGroup() as group:
-            pulling = group.create_task(self._pull(name, auth, lines))
-            first = await lines.get()
-            if not isinstance(first, ImageError):
-                response = await stream(request, "application/json", _encoded(first, lines))
-                pulling.cancel()
-                return response
-        # No response has been sent yet, so the status code can report the error. As in Docker, an
-        # image that the client may not access is reported as not found.
-        raise (
-            NotFoundError(str(first))
-            if isinstance(first, ImageNotFoundError)
-            else api_error_for(first)
-        )
+        return await stream_progress(request, partial(self._pull, name, registry_auth(request)))
 
     def _check_platform(self, platform: str) -> None:
         own = f"linux/{go_architecture(self._backend.engine_info().architecture)}"
@@ -77,47 +54,32 @@ class PullRoutes:
                 f"platform {platform} is not supported: this node runs {own} images"
             )
 
-    async def _pull(self, name: Reference, auth: str, lines: _Lines) -> None:
+    async def _pull(self, name: Reference, auth: str, report: Report) -> None:
         images = self._backend.images
         before = images.find(str(name))
 
         def on_progress(progress: Progress) -> None:
-            lines.put_nowait(_progress_line(progress, name))
+            report(_progress_line(progress, name))
 
         try:
             image = await images.pull(name, auth, on_progress)
+        except ImageNotFoundError as failure:  # as in Docker, also if access is denied
+            raise NotFoundError(str(failure)) from failure
         except ImageError as failure:
-            lines.put_nowait(failure)
-            return
+            raise api_error_for(failure) from failure
+        emit_image_event(self._backend, "pull", name.familiar(), name.familiar_name)
         is_new = before is None or before.digest != image.digest
         status = "Downloaded newer image" if is_new else "Image is up to date"
-        lines.put_nowait({"status": f"Digest: {image.digest}"})
-        lines.put_nowait({"status": f"Status: {status} for {name.familiar()}"})
-        lines.put_nowait(None)
+        report({"status": f"Digest: {image.digest}"})
+        report({"status": f"Status: {status} for {name.familiar()}"})
 
 
 def _progress_line(progress: Progress, name: Reference) -> Json:
     """Return a progress message in the JSON format that Docker clients display."""
     version = name.digest or name.tag
     if progress.layer:
-        layer = progress.layer.partition(":")[2][:_LAYER_CHARS]
-        return {"status": progress.status, "progressDetail": {}, "id": layer}
+        return layer_message(progress.status, progress.layer)
     if progress.received_bytes:
         detail = {"current": progress.received_bytes}
         return {"status": progress.status, "progressDetail": detail, "id": version}
     return {"status": f"{progress.status} from {name.path}", "id": version}
-
-
-async def _encoded(first: Json | None, lines: _Lines) -> AsyncIterator[bytes]:
-    line: Json | ImageError | None = first
-    while line is not None:
-        if isinstance(line, ImageError):
-            text = str(line)
-            yield _line({"errorDetail": {"message": text}, "error": text})
-            return
-        yield _line(line)
-        line = await lines.get()
-
-
-def _line(value: Json) -> bytes:
-    return msgspec.json.encode(value) + b"\r\n"

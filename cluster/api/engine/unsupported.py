@@ -21,7 +21,6 @@ _BUILD = (
 _PLUGINS = (
     "use overlay networks, and volumes of the `local` driver, which can also mount NFS and CIFS"
 )
-_ARCHIVE = "use `skopeo copy` to transfer images between archives and registries"
 _WEBSOCKET = "attaching over a WebSocket is not supported: use `POST /containers/{id}/attach`"
 _UNSUPPORTED = (
     ("POST", "/build", "build", _BUILD),
@@ -37,16 +36,12 @@ _UNSUPPORTED = (
         for verb in ("enable", "disable", "upgrade", "push", "set")
     ),
     ("PUT", "/volumes/{id}", "volume update", "create a new volume instead"),
-    ("POST", "/images/{name:.+}/push", "push", _BUILD),
-    ("POST", "/images/load", "load", _ARCHIVE),
-    ("GET", "/images/get", "save", _ARCHIVE),
-    ("GET", "/images/{name:.+}/get", "save", _ARCHIVE),
 )
 """The method, path, Docker CLI command and suggested alternative of each unsupported route."""
 
 
 class UnsupportedRoutes:
-    """Handlers for plugins, builds, and image pushes and archives, which are not supported."""
+    """Handlers for plugins and builds, which are not supported."""
 
     def routes(self) -> list[Route]:
         """Return the routes of the unsupported features."""

@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import os
+import sys
+from collections.abc import Generator, Iterable
+from contextlib import contextmanager
 from datetime import UTC, datetime
+from pathlib import Path
+from typing import IO
+from urllib.parse import urlencode
 
 import click
 
@@ -29,7 +35,11 @@ _HEADERS = {
     "Repository": "REPOSITORY", "Tag": "TAG", "ImageID": "IMAGE ID", "Created": "CREATED",
     "Size": "SIZE",
 }  # fmt: skip
-_LAYER_STEPS = {"Pulling fs layer": 0, "Extracting": 1, "Pull complete": 2}
+_LAYER_STEPS = {
+    "Pulling fs layer": 0, "Extracting": 1, "Pull complete": 2,
+    "Preparing": 0, "Pushing": 1, "Pushed": 2,
+}  # fmt: skip
+_CHUNK_BYTES = 1024 * 1024
 _NONE = "<none>"
 _ALGORITHM = "sha256:"
 
@@ -38,7 +48,8 @@ _ALGORITHM = "sha256:"
 def image() -> None:
     """Manage this node's images.
 
-    Nodes pull images when tasks need them, and remove images that have been unused for a week.
+    Nodes pull images when tasks need them, and remove images that have been unused for a week. A
+    loaded image is kept as long as it has a tag.
     """
 
 
@@ -87,7 +98,7 @@ def pull(*, name: str) -> None:
 
 
 def show_pull(messages: Iterable[JsonObject], draw: DrawBars | None) -> list[str]:
-    """Display the progress of an image pull.
+    """Display the progress of an image pull or push.
 
     Args:
         messages: Progress messages from the daemon.
@@ -110,7 +121,7 @@ def show_pull(messages: Iterable[JsonObject], draw: DrawBars | None) -> list[str
         if not label:
             summary.append(status)
         elif draw:
-            total = len(_LAYER_STEPS) - 1 if status in _LAYER_STEPS else 0
+            total = max(_LAYER_STEPS.values()) if status in _LAYER_STEPS else 0
             text = f"{human_size(received_bytes)} downloaded" if received_bytes else status
             bars[label, bool(received_bytes)] = (label, _LAYER_STEPS.get(status, 0), total, text)
             draw(list(bars.values()))
@@ -120,12 +131,114 @@ def show_pull(messages: Iterable[JsonObject], draw: DrawBars | None) -> list[str
 
 
 @image.command()
+@click.argument("name", help="Image reference: NAME or NAME:TAG.")
+@click.option("-a", "--all-tags", is_flag=True, help="Push all tags of the repository.")
+@click.option("-q", "--quiet", is_flag=True, help="Do not show the progress.")
+def push(*, name: str, all_tags: bool, quiet: bool) -> None:
+    """Upload an image from this node to a registry.
+
+    Uses the credentials that `docker login` or `skopeo login` has saved on this computer.
+    """
+    from cluster.cli.stack.images import login_header  # noqa: PLC0415  (slow to import)
+
+    is_tagged = ":" in name.rpartition("/")[2]
+    if is_tagged and all_tags:
+        raise click.UsageError("a tag cannot be used with --all-tags")
+    query = None if is_tagged or all_tags else {"tag": "latest"}
+    path, headers = f"/images/{segment(name)}/push", login_header(name)
+    with (
+        client().stream(path, query, method="POST", headers=headers) as response,
+        progress_display(quiet=quiet) as draw,
+    ):
+        summary = show_pull(map(decode, response), (lambda _: None) if quiet else draw)
+    for line in [name] if quiet else filter(None, summary):
+        echo(line)
+
+
+@image.command()
+@click.option(
+    "-i",
+    "--input",
+    "source",
+    type=click.Path(exists=True, allow_dash=True, path_type=Path),
+    default="-",
+    help="Archive or OCI layout directory to read instead of standard input.",
+)
+@click.option(
+    "-t", "--tag", "tags", multiple=True, help="Name the image, instead of the archive's names."
+)
+@click.option("-q", "--quiet", is_flag=True, help="Do not show the progress.")
+def load(*, source: Path, tags: tuple[str, ...], quiet: bool) -> None:
+    """Load images from a Docker archive, an OCI archive or an OCI layout.
+
+    Sends only the layers that the node does not have. The archive may be compressed with gzip,
+    bzip2 or xz.
+    """
+    from cluster.cli.upload import STANDARD_INPUT, upload_images  # noqa: PLC0415  (slow to import)
+
+    if source == STANDARD_INPUT and sys.stdin.isatty():
+        raise click.UsageError("no archive to load: use --input or redirect standard input")
+    for loaded in upload_images(client(), source, tags, quiet=quiet):
+        for line in [f": {name}" for name in loaded.names] or [f" ID: {loaded.id}"]:
+            echo(f"Loaded image{line}")
+
+
+@image.command()
+@click.argument("names", nargs=-1, required=True, metavar="IMAGE...", help="Image names or IDs.")
+@click.option(
+    "-o",
+    "--output",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="File to write instead of standard output.",
+)
+def save(*, names: tuple[str, ...], output: Path | None) -> None:
+    """Save images to a tar archive, which is both a Docker archive and an OCI archive."""
+    if output is None and sys.stdout.isatty():
+        raise click.UsageError("refusing to write an archive to a terminal: use --output")
+    path = "/images/get?" + urlencode({"names": names}, doseq=True)
+    try:
+        with client().stream(path) as response, _archive_file(output) as file:
+            while chunk := response.read(_CHUNK_BYTES):
+                file.write(chunk)
+    except OSError as error:
+        raise CliError(f"failed to write {output or 'the archive'}: {error.strerror}") from None
+
+
+@contextmanager
+def _archive_file(path: Path | None) -> Generator[IO[bytes]]:
+    """Yield standard output, or a file that replaces `path` only if it is complete."""
+    if path is None:
+        yield sys.stdout.buffer
+    elif path.is_symlink() or (path.exists() and not path.is_file()):  # such as /dev/stdout
+        with path.open("wb") as file:
+            yield file
+    else:
+        partial = path.with_name(f".{path.name}.{os.getpid()}")
+        try:
+            with open(
+                partial, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)
+            ) as file:
+                yield file
+            partial.rename(path)
+        finally:
+            partial.unlink(missing_ok=True)
+
+
+@image.command()
 @click.argument("names", nargs=-1, required=True, metavar="IMAGE...", help="Image names or IDs.")
 @format_option
 def inspect(*, names: tuple[str, ...], style: str) -> None:
     """Display detailed information on one or more images."""
     daemon = client()
     show_objects([daemon.get(f"/images/{segment(name)}/json") for name in names], style)
+
+
+@image.command()
+@click.argument("source", help="Image name or ID.")
+@click.argument("target", help="New name: NAME or NAME:TAG.")
+def tag(*, source: str, target: str) -> None:
+    """Give an image another name, for example to push it to a registry."""
+    client().post(f"/images/{segment(source)}/tag", {"repo": target})
 
 
 @image.command("rm")

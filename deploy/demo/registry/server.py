@@ -1,4 +1,4 @@
-"""HTTP server that implements the pull endpoints of OCI distribution-spec 1.0.
+"""HTTP server that implements the pull and push endpoints of OCI distribution-spec 1.0.
 
 Repositories under `private/` require `USER` and `PASSWORD`.
 """
@@ -26,6 +26,7 @@ REGISTRIES = ("docker.io", "gcr.io", "ghcr.io", "mcr.microsoft.com", "public.ecr
               "registry.gitlab.com", "registry.k8s.io", "registry.example.com",
               "registry.example:5000")  # fmt: skip
 """Registries that `write_registries_conf` redirects to the test registry."""
+_UPLOAD = re.compile(r"/v2/(?P<name>.+)/blobs/uploads/(?P<id>\d*)(?:\?.*)?")
 _PATH = re.compile(r"/v2/(?P<name>.+)/(?P<kind>manifests|blobs)/(?P<reference>[^/]+)")
 
 
@@ -54,6 +55,9 @@ class Registry(ThreadingHTTPServer):
         self._host = host
         self.images = dict(images or {})
         self.blobs: dict[str, Blob] = {}
+        self.pushed: dict[str, Blob] = {}
+        """Manifests that clients have pushed, keyed by `name:tag`."""
+        self.uploads: list[bytearray] = []
         self.requests: list[str] = []
         """Successful manifest and blob requests, as `METHOD name kind reference`."""
 
@@ -67,6 +71,8 @@ class Registry(ThreadingHTTPServer):
         """Return the index or manifest for a tag or digest, or None if it does not exist."""
         if reference.startswith("sha256:"):
             return self.blobs.get(reference)
+        if pushed := self.pushed.get(f"{name}:{reference}"):
+            return pushed
         image = self.images.get(f"{name}:{reference}") or _image_of(name, reference)
         if image is None:
             return None
@@ -104,7 +110,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._reject(404, "NAME_UNKNOWN")
             return
         name, kind, reference = match.group("name", "kind", "reference")
-        if PRIVATE in name and self.headers.get("Authorization") != f"Bearer {USER}":
+        if not self._may_access(name):
             self._reject(401, "UNAUTHORIZED")
             return
         blobs = self.registry.blobs
@@ -116,6 +122,48 @@ class _Handler(BaseHTTPRequestHandler):
         self._respond(200, blob.content, blob.media_type, {"Docker-Content-Digest": blob.digest})
 
     do_HEAD = do_GET  # noqa: N815
+
+    def do_PUT(self) -> None:
+        """Accept a manifest, or start, continue or complete the upload of a blob."""
+        body = self._read_body()
+        match = _UPLOAD.fullmatch(self.path) or _PATH.fullmatch(self.path)
+        if match is None or not self._may_access(match["name"]):
+            self._reject(401, "UNAUTHORIZED")
+        elif match.re is _PATH:
+            manifest = Blob(body, self.headers.get("Content-Type", ""))
+            self.registry.pushed[f"{match['name']}:{match['reference']}"] = manifest
+            self._store(manifest)
+        else:
+            self._upload(match["name"], match["id"], body)
+
+    do_POST = do_PATCH = do_PUT  # noqa: N815
+
+    def _upload(self, name: str, upload: str, body: bytes) -> None:
+        content = self.registry.uploads[int(upload)] if upload else bytearray()
+        content += body
+        if not upload:
+            self.registry.uploads.append(content)
+            upload = str([it is content for it in self.registry.uploads].index(True))
+        if self.command == "PUT":
+            self._store(Blob(bytes(content)))
+        else:
+            self._respond(202, b"", headers={"Location": f"/v2/{name}/blobs/uploads/{upload}"})
+
+    def _store(self, blob: Blob) -> None:
+        self.registry.blobs[blob.digest] = blob
+        self._respond(201, b"", headers={"Docker-Content-Digest": blob.digest})
+
+    def _read_body(self) -> bytes:
+        if "Transfer-Encoding" not in self.headers:
+            return self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        body = b""
+        while size := int(self.rfile.readline(), 16):
+            body += self.rfile.read(size + 2)[:size]
+        self.rfile.readline()
+        return body
+
+    def _may_access(self, name: str) -> bool:
+        return PRIVATE not in name or self.headers.get("Authorization") == f"Bearer {USER}"
 
     def _give_token(self) -> None:
         """Issue a bearer token: the user's for valid credentials, an anonymous one for none."""

@@ -117,7 +117,6 @@ async def test_api_version_is_reported_and_enforced(outside: Caller) -> None:
 
 async def test_unsupported_features_suggest_alternatives(outside: Caller) -> None:
     assert "`podman build`" in await outside.refused("POST", "/v1.51/build", 501)
-    assert "`skopeo copy`" in await outside.refused("GET", "/images/a/b:1/get", 501)
     assert (await outside.post("/build/prune"))["SpaceReclaimed"] == 0  # for `docker system prune`
 
 

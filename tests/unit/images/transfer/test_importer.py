@@ -17,16 +17,13 @@ from cluster.images.store import ImageStore
 from cluster.images.transfer.importer import NewImage, add_images
 from deploy.demo.registry import packing
 from deploy.demo.registry.server import Registry
+from tests.image_archives import text_layer
 from tests.prerequisites import IMAGES, requires
 from tests.unit.images.test_gc import now
 
 pytestmark = requires(IMAGES)
 
 NAME = parse_reference("shop-web")
-
-
-def layer(text: str) -> packing.Layer:
-    return packing.layer([packing.Entry("file", text.encode())])
 
 
 async def add(store: ImageStore, *layers: packing.Layer) -> Entry:
@@ -46,7 +43,7 @@ def contents(store: ImageStore) -> list[Path]:
 async def test_local_name_is_not_resolved_in_registry_until_it_is_pulled(
     image_store: ImageStore, registry: Registry
 ) -> None:
-    entry = await add(image_store, layer("mine"))
+    entry = await add(image_store, text_layer("mine"))
     registry.requests.clear()
 
     assert (await image_store.ensure("shop-web")).id == entry.config
@@ -64,16 +61,16 @@ async def test_local_image_expires_only_after_it_lost_its_tag(
     image_store: ImageStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(GarbageCollector, "_disk_used", lambda _: 0.99)
-    old, new = await add(image_store, layer("old")), await add(image_store, layer("new"))
+    old, new = await add(image_store, text_layer("old")), await add(image_store, text_layer("new"))
 
     assert GarbageCollector(image_store).collect(now() + 2 * KEEP_S).ids == (old.config,)
     assert image_store.blob(image_store.manifest(new.manifest).layers[0]).exists()
 
 
 async def test_image_with_wrong_diff_id_leaves_nothing_behind(image_store: ImageStore) -> None:
-    forged = packing.Layer(layer("evil").blob, layer("good").diff_id)
+    forged = packing.Layer(text_layer("evil").blob, text_layer("good").diff_id)
     with pytest.raises(ImageError, match="invalid diff ID"):
-        await add(image_store, layer("base"), forged)
+        await add(image_store, text_layer("base"), forged)
     assert contents(image_store) == []
 
 

@@ -1,0 +1,269 @@
+"""Uploads images from an archive or an OCI layout, sending only the layers that the node lacks.
+
+Layers are compared by diff ID, so it does not matter how the builder compressed them. The node's
+side of the protocol is in `cluster.api.engine.image_transfers`.
+"""
+
+from __future__ import annotations
+
+import base64
+import gzip
+import hashlib
+import io
+import sys
+import tarfile
+import tempfile
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import cast
+
+from cluster.cli.terminal.output import Bar, DrawBars, echo, progress_display, short
+from cluster.client.api import Client
+from cluster.client.errors import CliError
+from cluster.images.image import ImageError
+from cluster.images.layer_archive import GZIP_MAGIC
+from cluster.images.manifest import MANIFEST_BYTES_MAX
+from cluster.images.transfer.archive import (
+    CHUNK_BYTES,
+    ZSTD_MAGIC,
+    ArchiveError,
+    check_named_digest,
+    read_files_untrusted,
+)
+from cluster.images.transfer.layout import (
+    ArchivedImage,
+    read_images_untrusted,
+    read_names_untrusted,
+)
+from cluster.model.units import human_size
+
+STANDARD_INPUT = Path("-")
+GZIP_LEVEL = 1
+"""The fastest level. The default takes three times as long, for layers that are 10% smaller."""
+REDRAW_S = 0.1
+_UPLOADS = "/hivewire/image-uploads"
+_TAR_MAGIC, _TAR_MAGIC_OFFSET = b"ustar", 257
+
+
+@dataclass(frozen=True, slots=True)
+class Uploaded:
+    """An image that the node has stored."""
+
+    id: str
+    digest: str
+    """Digest of the node's manifest, by which services pin the image."""
+    names: tuple[str, ...]
+    layers: tuple[str, ...]
+    """Diff IDs of all layers, lowest first."""
+    sent: tuple[str, ...]
+    """Diff IDs of the layers that the node lacked."""
+    sent_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Slice:
+    """A range of bytes in a file."""
+
+    path: Path
+    offset: int
+    size_bytes: int
+
+    def chunks(self) -> Iterator[bytes]:
+        with self.path.open("rb") as file:
+            file.seek(self.offset)
+            for done in range(0, self.size_bytes, CHUNK_BYTES):
+                yield file.read(min(CHUNK_BYTES, self.size_bytes - done))
+
+    def start(self, size_bytes: int) -> bytes:
+        return b"".join(replace(self, size_bytes=min(size_bytes, self.size_bytes)).chunks())
+
+
+_Files = Callable[[str], _Slice | None]
+
+
+def upload_images(
+    daemon: Client, source: Path, names: Sequence[str] = (), *, quiet: bool = False
+) -> list[Uploaded]:
+    """Store the images of an archive or a layout on the daemon's node, and show the progress.
+
+    Args:
+        daemon: The node.
+        source: An OCI layout directory, a Docker or OCI archive, or `STANDARD_INPUT`.
+        names: Tags that replace those in `source`, which must then contain one image.
+        quiet: Show no progress.
+
+    Raises:
+        CliError: If `source` cannot be read, or the node rejects an image.
+    """
+    architecture = daemon.get("/version").text("Arch")
+    try:
+        with _opened(source) as (files, scratch), progress_display(quiet=quiet) as draw:
+            images = _read_images(files, architecture, names)
+            return _Upload(daemon, files, scratch, _Display(draw, is_quiet=quiet)).run(images)
+    except ArchiveError as error:
+        raise CliError(f"invalid image archive: {error}") from None
+    except ImageError as error:
+        raise CliError(str(error)) from None
+    except OSError as error:
+        raise CliError(f"failed to upload {source}: {error}") from None
+
+
+def _read_images(files: _Files, architecture: str, names: Sequence[str]) -> list[ArchivedImage]:
+    def read(name: str) -> bytes | None:
+        file = files(name)
+        return None if file is None else file.start(MANIFEST_BYTES_MAX + 1)
+
+    images = read_images_untrusted(read, architecture)
+    if not names:
+        return images
+    if len(images) > 1:
+        raise CliError(f"failed to name the image: expected one image, found {len(images)}")
+    return [replace(images[0], names=read_names_untrusted(names))]
+
+
+@contextmanager
+def _opened(source: Path) -> Generator[tuple[_Files, Path]]:
+    """Yield the files of an archive or a layout, and a temporary directory."""
+    with ExitStack() as stack:
+        scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="hivewire-")))
+        if source == STANDARD_INPUT:
+            yield _spool(cast("io.BufferedIOBase", sys.stdin.buffer), scratch / "files"), scratch
+        elif source.is_dir():
+            yield lambda name: _whole(source / name) if (source / name).is_file() else None, scratch
+        else:
+            file = stack.enter_context(source.open("rb"))
+            if source.is_file() and file.peek()[_TAR_MAGIC_OFFSET:].startswith(_TAR_MAGIC):
+                found = read_files_untrusted(
+                    file, lambda member, _: _Slice(source, member.offset_data, member.size)
+                )
+                yield found.get, scratch
+            else:
+                yield _spool(file, scratch / "files"), scratch
+
+
+def _whole(path: Path) -> _Slice:
+    return _Slice(path, 0, path.stat().st_size)
+
+
+def _spool(archive: io.BufferedIOBase, path: Path) -> _Files:
+    """Copy the files of a compressed or piped archive, which cannot be read twice, to `path`."""
+    with path.open("wb") as spool:
+
+        def keep(member: tarfile.TarInfo, chunks: Iterator[bytes]) -> _Slice:
+            offset = spool.tell()
+            spool.writelines(chunks)
+            return _Slice(path, offset, member.size)
+
+        return read_files_untrusted(archive, keep).get
+
+
+class _Display:
+    """Shows one progress bar for each layer, or without a terminal, one line."""
+
+    def __init__(self, draw: DrawBars | None, *, is_quiet: bool) -> None:
+        self._draw = draw
+        self._is_quiet = is_quiet
+        self._bars: dict[str, Bar] = {}
+        self._drawn_at = 0.0
+
+    def show(self, layer: str, status: str, done_bytes: int = 0, total_bytes: int = 0) -> None:
+        self._bars[layer] = (_label(layer), done_bytes, total_bytes, status)
+        if self._draw and time.monotonic() > self._drawn_at + REDRAW_S:
+            self._draw(list(self._bars.values()))
+            self._drawn_at = time.monotonic()
+
+    def finish(self, layer: str, status: str) -> None:
+        self._drawn_at = 0.0
+        self.show(layer, status, 1, 1)
+        if not (self._draw or self._is_quiet):
+            echo(f"{_label(layer)}: {status}")
+
+    def track(self, layer: str, status: str, file: _Slice) -> Iterator[bytes]:
+        """Yield the content of a file, and show how much of it was consumed."""
+        done_bytes = 0
+        for chunk in file.chunks():
+            yield chunk
+            done_bytes += len(chunk)
+            text = f"{status} {human_size(done_bytes)}/{human_size(file.size_bytes)}"
+            self.show(layer, text, done_bytes, file.size_bytes)
+
+
+def _label(diff_id: str) -> str:
+    return short(diff_id.partition(":")[2])
+
+
+@dataclass(frozen=True, slots=True)
+class _Upload:
+    daemon: Client
+    files: _Files
+    scratch: Path
+    display: _Display
+
+    def run(self, images: Sequence[ArchivedImage]) -> list[Uploaded]:
+        configs = [base64.b64encode(image.config).decode() for image in images]
+        started = self.daemon.post(_UPLOADS, body={"Configs": configs})
+        path = f"{_UPLOADS}/{started.text('ID')}"
+        blobs = started.fields("Layers")
+        layers = dict(layer for image in images for layer in image.layers)
+        names = {image.id: tuple(it.familiar() for it in image.names) for image in images}
+        sent_bytes: dict[str, int] = {}
+        try:
+            for layer in layers:
+                self.display.show(layer, "Waiting")
+            for layer, name in layers.items():
+                if blobs.get(layer):
+                    self.display.finish(layer, "Layer already exists")
+                else:
+                    blobs[layer], sent_bytes[layer] = self._send(path, layer, name)
+            named = [{"ID": image, "Names": tags} for image, tags in names.items()]
+            stored = self.daemon.post(f"{path}/commit", body={"Images": named, "Layers": blobs})
+        except BaseException:
+            with suppress(CliError):  # the node has deleted it already, or does so later
+                self.daemon.delete(path)
+            raise
+        uploaded: list[Uploaded] = []
+        for image, result in zip(images, stored.items("Images"), strict=True):
+            diff_ids = tuple(layer for layer, _ in image.layers)
+            sent = tuple(layer for layer in sent_bytes if layer in diff_ids)
+            size_bytes = sum(sent_bytes[layer] for layer in sent)
+            digest = result.text("Digest")
+            uploaded.append(Uploaded(image.id, digest, names[image.id], diff_ids, sent, size_bytes))
+        return uploaded
+
+    def _send(self, path: str, layer: str, name: str) -> tuple[str, int]:
+        """Send one layer, compressed, and return the digest and the size of the blob."""
+        file = self.files(name)
+        if file is None:
+            raise ArchiveError(f"{name!r} is missing")
+        if file.start(len(ZSTD_MAGIC)).startswith((GZIP_MAGIC, ZSTD_MAGIC)):
+            digest = _digest(self.display.track(layer, "Verifying", file))
+            check_named_digest(name, digest)
+        else:
+            file = _compress(self.display.track(layer, "Compressing", file), self.scratch / "layer")
+            digest = _digest(file.chunks())
+        self.daemon.request(
+            "PUT",
+            f"{path}/blobs/{digest}",
+            body=self.display.track(layer, "Uploading", file),
+            headers={"Content-Length": str(file.size_bytes)},
+        )
+        self.display.finish(layer, f"Uploaded {human_size(file.size_bytes)}")
+        return digest, file.size_bytes
+
+
+def _compress(chunks: Iterable[bytes], path: Path) -> _Slice:
+    # Without a name and a time in the header, the same layer always becomes the same blob.
+    with path.open("wb") as file, gzip.GzipFile("", "wb", GZIP_LEVEL, file, mtime=0) as compressed:
+        for chunk in chunks:
+            compressed.write(chunk)
+    return _whole(path)
+
+
+def _digest(chunks: Iterable[bytes]) -> str:
+    content = hashlib.sha256()
+    for chunk in chunks:
+        content.update(chunk)
+    return f"sha256:{content.hexdigest()}"

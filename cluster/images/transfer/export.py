@@ -1,0 +1,167 @@
+"""Sends stored images out: as an archive for `docker save`, or to a registry for `docker push`.
+
+The blobs are staged first, so that removing an image does not disturb a transfer in progress.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import tarfile
+from collections.abc import AsyncIterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import msgspec
+
+from cluster.images.catalog import Entry
+from cluster.images.image import ImageError, OnProgress, Progress
+from cluster.images.inventory import StoredImage, find
+from cluster.images.manifest import IMAGE_TYPE
+from cluster.images.reference import Reference, parse_reference
+from cluster.images.staging import Staging
+from cluster.images.store import ImageStore
+from cluster.images.transfer.archive import CHUNK_BYTES
+from cluster.images.transfer.layout import DOCKER_INDEX, FULL_NAME, OCI_INDEX, REF_NAME, blob_name
+from cluster.images.transfer.load import oci_manifest
+from cluster.model.errors import InvalidArgumentError
+
+
+@dataclass(frozen=True, slots=True)
+class Selected:
+    """An image to save, with the tags that the archive gives it."""
+
+    image: StoredImage
+    tags: tuple[Reference, ...]
+
+
+def select(images: Sequence[StoredImage], names: Sequence[str]) -> list[Selected]:
+    """Return the images that `docker save` writes for its arguments.
+
+    As in Docker, a repository stands for all of its tags, and an ID or a digest for no tag.
+
+    Raises:
+        NotFoundError: If a name matches no image.
+        InvalidArgumentError: If an ID prefix matches several images.
+    """
+    selected: dict[str, Selected] = {}
+    for name in names:
+        tagged = [(it, (tag,)) for it in images for tag in it.tags if selects(name, tag)]
+        for image, tags in tagged or [(find(images, name), ())]:
+            before = selected[image.id].tags if image.id in selected else ()
+            selected[image.id] = Selected(image, tuple(dict.fromkeys((*before, *tags))))
+    return list(selected.values())
+
+
+def selects(name: str, tag: Reference) -> bool:
+    """Return whether `name` is the tag `tag`, or its repository."""
+    try:
+        reference = parse_reference(name)
+    except InvalidArgumentError:
+        return False
+    is_repository = ":" not in name.rpartition("/")[2]
+    return bool(tag.tag) and tag == (
+        replace(reference, tag=tag.tag) if is_repository else reference
+    )
+
+
+def archive_files(
+    store: ImageStore, staging: Staging, images: Sequence[Selected]
+) -> dict[str, bytes | Path]:
+    """Return the files of an archive that is both a Docker archive and an OCI layout. Blocks.
+
+    Raises:
+        ImageError: If the store no longer has the layer archives of an image.
+    """
+    files: dict[str, bytes | Path] = {}
+    docker_index: list[object] = []
+    oci_index: list[object] = []
+    for selected in images:
+        config = selected.image.id
+        layers = store.manifest(_stage(store, staging, selected.image.names).manifest).layers
+        files |= {blob_name(it): staging.path(it) for it in (config, *layers)}
+        manifest = oci_manifest(staging, config, layers)
+        digest = f"sha256:{hashlib.sha256(manifest).hexdigest()}"
+        files[blob_name(digest)] = manifest
+        listed = {"mediaType": IMAGE_TYPE, "digest": digest, "size": len(manifest)}
+        named = [{FULL_NAME: str(tag), REF_NAME: tag.tag} for tag in selected.tags]
+        oci_index += [{**listed, "annotations": it} for it in named] or [listed]
+        docker_index.append(
+            {
+                "Config": blob_name(config),
+                "RepoTags": [tag.familiar() for tag in selected.tags] or None,
+                "Layers": list(map(blob_name, layers)),
+            }
+        )
+    return files | {
+        "oci-layout": msgspec.json.encode({"imageLayoutVersion": "1.0.0"}),
+        OCI_INDEX: msgspec.json.encode({"schemaVersion": 2, "manifests": oci_index}),
+        DOCKER_INDEX: msgspec.json.encode(docker_index),
+    }
+
+
+async def tar_stream(files: Mapping[str, bytes | Path]) -> AsyncIterator[bytes]:
+    """Yield a tar archive of files, each of which is given by its content or its path."""
+    for name, source in files.items():
+        header = tarfile.TarInfo(name)
+        header.size = len(source) if isinstance(source, bytes) else source.stat().st_size
+        yield header.tobuf()
+        if isinstance(source, bytes):
+            yield source
+        else:
+            with source.open("rb") as file:
+                while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
+                    yield chunk
+        yield bytes(-header.size % tarfile.BLOCKSIZE)
+    yield bytes(2 * tarfile.BLOCKSIZE)
+
+
+async def push(
+    store: ImageStore, entry: Entry, auth: str, on_progress: OnProgress
+) -> tuple[str, int]:
+    """Push a tag to its registry. The blobs are sent as stored, so that no digest changes.
+
+    Args:
+        store: The store.
+        entry: The catalog entry of the tag.
+        auth: Credentials, in the format of Docker's X-Registry-Auth header.
+        on_progress: Called with `Preparing`, `Pushing` and `Pushed` for each layer.
+
+    Returns:
+        The digest of the manifest, and its size in bytes.
+
+    Raises:
+        ImageError: If the layer archives are no longer stored, or the registry rejects the image.
+        OSError: If the disk is full.
+    """
+    name = entry.reference
+    async with store.staging.temporary() as staging:
+        await asyncio.to_thread(_stage, store, staging, [entry])
+        manifest, layers = store.read_blob(entry.manifest), store.manifest(entry.manifest).layers
+        (staging.directory / "manifest.json").write_bytes(manifest)  # completes skopeo's `dir:`
+        for layer in layers:
+            on_progress(Progress("Preparing", layer))
+        await store.registry.push(
+            staging.directory, name, auth, lambda layer: on_progress(Progress("Pushing", layer))
+        )
+    for layer in layers:
+        on_progress(Progress("Pushed", layer))
+    pinned = replace(name, tag="", digest=entry.manifest)
+    if store.catalog.find(name) == entry and store.catalog.find(pinned) is None:
+        await store.save_name(
+            msgspec.structs.replace(entry, name=str(pinned), digest=pinned.digest)
+        )
+    return entry.manifest, len(manifest)
+
+
+def _stage(store: ImageStore, staging: Staging, entries: Sequence[Entry]) -> Entry:
+    """Stage the blobs of the first entry that has all of them, and return that entry."""
+    for entry in entries:
+        with contextlib.suppress(FileNotFoundError):
+            if all(map(staging.reuse, store.blobs_of(entry, with_layers=True))):
+                return entry
+    raise ImageError(
+        f"the layer archives of {entries[0].reference.familiar()} were deleted when the disk was "
+        "nearly full: remove the image and pull it again"
+    )

@@ -1,0 +1,232 @@
+"""Turns an archive or an upload into local images.
+
+Layers are identified by diff ID, so a layer that the store has is used however it was compressed.
+The sender's manifest would name other blobs, so the node writes its own. An image that is already
+stored keeps its manifest, and therefore its digest: loading it again restarts no service.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+from asyncio.subprocess import PIPE
+from collections.abc import AsyncIterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import cast
+
+import msgspec
+
+from cluster.images.catalog import Entry
+from cluster.images.image import ImageError, OnProgress
+from cluster.images.layer_archive import GZIP_MAGIC
+from cluster.images.manifest import (
+    IMAGE_TYPE,
+    MANIFEST_BYTES_MAX,
+    ImageDescription,
+    read_description_untrusted,
+)
+from cluster.images.reference import Reference
+from cluster.images.staging import Staging
+from cluster.images.store import ImageStore
+from cluster.images.transfer.archive import ZSTD_MAGIC
+from cluster.images.transfer.importer import NewImage, add_images
+from cluster.images.transfer.layout import read_images_untrusted
+from cluster.linux.confinement import helper_command
+from cluster.model.node import go_architecture
+
+_CONFIG_TYPE = "application/vnd.oci.image.config.v1+json"
+_LAYER_TYPE = "application/vnd.oci.image.layer.v1.tar"
+
+
+@dataclass(frozen=True, slots=True)
+class StagedImage:
+    """An image whose configuration is staged."""
+
+    id: str
+    names: tuple[Reference, ...]
+
+
+def own_architecture() -> str:
+    """Return the architecture of the images that this host runs, such as `amd64`."""
+    machine = os.uname().machine
+    return "arm" if machine.startswith("armv") else go_architecture(machine)
+
+
+async def stage_archive(
+    staging: Staging, chunks: AsyncIterable[bytes]
+) -> tuple[list[StagedImage], dict[str, str]]:
+    """Stage an untrusted archive, and return the arguments `images` and `layers` for `load`.
+
+    Raises:
+        ImageError: If the archive is invalid or does not fit on the disk.
+    """
+    files = await _extract(staging, chunks)
+
+    def read(name: str) -> bytes | None:
+        return _read(staging, files[name]) if name in files else None
+
+    images = await asyncio.to_thread(read_images_untrusted, read, own_architecture())
+    layers = {diff_id: files[name] for it in images for diff_id, name in it.layers if name in files}
+    return [StagedImage(image.id, image.names) for image in images], layers
+
+
+async def _extract(staging: Staging, chunks: AsyncIterable[bytes]) -> dict[str, str]:
+    """Run `extractor`, and return the digests of the archive's files by name."""
+    command = helper_command("cluster.images.transfer.extractor", str(staging.directory))
+    process = await asyncio.create_subprocess_exec(
+        *command, stdin=PIPE, stdout=PIPE, stderr=PIPE, env={}
+    )
+    pipe = cast("asyncio.StreamWriter", process.stdin)
+    try:
+        async for chunk in chunks:
+            try:
+                pipe.write(chunk)
+                await pipe.drain()
+            except ConnectionError:  # the extractor has failed
+                break
+        pipe.close()
+        output, error = await process.communicate()
+    finally:
+        if process.returncode is None:
+            process.kill()
+            pipe.close()
+            await process.communicate()
+    if process.returncode != 0:
+        raise ImageError(error.decode(errors="replace").strip() or "failed to read image archive")
+    return cast("dict[str, str]", json.loads(output))
+
+
+def stage_stored_layers(
+    store: ImageStore, staging: Staging, image_ids: Sequence[str]
+) -> dict[str, str]:
+    """Stage the layers of some images that the store already has. Blocks.
+
+    Args:
+        store: The store.
+        staging: Holds the images' configurations.
+        image_ids: The digests of those configurations.
+
+    Returns:
+        For the diff ID of each layer, the digest of its blob, or "" if the layer is missing.
+
+    Raises:
+        ImageError: If a configuration is missing, invalid, or for another platform.
+    """
+    layers = {it: "" for image in image_ids for it in _describe(staging, image).diff_ids}
+    for entry in _complete_entries(store):
+        with contextlib.suppress(ImageError, FileNotFoundError):  # removed meanwhile
+            blobs = store.manifest(entry.manifest).layers
+            for diff_id, blob in zip(store.describe(entry).diff_ids, blobs, strict=False):
+                if layers.get(diff_id) == "" and staging.reuse(blob):
+                    layers[diff_id] = blob
+    return layers
+
+
+async def load(
+    store: ImageStore,
+    staging: Staging,
+    images: Sequence[StagedImage],
+    layers: Mapping[str, str],
+    on_progress: OnProgress = lambda _: None,
+) -> list[Entry]:
+    """Verify staged images and store them under local names: all of them, or none.
+
+    Args:
+        store: The store.
+        staging: Holds the configurations, and the layers that the store lacks.
+        images: The images.
+        layers: The digest of the staged blob that is claimed to contain each layer, by diff ID.
+        on_progress: Called as layers are unpacked.
+
+    Returns:
+        For each image, a catalog entry that names it by digest.
+
+    Raises:
+        ImageError: If an image is incomplete, invalid or for another platform.
+        OSError: If the disk is nearly full.
+    """
+
+    def prepare() -> list[NewImage]:
+        stored = stage_stored_layers(store, staging, [image.id for image in images])
+        blobs = {diff_id: blob or layers.get(diff_id, "") for diff_id, blob in stored.items()}
+        entries = _complete_entries(store)
+        return [
+            NewImage(
+                _stored_manifest(store, staging, [it for it in entries if it.config == image.id])
+                or _new_manifest(staging, image.id, blobs),
+                image.names,
+            )
+            for image in images
+        ]
+
+    return await add_images(store, staging, await asyncio.to_thread(prepare), on_progress)
+
+
+def oci_manifest(staging: Staging, config: str, layers: Sequence[str]) -> bytes:
+    """Return an OCI manifest for staged blobs, which are given by digest."""
+
+    def descriptor(digest: str, media_type: str) -> dict[str, object]:
+        size_bytes = staging.path(digest).stat().st_size
+        return {"mediaType": media_type, "digest": digest, "size": size_bytes}
+
+    return msgspec.json.encode(
+        {
+            "schemaVersion": 2,
+            "mediaType": IMAGE_TYPE,
+            "config": descriptor(config, _CONFIG_TYPE),
+            "layers": [descriptor(it, _layer_type(staging, it)) for it in layers],
+        }
+    )
+
+
+def _layer_type(staging: Staging, digest: str) -> str:
+    with staging.path(digest).open("rb") as file:
+        start = file.read(len(ZSTD_MAGIC))
+    if start.startswith(GZIP_MAGIC):
+        return f"{_LAYER_TYPE}+gzip"
+    return f"{_LAYER_TYPE}+zstd" if start == ZSTD_MAGIC else _LAYER_TYPE
+
+
+def _complete_entries(store: ImageStore) -> list[Entry]:
+    """Return one entry for each manifest of an unpacked image, in a stable order, local first."""
+    entries = sorted((it for it, _ in store.catalog.entries()), key=lambda it: it.is_local)
+    unique = {entry.manifest: entry for entry in entries}.values()
+    return sorted(filter(store.image, unique), key=lambda it: (not it.is_local, it.manifest))
+
+
+def _stored_manifest(store: ImageStore, staging: Staging, entries: Sequence[Entry]) -> str:
+    """Stage the first of the entries' manifests whose blobs are all stored, and return it or ""."""
+    for entry in entries:
+        with contextlib.suppress(ImageError, FileNotFoundError):
+            if all(map(staging.reuse, store.blobs_of(entry, with_layers=True))):
+                return entry.manifest
+    return ""
+
+
+def _new_manifest(staging: Staging, image_id: str, blobs: Mapping[str, str]) -> str:
+    diff_ids = _describe(staging, image_id).diff_ids
+    for diff_id in diff_ids:
+        if not blobs[diff_id] or not staging.path(blobs[diff_id]).exists():
+            raise ImageError(f"incomplete image {image_id}: layer {diff_id} is missing")
+    return staging.put(oci_manifest(staging, image_id, [blobs[it] for it in diff_ids]))
+
+
+def _describe(staging: Staging, image_id: str) -> ImageDescription:
+    try:
+        image = read_description_untrusted(_read(staging, image_id))
+    except FileNotFoundError:
+        raise ImageError(f"incomplete image {image_id}: its configuration is missing") from None
+    platform, own = f"{image.os}/{image.architecture}", f"linux/{own_architecture()}"
+    if platform != own:
+        raise ImageError(
+            f"image {image_id} is for platform {platform[:50]!r}, but this node runs {own}: "
+            f"build it with `--platform {own}`"
+        )
+    return image
+
+
+def _read(staging: Staging, digest: str) -> bytes:
+    with staging.path(digest).open("rb") as file:
+        return file.read(MANIFEST_BYTES_MAX + 1)
