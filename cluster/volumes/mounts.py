@@ -4,7 +4,8 @@ The runtime calls `TaskMounts.prepare` before a task starts, and `TaskMounts.rel
 removed. This module resolves paths on the host, and the pure `plan` module orders the mounts.
 
 Docker's well-known paths are redirected: binding the Docker socket mounts the node's API socket,
-and binding /var/lib/docker mounts the directory with the node's volumes.
+and binding /var/lib/docker mounts the directory with the node's volumes. A mount of a parent
+directory such as /var/run does not include the API socket (see decision 0046).
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from cluster.volumes.plan import MountPoint, plan, with_volumes_of
 from cluster.volumes.store import AttachedVolume, VolumeStore
 
 DOCKER_ROOT = Path("/var/lib/docker")
+HOST_SOCKET = Path("/run/docker.sock")
 _SHOWN = ("volumes", "containers")
 """Subdirectories that tools expect in `DOCKER_ROOT`. `containers` stays empty: it has no logs."""
 _MOUNTINFO = Path("/proc/self/mountinfo")
@@ -103,7 +105,7 @@ class TaskMounts:
         for mount in found:
             if mount.kind is MountKind.BIND:
                 sources[mount.target] = self._source(mount, private)
-        return plan(found, sources, private)
+        return plan(found, sources, private, str(HOST_SOCKET))
 
     def _private_aliases(self) -> list[str]:
         """Return the node's private paths, including their aliases through other mounts."""

@@ -2,6 +2,7 @@
 
 Invariants:
 - A mount always comes after the mounts of its parent directories.
+- Mounting the API socket into the host's /run creates no file there.
 - The node's private files are masked in every bind mount that contains them.
 """
 
@@ -11,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from posixpath import normpath
 
-from cluster.model.container import Mount, MountKind
+from cluster.model.container import Mount, MountKind, is_engine_socket
 from cluster.volumes.path_aliases import is_in
 
 _TMPFS_MODE = 0o1777
@@ -32,7 +33,10 @@ class MountPoint:
 
 
 def plan(
-    mounts: Sequence[Mount], sources: Mapping[str, str], private: Iterable[str]
+    mounts: Sequence[Mount],
+    sources: Mapping[str, str],
+    private: Iterable[str],
+    host_socket: str = "/run/docker.sock",
 ) -> tuple[MountPoint, ...]:
     """Return the resolved mounts of a task, in the order in which they must be mounted.
 
@@ -40,17 +44,33 @@ def plan(
         mounts: The mounts in the task's spec.
         sources: Existing, symlink-free host path of each bind mount and volume, by target.
         private: Host paths that no task may see, including all their aliases.
+        host_socket: Where the Docker socket would be on the host.
     """
     points: list[MountPoint] = []
-    for mount in sorted(mounts, key=lambda it: normpath(it.target).count("/")):
+    sockets = {_in_run(mount.target) for mount in mounts if is_engine_socket(mount)}
+    # The socket comes last, because /run/docker.sock is inside of /var/run at the same depth.
+    for mount in sorted(
+        mounts, key=lambda it: (normpath(it.target).count("/"), is_engine_socket(it))
+    ):
         target = normpath(mount.target)
         if mount.kind is MountKind.TMPFS:
             points.append(MountPoint(target, "", _tmpfs_options(mount)))
             continue
         source = sources[mount.target]
         hidden = _below(source, private) if mount.kind is MountKind.BIND else ()
-        points.append(MountPoint(target, source, _bind_options(mount), hidden))
+        placeholders = [
+            f"placeholder={path}"
+            for path in _below(source, [host_socket])
+            if _in_run(target + path) in sockets
+        ]
+        points.append(MountPoint(target, source, (*_bind_options(mount), *placeholders), hidden))
     return tuple(points)
+
+
+def _in_run(path: str) -> str:
+    """Return a normalized path with /var/run replaced by /run, to which it usually links."""
+    path = normpath(path)
+    return path.removeprefix("/var") if is_in(path, "/var/run") else path
 
 
 def with_volumes_of(image: Sequence[str], mounts: Sequence[Mount]) -> tuple[Mount, ...]:

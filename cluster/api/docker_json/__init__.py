@@ -45,6 +45,7 @@ Modules:
     service_defaults: Adds the defaults that Swarm stores in a service spec to its JSON (pure).
     service_spec: Parses Docker's ServiceSpec JSON into a `ServiceSpec` (pure).
     service_view: Renders services and their task specs in Docker's JSON (pure).
+    socket_warnings: Warns about tasks that expect the Docker socket but cannot use it (pure).
     task: Renders tasks in Docker's JSON (pure).
     updates: Converts the update settings and update status of services to and from Docker's JSON
         (pure).

@@ -16,6 +16,7 @@ from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.docker_json.fields import Fields
 from cluster.api.docker_json.formats import check_dns_name, read_until_filter_untrusted
 from cluster.api.docker_json.run_spec import read_run, run_warnings
+from cluster.api.docker_json.socket_warnings import socket_warnings
 from cluster.api.engine.containers import (
     POLL_S,
     find_container,
@@ -81,7 +82,8 @@ class ContainerCreateRoutes:
         except BaseException:
             await remove_container(self._backend, task_id)
             raise
-        return json_response({"Id": container_id(task_id), "Warnings": run_warnings(body)}, 201)
+        warnings = run_warnings(body) + socket_warnings(spec)
+        return json_response({"Id": container_id(task_id), "Warnings": warnings}, 201)
 
     async def start(self, request: web.Request) -> web.Response:
         """Start a created container, or respond with 304 if it is already running.

@@ -19,6 +19,7 @@ from cluster.api.docker_json.service_spec import (
     with_network_ids,
 )
 from cluster.api.docker_json.service_view import service_statuses, service_view, spec_view
+from cluster.api.docker_json.socket_warnings import socket_warnings
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_network, find_service
 from cluster.api.http.request import (
@@ -226,6 +227,7 @@ def _dry_run_response(spec: ServiceSpec, warnings: list[str]) -> web.Response:
 def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[str]:
     return [
         *ignored_setting_warnings(spec),
+        *socket_warnings(spec.task),
         *update_order_warnings(spec),
         *traefik_warnings(spec),
         *access_warnings(spec, snapshot),

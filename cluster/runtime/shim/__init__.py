@@ -33,6 +33,8 @@ Modules:
         points.
     mounts: Mounts the root, /proc, /dev, /sys and all other file systems of a host or directory
         task.
+    placeholder: Adds a mount point to a bind-mounted host directory without creating a file on the
+        host.
     rootfs: Resolves paths and commands inside a task's root file system without entering it.
     secret_mounts: Writes a task's secrets and configs to a tmpfs, from which they are bind-mounted.
     terminal: Creates pseudoterminals in a task's own /dev/pts, where its programs can find them by

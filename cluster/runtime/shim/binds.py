@@ -23,9 +23,11 @@ from cluster.linux import syscalls
 from cluster.linux.syscalls import MS_PRIVATE, MS_REC
 from cluster.runtime.shim.config import Mounts
 from cluster.runtime.shim.layers import RESTRICTED_FLAGS, bind_device, hide
+from cluster.runtime.shim.placeholder import add_placeholder
 
 RSLAVE = "rslave"
 """Mount option that propagates later mounts on the host into the task."""
+_PLACEHOLDER = "placeholder="
 _DEVICES = "/dev"
 SAFE_DEVICES = tuple(
     f"{_DEVICES}/{name}" for name in ("null", "zero", "full", "random", "urandom", "tty")
@@ -38,8 +40,8 @@ def stage(mounts: Mounts, directory: str) -> list[str]:
 
     Args:
         mounts: The task's mounts, with comma-separated options. `ro` makes a mount read-only. A
-            bind mount also accepts `rbind` and `RSLAVE`. A mount without a source is a tmpfs, and
-            accepts `size` and `mode`.
+            bind mount also accepts `rbind`, `RSLAVE`, and `placeholder=PATH` for a mount point
+            that the host lacks. A mount without a source is a tmpfs, and accepts `size` and `mode`.
         directory: Parent directory of the staging paths.
 
     Raises:
@@ -72,6 +74,9 @@ def _bind(source: str, place: str, options: list[str], hidden: list[str]) -> Non
         syscalls.mount("none", place, "", MS_REC | MS_PRIVATE)
     for path in hidden:
         hide(place + path)
+    for option in options:
+        if option.startswith(_PLACEHOLDER):
+            add_placeholder(place + option.removeprefix(_PLACEHOLDER), f"{place}.placeholder")
     if source not in SAFE_DEVICES:
         syscalls.make_nodev(place)
     if source == _DEVICES:

@@ -248,6 +248,53 @@ async def test_api_socket_is_renewed_in_running_task(node: Node) -> None:
     await client.close()
 
 
+@pytest.fixture
+def host_run(node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return a stand-in for the host's /run, with a directory, a file and a symlink."""
+    run = tmp_path / "run"
+    (run / "udev").mkdir(parents=True)
+    (run / "udev/data").write_text("data\n")
+    (run / "pid").write_text("pid\n")
+    (run / "link").symlink_to("pid")
+    node.state.mkdir(exist_ok=True)
+    (node.state / "api.sock").write_text("the API\n")
+    monkeypatch.setattr("cluster.volumes.mounts.HOST_SOCKET", run / "docker.sock")
+    return run
+
+
+@pytest.mark.parametrize(
+    ("is_linked", "is_read_only"), [(False, False), (False, True), (True, True)]
+)
+async def test_api_socket_mounts_into_its_parent_and_leaves_no_file(
+    node: Node, host_run: Path, *, is_linked: bool, is_read_only: bool
+) -> None:
+    if is_linked:  # as the package does
+        (host_run / "docker.sock").symlink_to(node.state / "api.sock")
+    before = await asyncio.to_thread(os.listdir, host_run)
+    parent = bind(host_run, "/x", is_read_only=is_read_only)
+    socket = bind("/var/run/docker.sock", "/x/docker.sock")
+    script = "cat /x/docker.sock /x/link /x/udev/data; { echo new > /x/udev/data; } 2> /dev/null; :"
+    assert await node.run(script, socket, parent) == "the API\npid\ndata\n"
+    assert await asyncio.to_thread(os.listdir, host_run) == before
+    assert (host_run / "udev/data").read_text() == ("data\n" if is_read_only else "new\n")
+
+
+async def test_parent_directory_alone_gives_no_access_to_the_api(
+    node: Node, host_run: Path, tmp_path: Path
+) -> None:
+    (host_run / "docker.sock").symlink_to("../state/api.sock")
+    script = "cat /x/run/docker.sock /x/state/api.sock"
+    assert "the API" not in await node.run(script, bind(tmp_path, "/x"))
+
+
+async def test_private_files_stay_hidden_beside_the_api_socket(
+    node: Node, host_run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.volumes.mounts.HOST_SOCKET", tmp_path / "docker.sock")
+    mounts = (bind(host_run.parent, "/x"), bind("/run/docker.sock", "/x/docker.sock"))
+    assert await node.run("ls /x/state; cat /x/docker.sock", *mounts) == "the API\n"
+
+
 @needs_root
 async def test_host_devices_cannot_be_opened_through_bind_mount(node: Node, tmp_path: Path) -> None:
     disk = tmp_path / "disk"

@@ -64,3 +64,20 @@ def test_task_mount_overrides_image_volume() -> None:
         (MountKind.BIND, "/data"),
         (MountKind.VOLUME, "/log"),
     ]
+
+
+def test_socket_gets_a_placeholder_only_inside_a_mount_of_the_hosts_run() -> None:
+    sources = {"/run/docker.sock": "/api", "/var/run": "/run", "/host": "/", "/app": "/srv"}
+    mounts = [
+        Mount(MountKind.BIND, "/run/docker.sock", "/var/run/docker.sock"),
+        *(
+            Mount(MountKind.BIND, target, sources[target])
+            for target in ("/var/run", "/host", "/app")
+        ),
+    ]
+    assert [(it.target, *it.options) for it in plan(mounts, sources, ())] == [
+        ("/host", "rbind"),
+        ("/app", "rbind"),
+        ("/var/run", "rbind", "placeholder=/docker.sock"),
+        ("/run/docker.sock", "rbind"),
+    ]
