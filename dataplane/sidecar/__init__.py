@@ -16,7 +16,8 @@ Modules:
     controller: Base class of the controllers that keep a sidecar (a helper process) running and
         configured.
     ipc: Transfers messages and file descriptors over a Unix socket of type SOCK_SEQPACKET.
-    privileges: Confines the sidecars: the helper processes for DNS, the HTTPS proxy and WireGuard.
+    privileges: Confines the sidecars: the helper processes for DNS, HTTPS, HTTP routing and
+        WireGuard.
     replies: Validates the values in a sidecar's JSON reply (pure).
     server: The part that all sidecar processes share: process limits, the control server and the
         log.

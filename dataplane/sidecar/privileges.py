@@ -1,10 +1,10 @@
-"""Confines the sidecars: the helper processes for DNS, the HTTPS proxy and WireGuard.
+"""Confines the sidecars: the helper processes for DNS, HTTPS, HTTP routing and WireGuard.
 
 These processes parse untrusted network input, so they give up their privileges at startup.
 
 Switching to another user is not enough, because a rootless node may have only one user ID
 available. Each process is therefore also restricted with chroot and seccomp. It cannot access the
-host's files, create Unix sockets, or signal or trace other processes.
+host's files, connect to Unix sockets, or signal or trace other processes.
 
 Without file access, Python cannot load modules. A sidecar must import everything that it needs
 before it calls `drop_privileges`.
@@ -35,6 +35,8 @@ _SETUP_CAPABILITIES = _CAP_SETGID | _CAP_SETUID | _CAP_SETPCAP | _CAP_SYS_CHROOT
 _CAPABILITY_HEADER = struct.pack("Ii", 0x20080522, 0)
 """_LINUX_CAPABILITY_VERSION_3, for the calling thread."""
 _PR_SET_DUMPABLE, _PR_SET_KEEPCAPS, _PR_CAPBSET_DROP = 4, 8, 24
+_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE = 47, 2
+_CLONE_THREAD = 0x10000
 _SOCK_TYPE_MASK = 0xF
 _PROC = Path("/proc/self")
 _LAZY_IMPORTS = ("array", "unicodedata")
@@ -51,6 +53,12 @@ _COMMON_CALLS = """
     clock_getres clock_gettime clock_nanosleep gettimeofday nanosleep time
     rt_sigaction rt_sigprocmask rt_sigreturn sigaltstack restart_syscall exit exit_group
 """
+_PROGRAM_CALLS = """
+    execve open openat access faccessat faccessat2 readlink readlinkat getdents64 getcwd uname
+    arch_prctl set_tid_address set_robust_list rseq getrlimit setrlimit capget sched_getaffinity
+    pipe pipe2 eventfd2 timer_create timer_settime timer_delete bind chdir chroot
+"""
+"""The calls with which HAProxy is loaded and starts. None can create a process or a directory."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -70,17 +78,36 @@ class Profile:
     can_connect: bool = False
     """Whether the sidecar may create TCP and UDP sockets."""
     extra_calls: tuple[str, ...] = ()
+    can_pair: bool = False
+    """Whether it may create pairs of Unix stream sockets, which cannot be connected elsewhere."""
+    has_threads: bool = False
 
 
 DNS = Profile(65521, can_connect=True, extra_calls=("listen",))
 WIREGUARD = Profile(65522)
-TLS_PROXY = Profile(65523, _CAP_NET_RAW, can_connect=True, extra_calls=("bind", "open", "openat"))
+TLS_PROXY = Profile(
+    65523, _CAP_NET_RAW, can_connect=True, extra_calls=("bind", "open", "openat"), can_pair=True
+)
 """The privileges that the HTTPS proxy process keeps.
 
 It keeps CAP_NET_RAW in order to connect from a client's IP address (IP_TRANSPARENT). The seccomp
 filter still blocks raw sockets. It may call open(2), because OpenSSL loads certificates only by
 path (see `descriptor_path`).
 """
+HAPROXY = Profile(
+    65524,
+    _CAP_NET_RAW | _CAP_SYS_CHROOT,
+    can_connect=True,
+    extra_calls=tuple(_PROGRAM_CALLS.split()),
+    can_pair=True,
+    has_threads=True,
+)
+"""The privileges of HAProxy, which needs the host's files until its libraries are loaded.
+
+It then changes its root to an empty directory, before it accepts a connection. CAP_SYS_CHROOT is no
+way back, because that would take a subdirectory or fchdir(2).
+"""
+COLLECTOR = Profile(65525)
 
 
 def drop_privileges(profile: Profile) -> None:
@@ -95,12 +122,40 @@ def drop_privileges(profile: Profile) -> None:
     sys.path.clear()  # optional imports then fail with ImportError instead of OSError
     held = _capability_set("CapEff")
     kept = held & profile.capabilities
-    # A daemon always has CAP_SYS_ADMIN, so only unprivileged tests and benchmarks skip this.
-    if held & _CAP_SYS_ADMIN or held & _SETUP_CAPABILITIES == _SETUP_CAPABILITIES:
+    if _can_confine(held):
         _clear_bounding_set()
-        _change_root_and_user(profile.user_id)
+        _change_user(profile.user_id, changes_root=True)
     _check(_libc.capset(_CAPABILITY_HEADER, struct.pack("6I", kept, kept, 0, 0, 0, 0)), "capset")
     _prctl(_PR_SET_DUMPABLE, 0)
+    restrict_system_calls(profile)
+
+
+def prepare_exec(profile: Profile) -> bool:
+    """Take the user ID and capabilities of `profile`, in a way that lasts through execve(2).
+
+    The caller must call `restrict_system_calls` next. The root directory is left to the program.
+
+    Returns:
+        Whether the program will be able to change its root directory.
+
+    Raises:
+        OSError: If any step fails. The process must then exit.
+    """
+    held = _capability_set("CapEff")
+    kept = held & profile.capabilities
+    if _can_confine(held):
+        _clear_bounding_set(kept)
+        _change_user(profile.user_id, changes_root=False)
+    sets = struct.pack("6I", kept, kept, kept, 0, 0, 0)
+    _check(_libc.capset(_CAPABILITY_HEADER, sets), "capset")
+    for capability in range(kept.bit_length()):
+        if kept >> capability & 1:
+            _prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE, capability)
+    return bool(kept & _CAP_SYS_CHROOT)
+
+
+def restrict_system_calls(profile: Profile) -> None:
+    """Set no_new_privs and load the seccomp filter of `profile`, or raise OSError."""
     # ENOSYS makes a future C library fall back from a new call to one that is listed.
     load_filter(_rules(profile), errno.ENOSYS)
 
@@ -124,14 +179,20 @@ def reset_connection(sock: socket.socket) -> None:
     _libc.connect(sock.fileno(), address, len(address))
 
 
-def _change_root_and_user(user_id: int) -> None:
+def _can_confine(held: int) -> bool:
+    # A daemon always has CAP_SYS_ADMIN, so only unprivileged tests and benchmarks cannot.
+    return bool(held & _CAP_SYS_ADMIN) or held & _SETUP_CAPABILITIES == _SETUP_CAPABILITIES
+
+
+def _change_user(user_id: int, *, changes_root: bool) -> None:
     has_user = _is_mapped(user_id, "uid_map") and _is_mapped(user_id, "gid_map")
     policy = _PROC / "setgroups"
     if not policy.exists() or policy.read_text().strip() == "allow":
         os.setgroups([])
-    # This root contains only the files that the process already has open.
-    os.chroot(_PROC / "fd")
-    os.chdir("/")
+    if changes_root:
+        # This root contains only the files that the process already has open.
+        os.chroot(_PROC / "fd")
+        os.chdir("/")
     if has_user:
         _prctl(_PR_SET_KEEPCAPS, 1)
         os.setresgid(user_id, user_id, user_id)
@@ -150,9 +211,10 @@ def _capability_set(name: str) -> int:
     return int((_PROC / "status").read_text().partition(f"\n{name}:")[2].split()[0], 16)
 
 
-def _clear_bounding_set() -> None:
+def _clear_bounding_set(kept: int = 0) -> None:
     for capability in range(_capability_set("CapBnd").bit_length()):
-        _prctl(_PR_CAPBSET_DROP, capability)
+        if not kept >> capability & 1:
+            _prctl(_PR_CAPBSET_DROP, capability)
 
 
 def _rules(profile: Profile) -> Iterator[Rule]:
@@ -166,6 +228,11 @@ def _rules(profile: Profile) -> Iterator[Rule]:
         yield Rule(("ioctl",), (_equals(1, request),))
     if profile.can_connect:
         yield from _socket_rules()
+    if profile.can_pair:
+        is_stream = (1, Operator.MASKED_EQ, _SOCK_TYPE_MASK, socket.SOCK_STREAM)
+        yield Rule(("socketpair",), (_equals(0, socket.AF_UNIX), is_stream))
+    if profile.has_threads:
+        yield Rule(("clone",), ((0, Operator.MASKED_EQ, _CLONE_THREAD, _CLONE_THREAD),))
 
 
 def _socket_rules() -> Iterator[Rule]:
@@ -187,8 +254,8 @@ def _equals(argument: int, value: int) -> Condition:
     return argument, Operator.EQ, value, 0
 
 
-def _prctl(option: int, value: int) -> None:
-    _check(_libc.prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0))), "prctl")
+def _prctl(option: int, value: int, second: int = 0) -> None:
+    _check(_libc.prctl(option, *map(ctypes.c_ulong, (value, second, 0, 0))), "prctl")
 
 
 def _check(result: int, call: str) -> None:

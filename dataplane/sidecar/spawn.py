@@ -65,6 +65,8 @@ def start_sidecar(
     log: Path,
     arguments: Sequence[str] = (),
     descriptors: Sequence[int] = (),
+    *,
+    socket_type: socket.SocketKind = socket.SOCK_SEQPACKET,
 ) -> None:
     """Start a detached sidecar process. Its control socket accepts connections immediately.
 
@@ -74,6 +76,7 @@ def start_sidecar(
         log: File for standard output and standard error. It is truncated.
         arguments: Passed to `run`.
         descriptors: File descriptors that the process inherits under the same numbers.
+        socket_type: Type of the control socket.
 
     Raises:
         OSError: If the process cannot be started.
@@ -83,7 +86,7 @@ def start_sidecar(
     command = [sys.executable, "-I", "-S", str(_PROGRAM), package, os.pathsep.join(import_path)]
     path.unlink(missing_ok=True)
     with (
-        socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listening,
+        socket.socket(socket.AF_UNIX, socket_type) as listening,
         log.open("wb") as output,
     ):
         os.fchmod(listening.fileno(), 0o600)  # before bind, so that no other user can ever connect
@@ -107,13 +110,13 @@ def start_sidecar(
             ) from error
 
 
-def connect(path: Path) -> socket.socket:
+def connect(path: Path, socket_type: socket.SocketKind = socket.SOCK_SEQPACKET) -> socket.socket:
     """Return a non-blocking connection to the control socket at `path`.
 
     Raises:
         OSError: If no process listens there, or its backlog is full.
     """
-    connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    connection = socket.socket(socket.AF_UNIX, socket_type)
     try:
         connection.setblocking(False)
         connection.connect(str(path))

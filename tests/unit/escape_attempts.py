@@ -18,6 +18,10 @@ from dataplane.sidecar import privileges
 def main(profile: str, directory: Path) -> None:
     parent, libc, key = os.getppid(), ctypes.CDLL(None), directory / "key"
     udp = socket.socket(type=socket.SOCK_DGRAM)
+    host_service = socket.socket(socket.AF_UNIX)
+    host_service.bind("")  # an abstract address, which a changed root directory does not hide
+    host_service.listen()
+    address = host_service.getsockname()
     attempts: dict[str, Callable[[], object]] = {
         "read": key.read_bytes,
         "read-relative": Path("key").read_bytes,
@@ -27,6 +31,8 @@ def main(profile: str, directory: Path) -> None:
         "unlink": key.unlink,
         "unix-socket": lambda: socket.socket(socket.AF_UNIX),
         "socket-pair": socket.socketpair,
+        "datagram-pair": lambda: socket.socketpair(type=socket.SOCK_DGRAM),
+        "reconnected-pair": lambda: socket.socketpair()[0].connect(address),
         "raw-socket": lambda: socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP),
         "packet-socket": lambda: socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM),
         "netlink": lambda: socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM),

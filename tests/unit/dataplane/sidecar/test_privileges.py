@@ -56,7 +56,8 @@ def test_sidecars_run_confined_as_separate_users(tmp_path: Path) -> None:
     ],
 )
 @pytest.mark.parametrize(
-    ("profile", "allowed"), [("DNS", ["tcp"]), ("WIREGUARD", []), ("TLS_PROXY", ["tcp"])]
+    ("profile", "allowed"),
+    [("DNS", ["tcp"]), ("WIREGUARD", []), ("TLS_PROXY", ["socket-pair", "tcp"])],
 )
 def test_compromised_sidecar_reaches_no_file_socket_or_process(
     tmp_path: Path, wrapper: list[str], profile: str, allowed: list[str]
