@@ -24,7 +24,10 @@ Modules:
     datagrams: Relays UDP datagrams between clients and replicas, for IPv6 clients and on rootless
         nodes.
     deadlines: Inactivity deadlines of established connections, as listed in `docs/guides/https.md`.
+    handover: Hands a client's decrypted connection to HAProxy (see `dataplane.haproxy`).
     http1: Adds forwarding headers to HTTP/1.1 requests and validates their framing (pure).
+    http2: Rejects request trailers on an HTTP/2 connection, by reading only its frame headers
+        (pure).
     listening: Opens the proxy's listening sockets. This runs in the daemon, which may bind any
         port.
     messages: JSON requests and replies between the daemon and the HTTPS proxy (pure).

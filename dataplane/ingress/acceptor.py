@@ -277,7 +277,10 @@ class Acceptor:
         if route.mode is ProtocolMode.H2 and hello.protocols and b"h2" not in hello.protocols:
             self._refuse(client, Failure.PROTOCOL, NO_APPLICATION_PROTOCOL)
             return
-        context = self._contexts.get(route.credential, route.mode)
+        mode = route.mode
+        if mode is ProtocolMode.ROUTED and self._connector.handover is None:
+            mode = ProtocolMode.HTTP  # the proxy can respond with 503 only in HTTP/1.1
+        context = self._contexts.get(route.credential, mode)
         if context is None:
             self._refuse(client, Failure.CREDENTIAL, INTERNAL_ERROR)
             return

@@ -106,6 +106,10 @@ class ProxyClient(SidecarClient[ProxyStatus]):
         request = ProxyRequest(Command.SCALE, limits=limits)
         return self._request(request, [] if link is None else [link.fileno()])
 
+    def set_handover(self, channel: socket.socket | None) -> None:
+        """Give the proxy a copy of the channel to HAProxy. Without one, ROUTED routes get 503."""
+        self._request(ProxyRequest(Command.HANDOVER), [] if channel is None else [channel.fileno()])
+
     def is_current(self) -> bool:
         """Return whether the running proxy has the installed code, and so needs no upgrade."""
         return self.status().version == code_version(self.package)

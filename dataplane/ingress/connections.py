@@ -20,6 +20,7 @@ from time import monotonic
 
 from dataplane.access import Access
 from dataplane.ingress.http1 import RequestRewriter
+from dataplane.ingress.http2 import TrailerGuard
 from dataplane.ingress.messages import Failure
 from dataplane.ingress.proxy_protocol import AddressPair
 from dataplane.ingress.routes import ProxyBackend
@@ -66,6 +67,7 @@ class Connection:
         "events",
         "failure",
         "fd",
+        "guard",
         "held",
         "holder",
         "is_ended",
@@ -115,6 +117,8 @@ class Connection:
         """For a client in state UNAVAILABLE, the reason."""
         self.rewriter: RequestRewriter | None = None
         """For an HTTP/1.1 client, the rewriter of its requests."""
+        self.guard: TrailerGuard | None = None
+        """For an HTTP/2 client whose requests HAProxy routes, the check of its frames."""
         self.held: memoryview | None = None
         """Output that did not fit the send buffer. The peer is not read until it is sent."""
         self.is_ended = False

@@ -8,6 +8,7 @@ from ipaddress import ip_address
 from time import monotonic
 
 from dataplane.ingress.connections import IN, OUT, Connection, Connections, State
+from dataplane.ingress.handover import hand_over, session_header
 from dataplane.ingress.messages import Failure
 from dataplane.ingress.proxy_protocol import write_proxy_header
 from dataplane.ingress.relay import Relay
@@ -39,10 +40,15 @@ class Connector:
         self._connections, self._relay = connections, relay
         self.transparency: TproxyConfig | None = None
         """Selects the clients whose source address is preserved, or None for no clients."""
+        self.handover: socket.socket | None = None
+        """The channel that passes connections to HAProxy, or None if the node has none."""
 
     def connect(self, client: Connection) -> None:
         """Start connecting a client to the next replica of its route."""
         client.failure = Failure.NO_REPLICA
+        if client.target.route.mode is ProtocolMode.ROUTED:
+            self._hand_over(client)
+            return
         address = client.ends.client if client.target.route.is_sticky else ""
         candidates = client.target.candidates(monotonic(), address)
         if client.target.route.mode is ProtocolMode.FORWARD and self.transparency is not None:
@@ -84,6 +90,32 @@ class Connector:
         self._connections.close_peer(client)
         self._try(client, tuple(others))
 
+    def _hand_over(self, client: Connection) -> None:
+        """Connect a client to HAProxy, which takes the place of its replica."""
+        if self.handover is None:
+            self._give_up(client)
+            return
+        ends, tproxy = client.ends, self.transparency
+        header = session_header(
+            client.target.route.name,
+            client.server_name,
+            ends,
+            preserves_source=tproxy is not None and tproxy.preserves_source(ends.client),
+        )
+        try:
+            sock = hand_over(self.handover, header)
+        except OSError:
+            self._give_up(client)
+            return
+        self._relay.join(client, self._add_peer(client, sock))
+
+    def _add_peer(self, client: Connection, sock: socket.socket) -> Connection:
+        replica = Connection(sock, State.CONNECTING, client.table)
+        replica.target, replica.holder = client.target, client.holder
+        replica.peer, client.peer = client, replica
+        self._connections.add(replica)
+        return replica
+
     def _try(self, client: Connection, candidates: tuple[ProxyBackend, ...]) -> None:
         if not candidates:
             self._give_up(client)
@@ -98,11 +130,8 @@ class Connector:
         is_introduced = route.mode is ProtocolMode.FORWARD and route.proxy_protocol
         if tproxy is not None and candidates[0].address in tproxy.pool and not is_introduced:
             bind_to_client_address(sock, client.ends.client, tproxy)
-        replica = Connection(sock, State.CONNECTING, client.table)
-        replica.candidates, replica.target = candidates, client.target
-        replica.holder = client.holder
-        replica.peer, client.peer = client, replica
-        self._connections.add(replica)
+        replica = self._add_peer(client, sock)
+        replica.candidates = candidates
         first = candidates[0]
         error = sock.connect_ex((str(first.address), first.port))
         if error not in (0, errno.EINPROGRESS):
@@ -113,7 +142,8 @@ class Connector:
 
     def _give_up(self, client: Connection) -> None:
         client.target.failures[client.failure] += 1
-        if client.target.route.mode is not ProtocolMode.HTTP or client.tls is None:
+        is_http = client.target.route.mode in (ProtocolMode.HTTP, ProtocolMode.ROUTED)
+        if not is_http or client.tls is None or client.tls.is_h2:
             reset_connection(client.sock)  # a FIN would look like a normal close
             self._connections.close(client)
         elif client.rewriter is not None or client.tls.has_input:

@@ -20,7 +20,14 @@ from pathlib import Path
 from dataplane.ingress.client import LOG, SOCKET, ProxyClient
 from dataplane.ingress.listening import has_ipv6, listen
 from dataplane.ingress.messages import RouteStats
-from dataplane.ingress.routes import V6, Credential, ProxyPort, TproxyConfig, socket_of
+from dataplane.ingress.routes import (
+    V6,
+    Credential,
+    ProtocolMode,
+    ProxyPort,
+    TproxyConfig,
+    socket_of,
+)
 from dataplane.ingress.workers.launcher import Configure, InNamespace, Launcher
 from dataplane.ingress.workers.scaling import ONE_PROCESS, ProcessLimits
 from dataplane.sidecar.controller import SidecarController
@@ -61,6 +68,7 @@ class ProxyController(SidecarController):
         self._held: frozenset[int] = frozenset()
         """Ports that the proxy listens on."""
         self._desired: _DesiredState = ((), {}, None, False)
+        self._handover: socket.socket | None = None
 
     async def apply(
         self,
@@ -69,6 +77,7 @@ class ProxyController(SidecarController):
         transparency: TproxyConfig | None,
         *,
         keeps_hostnames: bool = False,
+        handover: socket.socket | None = None,
     ) -> frozenset[int]:
         """Make the proxy serve exactly these ports, starting or stopping it as needed.
 
@@ -80,6 +89,7 @@ class ProxyController(SidecarController):
             transparency: Selects the clients whose source address is preserved, or None for no
                 clients.
             keeps_hostnames: Replace only the PLAIN ports, because the credentials are unavailable.
+            handover: The channel to HAProxy, for ROUTED routes. The caller still owns it.
 
         Returns:
             The ports that the proxy listens on, as in `ProxyPort.port`.
@@ -89,6 +99,7 @@ class ProxyController(SidecarController):
         """
         usable = [port for port in ports if not port.port & V6 or has_ipv6()]
         self._desired = usable, credentials, transparency, keeps_hostnames
+        self._handover = handover
         await self._execute(self._reconcile)
         return self._held
 
@@ -155,12 +166,16 @@ class ProxyController(SidecarController):
         ports, credentials, transparency, keeps_hostnames = self._desired
         served, keys = _with_digests(ports, credentials), list(credentials.values())
         unavailable: dict[int, str] = {}
+        is_routed = any(it.mode is ProtocolMode.ROUTED for port in ports for it in port.routes)
 
         def missing(held: AbstractSet[int]) -> list[ProxyPort]:
             known = held | unavailable.keys()
             return [port for port in ports if port.is_listening and port.port not in known]
 
         def configure(process: ProxyClient, sockets: Mapping[int, socket.socket] = {}) -> None:
+            if is_routed:
+                is_open = self._handover is not None and self._handover.fileno() >= 0
+                process.set_handover(self._handover if is_open else None)
             process.apply(served, keys, sockets, transparency, keeps_hostnames=keeps_hostnames)
 
         with ExitStack() as opened:

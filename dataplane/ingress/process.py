@@ -139,6 +139,8 @@ class ProxyProcess:
                 self._proxy.stop_listening(kept_max=DESCRIPTORS_MAX)
                 attached = self._proxy.listeners()  # closed after the reply
                 self._retired_at = monotonic()
+            case Command.HANDOVER:
+                self._proxy.set_handover(sockets[0] if sockets else None)
             case Command.STOP:
                 self._is_stopping = True
             case Command.SCALE:

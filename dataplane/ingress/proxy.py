@@ -18,7 +18,7 @@ from dataplane.ingress.acceptor import Acceptor
 from dataplane.ingress.connections import EVENTS_MAX, IN, Connection, Connections, State
 from dataplane.ingress.connector import Connector
 from dataplane.ingress.datagrams import UdpRelay
-from dataplane.ingress.deadlines import deadline
+from dataplane.ingress.deadlines import bypasses_routing, deadline
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.relay import Relay
 from dataplane.ingress.responses import REQUEST_TIMEOUT
@@ -187,6 +187,12 @@ class Proxy:
             self._route_credentials = route_credentials
             self._acceptor.close_unverified()
 
+    def set_handover(self, channel: socket.socket | None) -> None:
+        """Take ownership of the channel to HAProxy, and close the previous one."""
+        if self._connector.handover is not None:
+            self._connector.handover.close()
+        self._connector.handover = channel
+
     def stats(self) -> tuple[RouteStats, ...]:
         """Return the counters of all routes."""
         found = (it for port, table in self._tables.items() for it in table.stats(port))
@@ -242,8 +248,12 @@ class Proxy:
         now, connections = monotonic(), self._connections
         self._datagrams.close_idle(now)
         for client in list(connections.clients):
-            if client.state is State.OPEN and client.peer and deadline(client, client.peer) <= now:
+            if client.state is not State.OPEN or client.peer is None:
+                continue
+            if deadline(client, client.peer) <= now:
                 client.target.failures[Failure.TOO_SLOW] += 1
+                connections.close(client)
+            elif bypasses_routing(client, client.peer, now):
                 connections.close(client)
         connections.release()
 
@@ -268,6 +278,7 @@ class Proxy:
         self.stop_listening()
         self._connections.close_all()
         self._datagrams.close()
+        self.set_handover(None)
 
     def _accept(self, port: int) -> None:
         for _ in range(ACCEPTS_MAX):
@@ -312,8 +323,10 @@ class Proxy:
             if not connection.pending:  # otherwise the result is only waiting in the queue
                 self._connector.fail_over(connection, connection.peer, errno.ETIMEDOUT)
             return
-        if connection.state is not State.LINGERING:
-            connection.target.failures[Failure.TOO_SLOW] += 1
+        if connection.state is State.LINGERING:
+            self._relay.stop_lingering(connection)
+            return
+        connection.target.failures[Failure.TOO_SLOW] += 1
         if connection.state is State.OPEN:
             self._relay.answer(connection, REQUEST_TIMEOUT)
         else:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 import struct
+from collections.abc import Mapping
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
@@ -61,8 +62,13 @@ class ProxyHeader:
     """The client connection's addresses, or None for a LOCAL or UNKNOWN header."""
 
 
-def write_proxy_header(version: int, ends: AddressPair) -> bytes:
-    """Encode a PROXY protocol header of version 1 or 2 for a client's connection."""
+def write_proxy_header(
+    version: int, ends: AddressPair, extensions: Mapping[int, bytes] | None = None
+) -> bytes:
+    """Encode a PROXY protocol header of version 1 or 2 for a client's connection.
+
+    `extensions` has the value of each TLV by its type. Only version 2 can carry them.
+    """
     client, server = ip_address(ends.client), ip_address(ends.server)
     if version == 1:
         return (
@@ -70,6 +76,8 @@ def write_proxy_header(version: int, ends: AddressPair) -> bytes:
         ).encode()
     kind = _TCP4 if client.version == 4 else _TCP6  # noqa: PLR2004  (IP version)
     rest = _ENDS[kind].pack(client.packed, server.packed, ends.client_port, ends.server_port)
+    for extension, value in (extensions or {}).items():
+        rest += struct.pack("!BH", extension, len(value)) + value
     return _V2.pack(_SIGNATURE, _VERSION | _PROXY, kind, len(rest)) + rest
 
 

@@ -10,8 +10,12 @@ TLS connection is closed when its replica finishes sending.
 from __future__ import annotations
 
 import contextlib
+import fcntl
+import operator
 import socket
 import ssl
+import sys
+import termios
 from collections.abc import Callable
 from functools import partial
 
@@ -22,6 +26,7 @@ from dataplane.ingress.http1 import (
     MisdirectedRequestError,
     RequestRewriter,
 )
+from dataplane.ingress.http2 import TrailerGuard
 from dataplane.ingress.messages import Failure
 from dataplane.ingress.responses import BAD_REQUEST, MISDIRECTED_REQUEST
 from dataplane.ingress.routes import ProtocolMode
@@ -68,10 +73,13 @@ class Relay:
         client.opened_at = self._connections.now
         if client.rewriter is not None:
             client.rewriter.reconnected()
+        elif client.target.route.mode is ProtocolMode.ROUTED:
+            if client.tls is not None and client.tls.is_h2:
+                client.guard = TrailerGuard()
+            else:
+                _add_rewriter(client, partial(operator.eq, client.server_name))
         elif client.target.route.mode is ProtocolMode.HTTP and client.has_tls:
-            ends = client.ends
-            owns = partial(client.table.is_same_service, client.server_name)
-            client.rewriter = RequestRewriter(ends.client, ends.server_port, owns)
+            _add_rewriter(client, partial(client.table.is_same_service, client.server_name))
         self._watch(replica, client)
         self._watch(client, replica)
         if client.rewriter is not None and client.rewriter.is_partial:
@@ -114,6 +122,16 @@ class Relay:
         with contextlib.suppress(*AGAIN):
             if not client.sock.recv_into(self._buffer):
                 self._connections.close(client)
+
+    def stop_lingering(self, client: Connection) -> None:
+        """Close a client whose time to linger is over, unless it still downloads over HTTP/2.
+
+        Such a client sends WINDOW_UPDATE frames, which a closed socket answers with a reset.
+        """
+        if client.guard is not None and _unacknowledged_bytes(client.sock):
+            self._connections.limit(client, LINGER_S_MAX)
+        else:
+            self._connections.close(client)
 
     def _read(self, connection: Connection, peer: Connection) -> None:
         size = 0
@@ -180,6 +198,10 @@ class Relay:
                 connection.target.failures[Failure.MISDIRECTED_REQUEST] += 1
                 self.answer(connection, MISDIRECTED_REQUEST)
                 return
+        elif connection.guard is not None and not connection.guard.admits_untrusted(data):
+            connection.target.failures[Failure.MALFORMED_REQUEST] += 1
+            self._connections.close(connection)
+            return
         self._send(peer, connection, data)
         if rewriter is not None and rewriter.has_backlog:
             self._scheduler.add(connection, IN)
@@ -239,6 +261,15 @@ class Relay:
         )
 
 
+def _add_rewriter(client: Connection, owns: Callable[[str], bool]) -> None:
+    ends = client.ends
+    client.rewriter = RequestRewriter(ends.client, ends.server_port, owns)
+
+
+def _unacknowledged_bytes(sock: socket.socket) -> int:
+    return int.from_bytes(fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+
+
 def _send_some(sock: socket.socket | TlsStream, data: memoryview) -> int:
     """Send without blocking and return the number of bytes sent."""
     sent = 0
@@ -247,4 +278,8 @@ def _send_some(sock: socket.socket | TlsStream, data: memoryview) -> int:
             sent += sock.send(data[sent:])
     except AGAIN:
         pass
+    except BrokenPipeError:
+        if isinstance(sock, TlsStream) or sock.family != socket.AF_UNIX:
+            raise
+        return len(data)  # HAProxy has closed, and its last responses are still to be read
     return sent

@@ -50,6 +50,11 @@ class TlsStream:
         """
         return bool(self._incoming.pending)
 
+    @property
+    def is_h2(self) -> bool:
+        """Whether the handshake has selected HTTP/2 (ALPN)."""
+        return self._tls.selected_alpn_protocol() == "h2"
+
     def do_handshake(self) -> None:
         """Continue the TLS handshake with the data that has arrived.
 

@@ -21,6 +21,7 @@ CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20"
 PROTOCOLS = {
     ProtocolMode.HTTP: ("http/1.1",),
     ProtocolMode.H2: ("h2",),
+    ProtocolMode.ROUTED: ("h2", "http/1.1"),
     ProtocolMode.ACME: (ProtocolMode.ACME.value,),
 }
 """The ALPN protocols that the proxy negotiates in each protocol mode."""
