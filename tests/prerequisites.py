@@ -20,6 +20,7 @@ from functools import cached_property, partial
 import pytest
 
 from cluster.runtime.cgroups import Cgroups
+from dataplane.haproxy.program import find_haproxy
 from dataplane.kernel.rules.nftables import LibraryNft, find_nft
 
 MARKER = "requires"
@@ -147,6 +148,7 @@ LOCAL_CLUSTER = Prerequisite(
     (NFTABLES, program("ip")),
 )
 
+HAPROXY = Prerequisite("HAProxy", INSTALL, find_haproxy)
 DOCKER = program("docker")
 IMAGES = Prerequisite(
     "images", depends_on=(program("skopeo"), program("busybox"), NAMESPACES, OTHER_USERS)

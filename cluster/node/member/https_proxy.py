@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -19,6 +20,7 @@ from cluster.agent.https_routes import HttpsRoutes, credentials, secrets_named
 from cluster.agent.tasks.files import Contents
 from cluster.aio.task_group import TaskGroup
 from cluster.model.https import LABEL
+from dataplane.haproxy.controller import HaproxyController
 from dataplane.ingress.controller import ProxyController
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.routes import V6, Credential, ProtocolMode, ProxyPort
@@ -77,6 +79,7 @@ class HttpsProxy:
         self._controller = ProxyController(
             run_root, partial(run_in_namespace, node_namespace), limits
         )
+        self.haproxy = HaproxyController(run_root, partial(run_in_namespace, node_namespace))
         self._routes: tuple[RouteStats, ...] = ()
         self._expiries: dict[str, float] = {}
         self._ports: tuple[ProxyPort, ...] = ()
@@ -103,16 +106,22 @@ class HttpsProxy:
         if any(not port.port & V6 for port in routes.ports):
             run_in_namespace(self._node, prepare_for_proxy)
         found = credentials(routes.ports, contents)
-        held = await self._controller.apply(
-            routes.ports, found, routes.transparency, keeps_hostnames=routes.keeps_hostnames
-        )
-        self._ports, self._expiries = routes.ports, expiries(routes.ports, found)
+        async with nullcontext() if routes.keeps_hostnames else self.haproxy.applying(routes.sites):
+            held = await self._controller.apply(
+                routes.ports,
+                found,
+                routes.transparency,
+                keeps_hostnames=routes.keeps_hostnames,
+                handover=self.haproxy.handover,
+            )
+            self._ports, self._expiries = routes.ports, expiries(routes.ports, found)
         return held
 
     async def run(self) -> None:
         """Supervise the proxy and poll its statistics until canceled."""
         async with TaskGroup() as group:
             group.create_task(self._controller.run())
+            group.create_task(self.haproxy.run())
             group.create_task(self._poll_stats())
 
     @property

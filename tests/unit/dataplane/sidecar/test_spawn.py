@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from dataplane.dns.sidecar.client import DnsClient
+from dataplane.haproxy.client import CollectorClient
 from dataplane.ingress.client import ProxyClient
 from dataplane.sidecar.spawn import source_files
 from tests.previous_release import CHECKOUT
@@ -23,7 +24,9 @@ for name, module in sys.modules.items():
 """
 
 
-@pytest.mark.parametrize("package", [DnsClient.package, ProxyClient.package])
+@pytest.mark.parametrize(
+    "package", [DnsClient.package, ProxyClient.package, CollectorClient.package]
+)
 def test_code_version_covers_every_imported_module(package: str) -> None:
     command = [sys.executable, "-c", LIST_MODULES, package]
     imported = subprocess.check_output(command, cwd=CHECKOUT, text=True).splitlines()
