@@ -65,9 +65,9 @@ class StoredImage:
         return tuple(it for it in self.digests if it.repository != UNNAMED.repository)
 
     @property
-    def has_local_tag(self) -> bool:
-        """Whether a tag of the image was loaded or uploaded, so that no pull can restore it."""
-        return any(it.is_local and it.reference.tag for it in self.names)
+    def local_tags(self) -> tuple[Reference, ...]:
+        """The tags that were loaded or uploaded, which no pull can restore."""
+        return tuple(it.reference for it in self.names if it.is_local and it.reference.tag)
 
     @property
     def size_bytes(self) -> int:
@@ -139,5 +139,5 @@ def expired(
         disk_used: Fraction of the disk that is in use, from 0 to 1.
     """
     keep_s = KEEP_WHEN_FULL_S if disk_used > DISK_FULL_RATIO else KEEP_S
-    unused = (it for it in images if it.id not in used and not it.has_local_tag)
+    unused = (it for it in images if it.id not in used and not it.local_tags)
     return [it for it in unused if it.used_at < now - keep_s]

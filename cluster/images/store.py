@@ -190,8 +190,10 @@ class ImageStore:
         return None
 
     async def tag(self, image: StoredImage, name: Reference) -> None:
-        """Add the tag `name` to a stored image. The tag is local if the image is."""
+        """Add the tag `name` to a stored image. It is local if the image is, or if it was local."""
         source = max(image.names, key=lambda entry: entry.is_local)
+        if self.local(name):
+            source = msgspec.structs.replace(source, digest=source.manifest, is_local=True)
         if source.is_local:  # services refer to it by digest, and cannot pull that reference
             pinned = replace(name, tag="", digest=source.digest)
             await self.save_name(msgspec.structs.replace(source, name=str(pinned)))
@@ -314,6 +316,7 @@ class ImageStore:
 
     async def _pull(self, requested: Reference, auth: str, on_progress: OnProgress) -> Image:
         self.create_directories()
+        loaded = self.local(requested)
         digest = requested.digest or await self.registry.digest(requested, auth)
         pinned = replace(requested, tag="", digest=digest)
         async with locked(self.directory / "pulls" / f"{_key(pinned)}.lock") as lock:
@@ -323,7 +326,8 @@ class ImageStore:
                     entry = await self._pull_pinned(pinned, auth, on_progress, lock)
         if requested.tag and (not requested.digest or self.catalog.find(requested.tagged) is None):
             entry = msgspec.structs.replace(entry, name=str(requested.tagged), is_local=False)
-            if self.catalog.find(requested.tagged) != entry:
+            is_superseded = self.local(requested) not in (None, loaded)  # loaded during the pull
+            if not is_superseded and self.catalog.find(requested.tagged) != entry:
                 await self.save_name(entry)
         found = self.image(entry)
         if found is None:

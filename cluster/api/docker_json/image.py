@@ -63,6 +63,7 @@ def image_view(image: StoredImage) -> Json:
         "GraphDriver": {"Name": "overlay2", "Data": None},
         "RootFS": {"Type": "layers", "Layers": list(description.diff_ids)},
         "Metadata": {"LastTagTime": timestamp(0)},
+        "LocalTags": [it.familiar() for it in image.local_tags],  # not in Docker
     }
 
 

@@ -64,6 +64,7 @@ async def test_images_are_loaded_saved_and_loaded_again(
     lines = await messages(outside, "/images/load", gzip.compress(archive(entries)))
     assert [it.get("status") or it["stream"] for it in lines] == ["Loading layer"] * 2 + expected
     assert (await outside.get(f"/images/{unnamed}/json"))["RepoDigests"] == []
+    assert sorted((await outside.get(f"/images/{web}/json"))["LocalTags"]) == ["web:1", "web:2"]
     digests = (await outside.get("/images/web:1/json"))["RepoDigests"]
     pinned = (await outside.get("/distribution/web:1/json"))["Descriptor"]["digest"]
     assert digests == [f"web@{pinned}"]

@@ -11,7 +11,7 @@ from cluster.images.catalog import Entry
 from cluster.images.gc import GarbageCollector
 from cluster.images.image import ImageError
 from cluster.images.inventory import KEEP_S
-from cluster.images.reference import parse_reference
+from cluster.images.reference import Reference, parse_reference
 from cluster.images.staging import IDLE_S
 from cluster.images.store import ImageStore
 from cluster.images.transfer.importer import NewImage, add_images
@@ -57,10 +57,20 @@ async def test_local_name_is_not_resolved_in_registry_until_it_is_pulled(
     assert image_store.local(NAME) is None
 
 
+async def test_local_name_stays_local_when_it_is_moved_to_a_pulled_image(
+    image_store: ImageStore,
+) -> None:
+    await image_store.ensure("nginx:1.27")
+    (pulled,) = image_store.stored()
+    await add(image_store, text_layer("mine"))
+    await image_store.tag(pulled, NAME)
+    assert (await image_store.ensure("shop-web")).id == pulled.id
+
+
 async def test_local_image_expires_only_after_it_lost_its_tag(
     image_store: ImageStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(GarbageCollector, "_disk_used", lambda _: 0.99)
+    monkeypatch.setattr("cluster.images.gc.DISK_FULL_RATIO", 0.0)
     old, new = await add(image_store, text_layer("old")), await add(image_store, text_layer("new"))
 
     assert GarbageCollector(image_store).collect(now() + 2 * KEEP_S).ids == (old.config,)
@@ -93,3 +103,17 @@ async def test_staged_blob_must_match_digest_and_limit(tmp_path: Path) -> None:
     assert contents(store) == [staging.path(digest)]
     GarbageCollector(store).collect(now() + IDLE_S + 1)
     assert store.staging.count() == 0
+
+
+async def test_pull_does_not_replace_a_tag_that_was_loaded_meanwhile(
+    image_store: ImageStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resolve = image_store.registry.digest
+
+    async def load_and_resolve(reference: Reference, auth: str) -> str:
+        await add(image_store, text_layer("mine"))
+        return await resolve(reference, auth)
+
+    monkeypatch.setattr(image_store.registry, "digest", load_and_resolve)
+    await image_store.ensure("shop-web")
+    assert image_store.local(NAME) is not None
