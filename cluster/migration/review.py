@@ -11,7 +11,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from cluster.api.docker_json.fields import Fields, Json, as_list
-from cluster.api.docker_json.service_spec import ignored_setting_warnings, read_service_spec
+from cluster.api.docker_json.ignored_settings import ignored_setting_warnings
+from cluster.api.docker_json.service_spec import read_service_spec
 from cluster.compose.plan import differences, without_empty_values
 from cluster.compose.project import load
 from cluster.compose.service import NODE_NETWORKS

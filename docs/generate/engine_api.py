@@ -52,7 +52,9 @@ _REQUESTS = f"""
 ## Requests
 
 As in Docker, the case of JSON keys does not matter, and keys that Docker does not define are
-ignored. hivewire also reports them in the response's `Warnings`.
+ignored. hivewire also reports them in the response's `Warnings`. The same applies to Docker's
+settings that have no effect here, such as `Isolation`. The swarm's `Raft` and `TaskDefaults`
+settings have no effect either, and `docker info` warns about them.
 
 | Part of a request | Limit |
 |---|---|

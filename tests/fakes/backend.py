@@ -266,9 +266,11 @@ class MemoryBackend:
             address_pool=request.address_pool,
             subnet_size=request.subnet_size,
             data_path_port=request.data_path_port,
+            encrypted_path_port=request.encrypted_path_port,
             encrypts_networks=request.encrypts_networks,
             meta=meta,
         )
+        cluster = replace(cluster, gateway_pool=request.gateway_pool or cluster.gateway_pool)
         node = make_node(node_id, self._hostname, Role.MANAGER)
         options = {"encrypted": "true"} if request.encrypts_networks else {}
         spec = NetworkSpec("ingress", options=options, ingress=True)

@@ -107,6 +107,15 @@ BASE: Json = {
     "task.options.network": "bridge",
 }  # fmt: skip
 """The non-default fields of the minimal service."""
+BASE_REQUEST: Json = {
+    "Name": "st_web",
+    "Labels": {},
+    "TaskTemplate": {
+        "ContainerSpec": {"Image": "host", "Args": ["sleep"]},
+        "Networks": [{"Target": "bridge"}],
+    },
+}
+"""The body of `POST /services/create` for the minimal service."""
 DERIVED = {"docker": "holds the request body itself, so that clients read back what they sent"}
 """Fields that have no row, with the reason."""
 

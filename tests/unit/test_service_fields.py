@@ -26,10 +26,12 @@ from cluster.migration.bundle import ImportBundle, bundle_untrusted
 from cluster.model.service import ServiceSpec
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, auth, call_with, serving
+from tests.unit.api.round_trip import with_values
 from tests.unit.api.swarm.test_hostnames import secret
 from tests.unit.cli.conftest import Shell
 from tests.unit.service_fields import (
     BASE,
+    BASE_REQUEST,
     DERIVED,
     PRIVATE_IMAGE,
     ROWS,
@@ -97,17 +99,7 @@ class Cluster:
     async def create(self, row: Row) -> None:
         """Create the row's service through the API."""
         assert not isinstance(row.api, Unsupported)
-        body: dict[str, Any] = {"Name": "st_web", "Labels": {}}
-        for path, value in {
-            "TaskTemplate.ContainerSpec": {"Image": "host", "Args": ["sleep"]},
-            "TaskTemplate.Networks": [{"Target": "bridge"}],
-            **json.loads(json.dumps(row.api)),
-        }.items():
-            *parents, key = path.split(".")
-            holder = body
-            for parent in parents:
-                holder = holder.setdefault(parent, {})
-            holder[key] = value
+        body: dict[str, Any] = with_values(BASE_REQUEST, row.api)
         body["Labels"][f"{STACK_LABELS}namespace"] = "st"
         text = json.dumps(body)
         for object_id, placeholder in self.ids.items():

@@ -29,6 +29,8 @@ Modules:
     generic_resources: Converts generic resources to and from Docker's `GenericResources` lists
         (pure).
     health: Converts health checks and their results to and from Docker's JSON (pure).
+    ignored_settings: Warns about settings that Docker defines and hivewire accepts, but that have
+        no effect (pure).
     image: Renders a node's images in Docker's JSON (pure).
     local_network: Renders the parts of `network inspect` that a node knows without a manager
         (pure).

@@ -8,7 +8,7 @@ produces a warning. Such keys are common: dockerode repeats its query parameters
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 
 from cluster.api.docker_json.fields import Json, as_list, as_object
@@ -47,12 +47,12 @@ def unknown_key_warnings(
     ]
 
 
-def warnings_field(body: Json, keys: KeyTree) -> Json:
-    """Return `{"Warnings": [...]}` if `body` has unknown keys, and an empty object otherwise.
+def warnings_field(body: Json, keys: KeyTree, others: Iterable[str] = ()) -> Json:
+    """Return `{"Warnings": [...]}` for `others` and the unknown keys, or `{}` if there are none.
 
     This extends the responses for which Docker defines no `Warnings` field.
     """
-    warnings = unknown_key_warnings(body, keys)
+    warnings = [*others, *unknown_key_warnings(body, keys)]
     return {"Warnings": warnings} if warnings else {}
 
 

@@ -44,7 +44,7 @@ HEARTBEAT_PERIOD_S_MIN = 1.0
 _HTTPS_URL = re.compile(r"https://[!-~]{1,2000}")
 _MAIL = re.compile(r"[!-~]{1,64}@[!-~]{1,255}")
 
-_RAFT_DEFAULTS: Json = {
+RAFT_DEFAULTS: Json = {
     "SnapshotInterval": 10000,
     "KeepOldSnapshots": 0,
     "LogEntriesForSlowFollowers": 500,
@@ -168,7 +168,7 @@ def read_cluster_spec(body: Json, old: ClusterSpec) -> ClusterSpec:
         renewal_grace_s=ca.seconds("RenewalGrace", old.renewal_grace_s),
         acme=_acme(spec.fields("ACME")) if spec.has("ACME") else old.acme,
         autolock=encryption.flag("AutoLockManagers") if encryption.raw() else old.autolock,
-        docker=msgspec.json.encode({**value, "CAConfig": {}}).decode(),
+        docker=msgspec.json.encode({**_sent(old), **value, "CAConfig": {}}).decode(),
     )
 
 
@@ -276,7 +276,7 @@ def _gateway_pool(text: str) -> str:
 
 def cluster_spec_view(spec: ClusterSpec) -> Json:
     """Return the swarm settings as the `Spec` object of `GET /swarm`."""
-    sent = canonical(as_object(msgspec.json.decode(spec.docker)) or {}, SWARM_SPEC)
+    sent = _sent(spec)
     return {
         "Name": "default",
         "Labels": spec.labels,
@@ -284,7 +284,7 @@ def cluster_spec_view(spec: ClusterSpec) -> Json:
             "TaskHistoryRetentionLimit": spec.task_history_limit,
             "ReplacementDelay": nanoseconds(spec.replacement_delay_s),
         },
-        "Raft": {**_RAFT_DEFAULTS, **_non_zero(as_object(sent.get("Raft")) or {})},
+        "Raft": {**RAFT_DEFAULTS, **_non_zero(as_object(sent.get("Raft")) or {})},
         "Dispatcher": {"HeartbeatPeriod": nanoseconds(spec.heartbeat_period_s)},
         "CAConfig": {
             "NodeCertExpiry": nanoseconds(spec.node_certificate_validity_s),
@@ -301,6 +301,11 @@ def cluster_spec_view(spec: ClusterSpec) -> Json:
         "TaskDefaults": as_object(sent.get("TaskDefaults")) or {},
         "EncryptionConfig": {"AutoLockManagers": spec.autolock},
     }
+
+
+def _sent(spec: ClusterSpec) -> Json:
+    """Return the settings as clients sent them, including those that the model does not have."""
+    return canonical(as_object(msgspec.json.decode(spec.docker)) or {}, SWARM_SPEC)
 
 
 def _non_zero(values: Json) -> Json:

@@ -50,8 +50,11 @@ def read_log_driver(task: Fields) -> LogDriver:
 
 def ignored_log_options(task: Fields) -> list[str]:
     """Return the paths of the log driver options in a TaskTemplate that have no effect."""
-    options = task.fields("LogDriver").text_map("Options")
-    return [f"TaskTemplate.LogDriver.Options.{key}" for key in options if key in _WITHOUT_EFFECT]
+    driver = task.fields("LogDriver")
+    options = driver.text_map("Options")
+    has_limit = "max-size" in options and driver.text("Name") != "none"
+    ignored = (key for key in options if key in _WITHOUT_EFFECT or not has_limit)
+    return [f"TaskTemplate.LogDriver.Options.{key}" for key in ignored]
 
 
 def _bytes(text: str) -> int:

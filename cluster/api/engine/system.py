@@ -15,6 +15,7 @@ from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp
 from cluster.api.docker_json.generic_resources import generic_resources_view
+from cluster.api.docker_json.ignored_settings import ignored_cluster_warnings
 from cluster.api.docker_json.log_driver import SUPPORTED_DRIVERS
 from cluster.api.docker_json.node import PLUGINS
 from cluster.api.http.request import API_VERSION, API_VERSION_MIN, Route, json_response
@@ -111,6 +112,8 @@ class SystemRoutes:
         swarm = self._swarm()
         if swarm.get("Managers") == 2:  # noqa: PLR2004
             warnings.append(TWO_MANAGERS)
+        if (cluster := self._backend.snapshot().cluster) is not None:
+            warnings += ignored_cluster_warnings(cluster.spec)
         has_limits = Feature.LIMITS in facts.features
         has_root = Feature.CLEAR_NETWORKS in facts.features
         runtime = "crun" if Feature.IMAGES in facts.features else "process"

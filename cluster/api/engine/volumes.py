@@ -91,7 +91,12 @@ class VolumeRoutes:
         volume = await self._backend.volumes.create(
             body.text("Name"), body.text_map("Labels"), body.text_map("DriverOpts")
         )
-        warnings = warnings_field(sent, VOLUME_CREATE)
+        ignored = (
+            f"{key} has no effect: volume {volume.name} already exists"
+            for key, kept in (("Labels", volume.labels), ("DriverOpts", volume.options))
+            if not body.text_map(key).items() <= kept.items()
+        )
+        warnings = warnings_field(sent, VOLUME_CREATE, ignored)
         return json_response({**volume_view(self._backend.volumes, volume), **warnings}, 201)
 
     async def delete(self, request: web.Request) -> web.Response:

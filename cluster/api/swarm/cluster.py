@@ -21,6 +21,7 @@ from cluster.api.docker_json.cluster import (
 )
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.forced_init import check_forced_init
+from cluster.api.docker_json.ignored_settings import ignored_cluster_warnings
 from cluster.api.docker_json.request_keys import SWARM_SPEC, SWARM_UNLOCK
 from cluster.api.http.errors import ALREADY_IN_SWARM, NOT_PART_OF_SWARM, NodeRoleError
 from cluster.api.http.request import (
@@ -197,7 +198,7 @@ class SwarmRoutes:
             meta=replace(cluster.meta, updated_at=self._backend.now()),
         )
         await self._backend.propose([PutCluster(changed, expect=version)])
-        warnings = warnings_field(body, SWARM_SPEC)
+        warnings = warnings_field(body, SWARM_SPEC, ignored_cluster_warnings(spec))
         return json_response(warnings) if warnings else web.Response()
 
     async def unlock_key(self, _request: web.Request) -> web.Response:

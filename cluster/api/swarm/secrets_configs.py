@@ -13,6 +13,7 @@ from aiohttp import web
 
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.docker_json.canonical import warnings_field
+from cluster.api.docker_json.ignored_settings import ignored_file_warnings
 from cluster.api.docker_json.request_keys import SECRET_CONFIG_SPEC
 from cluster.api.docker_json.secret_config import (
     SecretConfigSpec,
@@ -96,7 +97,8 @@ class SecretConfigRoutes:
         if query_flag(request, DRY_RUN):
             return json_response({})
         await commit_file(self._backend, snapshot, file, [PutFile(file)])
-        return json_response({"ID": file.id, **warnings_field(body, SECRET_CONFIG_SPEC)}, 201)
+        warnings = warnings_field(body, SECRET_CONFIG_SPEC, ignored_file_warnings(body))
+        return json_response({"ID": file.id, **warnings}, 201)
 
     async def update(self, request: web.Request) -> web.Response:
         """Update the labels of a secret or config. Clients may resend the other fields unchanged.
@@ -119,7 +121,10 @@ class SecretConfigRoutes:
             file.id, file.name, spec.labels, self._backend.now(), file.replaced, expect=version
         )
         await self._backend.propose([change])
-        warnings = warnings_field(body, SECRET_CONFIG_SPEC)
+        ignored = ignored_file_warnings(body)
+        if spec.is_template and not file.is_template:
+            ignored.append("Templating has no effect: an update changes only the labels")
+        warnings = warnings_field(body, SECRET_CONFIG_SPEC, ignored)
         return json_response(warnings) if warnings else web.Response()
 
     async def replace(self, request: web.Request) -> web.Response:

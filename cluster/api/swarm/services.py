@@ -12,9 +12,9 @@ from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.backend.node_context import EngineInfo
 from cluster.api.docker_json.canonical import unknown_key_warnings
 from cluster.api.docker_json.fields import Json
+from cluster.api.docker_json.ignored_settings import ignored_setting_warnings
 from cluster.api.docker_json.request_keys import SERVICE_SPEC
 from cluster.api.docker_json.service_spec import (
-    ignored_setting_warnings,
     read_service_spec,
     with_network_ids,
 )
