@@ -6,6 +6,7 @@ CLI commands take to run.
 
 from __future__ import annotations
 
+import copy
 import http.client
 import io
 import json
@@ -65,6 +66,12 @@ class Client:
         self._prefix = prefix
         self._endpoint = Endpoint(host, certificates)
         self._timeout_s = timeout_s
+
+    def with_timeout(self, timeout_s: float) -> Client:
+        """Return a client for the same daemon with another timeout for each socket operation."""
+        other = copy.copy(self)
+        other._timeout_s = timeout_s  # noqa: SLF001
+        return other
 
     def get(
         self, path: str, query: Query | None = None, headers: Mapping[str, str] | None = None

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from cluster.cli.terminal.output import DrawBars, echo, progress_display
 from cluster.cli.terminal.progress import (
     FAILED,
+    FAILURES_MAX,
     MONITOR_S,
     POLL_PERIOD_S,
     ServiceProgress,
@@ -16,17 +17,13 @@ from cluster.cli.terminal.progress import (
     outdated_tasks,
     status_of,
 )
+from cluster.cli.terminal.task_failure import failure_lines
 from cluster.client.api import Client
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import STACK_LABEL
+from cluster.model.text import printable
 
-FAILURES_MAX = 3
-"""Number of failed tasks after which `stack deploy` reports a service as failed.
-
-It is more than 1 because a first task may fail only because a service that it depends on, such as a
-database, is still starting.
-"""
 STUCK_S = 15.0
 """Time that a task may remain unschedulable before its service counts as failed."""
 _TERMINAL_STATES = (*FAILED, "complete")
@@ -57,6 +54,7 @@ _REMEDIES = {
 class _Watch:
     """Observations of one service since the wait began."""
 
+    service: JsonObject
     status: ServiceProgress
     error: str = ""
     """Most recent error of the service's tasks."""
@@ -104,7 +102,8 @@ def wait_until_up(daemon: Client, stack: str, past: frozenset[str], *, quiet: bo
         quiet: Print no progress.
 
     Raises:
-        CliError: If a service fails to start. The message gives the cause and a remedy.
+        CliError: If a service fails to start. The message gives the cause, the failed task's last
+            log lines, and a remedy.
         SystemExit: On Ctrl-C.
     """
     try:
@@ -139,9 +138,9 @@ def _wait(
             if changed := [line for line in lines if line not in shown]:
                 echo("\n".join(changed))
             shown = lines
-        broken = {name: watch for name, watch in watches.items() if _is_broken(watch, now)}
+        broken = [watch for watch in watches.values() if _is_broken(watch, now)]
         if broken:
-            raise CliError("\n".join(_reason(name, watch) for name, watch in broken.items()))
+            raise CliError("\n".join(_report(daemon, watch, past) for watch in broken))
         if not all(watch.status.is_converged for watch in watches.values()):
             up_since = None
         elif up_since is None:
@@ -163,8 +162,8 @@ def _observe(
     for service in services:
         own, former = _own(service, tasks), _own(service, outdated)
         status = status_of(service, own, nodes, former)
-        watch = watches.setdefault(service.text("Spec.Name"), _Watch(status))
-        watch.status = status
+        watch = watches.setdefault(service.text("Spec.Name"), _Watch(service, status))
+        watch.service, watch.status = service, status
         runs_once = service.text("Spec.TaskTemplate.RestartPolicy.Condition") == "none"
         watch.is_one_shot_running = (
             runs_once and not status.is_job and "running" in status.slots.values()
@@ -198,9 +197,12 @@ def _own(service: JsonObject, tasks: list[JsonObject]) -> list[JsonObject]:
     return [task for task in tasks if task.text("ServiceID") == service.text("ID")]
 
 
+def _failure_states(service: JsonObject) -> tuple[str, ...]:
+    return FAILED if is_completion_expected(service) else _TERMINAL_STATES
+
+
 def _note_failures(service: JsonObject, watch: _Watch, tasks: list[JsonObject]) -> None:
-    unwanted = FAILED if is_completion_expected(service) else _TERMINAL_STATES
-    failed = [task for task in tasks if task.text("Status.State") in unwanted]
+    failed = [task for task in tasks if task.text("Status.State") in _failure_states(service)]
     for task in sorted(failed, key=lambda t: t.text("Status.Timestamp")):
         is_complete = task.text("Status.State") == "complete"
         watch.error = task.text("Status.Err") or (
@@ -217,13 +219,12 @@ def _is_broken(watch: _Watch, now: float) -> bool:
     return not watch.status.is_converged and (is_stuck or len(watch.failed) >= FAILURES_MAX)
 
 
-def _reason(name: str, watch: _Watch) -> str:
-    status = watch.status
-    text = f"{name} failed to start ({status.running} of {status.desired} running): {watch.error}"
-    for pattern, remedy in _REMEDIES.items():
-        if re.search(pattern, watch.error, re.IGNORECASE):
-            return f"{text}\n  {remedy.format(service=name)}"
-    return text
+def _report(daemon: Client, watch: _Watch, past: frozenset[str]) -> str:
+    name, status, error = watch.service.text("Spec.Name"), watch.status, printable(watch.error)
+    task = failure_lines(daemon, watch.service, _failure_states(watch.service), past)
+    remedies = [it for pattern, it in _REMEDIES.items() if re.search(pattern, error, re.IGNORECASE)]
+    summary = f"{name} failed to start ({status.running} of {status.desired} running): {error}"
+    return "\n".join([summary, *task, *(f"  {it.format(service=name)}" for it in remedies[:1])])
 
 
 def _still_runs(name: str) -> str:

@@ -14,6 +14,8 @@ Modules:
     publish: Parses `--publish` options into Engine API ports and the labels for their addresses
         (pure).
     target: Resolves a service name, slot (`web.2`), task ID or container name to a container.
+    task_failure: Describes the task that made a deployment fail, with its error and its last log
+        lines.
     template: The subset of Go's text/template that `--format` supports (pure).
     values: Parses option values: durations, sizes, addresses, ports and `key=value` pairs (pure).
 """

@@ -8,9 +8,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from cluster.cli.terminal.output import Bar, DrawBars, echo, progress_display
+from cluster.cli.terminal.task_failure import failure_lines
 from cluster.client.api import Client, segment
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
+from cluster.model.text import printable
 
 POLL_PERIOD_S = 0.2
 """Interval between status requests, the same as in the Docker CLI."""
@@ -21,6 +23,13 @@ A service's `UpdateConfig.Monitor` setting overrides it.
 """
 SLOTS_SHOWN_MAX = 20
 """Limit on individually displayed tasks. Larger services show only the overall progress."""
+
+FAILURES_MAX = 3
+"""Number of failed tasks after which the CLI reports a service as failed.
+
+It is more than 1 because a first task may fail only because a service that it depends on, such as a
+database, is still starting.
+"""
 
 PERIOD_S_MIN = 60.0
 """Shortest restart delay at which a service is assumed to be a periodic, cron-like job.
@@ -92,7 +101,7 @@ def status_of(
     slots: dict[str, str] = {}
     running, failure = 0, ""
     for key, task in newest.items():
-        state, error = task.text("Status.State"), task.text("Status.Err")
+        state, error = task.text("Status.State"), printable(task.text("Status.Err"))
         is_up = state == "running" and nodes.get(task.text("NodeID"), "") != "down"
         running += is_done_once_complete if state == "complete" else is_up and not is_job(service)
         if state in FAILED and 0 < failures_max <= failures[key]:
@@ -183,7 +192,8 @@ def wait_until_converged(
         is_rollback: The user requested a rollback, so a rollback is not a failure.
 
     Raises:
-        CliError: If the update is paused or rolled back, or a task fails permanently.
+        CliError: If the update is paused or rolled back, or a task fails permanently or
+            repeatedly. The message includes the last log lines of the failed task.
         SystemExit: On Ctrl-C.
     """
     stopped = _PAUSED if is_rollback else (*_PAUSED, *_ROLLED_BACK)
@@ -206,6 +216,8 @@ def _wait(
 ) -> None:
     converged_at: float | None = None
     shown = ""
+    past: set[str] | None = None
+    failures: dict[str, str] = {}
     while True:
         service = daemon.get(f"/services/{segment(service_id)}")
         own = {"service": [service_id]}
@@ -218,10 +230,11 @@ def _wait(
             converged_at = None
         elif converged_at is None:
             converged_at = now
-        if service.text("UpdateStatus.State") in stopped:
-            raise CliError(f"service {service.text('UpdateStatus.Message')}")
-        if status.failure:
-            raise CliError(f"a task failed and will not be restarted: {status.failure}")
+        failed = {t.text("ID"): _slot(t) for t in tasks if t.text("Status.State") in FAILED}
+        past = set(failed) if past is None else past
+        failures |= {task: slot for task, slot in failed.items() if task not in past}
+        if reason := _failure(service, status, stopped, failures):
+            raise CliError("\n".join([reason, *failure_lines(daemon, service, FAILED, ())]))
         monitor_s = (
             0.0 if status.is_job else service.number("Spec.UpdateConfig.Monitor") / 1e9 or MONITOR_S
         )
@@ -233,6 +246,24 @@ def _wait(
         if not draw and not quiet and (text := _text(status, left_s)) != shown:
             echo(shown := text)
         time.sleep(POLL_PERIOD_S)
+
+
+def _failure(
+    service: JsonObject,
+    status: ServiceProgress,
+    stopped: tuple[str, ...],
+    failures: Mapping[str, str],
+) -> str:
+    """Return the reason to stop waiting, if any. `failures` has the slot of each failed task."""
+    if service.text("UpdateStatus.State") in stopped:
+        return f"service {service.text('UpdateStatus.Message')}"
+    if status.failure:
+        return f"a task failed and will not be restarted: {status.failure}"
+    is_looping = max(Counter(failures.values()).values(), default=0) >= FAILURES_MAX
+    # A job and a limited restart policy end by themselves, and may still succeed.
+    if is_looping and not (status.is_converged or status.is_job or _failures_max(service)):
+        return f"a task failed {FAILURES_MAX} times; the cluster keeps restarting it"
+    return ""
 
 
 def _text(status: ServiceProgress, left_s: float | None) -> str:

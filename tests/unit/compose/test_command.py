@@ -147,6 +147,7 @@ async def test_deploy_reports_why_tasks_fail_to_start(shell: Shell, here: Path) 
     shell.backend.rejection = "no such command: gone"
     output = await shell.run("stack", "deploy", "x", code=1)
     assert "x_a failed to start (0 of 1 running): no such command: gone" in output
+    assert "\n  task x_a.1 on n1: no such command: gone" in output
 
 
 async def test_deploy_fails_when_update_is_rolled_back(shell: Shell, here: Path) -> None:
