@@ -24,7 +24,7 @@ from cluster.local.layout import Layout
 CHECKOUT = Path(__file__).parents[1]
 _FENCE = re.compile(
     r"^(?:<!-- (?P<marker>not run|file): (?P<argument>[^>]+?) -->\n+)?"
-    r"```(?P<language>\w*)\n(?P<body>.*?)^```$",
+    r"```(?P<language>[^\n`]*)\n(?P<body>.*?)^```$",
     re.MULTILINE | re.DOTALL,
 )
 _VARIABLE = re.compile(r"\b[a-z0-9]{25}\b|\b[a-z0-9]{12}\b|\b[mw]\d\b|\d+")

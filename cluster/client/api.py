@@ -62,7 +62,8 @@ class Client:
         Raises:
             CliError: If the URL is invalid or the TLS files cannot be loaded.
         """
-        self._host = host
+        self.host = host
+        """URL of the daemon."""
         self._prefix = prefix
         self._endpoint = Endpoint(host, certificates)
         self._timeout_s = timeout_s
@@ -191,7 +192,7 @@ class Client:
     def _connection_lost(self, error: Exception) -> DaemonUnreachableError:
         is_cut = isinstance(error, http.client.IncompleteRead)
         why = "the response is incomplete; check the node's log" if is_cut else error
-        return DaemonUnreachableError(f"lost the connection to the daemon at {self._host}: {why}")
+        return DaemonUnreachableError(f"lost the connection to the daemon at {self.host}: {why}")
 
     def _connect(self) -> http.client.HTTPConnection:
         connection = http.client.HTTPConnection("localhost")

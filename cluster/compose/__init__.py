@@ -6,6 +6,7 @@ resulting objects match those that Docker's client creates, so either client can
     reader -> interpolation -> schema -> project (extends, include, merge) -> stack (translate)
 
 Modules:
+    build: Translates a service's `build` section into a description of the image to build (pure).
     environment: Parses `.env` and `env_file` files, and builds the environment of a service (pure).
     fields: Helpers for translating Compose values into Docker's JSON (pure).
     ignored: Reports the keys and values of a Compose file that have no effect in a cluster (pure).

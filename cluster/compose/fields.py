@@ -48,3 +48,32 @@ def words(node: YamlNode) -> list[str]:
 def labels(node: YamlNode) -> dict[str, str]:
     """Return the key-value pairs of a mapping or of a list of `KEY=VALUE` strings."""
     return {key: value.text() for key, value in as_mapping(node, "=").entries().items()}
+
+
+def extra_hosts(node: YamlNode) -> list[tuple[str, str]]:
+    """Return (name, address) for a mapping, or for `name:address` or `name=address` items.
+
+    Raises:
+        ComposeError: If an item has no address.
+    """
+    if isinstance(node.value, dict):
+        return [(name, it.text()) for name, value in node.value.items() for it in texts(value)]
+    hosts: list[tuple[str, str]] = []
+    for item in node.items():
+        line = item.text()
+        separator = "=" if "=" in line else ":"
+        name, found, address = line.partition(separator)
+        if not found or not address:
+            raise item.error(f"invalid extra host {line!r}: expected name:address")
+        hosts.append((name, address.strip("[]")))
+    return hosts
+
+
+def ulimits(node: YamlNode) -> list[tuple[str, int, int]]:
+    """Return (name, soft limit, hard limit) for each entry of `ulimits`, sorted by name."""
+    limits: list[tuple[str, int, int]] = []
+    for name, value in sorted(node.entries().items()):
+        is_one = not isinstance(value.value, dict)
+        soft, hard = (value, value) if is_one else (value.at("soft"), value.at("hard"))
+        limits.append((name, soft.number(), hard.number()))
+    return limits

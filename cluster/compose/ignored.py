@@ -17,12 +17,19 @@ _FILE_REFERENCE = "source target uid gid mode"
 _UPDATE = "parallelism delay failure_action monitor max_failure_ratio order"
 TRANSLATED: Mapping[str, str] = {
     "services.*": (
-        "cap_add cap_drop command configs cpus depends_on deploy dns dns_opt dns_search entrypoint "
-        "env_file environment extends extra_hosts group_add healthcheck hostname image init labels "
-        "logging mem_limit mem_reservation networks oom_score_adj pids_limit ports profiles "
-        "read_only restart scale secrets security_opt shm_size stdin_open stop_grace_period "
-        "stop_signal sysctls tmpfs tty ulimits user volumes working_dir"
+        "build cap_add cap_drop command configs cpus depends_on deploy dns dns_opt dns_search "
+        "entrypoint env_file environment extends extra_hosts group_add healthcheck hostname image "
+        "init labels logging mem_limit mem_reservation networks oom_score_adj pids_limit ports "
+        "profiles read_only restart scale secrets security_opt shm_size stdin_open "
+        "stop_grace_period stop_signal sysctls tmpfs tty ulimits user volumes working_dir"
     ),
+    "services.*.build": (
+        "additional_contexts args cache_from cache_to context dockerfile dockerfile_inline "
+        "entitlements extra_hosts isolation labels network no_cache no_cache_filter platforms "
+        "privileged provenance pull sbom secrets shm_size ssh tags target ulimits"
+    ),
+    "services.*.build.secrets": _FILE_REFERENCE,
+    "services.*.build.ulimits.*": "hard soft",
     "services.*.configs": _FILE_REFERENCE,
     "services.*.depends_on.*": "required",
     "services.*.deploy": (
@@ -72,7 +79,6 @@ Sections that are not listed, such as `labels`, may contain any key.
 """
 ADVICE: Mapping[str, str] = {
     "jobs": "use a service with `deploy.mode: replicated-job`",
-    "services.*.build": "nodes pull `image` from its registry",
     "services.*.container_name": "a service has several containers; connect to the service name",
     "services.*.links": "services on the same network resolve each other by name",
     "services.*.external_links": "attach both services to the same network instead",
@@ -84,7 +90,7 @@ ADVICE: Mapping[str, str] = {
     "services.*.pid": "each container has its own PID namespace",
     "services.*.mac_address": "the cluster assigns MAC addresses",
     "services.*.pull_policy": "a node pulls an image when it does not have it",
-    "services.*.platform": "use a constraint on node.platform.arch",
+    "services.*.platform": "use a constraint on node.platform.arch, or `build.platforms`",
     "services.*.volumes_from": "mount the same volume in both services",
     "services.*.depends_on.*.condition": "a service does not wait for its dependencies",
     "services.*.isolation": "it applies only to Windows",

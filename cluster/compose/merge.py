@@ -17,10 +17,10 @@ from cluster.compose.tree import YamlNode
 _REPLACED = re.compile(r"services\.[^.]+\.(command|entrypoint|healthcheck\.test)")
 _MAPPINGS: Mapping[str, str] = {
     "environment": "=", "labels": "=", "sysctls": "=", "annotations": "=",
-    "depends_on": "", "networks": "",
+    "depends_on": "", "networks": "", "args": "=", "additional_contexts": "=", "ssh": "=",
 }  # fmt: skip
 """Keys whose list form is shorthand for a mapping, with the separator between key and value."""
-_SERVICE_KEY = re.compile(r"services\.[^.]+\.(?:deploy\.)?([a-z_]+)")
+_SERVICE_KEY = re.compile(r"services\.[^.]+\.(?:deploy\.|build\.)?([a-z_]+)")
 
 
 def merge(earlier: YamlNode, later: YamlNode, path: str = "") -> YamlNode:
@@ -39,6 +39,8 @@ def merge(earlier: YamlNode, later: YamlNode, path: str = "") -> YamlNode:
         return earlier
     service_key = _SERVICE_KEY.fullmatch(path)
     key = service_key[1] if service_key else ""
+    if key == "build":
+        earlier, later = as_build(earlier), as_build(later)
     if key in _MAPPINGS:
         earlier, later = as_mapping(earlier, _MAPPINGS[key]), as_mapping(later, _MAPPINGS[key])
     if isinstance(earlier.value, dict) and isinstance(later.value, dict):
@@ -69,6 +71,11 @@ def as_mapping(node: YamlNode, separator: str) -> YamlNode:
         )
         entries[name] = item.with_value(value if found else None)
     return node.with_value(entries)
+
+
+def as_build(node: YamlNode) -> YamlNode:
+    """Convert the short form `build: PATH` to `build: {context: PATH}`."""
+    return node.with_value({"context": node}) if isinstance(node.value, str) else node
 
 
 def _joined(

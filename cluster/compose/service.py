@@ -13,17 +13,19 @@ from cluster.compose.fields import (
     IMAGE_LABEL,
     STACK_LABEL,
     Json,
+    extra_hosts,
     labels,
     non_empty,
     scoped,
     texts,
+    ulimits,
     words,
 )
 from cluster.compose.merge import as_mapping
 from cluster.compose.mounts import external_name, is_external, read_mounts
 from cluster.compose.ports import read_ports, with_host_addresses
 from cluster.compose.project import Project
-from cluster.compose.tree import Problem, Problems, YamlNode
+from cluster.compose.tree import Problems, YamlNode
 from cluster.model.units import parse_duration_ns, parse_nano_cpus, parse_size_bytes
 
 DEFAULT_NETWORK = "default"
@@ -61,9 +63,9 @@ def read_service(
     spec: Json = {"Name": scoped(stack, name)}
     container: Json = {}
     task: Json = {}
-    image = node.at("image").text()
+    image = node.at("image").text() or (scoped(stack, name).lower() if node.has("build") else "")
     if not image:
-        problems.add(_no_image(node))
+        problems.add(node.problem("missing required key image or build"))
     own = {**labels(deploy.at("labels")), STACK_LABEL: stack, IMAGE_LABEL: image}
     for part, read in (
         (container, lambda: _container(node, environment)),
@@ -107,15 +109,6 @@ def _with_tag(image: str) -> str:
     return image if is_tagged or image == "host" or image.startswith("/") else f"{image}:latest"
 
 
-def _no_image(node: YamlNode) -> Problem:
-    if node.has("build"):
-        return node.at("build").problem(
-            "building images is not supported: build the image, push it to a registry that "
-            "the nodes can reach, and set `image:`"
-        )
-    return node.problem("missing required key image")
-
-
 def _container(node: YamlNode, environment: Sequence[str]) -> Json:
     dns = non_empty(
         Nameservers=[item.text() for item in texts(node.at("dns"))],
@@ -126,7 +119,7 @@ def _container(node: YamlNode, environment: Sequence[str]) -> Json:
         Command=words(node.at("entrypoint")),
         Args=words(node.at("command")),
         Hostname=node.at("hostname").text(),
-        Hosts=_hosts(node.at("extra_hosts")),
+        Hosts=[f"{address} {name}" for name, address in extra_hosts(node.at("extra_hosts"))],
         DNSConfig=dns,
         Env=list(environment),
         Dir=node.at("working_dir").text(),
@@ -140,32 +133,11 @@ def _container(node: YamlNode, environment: Sequence[str]) -> Json:
         Init=node.at("init").flag(),
         Sysctls=labels(node.at("sysctls")),
         OomScoreAdj=node.at("oom_score_adj").number(),
-        Ulimits=_ulimits(node.at("ulimits")),
+        Ulimits=[
+            {"Name": name, "Soft": soft, "Hard": hard}
+            for name, soft, hard in ulimits(node.at("ulimits"))
+        ],
     )
-
-
-def _hosts(node: YamlNode) -> list[str]:
-    """Parse `extra_hosts`: a mapping, or `name:address` or `name=address` items (IPv4 or IPv6)."""
-    if isinstance(node.value, dict):
-        return [f"{a.text()} {name}" for name, value in node.value.items() for a in texts(value)]
-    hosts: list[str] = []
-    for item in node.items():
-        line = item.text()
-        separator = "=" if "=" in line else ":"
-        name, found, address = line.partition(separator)
-        if not found or not address:
-            raise item.error(f"invalid extra host {line!r}: expected name:address")
-        hosts.append(f"{address.strip('[]')} {name}")
-    return hosts
-
-
-def _ulimits(node: YamlNode) -> list[Json]:
-    limits: list[Json] = []
-    for name, value in sorted(node.entries().items()):
-        is_one = not isinstance(value.value, dict)
-        soft, hard = (value, value) if is_one else (value.at("soft"), value.at("hard"))
-        limits.append({"Name": name, "Soft": soft.number(), "Hard": hard.number()})
-    return limits
 
 
 def _health(node: YamlNode) -> Json:

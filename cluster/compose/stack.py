@@ -5,7 +5,9 @@ from __future__ import annotations
 import posixpath
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import cast
 
+from cluster.compose.build import Build, build_only_secrets, read_build
 from cluster.compose.environment import read_env, read_raw_env, service_environment
 from cluster.compose.fields import Json, texts
 from cluster.compose.ignored import ignored_key_notes
@@ -45,6 +47,8 @@ class Stack:
 
     The key is the object's name in the cluster, such as `shop_web`.
     """
+    builds: list[Build] = field(default_factory=list[Build])
+    """The images to build. No two have the same name."""
 
 
 def translate(project: Project, name: str, read: ReadFile) -> Stack:
@@ -69,9 +73,14 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
         spec = read_service(key, node, project, name, environment=environment, problems=problems)
         stack.services.append(spec)
         definitions[str(spec["Name"])] = node
+        if node.has("build"):
+            with problems.collect():
+                _add_build(stack.builds, read_build(node, _image(spec), project))
     _add_networks(stack, project, problems, definitions)
+    private = build_only_secrets(project)
+    secrets = {key: node for key, node in project.secrets.items() if key not in private}
     for kind, known, made in (
-        ("secret", project.secrets, stack.secrets), ("config", project.configs, stack.configs)
+        ("secret", secrets, stack.secrets), ("config", project.configs, stack.configs)
     ):  # fmt: skip
         for key, node in known.items():
             if is_external(node):
@@ -84,8 +93,23 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
     notes = ignored_key_notes(project)
     return Stack(
         name, stack.networks, stack.secrets, stack.configs, stack.services, stack.externals, notes,
-        definitions,
+        definitions, stack.builds,
     )  # fmt: skip
+
+
+def _image(spec: Json) -> str:
+    return str(cast("dict[str, Json]", spec["TaskTemplate"])["ContainerSpec"]["Image"])
+
+
+def _add_build(builds: list[Build], build: Build) -> None:
+    """Add a build, unless another service builds the same image in the same way."""
+    if build in builds:
+        return
+    if any(other.image == build.image for other in builds):
+        raise build.definition.error(
+            f"another service builds {build.image} differently: use another `image`"
+        )
+    builds.append(build)
 
 
 def _add_networks(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from enum import StrEnum
 
+from cluster.compose.build import REJECTED as REJECTED_IN_BUILD
 from cluster.compose.ignored import ADVICE, TRANSLATED
 from cluster.compose.project import SECTIONS
 from cluster.compose.schema import Schema, specification
@@ -39,6 +40,7 @@ _TOP_LEVEL = ("name", "include", "version", *SECTIONS)
 _SECTIONS: Mapping[str, str] = {
     "": "Top-level keys",
     "services.*.": "Services",
+    "services.*.build.": "Service builds",
     "services.*.deploy.": "Service deployment",
     "services.*.healthcheck.": "Service health checks",
     "services.*.networks.*.": "Service networks",
@@ -51,19 +53,28 @@ _SECTIONS: Mapping[str, str] = {
 }
 """The heading of each table, by the prefix of its key paths."""
 _REJECTED: Mapping[str, str] = {
+    **{f"services.*.build.{k}": f"{v[0].upper()}{v[1:]}." for k, v in REJECTED_IN_BUILD.items()},
     "services.*.networks.*.driver_opts": "",
     "services.*.volumes.volume.subpath": "",
     "secrets.*.driver": "Use `file` or `environment`.",
 }
-"""Notes on the keys that are translated, but that the daemon rejects."""
+"""Notes on the keys that the client or the daemon rejects."""
+_ONE_CACHE = "With buildah and podman, one repository."
 _IMAGES_ONLY = "Not for image `host`."
 _NOTES: Mapping[str, str] = {
     "version": "Obsolete: any value is accepted and has no effect.",
-    "services.*.build": "Build and push the image first. Without `image`, the key is rejected.",
+    "services.*.build": "See [Build images](../guides/build.md).",
+    "services.*.build.additional_contexts": "Directories and URLs, but not `service:NAME`.",
+    "services.*.build.cache_from": _ONE_CACHE,
+    "services.*.build.cache_to": _ONE_CACHE,
+    "services.*.build.no_cache_filter": "Only with docker.",
+    "services.*.build.platforms": "Must list the manager's, and no other of the cluster.",
+    "services.*.build.secrets": "From `file` or `environment`.",
+    "services.*.build.tags": "Applied in the builder and in the cluster.",
     "services.*.cpus": "`deploy.resources` takes precedence.",
     "services.*.depends_on": "Sets only the order in which services are created.",
     "services.*.group_add": _IMAGES_ONLY,
-    "services.*.image": "Required. `host` runs a program of the host.",
+    "services.*.image": "Required without `build`. `host` runs a program of the host.",
     "services.*.logging.driver": "`json-file`, `local` or `none`.",
     "services.*.logging.options": "`max-size` and `max-file`. Options such as `tag` only warn.",
     "services.*.mem_limit": "`deploy.resources` takes precedence.",

@@ -1,4 +1,4 @@
-"""Runs the ACME test server Pebble in a local cluster, with every name resolving to one node."""
+"""Runs the ACME test server Pebble, with every name resolving to one node."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Generator
-from contextlib import contextmanager
+from collections.abc import Generator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,12 +15,9 @@ from cluster.local.layout import UNDERLAY_GATEWAY, Layout, LocalNode
 from tests.e2e.lab import namespaces, supervisor_of, wait_until
 
 DIRECTORY = f"https://{UNDERLAY_GATEWAY}:14000/dir"
-_ROOT = f"https://{UNDERLAY_GATEWAY}:15000/roots/0"
-_RESOLVER = f"{UNDERLAY_GATEWAY}:8053"
 _SELF_SIGNED = [
     *("openssl", "req", "-x509", "-nodes", "-days", "2", "-subj", "/CN=pebble"),
     *("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"),
-    *("-addext", f"subjectAltName=IP:{UNDERLAY_GATEWAY}"),
 ]
 _READ = """
 import ssl, sys, urllib.request
@@ -33,52 +30,70 @@ print(urllib.request.urlopen(sys.argv[1], context=context, timeout=5).read().dec
 class Pebble:
     """A running Pebble server."""
 
-    inside: list[str]
+    inside: Sequence[str]
+    address: str
     certificate: Path
     """The self-signed TLS certificate of the ACME directory."""
     log: Path
 
+    @property
+    def directory(self) -> str:
+        """URL of the ACME directory."""
+        return f"https://{self.address}:14000/dir"
+
     def root(self) -> str:
         """Return the root certificate of the issuing CA in PEM format. It changes at each start."""
-        command = [*self.inside, sys.executable, "-c", _READ, _ROOT, str(self.certificate)]
+        url = f"https://{self.address}:15000/roots/0"
+        command = [*self.inside, sys.executable, "-c", _READ, url, str(self.certificate)]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
             raise OSError(done.stderr)
         return done.stdout
 
 
-@contextmanager
 def running_pebble(
     layout: Layout, node: LocalNode, directory: Path, *, validation_s: int, tls_port: int = 443
+) -> AbstractContextManager[Pebble]:
+    """Run Pebble in a local cluster's network. See `running_pebble_at`."""
+    inside = ["nsenter", f"--target={supervisor_of(layout)}", *namespaces()]
+    return running_pebble_at(
+        UNDERLAY_GATEWAY, node.address, directory, inside=inside, validation_s=validation_s, tls_port=tls_port
+    )
+
+
+@contextmanager
+def running_pebble_at(
+    address: str, target: str, directory: Path, *, inside: Sequence[str] = (), validation_s: int = 0, tls_port: int = 443
 ) -> Generator[Pebble]:
     """Run Pebble during the block.
 
     Args:
-        layout: The cluster in whose network Pebble runs.
-        node: The node to which all names resolve.
+        address: IPv4 address on which Pebble listens.
+        target: Address of the node to which all names resolve.
         directory: Directory for Pebble's configuration, key and log.
+        inside: Command prefix that enters the network namespace of `address`.
         validation_s: Maximum artificial delay before each validation.
         tls_port: Port at which Pebble validates tls-alpn-01 challenges.
     """
     certificate, key = directory / "pebble.pem", directory / "pebble.key"
-    subprocess.run([*_SELF_SIGNED, "-keyout", key, "-out", certificate], check=True)
+    name, dns = f"subjectAltName=IP:{address}", f"{address}:8053"
+    subprocess.run([*_SELF_SIGNED, "-addext", name, "-keyout", key, "-out", certificate], check=True)
     settings = {
-        "listenAddress": f"{UNDERLAY_GATEWAY}:14000",
-        "managementListenAddress": f"{UNDERLAY_GATEWAY}:15000",
+        "listenAddress": f"{address}:14000",
+        "managementListenAddress": f"{address}:15000",
         "certificate": str(certificate),
         "privateKey": str(key),
         "httpPort": 80,
         "tlsPort": tls_port,
     }
     (directory / "pebble.json").write_text(json.dumps({"pebble": settings}))
-    inside = ["nsenter", f"--target={supervisor_of(layout)}", *namespaces()]
     # Disable the resolver's challenge servers, which would occupy the challenge ports.
     resolver = [
-        *("pebble-challtestsrv", "-dns01", _RESOLVER, "-management", f"{UNDERLAY_GATEWAY}:8055"),
-        *("-defaultIPv4", node.address, "-defaultIPv6", ""),
+        *("pebble-challtestsrv", "-dns01", dns, "-management", f"{address}:8055"),
+        *("-defaultIPv4", target, "-defaultIPv6", ""),
         *("-http01", "", "-https01", "", "-tlsalpn01", ""),
     ]
-    server = ["pebble", "-config", str(directory / "pebble.json"), "-dnsserver", _RESOLVER]
+    server = ["pebble", "-config", str(directory / "pebble.json"), "-dnsserver", dns]
     # By default Pebble rejects some nonces, and the retries would distort request counts.
     environment = {
         **os.environ,
@@ -91,7 +106,7 @@ def running_pebble(
             for command in (resolver, server)
         ]
         try:
-            pebble = Pebble(inside, certificate, directory / "pebble.log")
+            pebble = Pebble(inside, address, certificate, directory / "pebble.log")
             wait_until("pebble answers", pebble.root)
             yield pebble
         finally:

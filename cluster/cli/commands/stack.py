@@ -75,7 +75,21 @@ def _file_options(function: _Function) -> _Function:
 @click.option(
     "--dry-run",
     is_flag=True,
-    help="Validate the stack and print the changes without applying them.",
+    help="Validate the stack and print the changes without building or applying anything.",
+)
+@click.option(
+    "--builder",
+    type=click.Choice(["auto", "buildah", "podman", "docker"]),
+    default="auto",
+    show_default=True,
+    envvar="HIVEWIRE_BUILDER",
+    help="Program that builds the images of services with `build:`. Defaults to "
+    "HIVEWIRE_BUILDER, then to the first one that is installed.",
+)
+@click.option(
+    "--no-build",
+    is_flag=True,
+    help="Do not build images. Use the last upload of each, or its registry.",
 )
 @click.option(
     "--resolve-image",
@@ -102,6 +116,8 @@ def deploy(
     name: str,
     prune: bool,
     dry_run: bool,
+    builder: str,
+    no_build: bool,
     resolve_image: str,
     with_registry_auth: bool,
     detach: bool,
@@ -110,8 +126,10 @@ def deploy(
     """Deploy a new stack or update an existing stack.
 
     Validates the whole stack first. If anything is rejected, all errors are reported and nothing is
-    changed. Then applies the changes and waits for the services to converge.
+    changed. Then builds and uploads the images of services with `build:`, applies the changes, and
+    waits for the services to converge.
     """
+    from cluster.cli.stack.build import StackBuild, images_to_keep, wait_for_copies  # noqa: PLC0415
     from cluster.cli.stack.deploy import Deployment  # noqa: PLC0415
     from cluster.cli.stack.images import ImageResolver  # noqa: PLC0415
     from cluster.cli.stack.progress import past_failures, wait_until_up  # noqa: PLC0415
@@ -127,18 +145,30 @@ def deploy(
             "inactive profiles. To activate a profile, use --profile"
         )
     images = ImageResolver(client(), resolve_image, has_login=with_registry_auth)
+    builds = None
+    if no_build:
+        images.built = dict.fromkeys(images_to_keep(client(), desired), "")
+    elif desired.builds:
+        builds = StackBuild(client(), desired, project.variables, builder)
+        images.built = {build.image: "" for build in desired.builds}
     deployment = Deployment(client(), desired, images, is_pruned=prune)
     deployment.plan()
-    if not quiet or dry_run:
-        echo("\n".join(deployment.lines()))
     if dry_run:
+        echo("\n".join([*(builds.lines() if builds else ()), *deployment.lines()]))
         return
+    if builds:  # plan again, with the new digests and the cluster's current state
+        images.built = builds.run(quiet=quiet)
+        deployment = Deployment(client(), desired, images, is_pruned=prune)
+        deployment.plan()
+    if not quiet:
+        echo("\n".join(deployment.lines()))
     past = past_failures(client(), desired.name)
     deployment.perform()
     for warning in deployment.warnings:
         echo(warning, err=True)
     if not detach:
         wait_until_up(client(), desired.name, past, quiet=quiet)
+        wait_for_copies(client(), desired.name, quiet=quiet)
 
 
 @stack.command()

@@ -49,6 +49,8 @@ class ImageResolver:
         self._resolve = resolve
         self._has_login = has_login
         self._known: dict[str, _Pinned | None] = {}
+        self.built: dict[str, str] = {}
+        """The digest of each image that the stack builds, or an empty string before its upload."""
 
     def pinned(self, spec: Json, stored: JsonObject | None = None) -> tuple[Json, dict[str, str]]:
         """Return a copy of a service spec whose image reference includes a digest.
@@ -71,9 +73,19 @@ class ImageResolver:
                 stored.text("TaskTemplate.ContainerSpec.Image"),
                 stored.get("TaskTemplate.Placement.Platforms"),
             )
+        if image in self.built:
+            return _with_image(document, self._uploaded(image) or before or _Pinned(image)), {}
         should_resolve = self._resolve == "always" or (self._resolve == "changed" and not before)
         found = self._resolved(image, headers) if should_resolve else None
         return _with_image(document, found or before or _Pinned(image)), headers
+
+    def _uploaded(self, image: str) -> _Pinned | None:
+        """Pin a built image to the digest of this upload, even if another client moved its tag."""
+        if not self.built[image]:
+            return None
+        pinned = replace(parse_reference(image), digest=self.built[image]).familiar()
+        found = self._resolved(pinned, {})
+        return _Pinned(pinned, found.platforms if found else None)
 
     def _resolved(self, image: str, headers: dict[str, str]) -> _Pinned | None:
         """Query the registry for an image, or return None if it is not a known container image."""

@@ -5,6 +5,26 @@ include:
 services:
   web:
     image: nginx
+    build:
+      context: src
+      dockerfile: Containerfile
+      additional_contexts: {assets: ../assets}
+      args: {A: a}
+      cache_from: [example.com/cache]
+      cache_to: [example.com/cache]
+      extra_hosts: ["host:192.0.2.2"]
+      labels: {a: b}
+      network: host
+      no_cache: true
+      no_cache_filter: [base]
+      platforms: [linux/amd64]
+      pull: true
+      secrets: [{source: first, target: token}]
+      shm_size: 1m
+      ssh: [default]
+      tags: ["nginx:1"]
+      target: final
+      ulimits: {nofile: {soft: 1, hard: 2}}
     cap_add: [NET_ADMIN]
     cap_drop: [CHOWN]
     command: [serve]
@@ -84,6 +104,8 @@ services:
     healthcheck: {disable: true}
   agent: {image: agent, deploy: {mode: global, endpoint_mode: dnsrr}}
   debug: {image: debug, profiles: [debug]}
+  inline:
+    build: {dockerfile_inline: FROM scratch}
 networks:
   first:
     name: renamed

@@ -160,7 +160,7 @@ volums: {}
     found = problems("""
 services:
   web:
-    build: .
+    build: {privileged: true}
     ports: [":80:80"]
     volumes: [data:/data]
     networks: [back]
@@ -169,7 +169,7 @@ services:
     deploy: {mode: globl, resources: {limits: {memory: lots}}}
 """)
     assert [text.split(": ")[:2] for text in found] == [
-        ["4", "services.web.build"],
+        ["4", "services.web.build.privileged"],
         ["5", "services.web.ports[0]"],
         ["6", "services.web.volumes[0]"],
         ["7", "services.web.networks[0]"],

@@ -69,6 +69,7 @@ def deploy(document: object) -> tuple[list[object], list[str]]:
         *(read_file_spec(FileKind.SECRET, it) for it in stack.secrets),
         *(read_file_spec(FileKind.CONFIG, it) for it in stack.configs),
         *(it.name for it in stack.externals),
+        *stack.builds,
     ]
     return objects, stack.notes
 
@@ -150,6 +151,10 @@ def test_ignored_key_produces_one_note_and_has_no_effect(path: str) -> None:
 
 @pytest.mark.parametrize("path", paths(KeySupport.REJECTED))
 def test_rejected_key_fails_the_deployment(path: str) -> None:
+    if path.startswith("services.*.build."):
+        with pytest.raises(ComposeError, match=f"{path.rpartition('.')[2]}: not supported"):
+            deploy(with_key(path, ["a"] if path.endswith("entitlements") else "1"))
+        return
     with pytest.raises(UnimplementedError):
         deploy(with_key(path, REJECTED_VALUES[path]))
 
