@@ -57,13 +57,24 @@ def running_pebble(
     """Run Pebble in a local cluster's network. See `running_pebble_at`."""
     inside = ["nsenter", f"--target={supervisor_of(layout)}", *namespaces()]
     return running_pebble_at(
-        UNDERLAY_GATEWAY, node.address, directory, inside=inside, validation_s=validation_s, tls_port=tls_port
+        UNDERLAY_GATEWAY,
+        node.address,
+        directory,
+        inside=inside,
+        validation_s=validation_s,
+        tls_port=tls_port,
     )
 
 
 @contextmanager
 def running_pebble_at(
-    address: str, target: str, directory: Path, *, inside: Sequence[str] = (), validation_s: int = 0, tls_port: int = 443
+    address: str,
+    target: str,
+    directory: Path,
+    *,
+    inside: Sequence[str] = (),
+    validation_s: int = 0,
+    tls_port: int = 443,
 ) -> Generator[Pebble]:
     """Run Pebble during the block.
 
@@ -77,7 +88,9 @@ def running_pebble_at(
     """
     certificate, key = directory / "pebble.pem", directory / "pebble.key"
     name, dns = f"subjectAltName=IP:{address}", f"{address}:8053"
-    subprocess.run([*_SELF_SIGNED, "-addext", name, "-keyout", key, "-out", certificate], check=True)
+    subprocess.run(
+        [*_SELF_SIGNED, "-addext", name, "-keyout", key, "-out", certificate], check=True
+    )
     settings = {
         "listenAddress": f"{address}:14000",
         "managementListenAddress": f"{address}:15000",
