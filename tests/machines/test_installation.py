@@ -127,8 +127,9 @@ def test_docker_paths_are_provided_and_yield_to_docker(manager: Host) -> None:
     restart = "systemctl restart hivewire-docker"
     manager.run(f"rm -f /usr/bin/docker* /usr/sbin/dockerd /usr/local/*bin/docker*; {restart}")
     assert manager.run(ping) == "OK"
-    request = "GET /_ping HTTP/1.0\r\n\r\n"
-    assert "200 OK" in manager.run("ssh localhost docker system dial-stdio", stdin=request)
+    # Like a real client, keep the input open until the response has arrived.
+    request = r'<(exec 2>&-; printf "GET /_ping HTTP/1.0\r\n\r\n"; sleep 600)'
+    assert "200 OK" in manager.run(f"bash -c 'ssh localhost docker system dial-stdio < {request}'")
 
     # The units and files of Docker's packages
     manager.run(
