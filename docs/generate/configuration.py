@@ -125,6 +125,7 @@ Errors in the configuration file and the log files of the sidecars are always pl
 | `DOCKER_CONTEXT` | Docker context to use if no host is set. |
 | `DOCKER_CERT_PATH` | Directory with `ca.pem`, `cert.pem` and `key.pem` for a `tcp://` host. |
 | `DOCKER_CONFIG` | Directory with contexts and registry logins. Defaults to `~/.docker`. |
+| `HIVEWIRE_BUILDER` | Default of `hivewire stack deploy --builder`. |
 | `HIVEWIRE_JOIN_TOKEN` | Token for `hivewire swarm join`. |
 | `COMPOSE_PROFILES` | Compose profiles to enable, separated by commas. |
 | `NO_COLOR` | Disables colors. |
