@@ -37,7 +37,7 @@ _PREDEFINED = frozenset({"bridge", "host", "none", "default", "container"})
 def read_network_spec(
     body: Json, *, must_encrypt: bool = False, is_over_ipv6: bool = False
 ) -> NetworkSpec:
-    """Parse the body of `POST /networks/create`, without checking the driver or subnet overlaps.
+    """Parse the body of `POST /networks/create`, without checking for overlapping subnets.
 
     Args:
         body: The request body.
@@ -49,6 +49,7 @@ def read_network_spec(
         ForbiddenError: If the name belongs to a predefined network such as `host`.
         UnimplementedError: If the request uses a Docker feature that is not supported.
     """
+    check_network_driver(body, is_manager=True)
     value = canonical(body, NETWORK_CREATE)
     request = Fields(value)
     name = request.text("Name")

@@ -189,7 +189,8 @@ class NetworkRoutes:
             UnimplementedError: If the request is for another kind of network.
         """
         body = await read_body_untrusted(request)
-        check_network_driver(body, is_manager=self._backend.membership().is_manager)
+        if not self._backend.membership().is_manager:
+            check_network_driver(body, is_manager=False)
         try:
             require_manager(self._backend.membership())
         except NodeRoleError as error:
