@@ -47,10 +47,10 @@ def select(images: Sequence[StoredImage], names: Sequence[str]) -> list[Selected
     """
     selected: dict[str, Selected] = {}
     for name in names:
-        tagged = [(it, (tag,)) for it in images for tag in it.tags if selects(name, tag)]
-        for image, tags in tagged or [(find(images, name), ())]:
-            before = selected[image.id].tags if image.id in selected else ()
-            selected[image.id] = Selected(image, tuple(dict.fromkeys((*before, *tags))))
+        tagged = [Selected(it, (tag,)) for it in images for tag in it.tags if selects(name, tag)]
+        for found in tagged or [Selected(find(images, name), ())]:
+            tags = (*selected.get(found.image.id, found).tags, *found.tags)
+            selected[found.image.id] = replace(found, tags=tuple(dict.fromkeys(tags)))
     return list(selected.values())
 
 

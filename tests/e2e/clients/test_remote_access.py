@@ -199,3 +199,11 @@ def test_challenge_is_readable_only_on_the_node_that_received_it(laptop: Laptop)
     for node, host in hosts.items():
         assert laptop(f"hivewire -H {host} machine challenges") == node
     assert "read-only" in laptop("DOCKER_CONTEXT=rob hivewire machine challenges", 1)
+
+
+def test_only_admins_save_and_load_images(laptop: Laptop) -> None:
+    laptop("docker pull redis:7; docker save redis:7 > redis.tar; docker rmi redis:7")
+    assert "read-only" in laptop("docker --context rob load < redis.tar", code=1)
+    assert "Uploaded" in laptop("hivewire image load < redis.tar")
+    assert "read-only" in laptop("docker --context rob save redis:7 | wc -c", code=1)
+    assert "truncated" in laptop("head -c 100000 redis.tar | docker load", code=1)
