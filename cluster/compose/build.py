@@ -31,7 +31,7 @@ REJECTED: Mapping[str, str] = {
     "secrets.uid": _IN_DOCKERFILE,
 }
 """The keys under `build` that are rejected unless they are off, with the reason or alternative."""
-_OFF = (None, False, "false", "default", [])
+_OFF: tuple[object, ...] = (None, False, "false", "default", [])
 _REMOTE = re.compile(r"[a-z][a-z0-9+-]*://|git@")
 _SECRET_ID = re.compile(r"[\w./-]+")
 

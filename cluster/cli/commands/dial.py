@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import sys
 import threading
 from contextlib import suppress
 
@@ -26,7 +27,7 @@ def dial_stdio() -> None:
     host = click.get_current_context().find_root().params["host"]
     with _connect(host) as connection, suppress(OSError):
         threading.Thread(target=_pass_input, args=(connection,), daemon=True).start()
-        output = click.get_binary_stream("stdout")
+        output = sys.stdout.buffer
         while data := connection.recv(_READ_BYTES_MAX):
             output.write(data)
             output.flush()
