@@ -21,6 +21,8 @@ Modules:
         (pure).
     host_probe: Probes the hosts of dead gossip members, to distinguish a stopped daemon from a
         failed host.
+    http_sites: Plans the sites of this node's HAProxy: hostnames, their paths and the replicas
+        (pure).
     https_routes: Plans the routes of this node's HTTPS proxy: hostnames and their backend replicas
         (pure).
     listener_monitor: Polls the listening sockets of the tasks on dual-stack networks (see

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network
 
 from cluster.agent.gossip_view import Endpoint
+from cluster.agent.http_sites import Replicas, plan_sites, replicas_by_service
 from cluster.agent.traffic import TrafficStatus
-from cluster.allocation.records import PUBLISHED_BY_HOSTNAME
 from cluster.model.assignment import ClusterInfo, FileContent, HttpsInfo, NodeInfo
 from cluster.model.https import PORT, REDIRECT_PORT
-from cluster.model.ids import FileId, NodeId, ServiceId
+from cluster.model.ids import FileId, NodeId
 from cluster.model.node import NodeState
 from dataplane.access import IPV4, IPV6, Access, IpNetwork, networks, of_family
 from dataplane.addressing import ingress_address
@@ -52,7 +51,7 @@ class HttpsRoutes:
 def plan_https_routes(
     info: ClusterInfo,
     own: NodeInfo,
-    endpoints: Iterable[Endpoint],
+    endpoints: Collection[Endpoint],
     taken: Collection[int],
     plain: tuple[ProxyPort, ...] = (),
     *,
@@ -75,12 +74,19 @@ def plan_https_routes(
     shown = TproxyConfig(nodes, pool, None if own.is_rootless else ingress_address(own.index, pool))
     balancers = networks(info.web_balancers)
     forward = None if own.terminates_tls else _forwarding_route(info, own, balancers, statuses)
+    detour, sites = None, tuple[Site, ...]()
+    if own.terminates_tls and own.has_haproxy:
+        sites = plan_sites(info.https, replicas_by_service(endpoints))
+    else:
+        routers = replace(info, nodes=tuple(it for it in info.nodes if it.has_haproxy))
+        detour = _forwarding_route(routers, own, balancers, statuses)
     ports = plan_proxy_ports(
-        info.https, endpoints, taken, balancers, info.web_proofs, forward=forward
+        info.https, endpoints, taken, balancers, info.web_proofs, forward=forward, detour=detour
     )
     if info.serves_ipv6:
         ports += tuple(replace(port, port=port.port + V6) for port in ports)
-    return HttpsRoutes((*(_with_client_addresses(it, shown) for it in ports), *plain), shown)
+    ports = tuple(_with_client_addresses(it, shown) for it in ports)
+    return HttpsRoutes((*ports, *plain), shown, sites=sites)
 
 
 def _with_client_addresses(port: ProxyPort, tproxy: TproxyConfig) -> ProxyPort:
@@ -187,6 +193,7 @@ def plan_proxy_ports(
     proofs: tuple[str, ...] = (),
     *,
     forward: ProxyRoute | None = None,
+    detour: ProxyRoute | None = None,
 ) -> tuple[ProxyPort, ...]:
     """Return the HTTPS port and the HTTP redirect port of the proxy, with their routes.
 
@@ -199,31 +206,16 @@ def plan_proxy_ports(
         balancers: The networks of trusted load balancers (see `ProxyPort`).
         proofs: The key authorizations for ACME HTTP-01 challenges.
         forward: Replaces the routes that need a private key, if this node does not terminate TLS.
+        detour: Replaces the routes that need HAProxy, if this node cannot serve them.
     """
     if not https and not proofs:
         return ()
-    backends: defaultdict[ServiceId, set[ProxyBackend]] = defaultdict(set)
-    endpoints = list(endpoints)
-    sticky = {it.record.service for it in endpoints if it.is_backend and it.is_sticky}
-    for endpoint in endpoints:
-        record = endpoint.record
-        address = record.gateway_address
-        if endpoint.is_backend and isinstance(address, IPv4Address):
-            for port in record.ports:
-                if port.published == PUBLISHED_BY_HOSTNAME:
-                    backends[record.service].add(ProxyBackend(address, port.target))
+    replicas = replicas_by_service(endpoints)
     routes: dict[str, ProxyRoute] = {}
     for each in https:
-        found = tuple(sorted(backends[each.service]))
+        route = _route(each, replicas.get(each.service, Replicas()), forward, detour)
         for name in each.names:
-            mode, credential = ProtocolMode(each.speech), credential_of(each)
-            access, is_sticky = Access(sources=each.sources), each.service in sticky
-            route = ProxyRoute(
-                name, found, mode, credential, each.proxy_protocol, is_sticky, access
-            )
-            if forward is not None and each.needs_site_key:
-                route = replace(forward, name=name, access=access)
-            routes.setdefault(name, route)
+            routes.setdefault(name, replace(route, name=name, access=Access(sources=each.sources)))
     ports = [ProxyPort(PORT, tuple(routes[name] for name in sorted(routes)), balancers)]
     if REDIRECT_PORT not in taken:
         ports.append(
@@ -232,6 +224,22 @@ def plan_proxy_ports(
             )
         )
     return tuple(ports)
+
+
+def _route(
+    https: HttpsInfo, replicas: Replicas, forward: ProxyRoute | None, detour: ProxyRoute | None
+) -> ProxyRoute:
+    if https.routing is not None:
+        if detour is None:
+            return ProxyRoute("", (), ProtocolMode.ROUTED, credential_of(https))
+        if not https.routing.is_optional:
+            return detour
+    if forward is not None and https.needs_site_key:
+        return forward
+    mode, credential = ProtocolMode(https.speech), credential_of(https)
+    return ProxyRoute(
+        "", replicas.backends, mode, credential, https.proxy_protocol, replicas.is_sticky
+    )
 
 
 def credential_of(https: HttpsInfo) -> str:

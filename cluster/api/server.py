@@ -71,6 +71,7 @@ from cluster.api.http.request import (
     version_numbers,
 )
 from cluster.api.node_proxy import NodeProxy
+from cluster.api.swarm.access_logs import AccessLogRoutes
 from cluster.api.swarm.cluster import SwarmRoutes
 from cluster.api.swarm.logs import LogRoutes
 from cluster.api.swarm.networks import NetworkRoutes
@@ -159,6 +160,7 @@ def _routes(backend: Backend, events: EventRoutes, requests: RequestStats) -> li
         ServiceRoutes(backend),
         TaskRoutes(backend),
         LogRoutes(backend),
+        AccessLogRoutes(backend),
         events,
         MetricsRoutes(backend, requests),
         GossipRoutes(backend),

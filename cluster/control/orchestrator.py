@@ -173,10 +173,12 @@ def _decide_tasks(context: _Context, service: Service, stored: Sequence[Task]) -
 def _rollback_problem(snapshot: Snapshot, service: Service) -> str | None:
     """Return why the previous spec cannot be restored, or None if it can."""
     message, previous = "the previous spec cannot be restored", service.previous_spec
-    if previous is None or not can_roll_back(snapshot, service):
+    if previous is None:
         return message
     if previous.https != service.spec.https and (problem := https_problem(previous, snapshot)):
         return f"{message}: {problem}"
+    if not can_roll_back(snapshot, service):
+        return message
     if subjects := loosened(service.spec, previous):
         return f"{message}: {subjects[0]} would admit clients that are now denied"
     return None

@@ -19,6 +19,8 @@ Modules:
         (pure).
     handlers: The HTTP endpoints of the control port, and their access rules.
     http_client: Sends HTTP requests and opens WebSockets to a manager's control port.
+    https_info: Computes the HTTPS routes and the ACME challenges that managers send to every node
+        (pure).
     inbox: Reassembles a node's assignment from the pages that a manager sends (pure).
     join: The joining node's side of the join protocol.
     legacy_logs: Responds to log requests from managers of 0.2.0 during a rolling upgrade.

@@ -28,23 +28,21 @@ from cluster.allocation.issue import Issuer
 from cluster.control.certificates import guest_key
 from cluster.control.certificates.tls_nodes import terminates_tls
 from cluster.control.floating import floating_info
-from cluster.dispatch import directory
+from cluster.dispatch import directory, https_info
 from cluster.dispatch.messages import AssignmentDiff, FullAssignment, ManagerAddress, Removed
 from cluster.model.access import access_policy, anti_spoofing, service_names
-from cluster.model.acme_certificate import Challenge, ChallengeType, certificate_key
 from cluster.model.assignment import (
     Allocation,
     Assignment,
     ClusterInfo,
     Directory,
     FileContent,
-    HttpsInfo,
     NodeInfo,
     ServiceInfo,
 )
 from cluster.model.balance import balance_of
 from cluster.model.barrier import Barrier, no_barrier
-from cluster.model.https import ACME_PROTOCOL, Https, balancers_of
+from cluster.model.https import balancers_of
 from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.labels import ALLOW_LABEL, AT_MOST_ONE_LABEL, NODE_BOUND_LABEL, stop_delay_s
 from cluster.model.link_local import allows_link_local
@@ -55,7 +53,6 @@ from cluster.model.task import Task, TaskStatus, is_ended, is_standalone
 from cluster.model.text import printable
 from cluster.model.volume import is_at_most_one
 from cluster.state.guests import guest_ports
-from cluster.state.https import covers, covers_other_service, missing_secret, secrets_by_name
 from cluster.state.secrets_configs import references
 from cluster.state.snapshot import Snapshot, differing
 from cluster.state.tasks import NO_TASKS, Group
@@ -319,9 +316,9 @@ def cluster_info(snapshot: Snapshot) -> ClusterInfo:
         encrypted_path_port=cluster.encrypted_path_port if encrypted else 0,
         is_ingress_encrypted=any(spec.ingress for spec in encrypted),
         ingress=next((n for n in snapshot.networks.values() if n.spec.ingress), None),
-        https=(https := _https(snapshot)),
+        https=(https := https_info.routes(snapshot)),
         web_balancers=balancers_of(it.spec.https for it in snapshot.services.values()),
-        web_proofs=(proofs := _proofs(snapshot)),
+        web_proofs=(proofs := https_info.proofs(snapshot)),
         node_addresses=_node_addresses(snapshot)
         if https or proofs or any(node.is_rootless for node in nodes)
         else (),
@@ -338,92 +335,6 @@ def cluster_info(snapshot: Snapshot) -> ClusterInfo:
 def _node_addresses(snapshot: Snapshot) -> tuple[str, ...]:
     nodes = snapshot.nodes.values()
     return tuple(sorted({a for node in nodes for a in (*node.description.addresses, node.address)}))
-
-
-def _https(snapshot: Snapshot) -> tuple[HttpsInfo, ...]:
-    """Return the services with HTTPS hostnames, oldest first, followed by the ACME challenges.
-
-    A service without a certificate is omitted, because a self-signed one would train users to
-    ignore warnings. So is a service whose client CA is missing, which would admit every client.
-    """
-    found = [
-        (service.meta.created_at, service.id, https)
-        for service in snapshot.services.values()
-        if (https := service.spec.https) is not None
-    ]
-    if not found:
-        return ()
-    secrets = secrets_by_name(snapshot)
-    services: list[HttpsInfo] = []
-    for _, service, https in sorted(found, key=lambda each: each[:2]):
-        if missing_secret(https, secrets):
-            continue
-        secret = secrets[https.secret].id if https.secret else None
-        client_ca = secrets[https.client_ca].id if https.client_ca else None
-        whole = HttpsInfo(
-            service,
-            https.names,
-            https.speech,
-            secret,
-            client_ca,
-            https.proxy_protocol,
-            https.sources,
-        )
-        if https.is_automatic:
-            services += _with_certificates(whole, snapshot)
-        else:
-            services.append(whole)
-    by_tls = (it for it in _challenges(snapshot) if it.type is ChallengeType.TLS_ALPN)
-    protected = (it for *_, it in found if it.client_ca or not it.is_automatic)
-    return (*services, *_blocked(protected, services), *map(_challenge, by_tls))
-
-
-def _blocked(sites: Iterable[Https], served: Iterable[HttpsInfo]) -> Iterator[HttpsInfo]:
-    """Yield a route without tasks for withheld hostnames that a wildcard would otherwise serve."""
-    routed = {name for site in served for name in site.names}
-    withheld = {name for site in sites for name in site.names} - routed
-    if names := sorted(name for name in withheld if covers(routed, name)):
-        yield HttpsInfo(ServiceId(""), tuple(names), "bytes", None)
-
-
-def _proofs(snapshot: Snapshot) -> tuple[str, ...]:
-    """Return the HTTP-01 key authorizations, provided that any service has an HTTPS hostname."""
-    if all(service.spec.https is None for service in snapshot.services.values()):
-        return ()
-    by_http = (it for it in _challenges(snapshot) if it.type is ChallengeType.HTTP)
-    return tuple(challenge.credential.decode() for challenge in by_http)
-
-
-def _with_certificates(https: HttpsInfo, snapshot: Snapshot) -> Iterator[HttpsInfo]:
-    """Yield a service's hostnames, grouped by the ACME certificate that covers them.
-
-    After a change of hostnames, older certificates are used until the new one is issued.
-    """
-    own = snapshot.certificates.get(certificate_key(https.names))
-    if own is not None and own.credential:
-        yield replace(https, secret=own.file)
-        return
-    issued = (it for it in snapshot.certificates.values() if it.credential)
-    if https.speech == "h2":
-        spec = snapshot.services[https.service].spec
-        issued = (it for it in issued if not covers_other_service(it.names, spec, snapshot))
-    left = https.names
-    for older in sorted(issued, key=lambda it: it.expires_at, reverse=True):
-        if names := tuple(name for name in left if name in older.names):
-            yield replace(https, names=names, secret=older.file)
-            left = tuple(name for name in left if name not in names)
-
-
-def _challenge(challenge: Challenge) -> HttpsInfo:
-    """Return a route without tasks that lets every node respond to a TLS-ALPN-01 challenge."""
-    name = f"{ACME_PROTOCOL} {challenge.name}"
-    return HttpsInfo(ServiceId(""), (name,), ACME_PROTOCOL, challenge.file)
-
-
-def _challenges(snapshot: Snapshot) -> Iterator[Challenge]:
-    for _, certificate in sorted(snapshot.certificates.items()):
-        if certificate.order is not None:
-            yield from certificate.order.challenges
 
 
 def _allocations(
@@ -470,7 +381,7 @@ def _tunnel_keys(tasks: Iterable[Task], view: SnapshotView) -> dict[FileId, File
 def _ordered(snapshot: Snapshot) -> dict[FileId, FileContent]:
     """Return the keys and certificates issued through ACME, and those of pending challenges."""
     found = {it.file: it.credential for it in snapshot.certificates.values() if it.credential}
-    found |= {it.file: it.credential for it in _challenges(snapshot)}
+    found |= {it.file: it.credential for it in https_info.challenges(snapshot)}
     return {file: FileContent(credential) for file, credential in found.items()}
 
 
@@ -498,6 +409,7 @@ def _node_info(node: Node, snapshot: Snapshot) -> NodeInfo:
         is_shutting_down=node.description.is_shutting_down,
         is_drained=node.spec.availability is Availability.DRAIN,
         is_rootless=Feature.CLEAR_NETWORKS not in node.description.features,
+        has_haproxy=node.description.has_haproxy,
     )
 
 

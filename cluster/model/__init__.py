@@ -28,6 +28,8 @@ Modules:
         (pure).
     health: The health status of a task, as determined by its health check (pure).
     host_port: Joins and splits `host:port` strings, in which an IPv6 address has brackets (pure).
+    http_routing: Parses the hostnames, paths and routing options in a service's `hivewire.https`
+        labels (pure).
     https: Parses a service's HTTPS settings from its `hivewire.https` labels (pure).
     ids: Object IDs: 25 base36 characters as in Docker Swarm, so that prefix matching works (pure).
     labels: The catalog of `hivewire.*` labels, and the parsers of the duration labels (pure).
@@ -42,6 +44,7 @@ Modules:
     secret_config: Secrets and configs: data that the cluster stores and mounts into tasks as files
         (pure).
     service: Services, their specs and the state of their updates (pure).
+    sharing: The rules under which several services share an HTTPS hostname (pure).
     task: Tasks: single attempts to run one replica of a service (pure).
     templates: Expands the subset of Go templates that Docker Swarm supports in service specs
         (pure).

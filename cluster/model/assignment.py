@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from cluster.model.access import AccessPolicy
 from cluster.model.balance import Balance
 from cluster.model.floating import FloatingInfo
+from cluster.model.http_routing import RequestOptions
 from cluster.model.https import ACME_PROTOCOL
 from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network
@@ -157,6 +158,35 @@ class NodeInfo:
     is_shutting_down: bool = False
     """Whether the node's host is shutting down (`NodeDescription.is_shutting_down`)."""
     is_drained: bool = False
+    has_haproxy: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class PathInfo:
+    """The service that receives the requests for a path prefix of a hostname."""
+
+    prefix: str
+    """See `Location.prefix`."""
+    service: ServiceId
+    service_name: str
+    options: RequestOptions = RequestOptions()
+    is_h2: bool = False
+    """Whether the tasks use HTTP/2 instead of HTTP/1.1."""
+    is_withheld: bool = False
+    """Whether requests get status 503, because the service cannot be served as it specifies."""
+
+
+@dataclass(frozen=True, slots=True)
+class RoutingInfo:
+    """The way in which HAProxy routes the requests for a hostname."""
+
+    paths: tuple[PathInfo, ...] = ()
+    """Sorted by prefix, without duplicates."""
+    redirect: str = ""
+    """The hostname to which all requests are redirected instead, or ""."""
+    hsts_s: int | None = None
+    is_optional: bool = False
+    """Whether a node without HAProxy relays the connections instead (`Https.may_relay_h2`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,6 +211,13 @@ class HttpsInfo:
     """Version of the PROXY protocol header that is sent to the tasks, or 0 for no header."""
     sources: tuple[str, ...] = ()
     """CIDRs of the clients that may connect. If empty, all may."""
+    routing: RoutingInfo | None = None
+    """Set if HAProxy serves the hostnames. `service` is then the one whose TLS settings apply."""
+
+    @property
+    def services(self) -> tuple[ServiceId, ...]:
+        """All services that have the hostnames."""
+        return tuple(it.service for it in self.routing.paths) if self.routing else (self.service,)
 
     @property
     def needs_site_key(self) -> bool:

@@ -5,17 +5,23 @@ The settings are labels because Docker clients reject unknown fields in port def
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from cluster.model.address_lists import read_networks, read_restriction
 from cluster.model.errors import InvalidArgumentError
+from cluster.model.http_routing import (
+    OPTIONS,
+    HttpRouting,
+    Location,
+    read_locations,
+    read_routing,
+)
 from cluster.model.labels import HTTPS_LABEL, HTTPS_SOURCES_MAX, reject_unknown_labels
 
 LABEL = HTTPS_LABEL
 """The label that lists the hostnames, separated by commas. Options use `LABEL.<option>`."""
-NAMES_MAX = BALANCERS_MAX = 100
+BALANCERS_MAX = 100
 PORT = 443
 REDIRECT_PORT = 80
 ACME_PROTOCOL = "acme-tls/1"
@@ -25,8 +31,6 @@ BACKEND_PROTOCOLS = ("http", "h2", "bytes")
 """Protocols that the proxy can use toward tasks: HTTP/1.1 (the default), HTTP/2 or raw TCP."""
 _DEPRECATED_PROTOCOL_OPTION = "speaks"
 """Name of the `backend-protocol` option in 0.2.0, accepted for one more release."""
-_NAME = re.compile(r"(?:\*\.)?(?:[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?\.)*[a-z0-9-]{1,63}")
-_NAME_LENGTH_MAX = 253
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +38,10 @@ class Https:
     """The HTTPS settings of a service whose hostnames every node serves on port 443."""
 
     names: tuple[str, ...]
-    """The lowercase hostnames. The wildcard in `*.example.com` matches exactly one DNS label."""
+    """The lowercase hostnames, including redirected ones.
+
+    The wildcard in `*.example.com` matches exactly one DNS label.
+    """
     port: int
     """The task port to which the proxy forwards connections."""
     secret: str = ""
@@ -58,11 +65,55 @@ class Https:
     """
     sources: tuple[str, ...] = ()
     """CIDRs of the clients that may connect. If empty, all may."""
+    routing: HttpRouting | None = None
+    """The paths and routing options, or None if the service has none, as in release 0.2."""
 
     @property
     def is_passthrough(self) -> bool:
         """Whether the proxy passes TLS through, so that the tasks terminate it."""
         return not self.secret and not self.is_automatic
+
+    @property
+    def needs_haproxy(self) -> bool:
+        """Whether only a node with HAProxy can serve the service."""
+        return self.routing is not None and self.routing.needs_haproxy
+
+    @property
+    def may_relay_h2(self) -> bool:
+        """Whether a node without HAProxy relays HTTP/2 unchanged, for the alias `speaks=h2`."""
+        return self.speech == "h2" and not self.needs_haproxy
+
+    @property
+    def needs_whole_connections(self) -> bool:
+        """Whether each client connection must reach a task as it is, which rules out HAProxy."""
+        return self.speech == "bytes" or self.proxy_protocol != 0
+
+    @property
+    def locations(self) -> tuple[Location, ...]:
+        """The hostnames and paths that lead to the service's tasks."""
+        return self.routing.locations if self.routing else tuple(map(Location, self.names))
+
+    @property
+    def offers_http2(self) -> bool | None:
+        """Whether clients may use HTTP/2, or None if the service has no preference."""
+        if self.needs_haproxy or self.speech == "h2":
+            return True
+        return self.routing.offers_http2 if self.routing else None
+
+    @property
+    def hsts_s(self) -> int | None:
+        """The `max-age` of HSTS, or None if the service has no preference."""
+        return self.routing.hsts_s if self.routing else None
+
+    @property
+    def revision(self) -> int:
+        """The value of the label `hivewire.https.revision` (see `cluster.model.sharing`)."""
+        return self.routing.revision if self.routing else 0
+
+    def redirect_of(self, hostname: str) -> str:
+        """Return the hostname to which the service redirects `hostname`, or "" if it does not."""
+        redirects = self.routing.redirects if self.routing else ()
+        return next((it.target for it in redirects if it.source == hostname), "")
 
 
 def read_https(labels: Mapping[str, str], ports: tuple[int, ...]) -> Https | None:
@@ -83,20 +134,17 @@ def read_https(labels: Mapping[str, str], ports: tuple[int, ...]) -> Https | Non
     if not own:
         return None
     options = {key.removeprefix(f"{LABEL}."): value for key, value in own.items() if key != LABEL}
-    names = tuple(dict.fromkeys(n.strip().lower() for n in own.get(LABEL, "").split(",")))
-    if not 1 <= len(names) <= NAMES_MAX or not all(map(_is_name, names)):
-        raise InvalidArgumentError(
-            f"invalid label {LABEL} {own.get(LABEL, '')!r}: expected 1 to {NAMES_MAX} "
-            "comma-separated hostnames, such as app.example.com,example.com"
-        )
-    tls = options.get("tls", "")
+    tls, protocol = options.get("tls", ""), _backend_protocol(options)
+    locations = read_locations(own.get(LABEL, ""))
+    routing = _routing(locations, options, protocol)
+    redirected = (it.source for it in (routing.redirects if routing else ()))
+    names = tuple(dict.fromkeys((*(it.hostname for it in locations), *redirected)))
     wildcard = next((name for name in names if name.startswith("*")), "")
     if not tls and wildcard:
         raise InvalidArgumentError(
             f"wildcard hostname {wildcard} requires ACME DNS validation, which is not "
             f"supported: set {LABEL}.tls=SECRET to a secret with a PEM key and certificate"
         )
-    protocol = _backend_protocol(options)
     is_passthrough = tls == PASSTHROUGH
     if is_passthrough and options.get("client-ca"):
         raise InvalidArgumentError(
@@ -123,6 +171,7 @@ def read_https(labels: Mapping[str, str], ports: tuple[int, ...]) -> Https | Non
         proxy_protocol=int(version),
         balancers=_balancers(options.get("balancers", "")),
         sources=_sources(options.get("from")),
+        routing=routing,
     )
 
 
@@ -150,8 +199,30 @@ def _backend_protocol(options: Mapping[str, str]) -> str:
     return protocol
 
 
-def _is_name(text: str) -> bool:
-    return len(text) <= _NAME_LENGTH_MAX and _NAME.fullmatch(text) is not None
+def _routing(
+    locations: tuple[Location, ...], options: Mapping[str, str], protocol: str
+) -> HttpRouting | None:
+    used = [f"the path in {it}" for it in locations if it.prefix]
+    used += (f"label {LABEL}.{option}" for option in OPTIONS if option in options)
+    is_passthrough = options.get("tls") == PASSTHROUGH
+    if is_passthrough or protocol == "bytes":
+        if used:
+            cause = f"tls={PASSTHROUGH}" if is_passthrough else "backend-protocol=bytes"
+            raise InvalidArgumentError(
+                f"{used[0]} cannot be combined with {LABEL}.{cause}, because the proxy does not "
+                "read the requests: remove one of the two"
+            )
+        return None
+    if not used and options.get("backend-protocol") != "h2":
+        return None
+    routing = read_routing(locations, options, is_h2=protocol == "h2")
+    if routing.needs_haproxy and options.get("proxy-protocol", "0") != "0":
+        raise InvalidArgumentError(
+            f"label {LABEL}.proxy-protocol cannot be combined with paths, routing options or "
+            "backend-protocol=h2, because clients then share the connections to the tasks: "
+            "remove the label, and read the header X-Forwarded-For"
+        )
+    return routing
 
 
 def _balancers(text: str) -> tuple[str, ...]:

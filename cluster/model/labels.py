@@ -42,7 +42,7 @@ PUBLISH_LABEL = "hivewire.attach.publish"
 HTTPS_LABEL = "hivewire.https"
 PORT_ADDRESSES_MAX, PORT_SOURCES_MAX = 4, 32
 """Limits for the restrictions of one port, which must fit a gossip record together."""
-HTTPS_SOURCES_MAX = 100
+HOSTNAMES_MAX = HTTPS_SOURCES_MAX = 100
 _ANY_PORT = "PORT"
 """Stands for the number of a published port in the names of `LABELS`."""
 ALLOW_LABEL = "hivewire.allow"
@@ -70,10 +70,12 @@ class LabelDefinition:
 LABELS = (
     LabelDefinition(
         HTTPS_LABEL,
-        "Up to 100 hostnames, separated by commas",
+        f"Up to {HOSTNAMES_MAX} hostnames, each with an optional path, separated by commas",
         "None",
         "Serves the service under these hostnames on port 443 of every node. A wildcard such as "
-        f"`*.example.com` matches one DNS label, and requires `{HTTPS_LABEL}.tls`.",
+        f"`*.example.com` matches one DNS label, and requires `{HTTPS_LABEL}.tls`. With a path, "
+        "as in `example.com/api`, the service gets only the requests for that path and those below "
+        "it. Paths require HAProxy.",
     ),
     LabelDefinition(
         f"{HTTPS_LABEL}.port",
@@ -100,14 +102,16 @@ LABELS = (
         "`http`, `h2`, `bytes`",
         "`http`",
         "Selects the protocol between the proxy and the tasks: HTTP/1.1, HTTP/2 or raw TCP. With "
-        "`passthrough`, the protocol is always raw TCP.",
+        "`passthrough`, the protocol is always raw TCP. `h2` requires HAProxy, except under the "
+        "deprecated name.",
         deprecated_alias=f"{HTTPS_LABEL}.speaks",
     ),
     LabelDefinition(
         f"{HTTPS_LABEL}.proxy-protocol",
         "`1`, `2`",
         "No header",
-        "Sends the client's address to the tasks in a PROXY protocol header of this version.",
+        "Sends the client's address to the tasks in a PROXY protocol header of this version. It "
+        "cannot be combined with the settings that require HAProxy.",
     ),
     LabelDefinition(
         f"{HTTPS_LABEL}.balancers",
@@ -122,6 +126,65 @@ LABELS = (
         "All clients",
         "Serves the hostnames only to these clients. Behind a load balancer, the address in the "
         "PROXY protocol header counts.",
+    ),
+    LabelDefinition(
+        f"{HTTPS_LABEL}.strip-prefix",
+        _BOOLEAN,
+        "`false`",
+        "Removes the matched path prefix from each request. Requires HAProxy.",
+    ),
+    LabelDefinition(
+        f"{HTTPS_LABEL}.http2",
+        _BOOLEAN,
+        "`true` if anything else makes the hostname require HAProxy",
+        "Offers HTTP/2 to the clients of the hostnames, whichever protocol the tasks use. Requires "
+        "HAProxy.",
+    ),
+    LabelDefinition(
+        f"{HTTPS_LABEL}.sticky",
+        "`cookie`",
+        "Each request goes to the next task",
+        "Sets a cookie that keeps a client on the same task while it runs. Requires HAProxy.",
+    ),
+    LabelDefinition(
+        f"{HTTPS_LABEL}.compress",
+        _BOOLEAN,
+        "`false`",
+        "Compresses text responses with gzip for clients that accept it. Requires HAProxy.",
+    ),
+    LabelDefinition(
+        f"{HTTPS_LABEL}.hsts",
+        "Duration of up to 2 years, such as `365d`",
+        "The value of another service of the hostname, or no header",
+        "Adds `Strict-Transport-Security` to all responses of the hostnames. `0` makes browsers "
+        "forget an earlier value. Requires HAProxy.",
+    ),
+    LabelDefinition(
+        f"{HTTPS_LABEL}.redirect",
+        "`SOURCE` or `SOURCE=TARGET` hostnames, separated by commas",
+        "None",
+        "Redirects all requests for each source to the same path of the target, by default the "
+        "service's first hostname. The certificate must cover the sources. Requires HAProxy.",
+    ),
+    LabelDefinition(
+        f"{HTTPS_LABEL}.rate-limit",
+        "Requests per second, minute or hour, such as `100/s`, `600/m` or `50/h`",
+        "No limit",
+        "Limits the requests that one client address sends to the service through one node. "
+        "Further requests get status 429. Requires HAProxy.",
+    ),
+    LabelDefinition(
+        f"{HTTPS_LABEL}.log",
+        _BOOLEAN,
+        "`false`",
+        "Records the service's requests for `hivewire service logs --access`. Requires HAProxy.",
+    ),
+    LabelDefinition(
+        f"{HTTPS_LABEL}.revision",
+        "Whole number",
+        "`0`",
+        "Allows a change of the settings on which the services of a hostname must agree. Raise it "
+        "in the same update. The hostname has the settings of the highest revision.",
     ),
     LabelDefinition(
         port_label(_ANY_PORT, ADDRESS),

@@ -144,6 +144,8 @@ class NodeDescription:
     has_address_hook: bool = False
     """Whether the daemon runs with `--address-hook`."""
     generic_resources: tuple[GenericResource, ...] = ()
+    has_haproxy: bool = False
+    """Whether HAProxy is installed, so that the node can route HTTP requests."""
 
 
 def sanitized_description(description: NodeDescription) -> NodeDescription:
@@ -175,6 +177,7 @@ def with_status(description: NodeDescription, source: NodeDescription) -> NodeDe
         lacks_ipv6=source.lacks_ipv6,
         has_address_hook=source.has_address_hook,
         generic_resources=source.generic_resources,
+        has_haproxy=source.has_haproxy,
     )
 
 

@@ -38,6 +38,7 @@ from cluster.model.errors import UnavailableError
 from cluster.model.finding import Finding
 from cluster.model.ids import NodeId
 from cluster.node.doctor.connectivity_checks import check_cluster
+from cluster.node.doctor.haproxy_checks import diagnose_haproxy
 from cluster.node.doctor.host_checks import check_before_joining, check_host
 from cluster.node.member import conditions, description
 from cluster.node.member.cluster_member import ClusterMember
@@ -267,6 +268,8 @@ class Node:
         if member is not None:
             nodes = self.snapshot().nodes.values()
             found += conditions.diagnose_nodes(it for it in nodes if it.id != member.record.node)
+            if (view := self.agent_view()) is not None:
+                found += diagnose_haproxy(view.info)
             device = member.record.data_device
             found += await check_cluster(
                 member, self._engine_info.hostname, device, self.now, self._config.node_namespace

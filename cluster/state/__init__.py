@@ -15,6 +15,7 @@ Modules:
         (pure).
     secrets_configs: Applies changes to secrets and configs, with Docker-compatible error messages
         (pure).
+    sites: Determines the settings of each HTTPS hostname from the services that have it (pure).
     snapshot: All replicated objects at one Raft index (pure).
     task_networks: Applies `network connect` and `disconnect` to a standalone container (pure,
         deterministic).

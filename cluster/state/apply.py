@@ -34,6 +34,7 @@ from cluster.model.service import PublishMode, Service, host_ports
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state import changes as c
 from cluster.state.guests import guest_port_error, merged_guest
+from cluster.state.https import routing_conflict
 from cluster.state.ports import can_roll_back, clashing_port
 from cluster.state.secrets_configs import changed_files, check_references
 from cluster.state.snapshot import Snapshot
@@ -314,6 +315,8 @@ class SnapshotDraft:
             )
         if error := guest_port_error(self.snapshot(), service.spec.ports):
             raise FailedPreconditionError(error)
+        if conflict := routing_conflict(service.spec, self.snapshot()):
+            raise FailedPreconditionError(conflict)
         for attachment in service.spec.task.networks:
             if attachment.target not in self._networks:
                 raise NotFoundError(f"network {attachment.target} not found")

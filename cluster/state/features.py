@@ -16,6 +16,7 @@ from dataclasses import replace
 
 from cluster.model.cluster import ClusterSpec
 from cluster.model.errors import FailedPreconditionError
+from cluster.model.http_routing import OPTIONS
 from cluster.model.labels import (
     ALLOW_LABEL,
     ANTI_SPOOFING_LABEL,
@@ -57,6 +58,14 @@ def _label_features(spec: ServiceSpec) -> Iterator[str]:
             yield f"label {label}"
     if spec.https is not None and any(":" in cidr for cidr in spec.https.balancers):
         yield f"IPv6 addresses in label {HTTPS_LABEL}.balancers"
+    yield from _routing_features(spec)
+
+
+def _routing_features(spec: ServiceSpec) -> Iterator[str]:
+    labels = (f"{HTTPS_LABEL}.{option}" for option in OPTIONS)
+    yield from (f"label {label}" for label in labels if label in spec.labels)
+    if spec.https is not None and any(location.prefix for location in spec.https.locations):
+        yield f"paths in label {HTTPS_LABEL}"
 
 
 def cluster_features(spec: ClusterSpec) -> Iterator[str]:
@@ -128,6 +137,7 @@ def storable_description(snapshot: Snapshot, description: NodeDescription) -> No
             has_sctp=False,
             lacks_ipv6=False,
             has_address_hook=False,
+            has_haproxy=False,
             generic_resources=(),
         )
     return description

@@ -4,8 +4,9 @@ HTTPS labels refer to secrets by name, and a secret can be deleted later. Settin
 when they were stored can therefore be invalid when they take effect. For that reason, the checks
 run when a request arrives, before a rollback, and when routes are sent to nodes.
 
-`state.apply` must not run these checks. Managers of the previous release would accept a change that
-this release rejects, and their copies of the state would diverge.
+`state.apply` may run only `routing_conflict`, which concerns settings that the previous release
+cannot store. Its managers would accept a change that the other checks reject, and their copies of
+the state would diverge.
 """
 
 from __future__ import annotations
@@ -13,9 +14,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from functools import lru_cache
 
+from cluster.model.acme_certificate import AcmeCertificate, certificate_key
 from cluster.model.https import LABEL, Https
 from cluster.model.secret_config import FileKind, SecretOrConfig
-from cluster.model.service import ServiceSpec
+from cluster.model.service import Service, ServiceSpec
+from cluster.model.sharing import claim_conflict, disagreement
 from cluster.state.snapshot import Snapshot
 
 _CACHED_CERTIFICATES_MAX = 256
@@ -46,21 +49,85 @@ def name_conflict(spec: ServiceSpec, snapshot: Snapshot) -> str | None:
 
     That happens in two cases:
 
-    - The two services share a hostname.
-    - One uses HTTP/2, and its certificate also covers a hostname of the other. Browsers reuse an
-      HTTP/2 connection for all names in its certificate (RFC 9113, 9.1.1). The proxy sends a whole
-      connection to one service, so some requests would reach the wrong one.
+    - The two services share a hostname against the rules in `cluster.model.sharing`.
+    - One has `speaks=h2`, and its certificate also covers a hostname of the other. Browsers reuse
+      an HTTP/2 connection for all names in its certificate (RFC 9113, 9.1.1). A node without
+      HAProxy sends a whole connection to one service, so some requests would reach the wrong one.
     """
     if spec.https is None:
         return None
+    if conflict := routing_conflict(spec, snapshot):
+        return conflict
     secrets = secrets_by_name(snapshot)
     for other, https in _other_services(spec, snapshot):
-        if shared := sorted({*spec.https.names} & {*https.names}):
-            return f"hostname {shared[0]} is already in use by service {other}"
+        if conflict := claim_conflict(spec.https, https, other):
+            return conflict
         conflict = _h2_conflict(spec.name, spec.https, other, https, secrets)
         if conflict := conflict or _h2_conflict(other, https, spec.name, spec.https, secrets):
             return conflict
     return None
+
+
+def routing_conflict(spec: ServiceSpec, snapshot: Snapshot) -> str | None:
+    """Return an error message if storing `spec` would break the rules for a shared hostname.
+
+    Settings that the service already has are accepted, so that it can always be scaled.
+    """
+    https = spec.https
+    if https is None:
+        return None
+    old = next(
+        (it.spec.https for it in snapshot.services.values() if it.spec.name == spec.name), None
+    )
+    if https == old:
+        return None
+    is_raised = https.revision > (old.revision if old else 0)
+    for name, other in _other_services(spec, snapshot):
+        if https.routing is None and other.routing is None:
+            continue
+        if conflict := claim_conflict(https, other, name):
+            return conflict
+        is_newer = is_raised and https.revision > other.revision
+        if not is_newer and (conflict := disagreement(https, other, name)):
+            revision = max(https.revision, other.revision) + 1
+            return (
+                f"{conflict}: use the same value. To change it for the hostname, also set "
+                f"{LABEL}.revision={revision} on each of its services"
+            )
+    return None
+
+
+def https_services(snapshot: Snapshot) -> list[tuple[Service, Https]]:
+    """Return the services with HTTPS hostnames, oldest first, each with its settings."""
+    found = ((it, it.spec.https) for it in snapshot.services.values() if it.spec.https is not None)
+    return sorted(found, key=lambda each: (each[0].meta.created_at, each[0].id))
+
+
+def certificate_keys(snapshot: Snapshot) -> dict[str, str]:
+    """Return the key of the ACME certificate of each hostname that needs one.
+
+    A service has one certificate for all its hostnames, except those that an older service also
+    has. Each hostname is therefore in exactly one certificate.
+    """
+    keys: dict[str, str] = {}
+    for _, https in https_services(snapshot):
+        if https.is_automatic:
+            own = [name for name in https.names if name not in keys]
+            keys |= dict.fromkeys(own, certificate_key(own))
+    return keys
+
+
+def acme_certificate(https: Https, snapshot: Snapshot) -> AcmeCertificate:
+    """Return the ACME certificate of a service, or the one in the worst state if it has several.
+
+    A certificate that has not been ordered yet has only names.
+    """
+    keys = certificate_keys(snapshot)
+    needed = {keys.get(name) or certificate_key(https.names) for name in https.names}
+    found = (
+        snapshot.certificates.get(it) or AcmeCertificate(tuple(it.split(","))) for it in needed
+    )
+    return min(found, key=lambda it: (bool(it.credential), not it.error, it.expires_at, it.key))
 
 
 def covers_other_service(names: Collection[str], spec: ServiceSpec, snapshot: Snapshot) -> bool:
@@ -112,22 +179,25 @@ def _h2_conflict(
     other_https: Https,
     secrets: Mapping[str, SecretOrConfig],
 ) -> str | None:
-    if https.speech != "h2" or https.secret not in secrets:
+    if not https.may_relay_h2 or https.secret not in secrets:
         return None
     names = certificate_names(secrets[https.secret].data)
     overlap = _overlap(names, https.names, other_https.names)
     if not overlap:
         return None
     return (
-        f"service {service} has {LABEL}.backend-protocol=h2 and its certificate (secret "
+        f"service {service} has {LABEL}.speaks=h2 and its certificate (secret "
         f"{https.secret}) covers {min(overlap)} of service {other}, so browsers would send "
-        f"requests for {other} to {service}: give {service} a certificate for its own "
-        "hostnames only"
+        f"requests for {other} to {service}: replace that label with "
+        f"{LABEL}.backend-protocol=h2, or give {service} a certificate for its own hostnames only"
     )
 
 
 def _overlap(certified: Collection[str], own: Collection[str], other: Collection[str]) -> set[str]:
-    """Return the certificate's hostnames that route to `other`. Exact names beat wildcards."""
-    return {name for name in other if covers(certified, name)} | {
+    """Return the certificate's hostnames that route to `other`. Exact names beat wildcards.
+
+    Hostnames that both services have are omitted, because only HAProxy serves them.
+    """
+    return {name for name in other if name not in own and covers(certified, name)} | {
         name for name in certified if name not in own and covers(other, name)
     }

@@ -9,6 +9,7 @@ from cluster.model.ids import ServiceId
 from cluster.model.node import GOSSIP_PORT, Role
 from cluster.model.service import PortSpec, PublishMode, Service
 from cluster.state.guests import guest_port_error, guest_ports, guests, is_binding
+from cluster.state.https import routing_conflict
 from cluster.state.secrets_configs import references
 from cluster.state.snapshot import Snapshot
 from dataplane.plan import VXLAN_PORT
@@ -79,7 +80,8 @@ def clashing_port(
 def can_roll_back(snapshot: Snapshot, service: Service) -> bool:
     """Return whether a service's previous spec can be restored.
 
-    Its networks, secrets and configs must still exist, and its published ports must be free.
+    Its networks, secrets and configs must still exist, its published ports must be free, and it
+    must agree with the services that share its hostnames.
     """
     spec = service.previous_spec
     return (
@@ -88,6 +90,7 @@ def can_roll_back(snapshot: Snapshot, service: Service) -> bool:
         and references(spec.task) <= snapshot.files.keys()
         and clashing_port(snapshot, service.id, spec.ports) is None
         and not guest_port_error(snapshot, spec.ports)
+        and routing_conflict(spec, snapshot) is None
     )
 
 

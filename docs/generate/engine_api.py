@@ -152,6 +152,7 @@ _OWN: Mapping[str, str] = {
     "GET /hivewire/gossip/tables": "Summarize the node's gossip logs.",
     "GET /hivewire/gossip/tables/{scope}": "List the gossip records of one network.",
     "* /hivewire/nodes/{node}/{path}": "Forward any request from a manager to another node.",
+    "GET /hivewire/services/{id}/access-log": "Stream a service's HTTP requests from all nodes.",
     "POST /hivewire/services/{id}/rebalance": "Spread a service's tasks evenly across the nodes.",
     "POST /hivewire/shutdown": "Stop the node's tasks before the host powers off.",
     "DELETE /hivewire/shutdown": "Cancel a prepared shutdown.",
@@ -175,6 +176,7 @@ _OWN: Mapping[str, str] = {
     "GET /hivewire/stale-volumes": "List the outdated copies that volume moves left behind.",
 }
 _INTERNAL: Mapping[str, str] = {
+    "/hivewire/access-log": "Transfers an access log from a node to a manager.",
     "/hivewire/challenges": "Verifies the identity of a host that is being added.",
     "/hivewire/probes/": "Runs the probes of a diagnosis in a task's network namespace.",
     "/hivewire/report": "Streams a node's statistics for the dashboard.",

@@ -31,10 +31,11 @@ services:
 
 The prefix `hivewire.` is reserved. An unknown service label with this prefix is rejected, and the
 error suggests the closest name. [Durations](configuration.md#durations-and-sizes) are at most 24
-hours.
+hours, unless stated otherwise.
 
-The guides to [HTTPS](../guides/https.md), [volumes](../guides/volumes.md) and
-[availability](../guides/availability.md) show the labels in use.
+The guides to [HTTPS](../guides/https.md), [HTTP routing](../guides/http-routing.md),
+[volumes](../guides/volumes.md) and [availability](../guides/availability.md) show the labels in
+use.
 """
 
 

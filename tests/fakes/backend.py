@@ -414,7 +414,9 @@ def make_node(node_id: NodeId, hostname: str, role: Role, index: int = 1) -> Nod
     return Node(
         node_id,
         NodeSpec(role),
-        NodeDescription(hostname, nano_cpus=2_000_000_000, engine_version="1.0.0"),
+        NodeDescription(
+            hostname, nano_cpus=2_000_000_000, engine_version="1.0.0", has_haproxy=True
+        ),
         index=index,
         address=f"10.9.0.{index}",
         manager_address=f"10.9.0.{index}:2377" if role is Role.MANAGER else "",

@@ -59,7 +59,7 @@ def task(**keys: object) -> Json:
     return {f"TaskTemplate.{key}": value for key, value in keys.items()}
 
 
-def under(prefix: str, **values: object) -> Json:
+def under(prefix: str, /, **values: object) -> Json:
     """Return expected values for fields below `prefix`."""
     return {f"{prefix}.{name}": value for name, value in values.items()}
 
@@ -128,6 +128,13 @@ _HTTPS = {"hivewire.https": "a.test", "hivewire.https.port": "80"}
 _HTTPS_OPTIONS = {
     "hivewire.https.tls": "site", "hivewire.https.client-ca": "ca", "hivewire.https.speaks": "h2",
     "hivewire.https.proxy-protocol": "2", "hivewire.https.balancers": "10.0.0.0/8",
+}  # fmt: skip
+_ROUTING_OPTIONS = {
+    f"hivewire.https.{key}": value
+    for key, value in {
+        "strip-prefix": "true", "http2": "true", "sticky": "cookie", "compress": "true",
+        "hsts": "1m", "redirect": "b.test", "rate-limit": "5/m", "log": "true", "revision": "2",
+    }.items()
 }  # fmt: skip
 _UPDATE = {
     "Parallelism": 2, "Delay": 3 * SECOND_NS, "Monitor": 4 * SECOND_NS, "MaxFailureRatio": 0.5,
@@ -528,5 +535,15 @@ ROWS = [
         _HTTPS | _HTTPS_OPTIONS,
         under("https", secret="site", client_ca="ca", speech="h2", proxy_protocol=2)  # noqa: S106
         | under("https", names=("a.test",), port=80, balancers=("10.0.0.0/8",)),
+    ),
+    labeled(
+        _HTTPS | {"hivewire.https": "a.test/api"} | _ROUTING_OPTIONS,
+        under("https", names=("a.test", "b.test"), port=80, is_automatic=True)
+        | under("https.routing", offers_http2=True, hsts_s=60, revision=2)
+        | under("https.routing.locations", hostname="a.test", prefix="/api")
+        | under("https.routing.redirects", source="b.test", target="a.test")
+        | under("https.routing.options", strips_prefix=True, has_cookie=True)
+        | under("https.routing.options", is_compressed=True, is_logged=True)
+        | under("https.routing.options.rate_limit", requests=5, period_s=60),
     ),
 ]

@@ -14,6 +14,7 @@ from dataplane.floating.driver import AddressStatus
 
 if TYPE_CHECKING:
     from cluster.allocation.records import EndpointRecord
+    from dataplane.haproxy.traffic import AccessPage, ServiceTraffic
     from dataplane.ingress.messages import RouteStats
 
 
@@ -65,3 +66,7 @@ class AgentView:
     The arguments are the name of a service that must be reachable, or "", and whether it must have
     a replica on this node.
     """
+    http_traffic: Callable[[], Awaitable[Sequence[ServiceTraffic]]]
+    """Returns the current counters of HAProxy."""
+    access_log: Callable[[str, int], Awaitable[AccessPage]]
+    """Returns the entries of a service's access log that follow a cursor, given its ID."""

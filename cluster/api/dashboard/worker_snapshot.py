@@ -8,11 +8,13 @@ number of replicas that it can see instead.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 
 from cluster.allocation.records import PUBLISHED_BY_HOSTNAME, EndpointRecord, Phase
-from cluster.model.assignment import Assignment, ClusterInfo
+from cluster.model.assignment import Assignment, ClusterInfo, HttpsInfo
+from cluster.model.http_routing import HttpRouting, Location
 from cluster.model.https import Https
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.node import Node, NodeDescription, NodeSpec
@@ -55,7 +57,7 @@ def worker_snapshot(
         endpoints[record.service] = _extended(known, NetworkId(scope), record)
     endpoints |= {service.id: service.endpoint for service in assignment.services.values()}
     tasks = tasks_of((remote | assignment.tasks).values())
-    names = {https.service: Https(https.names, port=0) for https in info.https}
+    names = _https_by_service(info.https)
     return Snapshot(
         nodes={
             n.id: Node(
@@ -110,6 +112,20 @@ def _extended(known: Endpoint, network: NetworkId, record: EndpointRecord) -> En
         tuple(dict.fromkeys((*known.ports, *ports))),
         tuple(dict.fromkeys((*known.virtual_addresses, *vips))),
     )
+
+
+def _https_by_service(routes: Iterable[HttpsInfo]) -> dict[ServiceId, Https]:
+    found = defaultdict[ServiceId, list[Location]](list)
+    for route in routes:
+        if route.routing is None:
+            found[route.service] += map(Location, route.names)
+        elif not route.routing.redirect:
+            for path in route.routing.paths:
+                found[path.service] += (Location(name, path.prefix) for name in route.names)
+    return {
+        service: Https(tuple(it.hostname for it in own), port=0, routing=HttpRouting(tuple(own)))
+        for service, own in found.items()
+    }
 
 
 def _spec(tasks: Collection[Task], https: Https | None) -> ServiceSpec:

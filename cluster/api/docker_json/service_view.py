@@ -17,7 +17,6 @@ from cluster.api.docker_json.node_network import NODE_NETWORK_IDS, dns_options_v
 from cluster.api.docker_json.service_defaults import normalized_spec, replace_network_targets
 from cluster.api.docker_json.updates import update_config_view, update_status_view
 from cluster.model.access import AccessPolicy, access_policy, service_names
-from cluster.model.acme_certificate import certificate_key
 from cluster.model.generic_resources import GenericResource
 from cluster.model.https import Https
 from cluster.model.ids import NetworkId, ServiceId
@@ -36,7 +35,8 @@ from cluster.model.service import (
     TaskSpec,
 )
 from cluster.model.task import TaskState, is_ended
-from cluster.state.https import missing_secret, secrets_by_name
+from cluster.state.https import acme_certificate
+from cluster.state.sites import serving_problem
 from cluster.state.snapshot import Snapshot
 from dataplane.access import shortened
 
@@ -75,8 +75,7 @@ def service_view(
     view["Endpoint"] = _endpoint(service, snapshot)
     if service.spec.https is not None and service.spec.https.is_automatic:
         view["Certificate"] = _certificate(service.spec.https, snapshot)
-    https = service.spec.https
-    if https is not None and (problem := missing_secret(https, secrets_by_name(snapshot))):
+    if problem := serving_problem(service, snapshot):
         view["HttpsError"] = problem
     if ALLOW_LABEL in service.spec.labels:
         view["AccessPolicy"] = _access_policy(service.spec, snapshot)
@@ -104,9 +103,7 @@ def _access_policy(spec: ServiceSpec, snapshot: Snapshot) -> Json:
 
 def _certificate(https: Https, snapshot: Snapshot) -> Json:
     """Return the state of the ACME certificate for a service's HTTPS hostnames."""
-    found = snapshot.certificates.get(certificate_key(https.names))
-    if found is None:
-        return {"State": "pending"}
+    found = acme_certificate(https, snapshot)
     state = "issued" if found.credential else "failed" if found.error else "pending"
     view: Json = {"State": state}
     if found.credential:

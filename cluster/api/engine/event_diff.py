@@ -13,9 +13,10 @@ from typing import Generic, Protocol, TypeVar
 
 from cluster.api.docker_json.fields import Json
 from cluster.api.http.filters import Filters
-from cluster.model.acme_certificate import AcmeCertificate, certificate_key
+from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.node import Node, node_name
 from cluster.model.service import Service, ServiceMode
+from cluster.state.https import certificate_keys, https_services
 from cluster.state.snapshot import Snapshot
 
 CONTAINER = "container"
@@ -173,12 +174,16 @@ def _event(
 
 def _certificate_events(old: Snapshot, new: Snapshot, time_ns: int) -> Iterator[Event]:
     """Yield a service update event for each ACME certificate order that succeeded or failed."""
-    for service in new.services.values():
-        https = service.spec.https
-        if https is None or not https.is_automatic:
-            continue
-        key = certificate_key(https.names)
-        before = old.certificates.get(key) or AcmeCertificate(https.names)
+    if new.certificates is old.certificates:
+        return
+    keys = certificate_keys(new)
+    used = (
+        (service, key)
+        for service, https in https_services(new)
+        for key in sorted({keys[name] for name in https.names if https.is_automatic})
+    )
+    for service, key in used:
+        before = old.certificates.get(key) or AcmeCertificate(())
         after = new.certificates.get(key, before)
         attributes = {"name": service.spec.name}
         if after.failures > before.failures:

@@ -29,7 +29,7 @@ USER_HEADER = "Hivewire-User"
 NODE_PATH = "/hivewire/nodes/{node}/{path:.+}"
 READ_ONLY = READABLE | {
     "/_ping", "/version", "/info", "/events", "/metrics", "/plugins", "/plugins/{id:.+}/json",
-    "/services/{id}/logs", "/tasks/{id}/logs",
+    "/services/{id}/logs", "/tasks/{id}/logs", "/hivewire/services/{id}/access-log",
     "/containers/json", "/containers/{id}/json", "/containers/{id}/logs", "/containers/{id}/stats",
     "/containers/{id}/top",
     "/images/json", "/images/{name:.+}/json", "/volumes", "/volumes/{id}", "/system/df",

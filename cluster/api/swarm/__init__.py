@@ -1,10 +1,14 @@
 """Engine API routes for swarm objects: services, tasks, nodes, networks, secrets and configs.
 
 Modules:
+    access_logs: Handles `/hivewire/services/{id}/access-log`: the requests of a service, from all
+        nodes.
     access_warnings: Warns about ways around a service's access policy (pure).
     capability_warnings: Warns about service settings that some nodes cannot apply.
     cluster: Handles `/swarm`: initializing, joining, leaving, updating and unlocking the cluster.
     hostnames: Validates a service's HTTPS settings against other services and the cluster state
+        (pure).
+    http_routing: Checks that the nodes can route a service's HTTP requests as its labels specify
         (pure).
     https_commit: Commits changes to HTTPS services and their secrets one at a time, to prevent
         conflicts.

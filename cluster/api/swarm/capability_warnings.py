@@ -47,7 +47,7 @@ def _limits(spec: ServiceSpec, nodes: Sequence[Node]) -> list[str]:
     without = [node_name(node) for node in nodes if Feature.LIMITS not in node.description.features]
     if not without:
         return []
-    shown = _abbreviated(without)
+    shown = abbreviated(without)
     text = f"memory, CPU and process limits have no effect on {shown}: cgroups are not available"
     return [f"{text}. Limitation discarded."]
 
@@ -66,7 +66,7 @@ def _user(spec: ServiceSpec, nodes: Sequence[Node]) -> list[str]:
 def _images(spec: ServiceSpec, nodes: Sequence[Node]) -> list[str]:
     if _can_run(Feature.IMAGES, spec, nodes):
         return []
-    where = _abbreviated([node_name(node) for node in nodes])
+    where = abbreviated([node_name(node) for node in nodes])
     text = "no node can run container images: install the packages crun and skopeo on"
     return [f"{text} {where} and restart the daemon. The tasks stay pending until then"]
 
@@ -93,7 +93,7 @@ def _taken_ports(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
         ]
         if conflicts:
             text = (
-                f"port {port.published_port}/{port.protocol} is in use on {_abbreviated(conflicts)}"
+                f"port {port.published_port}/{port.protocol} is in use on {abbreviated(conflicts)}"
             )
             where = " at its addresses" if port.access.addresses else ""
             found.append(f"{text}: those nodes will not serve the port until it is free{where}")
@@ -102,14 +102,15 @@ def _taken_ports(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
 
 def _gossip_ports(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
     return [
-        f"port {port} is the gossip port of {_abbreviated(names)}, and publishing it can disrupt "
+        f"port {port} is the gossip port of {abbreviated(names)}, and publishing it can disrupt "
         "gossip there: publish another port, or change `hivewire daemon --gossip-port`"
         for port in sorted({port.published_port for port in spec.ports})
         if (names := [node_name(it) for it in snapshot.nodes.values() if it.gossip_port == port])
     ]
 
 
-def _abbreviated(nodes: list[str]) -> str:
+def abbreviated(nodes: list[str]) -> str:
+    """Return the sorted names of the first nodes, followed by the number of the others."""
     more = len(nodes) - NODES_SHOWN_MAX
     return ", ".join(sorted(nodes)[:NODES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
 

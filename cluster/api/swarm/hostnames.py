@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from cluster.api.swarm.http_routing import check_haproxy
 from cluster.api.swarm.key_pairs import check_key_pair
-from cluster.model.acme_certificate import certificate_key
 from cluster.model.cluster import LETS_ENCRYPT, ClusterSpec
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.https import LABEL, PORT, Https, balancers_of
@@ -13,7 +13,7 @@ from cluster.model.ids import ServiceId
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import PortSpec, ServiceSpec
 from cluster.state.guests import guest_port_error
-from cluster.state.https import https_problem, name_conflict
+from cluster.state.https import acme_certificate, https_problem, name_conflict
 from cluster.state.snapshot import Snapshot
 
 
@@ -37,7 +37,8 @@ def check_hostnames(
     Raises:
         InvalidArgumentError: If a TLS secret is missing or unusable.
         FailedPreconditionError: If a hostname, port 443 or the load balancer list conflicts with
-            another service, or an automatic certificate is needed and ACME is not configured.
+            another service, or an automatic certificate is needed and ACME is not configured, or
+            a node lacks HAProxy.
     """
     others = [s for s in snapshot.services.values() if s.id != service_id]
     https = spec.https
@@ -80,6 +81,7 @@ def check_hostnames(
     if known is None or known.spec.https != https:
         _check_name_conflict(spec, snapshot)
         _check_secrets(https, snapshot, now, is_dry_run=is_dry_run)
+        check_haproxy(spec, known.spec if known else None, snapshot)
 
 
 def certificate_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
@@ -88,10 +90,10 @@ def certificate_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
         return [problem]
     if spec.https is None or not spec.https.is_automatic:
         return []
-    found = snapshot.certificates.get(certificate_key(spec.https.names))
-    if found is None or found.credential or not found.error:
+    found = acme_certificate(spec.https, snapshot)
+    if found.credential or not found.error:
         return []
-    names = ", ".join(spec.https.names)
+    names = ", ".join(found.names)
     return [
         f"no certificate has been issued for {names} yet; retrying now. Last failure: {found.error}"
     ]
@@ -119,7 +121,7 @@ def check_new_secret(new: SecretOrConfig, snapshot: Snapshot, now: float) -> Non
         if https is not None and new.name in (https.secret, https.client_ca):
             # If both of its secrets are missing, they are created one at a time.
             _check_secrets(https, after, now, is_dry_run=True)
-            if new.name == https.secret and https.speech == "h2":
+            if new.name == https.secret and https.may_relay_h2:
                 _check_name_conflict(service.spec, after)
 
 

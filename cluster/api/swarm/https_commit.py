@@ -5,8 +5,8 @@ check would miss this, because each request changes a different object. Each of 
 therefore also rewrites the cluster object, which increases its version. The second transaction then
 fails its version check, and is validated again against the new state.
 
-The conflict check is not part of `state.apply`, because managers that run an older release would
-lack it, and their state would diverge.
+`state.apply` checks only services with paths or routing options. Managers that run an older release
+would lack a check of the others, and their state would diverge.
 """
 
 from __future__ import annotations

@@ -36,6 +36,7 @@ from cluster.api.http.request import (
 from cluster.api.swarm.access_warnings import access_warnings
 from cluster.api.swarm.capability_warnings import capability_warnings
 from cluster.api.swarm.hostnames import certificate_warnings, check_hostnames
+from cluster.api.swarm.http_routing import routing_warnings
 from cluster.api.swarm.https_commit import commit_service
 from cluster.api.swarm.port_checks import check_reachable, port_warnings, without_wildcard_addresses
 from cluster.api.swarm.rebalance import start_rebalance
@@ -235,6 +236,7 @@ def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[
         *second_writer_warnings(spec, snapshot),
         *capability_warnings(spec, snapshot, facts),
         *certificate_warnings(spec, snapshot),
+        *routing_warnings(spec, snapshot),
         *port_warnings(spec, _current_spec(spec, snapshot), snapshot),
     ]
 

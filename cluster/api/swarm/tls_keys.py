@@ -38,7 +38,7 @@ class TlsKeyRoutes:
                 due = replace(current, renew_at=0.0, retry_at=0.0, order=None)
                 await self._backend.propose([PutCertificate(due, expect=current.meta.version)])
         sites = _sites(snapshot)
-        names = sorted(name for site in sites if site.is_automatic for name in site.names)
+        names = sorted({name for site in sites if site.is_automatic for name in site.names})
         return json_response({"Names": names, "Warnings": _secret_warnings(sites)})
 
 

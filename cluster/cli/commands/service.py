@@ -10,6 +10,7 @@ from cluster.cli.service_options.declarations import create_options, update_opti
 from cluster.cli.service_options.document import Options, Spec, texts
 from cluster.cli.service_options.file_reference import with_references
 from cluster.cli.service_options.spec import changed_spec, new_spec
+from cluster.cli.terminal.access_log import print_access_log
 from cluster.cli.terminal.go_flags import GoFlagsCommand
 from cluster.cli.terminal.hostnames import format_hostnames
 from cluster.cli.terminal.logs import LogStyle, print_logs
@@ -298,9 +299,13 @@ def remove(*, names: tuple[str, ...]) -> None:
 @click.option("--no-task-ids", is_flag=True, help="Do not include task IDs in the output.")
 @click.option("--no-trunc", is_flag=True, help="Do not truncate task IDs.")
 @click.option("--no-resolve", is_flag=True, help="Do not map IDs to names in the output.")
+@click.option(
+    "--access", is_flag=True, help="Show the service's HTTP requests instead of its output."
+)
 def logs(
     *,
     name: str,
+    access: bool,
     follow: bool,
     tail: str,
     since: str,
@@ -325,6 +330,13 @@ def logs(
     style = LogStyle(
         raw=raw, task_ids=not no_task_ids, full=no_trunc, resolve=not no_resolve, details=details
     )
+    if access:
+        if details or no_task_ids or no_trunc:
+            raise click.UsageError(
+                "--access cannot be combined with --details, --no-task-ids or --no-trunc"
+            )
+        print_access_log(daemon, name, query, style)
+        return
     try:
         print_logs(daemon, f"/services/{segment(name)}/logs", query, style)
     except ApiError as error:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
 
+from cluster.cli.stack.hostnames import hostname_conflicts
 from cluster.cli.stack.images import ImageResolver
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
@@ -78,6 +79,8 @@ class Deployment:
         removed = [s for name, s in existing.items() if self._is_pruned and name not in desired]
         for service in self._stack.services:
             self._plan_service(service, existing.get(str(service["Name"])), removed)
+        for name, problem in hostname_conflicts(self._stack.services):
+            self._reject("service", name, problem)
         # Remove services first, because other services may reuse their ports.
         self._steps = [*map(self._removal, removed), *self._steps]
         if self._problems:

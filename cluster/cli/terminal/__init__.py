@@ -1,6 +1,7 @@
 """Option parsing and terminal output that several commands share.
 
 Modules:
+    access_log: Prints a service's access log, with one line per request.
     console: Draws tables, progress bars and full-screen views on a terminal, with rich.
     go_flags: Accepts boolean options with a value, such as `--detach=false`, as the Docker CLI
         does.

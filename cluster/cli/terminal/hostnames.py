@@ -20,9 +20,10 @@ _AUTOMATIC = "auto"
 """Value of `tls=` that selects an ACME certificate. It is the default, so no label is set."""
 _PROTOCOL_KEYS = ("backend-protocol", "speaks")
 """A key and its deprecated alias. Each sets its own label, because 0.2.0 accepts only the alias."""
+_ROUTING_KEYS = ("strip-prefix", "http2", "sticky", "compress", "hsts", "rate-limit", "log")
 _LABELS = {
     "target": "port",
-    **{key: key for key in ("tls", "client-ca", *_PROTOCOL_KEYS, "proxy-protocol")},
+    **{key: key for key in ("tls", "client-ca", *_PROTOCOL_KEYS, "proxy-protocol", *_ROUTING_KEYS)},
 }
 """Label suffix for each `--publish` key."""
 
@@ -44,8 +45,8 @@ def with_hostnames(labels: Mapping[str, str], texts: Sequence[str]) -> dict[str,
 
     Args:
         labels: The service's current labels.
-        texts: `--publish` values such as `target=80,host=app.example.com`. An existing setting,
-            such as `tls`, is kept unless one of the values sets it.
+        texts: `--publish` values such as `target=80,host=app.example.com/api`. An existing
+            setting, such as `tls`, is kept unless one of the values sets it.
 
     Raises:
         click.UsageError: If a value is malformed, or two values have conflicting settings.
@@ -58,7 +59,8 @@ def with_hostnames(labels: Mapping[str, str], texts: Sequence[str]) -> dict[str,
         if options.pop("published", _PORT) != _PORT or options.keys() - _LABELS.keys() or not host:
             raise click.UsageError(
                 f"invalid hostname {text!r}: expected published={_PORT},target=…,host=…, and "
-                "optionally tls=…,client-ca=…,backend-protocol=…,proxy-protocol=…"
+                "optionally tls=…,client-ca=…,backend-protocol=…,proxy-protocol=…, or one of "
+                f"{', '.join(_ROUTING_KEYS)}"
             )
         for key, value in options.items():
             if settings.setdefault(_LABELS[key], value) != value:

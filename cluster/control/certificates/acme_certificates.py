@@ -11,8 +11,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from cluster.model.acme_certificate import AcmeCertificate, certificate_key
+from cluster.model.acme_certificate import AcmeCertificate
 from cluster.state.changes import DeleteCertificate
+from cluster.state.https import certificate_keys, https_services
 from cluster.state.snapshot import Snapshot
 
 RENEWAL_FRACTION = 1 / 3
@@ -123,12 +124,12 @@ def renewal_time(begins_at: float, expires_at: float) -> float:
 
 
 def _required(snapshot: Snapshot) -> dict[str, int]:
-    """Return the keys of the certificates that services need, each with its service's version."""
-    return {
-        certificate_key(https.names): service.meta.version
-        for service in snapshot.services.values()
-        if (https := service.spec.https) is not None and https.is_automatic
-    }
+    """Return the keys of the required certificates, each with its services' latest version."""
+    keys, found = certificate_keys(snapshot), dict[str, int]()
+    for service, https in https_services(snapshot):
+        for key in {keys[name] for name in https.names if https.is_automatic}:
+            found[key] = max(found.get(key, 0), service.meta.version)
+    return found
 
 
 def _reset_for_directory(certificate: AcmeCertificate, directory: str) -> AcmeCertificate:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from cluster.control.constraints import meets, parse_constraints
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.node import Availability, Node
+from cluster.model.node import Availability, Node, NodeState
 from cluster.state.snapshot import Snapshot
 
 CONSTRAINTS_MAX = 16
@@ -22,6 +22,17 @@ def terminates_tls(node: Node, snapshot: Snapshot) -> bool:
     """
     constraints = snapshot.cluster.spec.tls_constraints if snapshot.cluster else ()
     return node.spec.availability is not Availability.DRAIN and meets(node, constraints)
+
+
+def nodes_without_haproxy(snapshot: Snapshot) -> list[Node]:
+    """Return the nodes that terminate TLS but cannot route requests. DOWN nodes are omitted."""
+    return [
+        node
+        for node in snapshot.nodes.values()
+        if not node.description.has_haproxy
+        and node.state is not NodeState.DOWN
+        and terminates_tls(node, snapshot)
+    ]
 
 
 def validate_tls_constraints(texts: tuple[str, ...]) -> None:

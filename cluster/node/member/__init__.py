@@ -14,6 +14,8 @@ Modules:
     floating: Drives this node's part in the cluster's floating addresses.
     gossip_peer: Configures this node's gossip peer, and probes the hosts of members that gossip
         declares dead.
+    http_routing: Reports on this node's HTTP routing: whether it has HAProxy, and the requests of
+        each service.
     https_proxy: Configures this node's HTTPS proxy and polls its statistics.
     lifecycle: Starts, restarts and stops the `ClusterMember` to match the membership on disk.
     manager_connections: Finds the managers, and opens this node's connections to them.

@@ -34,6 +34,7 @@ from cluster.node.member.addresses import gossip_host, is_behind_nat
 from cluster.node.member.conditions import ConditionMonitor, ConditionStats
 from cluster.node.member.floating import FloatingAddresses, FloatingStats
 from cluster.node.member.gossip_peer import create_peer, probe_host
+from cluster.node.member.http_routing import HaproxyWatcher, RoutingStats, routing_stats
 from cluster.node.member.https_proxy import HttpsProxy, ProxyStats
 from cluster.node.member.manager_connections import ManagerConnections
 from cluster.node.member.readiness import Readiness
@@ -107,6 +108,7 @@ class AgentStats:
     guest_tunnels: dict[str, GuestTunnel] = field(default_factory=dict[str, GuestTunnel])
     """The tunnels of this node's WireGuard attachments, by name."""
     floating: FloatingStats = FloatingStats()
+    routing: RoutingStats = field(default_factory=RoutingStats)
 
 
 class Agent:
@@ -150,6 +152,7 @@ class Agent:
         self.managers = ManagerConnections(peers, record, self._gossip_address, rng)
         self._needs_registration = asyncio.Event()
         """Set when the node's description has changed since it last registered."""
+        self._haproxy_watcher = HaproxyWatcher(describe)
         self._address_error = ""
         """The reason why other nodes cannot reach this node, or "" if they can."""
         self._on_cluster_info = on_cluster_info
@@ -200,7 +203,7 @@ class Agent:
             connect=self._open_session,
             registration=lambda: Registration(
                 description=replace(
-                    describe(),
+                    self._haproxy_watcher.describe(),
                     tunnel_key=self.driver.tunnel_key,
                     gossip_key=self._gossip_keys.public,
                     conditions=self.monitor.stats.conditions,
@@ -243,6 +246,7 @@ class Agent:
             group.create_task(self.driver.run())
             group.create_task(self._invalidate())
             group.create_task(self._register_again())
+            group.create_task(self._haproxy_watcher.run(self.announce))
             if self._is_restart:
                 await _wait_until_published(worker)
             group.create_task(
@@ -341,6 +345,9 @@ class Agent:
             worker=None if self.worker is None else self.worker.stats(),
             guest_tunnels=self._tunnels_by_name(),
             floating=self.floating.stats(),
+            routing=routing_stats(
+                self.info, self._record.node, self._proxy.traffic, self._proxy.haproxy.stats()
+            ),
         )
 
     async def tunnels(self) -> LocalTunnels | None:
@@ -387,6 +394,8 @@ class Agent:
             self._proxy.stats().expiries,
             self.floating,
             self.readiness.problem,
+            self._proxy.haproxy.traffic,
+            self._proxy.haproxy.access_log,
         )
 
     def local_tasks(self) -> LocalTasks | None:

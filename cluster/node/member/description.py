@@ -13,6 +13,7 @@ from cluster.model.node import Feature, ListeningPort, NodeDescription
 from cluster.model.version import VERSION
 from cluster.node.member.addresses import is_behind_nat
 from cluster.node.storage.config import NodeConfig
+from dataplane.haproxy.program import find_haproxy
 from dataplane.ingress.client import proxy_ports
 from dataplane.kernel import ipv6
 from dataplane.kernel.host.uplink import node_addresses, own_addresses, own_networks
@@ -80,6 +81,7 @@ def describe_node(engine: EngineInfo, run_root: Path, address: str = "") -> Node
         addresses=tuple(sorted(chain(*interfaces.values())))[:MACHINE_FACTS_MAX],
         listening=_listening(run_root),
         has_sctp=engine.has_sctp,
+        has_haproxy=find_haproxy() is not None,
         lacks_ipv6=not ipv6.is_in_kernel(),
     )
 

@@ -21,6 +21,7 @@ from cluster.agent.tasks.files import Contents
 from cluster.aio.task_group import TaskGroup
 from cluster.model.https import LABEL
 from dataplane.haproxy.controller import HaproxyController
+from dataplane.haproxy.traffic import ServiceTraffic
 from dataplane.ingress.controller import ProxyController
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.routes import V6, Credential, ProtocolMode, ProxyPort
@@ -81,6 +82,8 @@ class HttpsProxy:
         )
         self.haproxy = HaproxyController(run_root, partial(run_in_namespace, node_namespace))
         self._routes: tuple[RouteStats, ...] = ()
+        self.traffic: tuple[ServiceTraffic, ...] = ()
+        """HAProxy's counters from the last poll."""
         self._expiries: dict[str, float] = {}
         self._ports: tuple[ProxyPort, ...] = ()
         self._warned: dict[tuple[str, Failure], float] = {}
@@ -137,7 +140,7 @@ class HttpsProxy:
         while True:
             await asyncio.sleep(POLL_S)
             before = self._routes
-            self._routes = await self.routes()
+            self._routes, self.traffic = await self.routes(), await self.haproxy.traffic()
             if before:  # the first poll has no baseline
                 self.warn(new_failures(before, self._routes), asyncio.get_running_loop().time())
 

@@ -7,6 +7,7 @@ Modules:
         (pure).
     floating: Metrics of the floating addresses and of the node's readiness (pure).
     gossip: Metrics of the gossip layer (pure).
+    http_routing: Metrics of the requests that this node's HAProxy routes (pure).
     https_proxy: Metrics of this node's HTTPS proxy (pure).
     manager: Metrics of Raft, the control port, node sessions and the cluster state (pure).
     networks: Metrics of the cluster's networks, published ports and balancing methods (pure).

@@ -18,6 +18,7 @@ from cluster.node.metrics.agent import DNS, DRIVER, FILTERS, GUEST_TUNNELS, SESS
 from cluster.node.metrics.conditions import CONDITIONS
 from cluster.node.metrics.floating import FLOATING
 from cluster.node.metrics.gossip import GOSSIP
+from cluster.node.metrics.http_routing import HTTP_ROUTING
 from cluster.node.metrics.https_proxy import HTTPS_PROXY
 from cluster.node.metrics.manager import CLUSTER, PORT, RAFT, SESSIONS
 from cluster.node.metrics.networks import NETWORKS
@@ -34,6 +35,7 @@ CATALOG: tuple[tuple[str, Sequence[Metric[Any]]], ...] = (
     ("Tunnels of encrypted networks", TUNNELS),
     ("DNS", DNS),
     ("HTTPS proxy", HTTPS_PROXY),
+    ("HTTP routing", HTTP_ROUTING),
     ("Floating addresses and readiness", FLOATING),
     ("Raft", RAFT),
     ("Control port and sessions (managers)", (*PORT, *SESSIONS)),
@@ -80,6 +82,7 @@ def families(
         found += collect(DNS, agent.dns)
         found += collect(GUEST_TUNNELS, agent.guest_tunnels)
         found += collect(HTTPS_PROXY, agent.proxy)
+        found += collect(HTTP_ROUTING, agent.routing)
         found += collect(FLOATING, agent.floating)
         found += [] if agent.gossip is None else collect(GOSSIP, agent.gossip)
         found += [] if agent.worker is None else collect(WORKER, agent.worker)

@@ -15,7 +15,14 @@ from cluster.agent.https_routes import (
 )
 from cluster.agent.traffic import TrafficStatus
 from cluster.allocation.records import PUBLISHED_BY_HOSTNAME, Phase, RecordPort
-from cluster.model.assignment import ClusterInfo, FileContent, HttpsInfo, NodeInfo
+from cluster.model.assignment import (
+    ClusterInfo,
+    FileContent,
+    HttpsInfo,
+    NodeInfo,
+    PathInfo,
+    RoutingInfo,
+)
 from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId
 from cluster.model.node import NodeState, Role
 from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
@@ -128,3 +135,37 @@ def test_forwarding_avoids_a_suspected_tls_node_unless_it_is_the_last() -> None:
         statuses = {tls[0].id: TrafficStatus.AVOIDED, tls[1].id: other}
         route = plan_https_routes(info, KEYLESS, (), (), statuses=statuses).ports[0].routes[0]
         assert route.backends == (ProxyBackend(IPv4Address(f"100.64.{expected}.254"), 443),)
+
+
+ROUTED = replace(
+    SITE, routing=RoutingInfo((PathInfo("", WEB, "web"), PathInfo("/api", ServiceId("api"), "api")))
+)
+ROUTER = replace(node(3), has_haproxy=True)
+
+
+def test_node_with_haproxy_routes_paths_and_keeps_those_without_replicas() -> None:
+    info = ClusterInfo(ClusterId("c"), (ROUTER,), https=(ROUTED,))
+    planned = plan_https_routes(info, ROUTER, (named(A, 1),), ())
+    assert planned.ports[0].routes[1] == ProxyRoute("b.org", (), ProtocolMode.ROUTED, "pair ca")
+    assert [site.hostname for site in planned.sites] == ["*.b.org", "b.org"]
+    rules = planned.sites[0].rules
+    assert {it.prefix: len(it.upstream.backends) for it in rules} == {"/": 1, "/api": 0}
+
+
+def test_node_that_cannot_route_forwards_only_to_nodes_that_can() -> None:
+    keyless = replace(KEYLESS, has_haproxy=True)
+    tunnel = ProxyBackend(IPv4Address("100.64.3.254"), 443)
+    for others, backends in (((ROUTER,), (tunnel,)), ((), ())):
+        info = ClusterInfo(ClusterId("c"), (keyless, node(2), *others), https=(ROUTED,))
+        for own in info.nodes[:2]:
+            planned = plan_https_routes(info, own, (named(A, 1),), ())
+            assert planned.ports[0].routes[1] == ProxyRoute("b.org", backends, ProtocolMode.FORWARD)
+            assert not planned.sites
+
+
+def test_h2_of_the_previous_release_is_relayed_only_without_haproxy() -> None:
+    routing = RoutingInfo((PathInfo("", WEB, "web", is_h2=True),), is_optional=True)
+    https = (replace(SITE, speech="h2", routing=routing),)
+    info = ClusterInfo(ClusterId("c"), (node(2), ROUTER), https=https)
+    modes = [plan_https_routes(info, own, (), ()).ports[0].routes[0].mode for own in info.nodes]
+    assert modes == [ProtocolMode.H2, ProtocolMode.ROUTED]

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 
 import pytest
 
 from cluster.model.errors import InvalidArgumentError
+from cluster.model.http_routing import HttpRouting
 from cluster.model.https import Https, read_https
 
 
@@ -70,8 +72,10 @@ def test_unknown_label_is_rejected_with_a_suggestion(label: str, hint: str) -> N
 
 def test_backend_protocol_is_read_from_the_label_or_its_deprecated_alias() -> None:
     expected = Https(("app.example.com",), 80, speech="h2", is_automatic=True)
-    assert read(80, backend_protocol="h2") == read(80, speaks="h2") == expected
-    assert read(80, backend_protocol="h2", speaks="h2") == expected
+    assert read(80, speaks="h2") == expected
+    # Only the alias may be served without HAProxy.
+    routed = replace(expected, routing=HttpRouting(expected.locations, offers_http2=True))
+    assert read(80, backend_protocol="h2") == read(80, backend_protocol="h2", speaks="h2") == routed
     with pytest.raises(InvalidArgumentError, match="conflicts with its deprecated alias"):
         read(80, backend_protocol="h2", speaks="bytes")
 

@@ -31,6 +31,7 @@ from cluster.node.manager.runner import ManagerStats
 from cluster.node.member.agent import AgentStats
 from cluster.node.member.conditions import ConditionStats
 from cluster.node.member.floating import FloatingStats
+from cluster.node.member.http_routing import RoutingStats
 from cluster.node.member.https_proxy import ProxyStats
 from cluster.node.metrics.catalog import CATALOG, DEPRECATED_NAMES, families
 from cluster.node.metrics.https_proxy import HTTPS_PROXY, NAMES_MAX
@@ -41,6 +42,8 @@ from cluster.state.snapshot import Snapshot
 from dataplane.dns.server import DnsStats
 from dataplane.driver import DriverStats, Tunnel
 from dataplane.floating.driver import AddressState, AddressStatus
+from dataplane.haproxy.controller import HaproxyStats
+from dataplane.haproxy.traffic import ServiceTraffic
 from dataplane.ingress.messages import RouteStats
 from gossip.peer import PeerStats
 from gossip.views import Counters, GossipStats, TransportCounters
@@ -92,6 +95,10 @@ def everything(fill: Filler) -> list[MetricFamily]:
             fill.fill(TransportCounters),
         ),
         worker=fill.fill(WorkerStats, tasks={TaskState.RUNNING: 5}, plan=fill.fill(PlanStats)),
+        routing=RoutingStats(
+            {"web": ServiceTraffic("id", {200: 3, 999: 1})},
+            fill.fill(HaproxyStats, is_running=True),
+        ),
         floating=fill.fill(
             FloatingStats, statuses={"192.0.2.50": AddressStatus(AddressState.HOLDER)}
         ),

@@ -1,0 +1,67 @@
+"""Checks that the nodes can route a service's HTTP requests as its labels specify (pure)."""
+
+from __future__ import annotations
+
+from cluster.api.swarm.capability_warnings import abbreviated
+from cluster.control.certificates.tls_nodes import nodes_without_haproxy
+from cluster.model.errors import FailedPreconditionError
+from cluster.model.https import LABEL
+from cluster.model.node import node_name
+from cluster.model.service import ServiceSpec
+from cluster.model.sharing import admits_no_more, disagreement
+from cluster.state.features import is_upgraded
+from cluster.state.https import https_services
+from cluster.state.snapshot import Snapshot
+from dataplane.haproxy.program import INSTALL_COMMAND
+
+
+def check_haproxy(spec: ServiceSpec, old: ServiceSpec | None, snapshot: Snapshot) -> None:
+    """Check that every node that terminates TLS has HAProxy, if a service starts to need it.
+
+    A service whose current spec `old` already needs it is accepted, so that a new node without
+    HAProxy does not block updates.
+
+    Raises:
+        FailedPreconditionError: If a node lacks HAProxy.
+    """
+    is_new = _needs_haproxy(spec) and not _needs_haproxy(old)
+    if is_new and (nodes := _lacking(snapshot)):
+        raise FailedPreconditionError(
+            f"the {LABEL} labels of service {spec.name} require HAProxy, which is not installed "
+            f"on {nodes}: run {INSTALL_COMMAND} there, and try again"
+        )
+
+
+def routing_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
+    """Warn about nodes without HAProxy, and about services whose settings `spec` overrides."""
+    https = spec.https
+    if https is None:
+        return []
+    warnings: list[str] = []
+    nodes = _lacking(snapshot)
+    if nodes and https.needs_haproxy:
+        warnings.append(
+            f"HAProxy is not installed on {nodes}, so connections are forwarded to other nodes: "
+            f"run {INSTALL_COMMAND} there"
+        )
+    elif nodes and https.may_relay_h2 and not https.needs_whole_connections:
+        remedy = f"run {INSTALL_COMMAND} there" if is_upgraded(snapshot) else "finish the upgrade"
+        warnings.append(
+            f"HTTP/2 is relayed without HAProxy on {nodes}, so clients can forge forwarded "
+            f"headers and calls are not balanced: {remedy}"
+        )
+    for service, other in https_services(snapshot):
+        name = service.spec.name
+        is_older = name != spec.name and other.revision < https.revision
+        if is_older and (text := disagreement(https, other, name)):
+            effect = "" if admits_no_more(https, other) else ". Until then, it gets no requests"
+            warnings.append(f"{text}: update {name} too{effect}")
+    return warnings
+
+
+def _needs_haproxy(spec: ServiceSpec | None) -> bool:
+    return spec is not None and spec.https is not None and spec.https.needs_haproxy
+
+
+def _lacking(snapshot: Snapshot) -> str:
+    return abbreviated([node_name(node) for node in nodes_without_haproxy(snapshot)])

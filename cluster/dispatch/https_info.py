@@ -1,0 +1,131 @@
+"""Computes the HTTPS routes and the ACME challenges that managers send to every node (pure)."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+
+from cluster.model.acme_certificate import Challenge, ChallengeType
+from cluster.model.assignment import HttpsInfo, PathInfo, RoutingInfo
+from cluster.model.http_routing import RequestOptions
+from cluster.model.https import ACME_PROTOCOL
+from cluster.model.ids import FileId, ServiceId
+from cluster.state.https import certificate_keys, covers, covers_other_service, secrets_by_name
+from cluster.state.sites import Site, SiteMember, sites
+from cluster.state.snapshot import Snapshot
+
+
+def routes(snapshot: Snapshot) -> tuple[HttpsInfo, ...]:
+    """Return the routes of the services' hostnames, followed by those of the ACME challenges.
+
+    A hostname without a certificate is omitted, because a self-signed one would train users to
+    ignore warnings. So is a hostname whose client CA is missing, which would admit every client.
+    """
+    found = sites(snapshot)
+    if not found:
+        return ()
+    secrets = {name: secret.id for name, secret in secrets_by_name(snapshot).items()}
+    keys = certificate_keys(snapshot)
+    hostnames = defaultdict[HttpsInfo, list[str]](list)
+    for site in found:
+        if (primary := site.primary) is None:
+            continue
+        https = primary.https
+        secret = secrets[https.secret] if https.secret else None
+        if https.is_automatic and not (secret := _acme_file(site, primary, keys, snapshot)):
+            continue
+        route = HttpsInfo(
+            primary.service.id,
+            (),
+            https.speech,
+            secret,
+            secrets[https.client_ca] if https.client_ca else None,
+            https.proxy_protocol,
+            https.sources,
+            _routing(site, primary),
+        )
+        hostnames[route].append(site.hostname)
+    served = [replace(route, names=tuple(names)) for route, names in hostnames.items()]
+    by_tls = (it for it in challenges(snapshot) if it.type is ChallengeType.TLS_ALPN)
+    return (*served, *_blocked(found, served), *map(_challenge, by_tls))
+
+
+def proofs(snapshot: Snapshot) -> tuple[str, ...]:
+    """Return the HTTP-01 key authorizations, provided that any service has an HTTPS hostname."""
+    if all(service.spec.https is None for service in snapshot.services.values()):
+        return ()
+    by_http = (it for it in challenges(snapshot) if it.type is ChallengeType.HTTP)
+    return tuple(challenge.credential.decode() for challenge in by_http)
+
+
+def challenges(snapshot: Snapshot) -> Iterator[Challenge]:
+    """Yield the challenges of all ACME orders that are in progress."""
+    for _, certificate in sorted(snapshot.certificates.items()):
+        if certificate.order is not None:
+            yield from certificate.order.challenges
+
+
+def _routing(site: Site, primary: SiteMember) -> RoutingInfo | None:
+    is_optional = primary.https.may_relay_h2 and not primary.https.needs_whole_connections
+    if not site.needs_haproxy and not is_optional:
+        return None
+    hsts_s = next((it.https.hsts_s for it in site.members if it.https.hsts_s is not None), None)
+    if target := primary.https.redirect_of(site.hostname):
+        return RoutingInfo((_path("", primary),), target, hsts_s)
+    paths: dict[str, PathInfo] = {}
+    for member in site.members:
+        for location in member.https.locations:
+            if location.hostname == site.hostname:
+                paths.setdefault(location.prefix, _path(location.prefix, member))
+    ordered = tuple(paths[prefix] for prefix in sorted(paths))
+    return RoutingInfo(ordered, hsts_s=hsts_s, is_optional=not site.needs_haproxy)
+
+
+def _path(prefix: str, member: SiteMember) -> PathInfo:
+    https = member.https
+    return PathInfo(
+        prefix,
+        member.service.id,
+        member.service.spec.name,
+        https.routing.options if https.routing else RequestOptions(),
+        is_h2=https.speech == "h2",
+        is_withheld=member.problem is not None,
+    )
+
+
+def _acme_file(
+    site: Site, primary: SiteMember, keys: Mapping[str, str], snapshot: Snapshot
+) -> FileId | None:
+    """Return the ACME certificate that covers a hostname, if one has been issued.
+
+    After a change of hostnames, older certificates are used until the new one is issued.
+    """
+    own = snapshot.certificates.get(keys[site.hostname])
+    if own is not None and own.credential:
+        return own.file
+    issued = [it for it in snapshot.certificates.values() if it.credential]
+    usable = [it for it in issued if site.hostname in it.names]
+    if primary.https.may_relay_h2 and not site.needs_haproxy:
+        spec = primary.service.spec
+        usable = [it for it in usable if not covers_other_service(it.names, spec, snapshot)]
+    return max(usable, key=lambda it: it.expires_at).file if usable else None
+
+
+def _blocked(found: Iterable[Site], served: Iterable[HttpsInfo]) -> Iterator[HttpsInfo]:
+    """Yield a route without tasks for withheld hostnames that a wildcard would otherwise serve."""
+    routed = {name for route in served for name in route.names}
+    protected = {
+        site.hostname
+        for site in found
+        if site.needs_haproxy
+        or any(it.https.client_ca or not it.https.is_automatic for it in site.members)
+    }
+    if names := sorted(name for name in protected - routed if covers(routed, name)):
+        yield HttpsInfo(ServiceId(""), tuple(names), "bytes", None)
+
+
+def _challenge(challenge: Challenge) -> HttpsInfo:
+    """Return a route without tasks that lets every node respond to a TLS-ALPN-01 challenge."""
+    name = f"{ACME_PROTOCOL} {challenge.name}"
+    return HttpsInfo(ServiceId(""), (name,), ACME_PROTOCOL, challenge.file)

@@ -1,0 +1,33 @@
+"""Checks that the nodes which terminate TLS have HAProxy, if a service uses it (pure)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from cluster.model.assignment import ClusterInfo
+from cluster.model.finding import Finding, Severity
+from cluster.model.node import NodeState
+from dataplane.haproxy.program import INSTALL_COMMAND
+
+CHECK = "haproxy"
+
+
+def diagnose_haproxy(info: ClusterInfo) -> Iterator[Finding]:
+    """Yield a finding for each node that would serve a hostname with HAProxy, but lacks it."""
+    routed = [it for it in info.https if it.routing is not None]
+    required = [it for it in routed if it.routing is not None and not it.routing.is_optional]
+    if not routed:
+        return
+    nodes = [it for it in info.nodes if it.terminates_tls and it.state is not NodeState.DOWN]
+    name = (required or routed)[0].names[0]
+    if not required:
+        verdict = Severity.WARNING
+        effect = f"HTTP/2 for {name} is relayed unchanged, and clients can forge forwarded headers"
+    elif any(node.has_haproxy for node in nodes):
+        verdict, effect = Severity.WARNING, f"connections for {name} are forwarded to other nodes"
+    else:
+        verdict, effect = Severity.ERROR, f"{name} is not served"
+    for node in nodes:
+        if not node.has_haproxy:
+            text = f"HAProxy is missing, so {effect}: run {INSTALL_COMMAND} on that node"
+            yield Finding(node.hostname, CHECK, verdict, text)
