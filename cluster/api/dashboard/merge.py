@@ -78,7 +78,12 @@ def _total(parts: Iterable[Traffic]) -> Traffic:
         total.denied += part.denied
         total.received_bytes += part.received_bytes
         total.sent_bytes += part.sent_bytes
-        for sums, rates in ((total.networks, part.networks), (total.calls, part.calls)):
+        for sums, rates in (
+            (total.networks, part.networks),
+            (total.calls, part.calls),
+            (total.responses, part.responses),
+            (total.latencies, part.latencies),
+        ):
             for key, rate in rates.items():
                 sums[key] = sums.get(key, 0) + rate
     return total

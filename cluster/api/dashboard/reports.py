@@ -32,7 +32,7 @@ class Traffic(Struct, omit_defaults=True):
     connections: Number = 0
     """New connections per second to the service's VIPs, published ports and HTTPS hostnames."""
     requests: Number = 0
-    """HTTP/1.1 requests per second to the service's HTTPS hostnames."""
+    """HTTP requests per second to the service's HTTPS hostnames."""
     errors: Number = 0
     """The number of failures per second when clients connect to the service.
 
@@ -49,6 +49,10 @@ class Traffic(Struct, omit_defaults=True):
     """
     calls: dict[str, Number] = {}
     """Outgoing connections per second, by the ID of the destination service."""
+    responses: dict[str, Number] = {}
+    """The requests per second that HAProxy handles, by status class, such as `2xx`."""
+    latencies: dict[str, Number] = {}
+    """The same requests by latency bucket: its upper bound in milliseconds, or `Infinity`."""
 
 
 class Load(Struct, frozen=True):

@@ -128,6 +128,8 @@ class ServiceRow(Struct, frozen=True):
     """The value of the label `hivewire.balance`."""
     vips6: dict[str, str] = {}
     """The service's IPv6 VIP in each dual-stack network, by network ID."""
+    is_routed: bool = False
+    """Whether the service's own settings use HAProxy. Sharing a hostname also does."""
 
 
 class NetworkRow(Struct, frozen=True):

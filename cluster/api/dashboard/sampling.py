@@ -36,6 +36,7 @@ from cluster.model.ids import TaskId
 from cluster.runtime.base import TaskRuntimeError
 from dataplane.driver import NamespaceCounters, port_target, vip_target
 from dataplane.floating.driver import AddressState
+from dataplane.haproxy.traffic import LATENCY_BOUNDS_MS, ServiceTraffic
 from dataplane.ingress.messages import RouteStats
 from dataplane.ingress.routes import protocol_and_port
 
@@ -125,7 +126,7 @@ def rates(before: Totals, after: Totals, seconds: float) -> Totals:
 
 def traffic_by_service(found: Totals, owners: CounterOwners) -> dict[str, Traffic]:
     """Sum counter rates by service ID, omitting idle services."""
-    traffic = defaultdict[str, Traffic](Traffic)
+    traffic = _http_traffic(found)
     for (kind, task, subject), rate in found.items():
         own, called = owners.of_task.get(task), owners.of_target.get(subject)
         if not rate:
@@ -146,6 +147,17 @@ def traffic_by_service(found: Totals, owners: CounterOwners) -> dict[str, Traffi
         elif called and kind == "errors":
             traffic[called].errors += rate
     return dict(traffic)
+
+
+def _http_traffic(found: Totals) -> defaultdict[str, Traffic]:
+    traffic = defaultdict[str, Traffic](Traffic)
+    for (kind, service, subject), rate in found.items():
+        if rate and kind == "responses":
+            traffic[service].responses[subject] = rate
+            traffic[service].requests += rate
+        elif rate and kind == "latencies":
+            traffic[service].latencies[subject] = rate
+    return traffic
 
 
 async def report_service(
@@ -180,7 +192,7 @@ async def report_service(
                 {target: sorted(map(sorted, sets)) for target, sets in backends.items()},
                 {task: _replica(local, task, output.last[task]) for task in own},
                 output.take(),
-                min((agent.expiries[t] for t in targets if t in agent.expiries), default=None),
+                _certificate_expiry(agent, service),
             )
             pause_s = _pause_s(SERVICE_PERIOD_S, clock() - began)
             if report != sent or clock() + pause_s > sent_at + PERIOD_S_MAX:
@@ -215,6 +227,11 @@ class _LogTail:
                     text = line.data[:TEXT_LENGTH_MAX].decode(errors="replace").rstrip()
                     self.last[task] = text
                     self._lines.append(Line(task, line.written_at_ns / 1e9, text))
+
+
+def _certificate_expiry(agent: AgentView, service: str) -> float | None:
+    names = (name for it in agent.info.https if service in it.services for name in it.names)
+    return min((agent.expiries[name] for name in names if name in agent.expiries), default=None)
 
 
 def _replica(local: LocalTasks, task: TaskId, last_line: str) -> Replica:
@@ -257,7 +274,7 @@ async def _totals(backend: LocalNode) -> Totals:
     for task, sandbox in counters.sandboxes.items():
         totals |= _flattened(task, sandbox)
     totals |= {("denied", task, ""): n for task, n in (await agent.meter.filtered()).denied.items()}
-    totals |= proxy_totals(await agent.routes())
+    totals |= proxy_totals(await agent.routes()) | http_totals(await agent.http_traffic())
     if (tunnels := await backend.tunnels()) is not None:
         totals |= {("encrypted", "", peer): t.sent_bytes for peer, t in tunnels.by_node.items()}
     return totals
@@ -274,6 +291,18 @@ def proxy_totals(routes: Iterable[RouteStats]) -> Totals:
         totals["connections", proxy, target] = route.connections
         totals["requests", proxy, target] = route.requests
         totals["errors", proxy, target] = sum(route.failures.values())
+    return totals
+
+
+def http_totals(services: Iterable[ServiceTraffic]) -> Totals:
+    """Return HAProxy's counters of status classes and latency buckets, under each service's ID."""
+    totals: Totals = {}
+    for traffic in (it for it in services if it.service):
+        for first in range(1, 6):
+            numbers = (n for code, n in traffic.statuses.items() if code // 100 == first)
+            totals["responses", traffic.service, f"{first}xx"] = sum(numbers)
+        for bound, n in zip((*LATENCY_BOUNDS_MS, "Infinity"), traffic.latency_counts, strict=True):
+            totals["latencies", traffic.service, str(bound)] = n
     return totals
 
 

@@ -27,7 +27,6 @@ from cluster.control.ipam.addresses import capacity
 from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import SlotKey, slot_key
 from cluster.model.access import allowed_names, anti_spoofing
-from cluster.model.acme_certificate import certificate_key
 from cluster.model.balance import balance_of
 from cluster.model.conditions import describe_conditions
 from cluster.model.ids import NetworkId, NodeId, ServiceId
@@ -44,6 +43,7 @@ from cluster.model.service import (
     UpdateState,
 )
 from cluster.model.task import Task, TaskState, can_use_ipv6, guest_state, is_ended
+from cluster.state.https import acme_certificate
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 
@@ -296,7 +296,7 @@ def _service_row(
         networks={a.target: vips.get(a.target, "") for a in spec.task.networks},
         aliases=sorted({alias for a in spec.task.networks for alias in a.aliases}),
         ports=[_describe_port(port) for port in (endpoint.ports if endpoint else ())],
-        hostnames=spec.https.names if spec.https else (),
+        hostnames=tuple(map(str, spec.https.locations)) if spec.https else (),
         certificate=certificate,
         update=update,
         can_roll_back=service.previous_spec is not None,
@@ -304,6 +304,7 @@ def _service_row(
         balance=balance_of(spec.labels).value,
         anti_spoofing=anti_spoofing(spec.labels),
         vips6=_addresses6(vips, snapshot.networks),
+        is_routed=spec.https is not None and spec.https.needs_haproxy,
     )
 
 
@@ -354,7 +355,5 @@ def _certificate(service: Service, snapshot: Snapshot) -> tuple[str, str]:
         return "", ""
     if not https.is_automatic:
         return f"from secret {https.secret}" if https.secret else "", ""
-    found = snapshot.certificates.get(certificate_key(https.names))
-    if found is None:
-        return "ordered", ""
+    found = acme_certificate(https, snapshot)
     return "issued" if found.credential else "failed" if found.error else "ordered", found.error

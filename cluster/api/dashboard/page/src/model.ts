@@ -38,6 +38,7 @@ export interface Service extends StatusRow {
   aliases: string[];
   ports: string[];
   hostnames: string[];
+  is_routed: boolean;
   certificate: string;
   update: { state: string; message: string; started_at: number; done: number } | null;
   can_roll_back: boolean;
@@ -81,6 +82,8 @@ export interface Traffic {
   sent_bytes?: number;
   networks?: Rates;
   calls?: Rates;
+  responses?: Rates;
+  latencies?: Rates;
 }
 export interface Load {
   cpu: number;

@@ -7,6 +7,7 @@ import { byteRate, clock, count, date } from "./format";
 import type { Balancer, Line, Replica, Service } from "./model";
 import { Attachments, NetworkLink } from "./networks";
 import { Ago, Badge, Bar, Facts, Figures, Lines, Panel, Table, mostSevereFirst } from "./parts";
+import { Responses } from "./responses";
 import { cluster, compare, isVisible, nodeName, services, tasksOfService } from "./store";
 
 const [REPLICAS_MAX, ENDED_MAX, NAMES_MAX] = [50, 5, 6];
@@ -104,6 +105,7 @@ function Summary({ service }: { service: Service }) {
         </div>
       </div>
       {service.problem && <p class={`notice ${service.level}`}>{service.problem}</p>}
+      {(service.is_routed || traffic.responses) && <Responses traffic={traffic} />}
       {update && (
         <Panel title={`Update: ${update.state.replace("_", " ")}`}>
           <Bar
