@@ -192,6 +192,49 @@ groups:
             able to reach port 443 or 80. If you supplied the certificate, replace it with `hivewire
             secret update SECRET FILE`.
 
+      - alert: HivewireHttpErrors
+        expr: >-
+          sum by (job, service) (rate(hivewire_http_requests_total{code=~"5.."}[5m])) > 0.05 * sum
+          by (job, service) (rate(hivewire_http_requests_total[5m]))
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: More than 5% of the requests to {{ $labels.service }} get a server error
+          description: >-
+            Check the tasks with `hivewire service ps SERVICE`. If the service has an access log,
+            `hivewire service logs --access SERVICE` shows the requests.
+
+      - alert: HivewireHttpSlow
+        expr: >-
+          histogram_quantile(0.5, sum by (job, service, le)
+          (rate(hivewire_http_response_seconds_bucket[5m]))) > 2.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Half of the requests to {{ $labels.service }} take more than 2.5 seconds
+          description: >-
+            Check the tasks with `hivewire service logs SERVICE`, or add replicas. Exclude services
+            that use long polling from this rule.
+
+      - alert: HivewireHaproxyMissing
+        expr: hivewire_haproxy_missing == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} lacks HAProxy, which a hostname uses'
+          description: >-
+            Install the package haproxy on the node. `hivewire doctor` shows the effect.
+
+      - alert: HivewireHaproxyFailing
+        expr: increase(hivewire_haproxy_failures_total[5m]) > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: HAProxy keeps failing on {{ $labels.instance }}
+          description: >-
+            The daemon's log has the cause. `hivewire node update --availability drain NODE` makes
+            the node forward its HTTPS connections to other nodes.
+
       - alert: HivewireNodeCondition
         expr: hivewire_node_condition == 1
         for: 2m

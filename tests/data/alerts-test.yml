@@ -167,6 +167,40 @@ tests:
     promql_expr_test:
       - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireAttachmentDisconnected", alertstate="firing"})', exp_samples: []}
       - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireAttachmentDisconnected", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_http_requests_total{job="hivewire-ok", instance="a", service="web", code="200"}', values: '0+100x60'}
+      - {series: 'hivewire_http_requests_total{job="hivewire-ok", instance="a", service="web", code="503"}', values: '0+1x60'}
+      - {series: 'hivewire_http_requests_total{job="hivewire", instance="a", service="web", code="200"}', values: '0+100x60'}
+      - {series: 'hivewire_http_requests_total{job="hivewire", instance="a", service="web", code="503"}', values: '0x19 10+10x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireHttpErrors", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 40m, expr: 'count by (job) (ALERTS{alertname="HivewireHttpErrors", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_http_response_seconds_bucket{job="hivewire-ok", instance="a", service="web", le="2.5"}', values: '0+100x60'}
+      - {series: 'hivewire_http_response_seconds_bucket{job="hivewire-ok", instance="a", service="web", le="5.0"}', values: '0+100x60'}
+      - {series: 'hivewire_http_response_seconds_bucket{job="hivewire-ok", instance="a", service="web", le="+Inf"}', values: '0+100x60'}
+      - {series: 'hivewire_http_response_seconds_bucket{job="hivewire", instance="a", service="web", le="2.5"}', values: '0+100x19 1900x40'}
+      - {series: 'hivewire_http_response_seconds_bucket{job="hivewire", instance="a", service="web", le="5.0"}', values: '0+100x60'}
+      - {series: 'hivewire_http_response_seconds_bucket{job="hivewire", instance="a", service="web", le="+Inf"}', values: '0+100x60'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireHttpSlow", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 40m, expr: 'count by (job) (ALERTS{alertname="HivewireHttpSlow", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_haproxy_missing{job="hivewire-ok", instance="a"}', values: '0x35 1x2 0x20'}
+      - {series: 'hivewire_haproxy_missing{job="hivewire", instance="a"}', values: '0x19 1x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireHaproxyMissing", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 40m, expr: 'count by (job) (ALERTS{alertname="HivewireHaproxyMissing", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_haproxy_failures_total{job="hivewire-ok", instance="a"}', values: '0x32 1x27'}
+      - {series: 'hivewire_haproxy_failures_total{job="hivewire", instance="a"}', values: '0x19 1+1x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireHaproxyFailing", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 40m, expr: 'count by (job) (ALERTS{alertname="HivewireHaproxyFailing", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
   - name: all managers are gone, and only a worker answers
     interval: 1m
     input_series:
