@@ -24,7 +24,7 @@ scripts:
 overrides:
   deb:
     depends: ["python3 (>= $PYTHON)", "python3 (<< $PYTHON_NEXT)", libnftables1, libseccomp2, iproute2, util-linux]
-    recommends: [ca-certificates, crun, skopeo, tini, uidmap, passt]
+    recommends: [ca-certificates, crun, haproxy, skopeo, tini, uidmap, passt]
   rpm:
     depends: ["python(abi) = $PYTHON", libnftables.so.1()(64bit), libseccomp.so.2()(64bit), iproute, util-linux]
-    recommends: [ca-certificates, crun, skopeo, passt]
+    recommends: [ca-certificates, crun, haproxy, skopeo, passt]

@@ -55,7 +55,10 @@ def install(remote: RemoteShell, source: str) -> None:
     if not before or before != package.version:
         data = packages.read(package)
         print_step(remote, f"installing the package for Python {python} on {arch}")
+        had_haproxy = remote.attempt("test -e /usr/sbin/haproxy").status == 0
         remote.run(f"{_RECEIVE}; " + _apt_install('"$d/hivewire.deb"'), data)
+        if not had_haproxy:  # the daemon runs its own, so Debian's unit would only use memory
+            remote.attempt("systemctl disable --now haproxy")
     after = _installed_version(remote)
     if not after:
         raise remote.failure(f"invalid package {package.location}: it did not install hivewire")
