@@ -23,6 +23,7 @@ from tests.e2e.networking.test_published_ports import (
     publish,
 )
 from tests.prerequisites import LOCAL_CLUSTER, TUN, USER_NAMESPACES, program, requires
+from tests.unit.dataplane.ingress.authority import authority
 
 pytestmark = [
     requires(LOCAL_CLUSTER, USER_NAMESPACES, TUN, program("pasta"), program("ip")),
@@ -90,3 +91,32 @@ def test_rootless_node_admits_only_the_listed_clients(node: tuple[int, Path]) ->
             8083: source in (IPV4[1], IPV6[1]),
         }[port],
     )
+
+
+@requires(program("haproxy"), program("curl"))
+def test_rootless_node_routes_paths(node: tuple[int, Path], tmp_path: Path) -> None:
+    host, socket = node
+    pair = authority().issue("a.test")
+    (tmp_path / "pair").write_bytes(pair.chain + pair.key)
+    inside = ["nsenter", f"--target={host}", "--net"]
+    inside += ["--user", "--preserve-credentials"] if os.geteuid() else []
+    allow_low_ports = "echo 80 >/proc/sys/net/ipv4/ip_unprivileged_port_start"
+    subprocess.run([*inside, "sh", "-c", allow_low_ports], check=True)
+    hivewire_at(socket, "swarm", "init", "--advertise-addr", IPV4[0])
+    hivewire_at(socket, "secret", "create", "pair", str(tmp_path / "pair"))
+    hivewire_at(
+        socket, "service", "create", "--detach", "--name=api",
+        "--publish=target=80,tls=pair,host=a.test/api",
+        f"--mount=type=bind,src={sys.base_prefix},dst={sys.base_prefix},readonly",
+        "host", str(Path(sys.executable).resolve()), "-c", Path(whoami.__file__).read_text(), "80",
+    )  # fmt: skip
+
+    def status(path: str) -> str:
+        command = [
+            *inside, "curl", "-skm5", "--noproxy", "*", "--resolve", f"a.test:443:{IPV4[0]}",
+            "-o", os.devnull, "-w", "%{http_version} %{http_code}", f"https://a.test{path}",
+        ]  # fmt: skip
+        return subprocess.run(command, capture_output=True, text=True, check=False).stdout
+
+    lab.wait_until("the path is served", lambda: status("/api/x") == "2 200")
+    assert status("/other") == "2 404"
