@@ -24,6 +24,7 @@ from cluster.api.engine.containers import (
     remove_container,
     wait_until_removed,
 )
+from cluster.api.engine.unsupported import reject_builder
 from cluster.api.http.filters import read_filters_untrusted
 from cluster.api.http.request import Route, json_response, read_body_untrusted
 from cluster.control.standalone import CreateContainer, StartContainer
@@ -65,6 +66,7 @@ class ContainerCreateRoutes:
             InvalidArgumentError: If the request is invalid or the container cannot be prepared.
             UnavailableError: If no manager is available, or the container is not ready in time.
         """
+        reject_builder(request.query.get("name", ""))
         body = await read_body_untrusted(request)
         spec = read_run(body)
         if is_container_image(spec.image) and not await self._backend.images.restore(spec.image):

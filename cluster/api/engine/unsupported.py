@@ -66,6 +66,18 @@ class UnsupportedRoutes:
         return json_response({"CachesDeleted": [], "SpaceReclaimed": 0})
 
 
+def reject_builder(container_name: str) -> None:
+    """Reject the BuildKit container that buildx creates after `/grpc` has failed.
+
+    buildx hides the response to `/grpc`, so this is the error that users of `docker build` see.
+
+    Raises:
+        UnimplementedError: If the name is that of such a container.
+    """
+    if container_name.startswith("buildx_buildkit_"):
+        raise UnimplementedError(f"`docker build` is not supported: {_BUILD}")
+
+
 def _unsupported_handler(text: str) -> Handler:
     async def handler(_request: web.Request) -> web.Response:
         raise UnimplementedError(text)

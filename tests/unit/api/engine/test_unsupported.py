@@ -50,3 +50,10 @@ async def test_default_network_of_docker_compose_is_rejected(api: Caller, driver
     assert "`hivewire stack deploy`" in message
     assert "`attachable: true`" in message
     await api.post("/networks/create", {**body, "Driver": "overlay", "Attachable": True}, 201)
+
+
+async def test_builder_container_of_buildx_is_rejected_like_a_build(api: Caller) -> None:
+    body = {"Image": "moby/buildkit:buildx-stable-1", "HostConfig": {"Privileged": True}}
+    name = "buildx_buildkit_default"
+    message = await api.refused("POST", "/containers/create", 501, body, name=name)
+    assert message == await api.refused("POST", "/build", 501)
