@@ -57,17 +57,19 @@ def read_auth_untrusted(header: str) -> Credentials:
     """Decode an X-Registry-Auth header. An empty header yields anonymous credentials.
 
     Raises:
-        InvalidArgumentError: If the header is malformed or too long.
+        InvalidArgumentError: If the header is malformed, or has credentials and is too long.
     """
-    if len(header) > AUTH_CHARS_MAX:
-        raise InvalidArgumentError("the X-Registry-Auth header is too long")
     try:
         sent = base64.urlsafe_b64decode(header + "=" * (-len(header) % 4))
-        return msgspec.json.decode(sent or b"{}", type=Credentials | None) or Credentials()
-    except (binascii.Error, ValueError, msgspec.MsgspecError):
+        found = msgspec.json.decode(sent or b"{}", type=Credentials | None) or Credentials()
+    except (binascii.Error, ValueError, RecursionError, msgspec.MsgspecError):
         raise InvalidArgumentError(
             "invalid X-Registry-Auth header: expected a base64url-encoded JSON object"
         ) from None
+    # Without a login, dockerode sends a service's whole spec here. Such a header is not stored.
+    if found != Credentials() and len(header) > AUTH_CHARS_MAX:
+        raise InvalidArgumentError("the X-Registry-Auth header is too long")
+    return found
 
 
 class Registry:

@@ -49,8 +49,8 @@ REQUEST_LINE_BYTES_MAX = 1024 * 1024
 
 dockerode repeats a service's spec in the query string, and other clients filter by many IDs.
 """
-HEADER_BYTES_MAX = 64 * 1024
-"""The size limit of one header. Registry logins can contain a token or a key of several KiB."""
+HEADER_BYTES_MAX = 256 * 1024
+"""The size limit of one header. dockerode also repeats a service's spec in `X-Registry-Auth`."""
 HEADERS_MAX = 64
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]

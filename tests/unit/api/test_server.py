@@ -93,13 +93,13 @@ async def test_connection_limit_closes_only_connections_of_leaking_client(tmp_pa
 
 
 async def test_long_query_and_header_are_accepted(tmp_path: Path) -> None:
-    """The dockerode client repeats a service's whole spec in the query string of an update."""
+    """The dockerode client repeats a service's whole spec in the query string and in a header."""
     path = tmp_path / "api.sock"
     query = "&".join(f"Env={number}{'x' * 77}" for number in range(10_000))
     async with serve(MemoryBackend(), path):
         for text, status in ((query, 200), (2 * query, 400)):
             reader, writer = await asyncio.open_unix_connection(str(path))
-            head = f"GET /networks?{text} HTTP/1.1\r\nHost: d\r\nX-Registry-Auth: {'x' * 30_000}"
+            head = f"GET /networks?{text} HTTP/1.1\r\nHost: d\r\nX-Registry-Auth: {'x' * 200_000}"
             writer.write(f"{head}\r\n\r\n".encode())
             assert int((await reader.readline()).split()[1]) == status
             writer.transport.abort()

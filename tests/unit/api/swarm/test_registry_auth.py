@@ -5,6 +5,12 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import pytest
+from aiohttp.test_utils import make_mocked_request
+
+from cluster.api.swarm.registries import registry_auth
+from cluster.images.registry import AUTH_CHARS_MAX
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import ServiceId
 from deploy.demo.registry.server import PASSWORD, USER
 from tests.fakes.backend import MemoryBackend
@@ -74,3 +80,11 @@ async def test_login_is_dropped_when_image_moves_to_another_registry(
     assert await login_after("one.example/a", ALICE)
     assert await login_after("one.example/b", {})
     assert not await login_after("other.example/b", {})
+
+
+def test_only_headers_with_credentials_must_be_short() -> None:
+    """Without a login, dockerode sends a service's whole spec in the header."""
+    spec = {"Name": "web", "Env": "x" * AUTH_CHARS_MAX}
+    assert registry_auth(make_mocked_request("POST", "/", auth(**spec))) == ""
+    with pytest.raises(InvalidArgumentError, match="too long"):
+        registry_auth(make_mocked_request("POST", "/", auth(username=USER, **spec)))
