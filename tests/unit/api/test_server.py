@@ -6,13 +6,14 @@ import asyncio
 import stat
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import aiohttp
 import pytest
 
 from cluster.api.http.errors import NodeRoleError, status_of
+from cluster.api.http.request import REQUEST_LINE_BYTES_MAX
 from cluster.api.server import serve
 from cluster.dispatch.http_client import PeerIdentityError
 from cluster.model.errors import ClusterError
@@ -96,10 +97,11 @@ async def test_long_query_and_header_are_accepted(tmp_path: Path) -> None:
     """The dockerode client repeats a service's whole spec in the query string and in a header."""
     path = tmp_path / "api.sock"
     query = "&".join(f"Env={number}{'x' * 77}" for number in range(10_000))
+    head = f"GET /networks?{query} HTTP/1.1\r\nHost: d\r\nX-Registry-Auth: {'x' * 200_000}\r\n\r\n"
+    too_long = f"GET /{'x' * REQUEST_LINE_BYTES_MAX}"
     async with serve(MemoryBackend(), path):
-        for text, status in ((query, 200), (2 * query, 400)):
+        for sent, status in ((head, 200), (too_long, 400)):
             reader, writer = await asyncio.open_unix_connection(str(path))
-            head = f"GET /networks?{text} HTTP/1.1\r\nHost: d\r\nX-Registry-Auth: {'x' * 200_000}"
-            writer.write(f"{head}\r\n\r\n".encode())
-            assert int((await reader.readline()).split()[1]) == status
-            writer.transport.abort()
+            with closing(writer):
+                writer.write(sent.encode())
+                assert int((await reader.readline()).split()[1]) == status
