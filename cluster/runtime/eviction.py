@@ -7,6 +7,8 @@ If the disk becomes nearly full, the task with the largest layer is killed and i
 Its volumes and logs remain. This loses data, so it happens only if writable layers caused the
 shortage. A task's writable files in /etc, such as `hosts`, count as part of its layer.
 
+The layer of a standalone container without `--rm` is never deleted. The container can be killed.
+
 The Raft log does not rely on eviction, because it reserves its own space (`consensus.reserve`).
 
 Source: the kubelet's node-pressure eviction.
@@ -107,6 +109,7 @@ async def watch_disk(
     directory: Path,
     evict: Callable[[str, str], Awaitable[None]],
     reclaim: Callable[[], Awaitable[None]],
+    is_exempt: Callable[[str], bool] = lambda _: False,
 ) -> None:
     """Evict tasks whenever their layers fill the disk, until canceled.
 
@@ -114,6 +117,7 @@ async def watch_disk(
         directory: Contains one directory per task.
         evict: Called with a task ID and the error to report for the task.
         reclaim: Deletes the layers of exited tasks.
+        is_exempt: Selects the tasks whose eviction would have no effect.
     """
     space, inodes = Pressure(LOW_BYTES_MAX), Pressure(LOW_INODES_MAX)
     clock = asyncio.get_running_loop().time
@@ -132,6 +136,7 @@ async def watch_disk(
                 await reclaim()
                 started = clock()
             layers = await asyncio.to_thread(_measure_layers, directory) if is_low() else {}
+            layers = {task: usage for task, usage in layers.items() if not is_exempt(task)}
             # The shortage may have ended during the scan.
             if layers and is_low() and (victim := _choose(space, inodes, layers)):
                 logger.warning("evicting task: task=%s reason=%r", *victim)

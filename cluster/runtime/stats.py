@@ -77,6 +77,30 @@ def processes_of(shim: int) -> Sequence[Process]:
     return [process for process in found if process and process.pid != shim]
 
 
+def command_pid(shim: int, record: Path) -> int:
+    """Return the PID of a task's command as seen from the daemon, or 0 if it is not running.
+
+    Args:
+        shim: The PID of the task's supervisor, or 0.
+        record: The file that holds the command's PID in the supervisor's PID namespace.
+    """
+    if not shim:
+        return 0
+    with contextlib.suppress(OSError, psutil.Error):
+        inner, depth = record.read_bytes(), len(_nested_pids(shim))
+        for child in psutil.Process(shim).children():
+            with contextlib.suppress(OSError):  # an orphan that has just been reaped
+                if _nested_pids(child.pid)[depth - 1 : depth] == [inner]:
+                    return child.pid
+    return 0
+
+
+def _nested_pids(pid: int) -> list[bytes]:
+    """Return a process's PID in each of its PID namespaces, outermost first."""
+    status = (PROC / f"{pid}/status").read_bytes()  # newlines in the process name are escaped
+    return status.partition(b"\nNSpid:")[2].partition(b"\n")[0].split()
+
+
 def usage_of(shim: int) -> TaskUsage:
     """Return a task's resource usage. `shim` is the PID of the task's supervisor process."""
     found = processes_of(shim)

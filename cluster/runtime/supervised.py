@@ -13,6 +13,7 @@ A task's directory is named after its ID, has mode 0700, and contains:
     output, output.1               the log
     alive                          locked while the shim runs
     exit                           the exit code
+    durable                        marks a writable layer that must be kept (see `restart`)
     image                          the image of a container (see `container`)
 
 Cgroups are created and removed in threads. The kernel serializes these operations, so under load
@@ -42,12 +43,14 @@ from typing import Protocol, TypeVar
 
 from cluster.images.image import Image
 from cluster.linux import syscalls
+from cluster.linux.atomic_file import sync_directory
 from cluster.linux.file_tree import remove_tree
 from cluster.model.container import MountKind, is_container_image, is_engine_socket
 from cluster.model.errors import ClusterError
 from cluster.runtime import eviction, prepare, restart
 from cluster.runtime.attachment import attach
 from cluster.runtime.base import (
+    OUT_OF_MEMORY,
     Exec,
     ExecSpec,
     Exit,
@@ -68,7 +71,7 @@ from cluster.runtime.shim import console
 from cluster.runtime.shim import main as shim
 from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.layers import is_in_user_namespace
-from cluster.runtime.stats import processes_of
+from cluster.runtime.stats import command_pid, processes_of
 from cluster.volumes.mounts import ImageFiles, TaskMounts
 
 logger = logging.getLogger(__name__)
@@ -194,7 +197,11 @@ class SupervisedRuntime:
 
     async def watch_disk(self) -> None:
         """Evict tasks whose writable layers fill the disk, until canceled; see `eviction`."""
-        await eviction.watch_disk(self._directory, self._evict, self._reclaim_layers)
+
+        def is_exempt(task_id: str) -> bool:
+            return restart.is_durable(self._directory / task_id) and not self.pid(task_id)
+
+        await eviction.watch_disk(self._directory, self._evict, self._reclaim_layers, is_exempt)
 
     async def close(self) -> None:
         """Stop the worker threads and the helper process that forks tasks. Tasks keep running."""
@@ -210,6 +217,9 @@ class SupervisedRuntime:
         directory = self._task_directory(run_spec.task_id)
         if (directory / shim.ALIVE).exists():
             return
+        if restart.is_durable(directory):  # a failure must not delete it
+            await self.reset(run_spec)
+            return
         prepare.signal_number(run_spec.stop_signal)
         self._check_device_access(run_spec)
         try:
@@ -217,6 +227,8 @@ class SupervisedRuntime:
             restart.permit(directory)
             await self._driver_for(run_spec).prepare(run_spec, directory, on_progress)
             await self._prepare_mounts(run_spec, directory)
+            if run_spec.is_durable:
+                await asyncio.to_thread(restart.mark_durable, directory)
         except (ClusterError, OSError, TaskRuntimeError) as error:
             await self._release_mounts(run_spec.task_id)
             remove_tree(directory, ignore_errors=True)
@@ -282,10 +294,17 @@ class SupervisedRuntime:
         """Return the PID of the task's shim, or 0 if the task is not running."""
         return shim_pid(self._task_directory(task_id))
 
+    async def main_pid(self, task_id: str) -> int:
+        """Return the PID of the task's command, or 0 if the task is not running."""
+        directory = self._task_directory(task_id)
+        return await self._in_thread(
+            lambda: command_pid(shim_pid(directory), directory / shim.ALIVE)
+        )
+
     async def wait(self, task_id: str) -> Exit:
         """Wait for a task to exit, and return its exit status.
 
-        From then on, the task no longer protects its image from removal.
+        From then on, the task no longer protects its image from removal, unless it is durable.
 
         Raises:
             TaskRuntimeError: If the task was never started.
@@ -295,8 +314,9 @@ class SupervisedRuntime:
             raise TaskRuntimeError(f"task {task_id} has never been started on this node")
         while (pidfd := _open_shim(directory)) is not None:
             await wait_for_exit(pidfd)
-        with contextlib.suppress(FileNotFoundError):
-            (directory / IMAGE).rename(directory / ENDED_IMAGE)
+        if not restart.is_durable(directory):
+            with contextlib.suppress(FileNotFoundError):
+                (directory / IMAGE).rename(directory / ENDED_IMAGE)
         return self._exit(task_id)
 
     async def stop(self, task_id: str, *, signal: str, grace_s: float) -> None:
@@ -357,7 +377,7 @@ class SupervisedRuntime:
         return await attach(directory, is_watching=is_watching)
 
     async def reset(self, run_spec: RunSpec) -> None:
-        """Prepare an exited task for another `start`, with an empty writable layer.
+        """Prepare an exited task for another `start`. See `Runtime.reset`.
 
         Raises:
             TaskRuntimeError: If the task is running, was evicted to free disk space, or had its
@@ -376,7 +396,9 @@ class SupervisedRuntime:
             await self._remove_cgroups(task_id)
             async with self._layer_lock:
                 self._reclaimed.discard(task_id)
-                await asyncio.to_thread(restart.clear, directory)
+                if run_spec.is_durable:  # release 0.2 did not mark it
+                    await asyncio.to_thread(restart.mark_durable, directory)
+                await asyncio.to_thread(restart.clear, directory, keeps_layer=run_spec.keeps_layer)
             await self._prepare_mounts(run_spec, directory)
         except (ClusterError, OSError) as error:
             raise TaskRuntimeError(
@@ -384,7 +406,7 @@ class SupervisedRuntime:
             ) from error
 
     async def retire(self, task_id: str) -> None:
-        """Permanently prevent a task from being restarted.
+        """Prevent a task from being restarted, until `reopen` is called.
 
         If the change cannot be written to disk, the error is logged instead of raised. A failing
         disk must not keep the caller from replacing the task with a new one.
@@ -393,6 +415,16 @@ class SupervisedRuntime:
             await asyncio.to_thread(restart.forbid, self._task_directory(task_id))
         except OSError:
             logger.exception("failed to mark task as not restartable: task=%s", task_id)
+
+    async def reopen(self, task_id: str) -> None:
+        """Permit `reset` again. See `Runtime.reopen`."""
+        directory = self._task_directory(task_id)
+        try:
+            await asyncio.to_thread(restart.permit, directory)
+            await asyncio.to_thread(sync_directory, directory)
+        except OSError as error:
+            raise TaskRuntimeError(f"failed to prepare the container's files: {error}") from error
+        self._evictions.pop(task_id, None)
 
     async def remove(self, task_id: str) -> None:
         """Kill a task, release its volumes, and delete its cgroups and its directory."""
@@ -489,7 +521,9 @@ class SupervisedRuntime:
             describe = partial(self._driver_for(run_spec).shim_config, run_spec, directory, sandbox)
             launch = await self._in_thread(describe)
             launch.cgroups = self._cgroups.members_files(run_spec.task_id)
+            launch.is_volatile = not run_spec.is_durable
             await self._launcher.launch(launch)
+            (directory / console.AWAITED).unlink(missing_ok=True)  # not for the next start
         except OSError as error:
             raise TaskRuntimeError(f"failed to start the task: {error}") from error
 
@@ -497,13 +531,16 @@ class SupervisedRuntime:
         if self.pid(task_id):
             self._evictions[task_id] = reason
             await self.stop(task_id, signal="SIGKILL", grace_s=KILL_TIMEOUT_S)
-        await asyncio.to_thread(eviction.remove_layer, self._task_directory(task_id))
+        if not restart.is_durable(directory := self._task_directory(task_id)):
+            await asyncio.to_thread(eviction.remove_layer, directory)
 
     async def _reclaim_layers(self) -> None:
         tasks = await self.adopt()
         self._reclaimed.intersection_update(tasks)
         for task_id in tasks:
             directory = self._directory / task_id
+            if restart.is_durable(directory):
+                continue
             async with self._layer_lock:
                 # A shim that is starting creates its lock file before it locks it.
                 if task_id in self._reclaimed or task_id in self._launching:
@@ -522,7 +559,7 @@ class SupervisedRuntime:
         except FileNotFoundError:
             return Exit(128 + signal.SIGKILL, "the task was killed together with its shim")
         if self._cgroups.is_out_of_memory(task_id):
-            return Exit(int(text), "out of memory: the task exceeded its memory limit")
+            return Exit(int(text), OUT_OF_MEMORY)
         return Exit(int(text))
 
     def _abandon(self, directory: Path) -> None:

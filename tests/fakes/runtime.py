@@ -108,6 +108,10 @@ class MemoryRuntime:
         is_running = task is not None and task.is_started and not task.ended.is_set()
         return _FIRST_PID + list(self._tasks).index(task_id) if is_running else 0
 
+    async def main_pid(self, task_id: str) -> int:
+        """See `Runtime.main_pid`. Simulated tasks have no supervisor."""
+        return self.pid(task_id)
+
     def image(self, task_id: str) -> Image | None:  # noqa: ARG002
         """Return None, because simulated tasks have no image."""
         return None
@@ -168,6 +172,12 @@ class MemoryRuntime:
         """See `Runtime.retire`."""
         if task_id in self._tasks:
             self._tasks[task_id].is_retired = True
+
+    async def reopen(self, task_id: str) -> None:
+        """See `Runtime.reopen`."""
+        if task_id not in self._tasks:
+            raise TaskRuntimeError(f"task {task_id} was not prepared")
+        self._tasks[task_id].is_retired = False
 
     async def remove(self, task_id: str) -> None:
         """See `Runtime.remove`."""

@@ -213,7 +213,7 @@ def _mount(config: ShimConfig, bundle: str) -> None:
         secret_mounts.stage(config.files, f"{bundle}/{FILES}")
     root = f"{bundle}/rootfs"
     os.makedirs(root)
-    if not mount_image(config.layers, root, config.layer):
+    if not mount_image(config.layers, root, config.layer, is_volatile=config.is_volatile):
         raise OSError(0, "failed to mount the writable layer with overlayfs", config.layer)
     _replace_kernel_directories(root)
     with_mtab = all(target != MTAB for target, *_ in (*config.mounts, *config.files))

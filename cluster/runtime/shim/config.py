@@ -46,6 +46,7 @@ class ShimConfig:
         "hidden",
         "homes",
         "hostname",
+        "is_volatile",
         "layer",
         "layers",
         "log_bytes_max",
@@ -70,6 +71,7 @@ class ShimConfig:
         sandbox: str = "",
         root: str = HOST_ROOT,
         layer: str = "",
+        is_volatile: bool = True,
         working_directory: str = "",
         hostname: str = "",
         user: str = "",
@@ -104,6 +106,7 @@ class ShimConfig:
                 process, which joins an existing root.
             layer: Directory for the task's writable layer. If empty, the task writes to `root`
                 itself.
+            is_volatile: Whether writes to `layer` are never synced, because it is discarded.
             working_directory: Working directory inside the root.
             hostname: Hostname of the UTS namespace.
             user: `name`, `uid` or `uid:gid`. Empty means root.
@@ -136,6 +139,7 @@ class ShimConfig:
         self.sandbox = sandbox
         self.root = root
         self.layer = layer
+        self.is_volatile = is_volatile
         self.working_directory = working_directory
         self.hostname = hostname
         self.user = user

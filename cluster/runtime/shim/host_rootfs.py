@@ -86,7 +86,7 @@ def hide(config: ShimConfig, root: str) -> None:
 def _mount_disks(config: ShimConfig, root: str) -> None:
     with open(_MOUNTS, encoding="utf-8", errors="surrogateescape") as file:
         with_programs, others = other_disks(file.read(), config.hidden)
-    if not layers.mount_layered("/", root, config.layer):
+    if not layers.mount_layered("/", root, config.layer, is_volatile=config.is_volatile):
         layers.mount_read_only("/", root)
         for path in others:
             if os.path.isdir(root + path):
@@ -94,7 +94,9 @@ def _mount_disks(config: ShimConfig, root: str) -> None:
         return
     for number, path in enumerate(with_programs):
         layer = f"{config.layer}/disks/{number}"
-        if os.path.isdir(path) and layers.mount_layered(path, root + path, layer):
+        if os.path.isdir(path) and layers.mount_layered(
+            path, root + path, layer, is_volatile=config.is_volatile
+        ):
             continue
         if os.path.exists(root + path):
             layers.mount_read_only(path, root + path)

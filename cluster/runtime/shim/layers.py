@@ -40,7 +40,7 @@ def try_mount(source: str, target: str, kind: str, flags: int, data: str = "") -
     return True
 
 
-def mount_layered(lower: str, target: str, layer: str) -> bool:
+def mount_layered(lower: str, target: str, layer: str, *, is_volatile: bool = True) -> bool:
     """Mount a writable overlayfs view of a directory, and return whether that succeeded.
 
     File systems that are mounted below `lower` are not visible in the overlay. The mount fails in
@@ -51,6 +51,7 @@ def mount_layered(lower: str, target: str, layer: str) -> bool:
         lower: Directory that must stay unmodified.
         target: Mount point.
         layer: Directory that stores the changes.
+        is_volatile: Whether to skip syncing, because the layer is discarded with its task.
     """
     if any(character in lower + layer for character in _OPTION_CHARACTERS):
         return False
@@ -62,10 +63,12 @@ def mount_layered(lower: str, target: str, layer: str) -> bool:
     os.chmod(upper, like.st_mode & 0o7777)
     with contextlib.suppress(OSError):  # the owner is not mapped in this user namespace
         os.chown(upper, like.st_uid, like.st_gid)
-    return _mount_overlay(target, f"lowerdir={lower},upperdir={upper},workdir={work}")
+    return _mount_overlay(target, f"lowerdir={lower},upperdir={upper},workdir={work}", is_volatile)
 
 
-def mount_image(layers: tuple[str, ...], target: str, layer: str) -> bool:
+def mount_image(
+    layers: tuple[str, ...], target: str, layer: str, *, is_volatile: bool = True
+) -> bool:
     """Mount an image under a writable overlay, and return whether that succeeded.
 
     It fails, for example, if the file system of `layer` cannot hold an overlayfs upper directory.
@@ -74,6 +77,7 @@ def mount_image(layers: tuple[str, ...], target: str, layer: str) -> bool:
         layers: Directories of the image, topmost first.
         target: Mount point.
         layer: Directory that stores the changes.
+        is_volatile: Whether to skip syncing, because the layer is discarded with its task.
     """
     upper, work = f"{layer}/upper", f"{layer}/work"
     os.makedirs(upper, exist_ok=True)
@@ -84,14 +88,16 @@ def mount_image(layers: tuple[str, ...], target: str, layer: str) -> bool:
     os.chdir(base)
     lower = ":".join(os.path.relpath(path, base) for path in layers)
     try:
-        return _mount_overlay(target, f"lowerdir={lower},upperdir={upper},workdir={work}")
+        return _mount_overlay(
+            target, f"lowerdir={lower},upperdir={upper},workdir={work}", is_volatile
+        )
     finally:
         os.chdir("/")
 
 
-def _mount_overlay(target: str, options: str) -> bool:
-    # `volatile` skips syncing, which is safe because the layer is discarded with its task.
-    options += ",volatile"
+def _mount_overlay(target: str, options: str, is_volatile: bool) -> bool:
+    if is_volatile:
+        options += ",volatile"
     if is_in_user_namespace():
         # Without this option, directories of `lower` can be neither renamed nor removed. The host's
         # root user omits it, because tmpfs has no `user.*` attributes before Linux 6.6.

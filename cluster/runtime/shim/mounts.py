@@ -63,7 +63,7 @@ def build(config: ShimConfig) -> None:
     os.makedirs(root, exist_ok=True)
     if config.root == HOST_ROOT:
         mount_host(config, root)
-    elif not mount_layered(config.root, root, config.layer):
+    elif not mount_layered(config.root, root, config.layer, is_volatile=config.is_volatile):
         syscalls.mount(config.root, root, "", MS_BIND | MS_REC)
         syscalls.make_nodev(root)
     syscalls.mount("none", root, "", MS_REC | MS_PRIVATE)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from cluster.model.conditions import Resource, ResourceSample
 from cluster.runtime import eviction
-from cluster.runtime.base import Exit
+from cluster.runtime.base import Exit, TaskRuntimeError
 from cluster.runtime.eviction import HISTORY_SAMPLES_MAX, Pressure
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.unit.dispatch.control_plane import wait_until
@@ -65,3 +66,28 @@ async def test_only_ended_tasks_lose_their_layers_and_can_restart(
             await runtime.reset(ended)
         watching.cancel()
     assert runtime.pid(running.task_id)
+
+
+async def test_durable_task_keeps_its_files_under_disk_pressure(
+    process_runtime: SupervisedRuntime, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    runtime, disk = process_runtime, ResourceSample(Resource.DISK_BYTES, 920, 1000)
+    durable, other = replace(run_spec("true"), keeps_layer=True, is_durable=True), run_spec("true")
+    for task in (durable, other):
+        await runtime.prepare(task)
+        await runtime.start(task, None)
+        await runtime.wait(task.task_id)
+    canary = tmp_path / "tasks" / durable.task_id / "layer" / "canary"
+    canary.parent.mkdir(exist_ok=True)
+    canary.touch()
+    inodes = ResourceSample(Resource.DISK_INODES, 0, 0)
+    monkeypatch.setattr(eviction, "sample_disk", lambda _: (disk, inodes))  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType]
+    async with asyncio.TaskGroup() as group:
+        watching = group.create_task(runtime.watch_disk())
+        await wait_until(lambda: not (tmp_path / "tasks" / other.task_id / "hosts").exists())
+        watching.cancel()
+    await runtime.reset(durable)
+    await runtime.retire(durable.task_id)
+    with pytest.raises(TaskRuntimeError):
+        await runtime.prepare(durable)
+    assert canary.exists()
