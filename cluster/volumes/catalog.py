@@ -12,13 +12,14 @@ Invariants:
   away before the entry is removed, so a crash leaves either the whole volume or nothing.
 - A directory without an entry is also a volume. It was put there by a user, for example when
   migrating from Docker or restoring a backup.
-- The anonymous volumes that were created for a task are deleted with it. No other volume is ever
-  deleted automatically.
+- The anonymous volumes that were created for a task are deleted with it, unless they are marked as
+  kept. No other volume is ever deleted automatically.
 """
 
 from __future__ import annotations
 
 import secrets
+import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -66,6 +67,8 @@ class VolumeRef:
     volume: str
     is_own: bool = False
     """Whether the volume was created anonymously for this task, and is deleted with it."""
+    is_kept: bool = False
+    """Whether the volume stays nevertheless, as with `docker rm` without `--volumes`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +113,7 @@ class Catalog:
         self._volumes: dict[str, Volume] = {}
         self._uses: dict[str, list[VolumeRef]] = {}
         self._is_loaded = False
+        self._loading = threading.Lock()
         with suppress(OSError):  # earlier releases left it open; `save` reports a failure
             self.docker_root.chmod(_ROOT_MODE)
 
@@ -201,10 +205,23 @@ class Catalog:
         if uses is None:
             return ()
         idle = [use for use in uses if not self.users(use.volume)]
-        own = {use.volume for use in idle if use.is_own}
+        own = {use.volume for use in idle if use.is_own and not use.is_kept}
         self._move_to_trash(sorted(own))
         self.save()
         return [use.volume for use in idle if use.volume not in own]
+
+    def used_by(self, task: str) -> dict[str, str]:
+        """Return the names of a task's volumes by mount target. Any thread may call this."""
+        self._load()
+        return {use.target: use.volume for use in self._uses.get(task, ())}
+
+    def set_kept(self, task: str, *, is_kept: bool) -> None:
+        """Set whether a task's anonymous volumes stay when it is released."""
+        self._load()
+        uses = self._uses.get(task, [])
+        if any(use.is_own and use.is_kept != is_kept for use in uses):
+            self._uses[task] = [replace(use, is_kept=is_kept) for use in uses]
+            self.save()
 
     def set_being_filled(self, name: str, *, is_being_filled: bool) -> None:
         """Record that copying an image's files into a volume has started or finished."""
@@ -296,8 +313,11 @@ class Catalog:
             del self._volumes[name]
 
     def _load(self) -> None:
-        if self._is_loaded:
-            return
+        with self._loading:
+            if not self._is_loaded:
+                self._read()
+
+    def _read(self) -> None:
         kept = _File()
         if self._path.exists():
             try:

@@ -93,6 +93,21 @@ class VolumeStore:
         """Return the IDs of the tasks that use a volume, including exited ones."""
         return await self._in_thread(partial(self._catalog.users, name))
 
+    def used_by(self, task: str) -> dict[str, tuple[str, Path]]:
+        """Return the name and the host directory of each of a task's volumes, by mount target.
+
+        The result is empty if the catalog cannot be read.
+        """
+        try:
+            names = self._catalog.used_by(task)
+        except OSError:
+            return {}
+        return {target: (name, self._catalog.data(name)) for target, name in names.items()}
+
+    async def set_kept(self, task: str, *, is_kept: bool) -> None:
+        """Set whether a task's anonymous volumes stay when the task is removed."""
+        await self._in_thread(partial(self._catalog.set_kept, task, is_kept=is_kept))
+
     async def create(
         self, name: str, labels: Mapping[str, str], options: Mapping[str, str]
     ) -> Volume:
