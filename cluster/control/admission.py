@@ -16,8 +16,8 @@ from cluster.model.ids import ServiceId
 from cluster.model.labels import reject_service_labels
 from cluster.model.network import NetworkSpec, SubnetSpec
 from cluster.model.service import PortSpec, PublishMode, ServiceSpec
-from cluster.model.task import is_ended, task_name
-from cluster.state.guests import guest_port_error
+from cluster.model.task import is_ended, is_standalone, task_name
+from cluster.state.guests import standalone_port_error
 from cluster.state.ports import TASK_PORTS, clashing_port, cluster_ports
 from cluster.state.snapshot import Snapshot
 
@@ -85,7 +85,7 @@ def check_ports(spec: ServiceSpec, snapshot: Snapshot, service_id: ServiceId) ->
                 f"port '{port.published_port}' ({port.protocol}) is already in use by the "
                 "nodes of the cluster for internal traffic: publish a different port"
             )
-    if error := guest_port_error(snapshot, spec.ports):
+    if error := standalone_port_error(snapshot, spec.ports):
         raise FailedPreconditionError(error)
     clash = clashing_port(snapshot, service_id, spec.ports)
     if clash is not None:
@@ -113,7 +113,7 @@ def check_task_ports(ports: Iterable[PortSpec], snapshot: Snapshot, service_id: 
         (it.protocol, it.published_port) for it in ingress if it.published_port in TASK_PORTS
     }
     for task in snapshot.tasks.values() if requested else ():
-        if task.service == service_id or task.guest is not None or is_ended(task.status.state):
+        if task.service == service_id or is_standalone(task) or is_ended(task.status.state):
             continue
         for port in task.host_ports or ():
             if (port.protocol, port.published_port) in requested:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from cluster.control.ipam.address_usage import UsageIndex
 from cluster.control.ipam.addresses import AddressPool
+from cluster.control.ipam.container_claims import check_address
 from cluster.model.container import NodeNetwork
 from cluster.model.errors import FailedPreconditionError, ForbiddenError, InvalidArgumentError
 from cluster.model.ids import NetworkId
@@ -16,6 +17,7 @@ from cluster.model.node import Feature
 from cluster.model.service import NetworkAttachmentSpec
 from cluster.model.task import Task, TaskState, can_use_ipv6, container_id, is_ended
 from cluster.state.changes import ConnectTask, DisconnectTask
+from cluster.state.containers import is_idle
 from cluster.state.features import NETWORK_CONNECT, require_upgraded
 from cluster.state.snapshot import Snapshot
 from cluster.state.task_networks import is_connected
@@ -37,10 +39,17 @@ def connect(snapshot: Snapshot, task: Task, requested: NetworkAttachmentSpec) ->
             f"endpoint with name {task.service_name} already exists in network "
             f"{_name(snapshot, requested.target)}"
         )
-    if is_ended(max(task.status.state, task.desired_state)):
-        raise FailedPreconditionError(f"container {task.service_name} has exited or is stopping")
+    if is_ended(task.desired_state):
+        raise FailedPreconditionError(f"container {task.service_name} is being removed")
     if network is not None:
-        _check_overlay(snapshot, task, network)
+        _check_overlay(snapshot, task, network, is_dynamic=not requested.address)
+        check_address(snapshot, task, requested, is_needed_now=False)
+        if not is_idle(task):
+            check_address(snapshot, task, requested, is_needed_now=True)
+    elif requested.address or requested.address6:
+        raise InvalidArgumentError(
+            "user specified IP address is supported on user defined networks only"
+        )
     elif requested.aliases:
         raise InvalidArgumentError(
             "network-scoped aliases are only supported for user-defined networks"
@@ -80,7 +89,7 @@ def _check_container(snapshot: Snapshot, task: Task) -> None:
         raise FailedPreconditionError(f"container {task.service_name} is still being created")
 
 
-def _check_overlay(snapshot: Snapshot, task: Task, network: Network) -> None:
+def _check_overlay(snapshot: Snapshot, task: Task, network: Network, *, is_dynamic: bool) -> None:
     name = network.spec.name
     if len(task.spec.networks) >= NETWORKS_MAX:
         raise FailedPreconditionError(
@@ -98,5 +107,5 @@ def _check_overlay(snapshot: Snapshot, task: Task, network: Network) -> None:
             f"failed to connect dual-stack network {name}: IPv6 is disabled in this node's kernel"
         )
     held = UsageIndex().usage(snapshot, network.id).held
-    if network.vni and AddressPool(network.subnets, held, 0).take() is None:
+    if is_dynamic and network.vni and AddressPool(network.subnets, held, 0).take() is None:
         raise FailedPreconditionError(f"no available IPv4 addresses on network {name}")

@@ -42,8 +42,9 @@ from cluster.model.port_labels import split_port_label
 from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode, TaskSpec
 from cluster.model.task import Task, TaskState, guest_state, is_ended
 from cluster.state.changes import Change, PutGuest
+from cluster.state.containers import is_container
 from cluster.state.features import require_upgraded
-from cluster.state.guests import guest_ports, guests, may_publish
+from cluster.state.guests import guest_ports, guests, may_publish, standalone_port_error
 from cluster.state.ports import clashing_port, cluster_ports, free_ports
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
@@ -207,6 +208,8 @@ def _check_ports(
     if any(port.mode is PublishMode.INGRESS for port in ports):
         _check_ingress(snapshot, task.node)
         check_task_ports(ports, snapshot, task.service)
+        if error := standalone_port_error(snapshot, ports, among=is_container):
+            raise FailedPreconditionError(error)
     local = snapshot.tasks.by_node.get(task.node, NO_TASKS).values()
     running = (it for it in local if it.guest is None and not is_ended(it.status.state))
     held = cluster_ports(snapshot, trusts_workers=False)

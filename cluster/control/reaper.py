@@ -8,7 +8,8 @@ tasks.
 A task whose node has been down for a day is marked ORPHANED, which frees its addresses. The
 exception is a task that must never run twice at once, such as a database with a local volume. It
 ends only when its node reports that it has stopped, or when the node is removed. An
-attachment is not orphaned either, because nothing would re-create it.
+attachment is not orphaned either, because nothing would re-create it. Neither is a container with a
+restart policy, which its node starts again when it returns.
 
 Source: SwarmKit manager/orchestrator/taskreaper and manager/dispatcher (orphans).
 """
@@ -16,6 +17,7 @@ Source: SwarmKit manager/orchestrator/taskreaper and manager/dispatcher (orphans
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 
 from cluster.control.restart import history_needed
 from cluster.control.slots import Slot, all_services, should_run, slots_of
@@ -23,6 +25,7 @@ from cluster.model.cluster import TASK_HISTORY_LIMIT
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.node import Node, NodeState
 from cluster.model.service import Service
+from cluster.model.standalone import RestartMode
 from cluster.model.task import Task, TaskState, TaskStatus, is_ended, is_standalone
 from cluster.state.apply import apply
 from cluster.state.changes import Change, DeleteTask, ReportStatus
@@ -55,14 +58,19 @@ def orphan_tasks(snapshot: Snapshot, now: float) -> list[Change]:
     status = TaskStatus(TaskState.ORPHANED, now, "task was orphaned", error=error)
     groups = (*sorted(lost), None) if lost else ()
     return _on_removed_nodes(snapshot, now) + [
-        ReportStatus(task.id, task.node, status)
+        ReportStatus(task.id, task.node, replace(status, run=task.status.run))
         for group in groups
         for task in snapshot.tasks.by_node.get(group, NO_TASKS).values()
         if task.node in lost
         and not is_ended(task.status.state)
         and not needs_confirmed_stop(snapshot, task)
         and not is_attached(task)
+        and not _has_restart_policy(task)
     ]
+
+
+def _has_restart_policy(task: Task) -> bool:
+    return task.container is not None and task.container.restart.mode is not RestartMode.NO
 
 
 def _on_removed_nodes(snapshot: Snapshot, now: float) -> list[Change]:

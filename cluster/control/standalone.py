@@ -15,20 +15,26 @@ from dataclasses import dataclass, fields, replace
 from typing import assert_never
 
 from cluster.control import container_networks
+from cluster.control.ipam import container_claims as claims
 from cluster.control.slots import stop
+from cluster.model.container import NodeNetwork
 from cluster.model.errors import (
     ConflictError,
     FailedPreconditionError,
     ForbiddenError,
     InvalidArgumentError,
     NotFoundError,
+    UnavailableError,
 )
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId, is_id, is_same_name
 from cluster.model.meta import Meta
 from cluster.model.network import Network
 from cluster.model.service import NetworkAttachmentSpec, TaskSpec
-from cluster.model.task import Task, TaskState, TaskStatus, container_id, is_standalone
-from cluster.state.changes import Change, PutTask, SetDesiredState
+from cluster.model.standalone import ContainerRestart, ContainerSettings, RestartMode
+from cluster.model.task import Task, TaskState, TaskStatus, container_id, is_ended, is_standalone
+from cluster.state.changes import Change, ChangeContainer, PutTask, RequestRun, SetDesiredState
+from cluster.state.containers import claims_at_start, is_idle
+from cluster.state.features import CONTAINER_OPTIONS, is_upgraded, require_upgraded
 from cluster.state.snapshot import Snapshot
 from cluster.state.task_networks import BRIDGE
 from cluster.state.volume_moves import locked_nodes
@@ -37,6 +43,7 @@ CONTAINERS_MAX = 100
 """Limit on standalone containers per node, including exited ones, to bound the managers' memory."""
 _SERVICE_ONLY_FIELDS = ("secrets", "configs", "placement", "restart", "force_update")
 """The `TaskSpec` fields that a standalone container must not set."""
+_NO_RESTART = ContainerRestart()
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,13 +55,38 @@ class CreateContainer:
     spec: TaskSpec
     """The container's spec. Networks may be given by name or by ID."""
     is_removed_at_end: bool = False
+    settings: ContainerSettings = ContainerSettings()
+
+    @property
+    def needs_upgrade(self) -> bool:
+        """Whether the container has an option that release 0.2 would ignore."""
+        has_address = any(it.address or it.address6 for it in self.spec.networks)
+        return has_address or bool(self.settings.ports) or self.settings.restart != _NO_RESTART
 
 
 @dataclass(frozen=True, slots=True)
 class StartContainer:
-    """A node's request to start a standalone container that it has created."""
+    """A node's request to start a new container, with the addresses that it got at its creation."""
 
     id: TaskId
+
+
+@dataclass(frozen=True, slots=True)
+class RunContainer:
+    """A node's request to allocate a stopped container's addresses and ports, and to start it."""
+
+    id: TaskId
+    after: int
+    """The container's current run, so that a repeated request does not start it twice."""
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateContainer:
+    """A node's request to rename a standalone container, or to change its restart policy."""
+
+    id: TaskId
+    name: str = ""
+    restart: ContainerRestart | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +116,8 @@ class DisconnectContainer:
 
 ContainerRequest = (
     CreateContainer | StartContainer | RemoveContainer | ConnectContainer | DisconnectContainer
-)
+    | RunContainer | UpdateContainer
+)  # fmt: skip
 
 
 def decide(snapshot: Snapshot, node: NodeId, request: ContainerRequest, now: float) -> list[Change]:
@@ -93,7 +126,7 @@ def decide(snapshot: Snapshot, node: NodeId, request: ContainerRequest, now: flo
     Args:
         snapshot: The cluster state.
         node: The node that sent the request.
-        request: The request to create, start, connect, disconnect or remove a container.
+        request: The request to create, start, change or remove a container.
         now: Unix time in seconds.
 
     Raises:
@@ -101,11 +134,11 @@ def decide(snapshot: Snapshot, node: NodeId, request: ContainerRequest, now: flo
     """
     match request:
         case CreateContainer():
-            return [PutTask(new_task(snapshot, node, request, now))]
-        case StartContainer():
-            return [
-                SetDesiredState(_own_container(snapshot, node, request.id).id, TaskState.RUNNING)
-            ]
+            return [PutTask(_new_container(snapshot, node, request, now))]
+        case StartContainer() | RunContainer():
+            return _start(snapshot, _own_container(snapshot, node, request.id), request)
+        case UpdateContainer():
+            return [_update(snapshot, _own_container(snapshot, node, request.id), request)]
         case RemoveContainer():
             return stop(_own_container(snapshot, node, request.id), TaskState.REMOVE, now)
         case ConnectContainer(network=requested):
@@ -115,7 +148,9 @@ def decide(snapshot: Snapshot, node: NodeId, request: ContainerRequest, now: flo
             return [container_networks.connect(snapshot, task, requested)]
         case DisconnectContainer(network=name):
             task = _own_container(snapshot, node, request.id)
-            network = BRIDGE if name == BRIDGE else _find_network(snapshot, name).id
+            # A stopped container can still name a network that has been deleted.
+            is_known = name == BRIDGE or any(it.target == name for it in task.spec.networks)
+            network = NetworkId(name) if is_known else _find_network(snapshot, name).id
             return [container_networks.disconnect(snapshot, task, network)]
         case _:
             assert_never(request)
@@ -126,6 +161,87 @@ def _own_container(snapshot: Snapshot, node: NodeId, task_id: TaskId) -> Task:
     if task is None or task.node != node or not is_standalone(task):
         raise NotFoundError(f"No such container: {container_id(task_id)}")
     return task
+
+
+def _start(snapshot: Snapshot, task: Task, request: StartContainer | RunContainer) -> list[Change]:
+    if isinstance(request, StartContainer) and not claims_at_start(task):
+        return [SetDesiredState(task.id, TaskState.RUNNING)]
+    _check_changeable(snapshot, task)
+    after = 0 if isinstance(request, StartContainer) else request.after
+    if task.status.run != after or task.is_run_requested:
+        return []
+    if not is_idle(task) or task.status.state < TaskState.ASSIGNED:
+        raise UnavailableError(
+            f"the managers have not yet recorded that {task.service_name} has stopped: try again"
+        )
+    claims.check_volumes(snapshot, task)
+    claims.choose_ports(snapshot, task)
+    for requested in task.spec.networks:
+        _find_network(snapshot, requested.target)
+        claims.check_address(snapshot, task, requested, is_needed_now=True)
+    return [RequestRun(task.id, after)]
+
+
+def _update(snapshot: Snapshot, task: Task, request: UpdateContainer) -> ChangeContainer:
+    _check_changeable(snapshot, task)
+    if request.name:
+        _check_name(
+            (it for it in _containers_of(snapshot, task.node) if it is not task), request.name
+        )
+    if request.restart is not None:
+        _check_restart(request.restart, is_removed_at_end=task.is_removed_at_end)
+    return ChangeContainer(task.id, request.name, request.restart)
+
+
+def _check_changeable(snapshot: Snapshot, task: Task) -> None:
+    require_upgraded(snapshot, [CONTAINER_OPTIONS])
+    if task.guest is not None:
+        raise InvalidArgumentError(f"{task.service_name} is an attachment, not a container")
+    if is_ended(task.desired_state):
+        raise ConflictError(f"container {task.service_name} is being removed")
+
+
+def _check_restart(restart: ContainerRestart, *, is_removed_at_end: bool) -> None:
+    if is_removed_at_end and restart.mode is not RestartMode.NO:
+        raise InvalidArgumentError(
+            f"--rm cannot be combined with the restart policy {restart.mode}"
+        )
+
+
+def _containers_of(snapshot: Snapshot, node: NodeId | None) -> list[Task]:
+    return [task for task in snapshot.tasks.values() if task.node == node and is_standalone(task)]
+
+
+def _check_name(others: Iterable[Task], name: str) -> None:
+    for task in others:
+        if is_same_name(task.service_name, name):
+            raise ConflictError(
+                f'Conflict. The container name "/{name}" is already in use by container '
+                f'"{container_id(task.id)}". You have to remove (or rename) that container to be '
+                "able to reuse that name."
+            )
+
+
+def _new_container(snapshot: Snapshot, node: NodeId, request: CreateContainer, now: float) -> Task:
+    require_upgraded(snapshot, [CONTAINER_OPTIONS] if request.needs_upgrade else [])
+    _check_restart(request.settings.restart, is_removed_at_end=request.is_removed_at_end)
+    task = new_task(snapshot, node, request, now)
+    for requested in task.spec.networks:
+        claims.check_address(snapshot, task, requested, is_needed_now=False)
+    if request.settings.ports:
+        _check_can_publish(snapshot, task.spec)
+    return replace(task, container=request.settings) if is_upgraded(snapshot) else task
+
+
+def _check_can_publish(snapshot: Snapshot, spec: TaskSpec) -> None:
+    own, networks = spec.options.network, [snapshot.networks[it.target] for it in spec.networks]
+    if own in (NodeNetwork.HOST, NodeNetwork.NONE):
+        raise InvalidArgumentError(f"--publish is not supported with --network {own}")
+    if own is None and networks and all(network.spec.internal for network in networks):
+        raise InvalidArgumentError(
+            f"--publish is not supported with only the internal network {networks[0].spec.name}: "
+            "add another network"
+        )
 
 
 def new_task(snapshot: Snapshot, node: NodeId, request: CreateContainer, now: float) -> Task:
@@ -139,19 +255,13 @@ def new_task(snapshot: Snapshot, node: NodeId, request: CreateContainer, now: fl
         raise InvalidArgumentError(
             f"invalid container ID {request.id!r}: the ID is malformed or already in use"
         )
-    own = [t for t in snapshot.tasks.values() if t.node == node and is_standalone(t)]
+    own = _containers_of(snapshot, node)
     if len(own) >= CONTAINERS_MAX:
         raise FailedPreconditionError(
             f"this node has reached the limit of {CONTAINERS_MAX} containers: remove some "
             "with `docker container prune`"
         )
-    for task in own:
-        if is_same_name(task.service_name, request.name):
-            raise ConflictError(
-                f'Conflict. The container name "/{request.name}" is already in use by container '
-                f'"{container_id(task.id)}". You have to remove (or rename) that container to be '
-                "able to reuse that name."
-            )
+    _check_name(own, request.name)
     for mount in request.spec.mounts:
         if node in locked_nodes(snapshot, mount.source):
             raise ConflictError(
@@ -187,7 +297,8 @@ def resolve_networks(
     """Yield the requested networks with their IDs in place of names.
 
     Raises:
-        ClusterError: If a network does not exist, is not attachable, or is listed twice.
+        ClusterError: If a network does not exist, is not attachable, is listed twice, or cannot
+            provide the requested static address.
     """
     attached: set[NetworkId] = set()
     for attachment in requested:
@@ -200,7 +311,7 @@ def resolve_networks(
         if network.id in attached:
             raise InvalidArgumentError(f"network {network.spec.name} is specified multiple times")
         attached.add(network.id)
-        yield replace(attachment, target=network.id)
+        yield claims.with_static_address(network, replace(attachment, target=network.id))
 
 
 def _find_network(snapshot: Snapshot, text: str) -> Network:

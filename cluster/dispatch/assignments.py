@@ -186,10 +186,10 @@ def is_same(sources: Sources, others: Sources) -> bool:
 
 def _needs(tasks: Group) -> tuple[Sequence[ServiceId], Sequence[NetworkId]]:
     """Return the services and networks of `tasks`."""
-    return (
-        sorted({task.service for task in tasks.values()}),
-        sorted({a.network for task in tasks.values() for a in task.attachments}),
-    )
+    networks = {a.network for task in tasks.values() for a in task.attachments}
+    # A container that is not running may have no address yet in a network that it names.
+    networks |= {it.target for t in tasks.values() if is_standalone(t) for it in t.spec.networks}
+    return sorted({task.service for task in tasks.values()}), sorted(networks)
 
 
 def assignment_of(

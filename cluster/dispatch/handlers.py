@@ -32,7 +32,7 @@ from cluster.ca.certificates import PeerIdentity
 from cluster.ca.errors import CertificateError
 from cluster.ca.tls import identity_of
 from cluster.control.guests import decide
-from cluster.control.standalone import ConnectContainer, CreateContainer
+from cluster.control.standalone import ConnectContainer, CreateContainer, UpdateContainer
 from cluster.control.volume_removal import VolumeRemoval, decide_removal
 from cluster.dispatch.admission import Admission
 from cluster.dispatch.channel import CLOSE_S, WebSocketChannel
@@ -130,7 +130,7 @@ class Handlers:
 
     Raises ClusterError if they cannot be committed.
     """
-    validate_container: Callable[[CreateContainer | ConnectContainer], None]
+    validate_container: Callable[[CreateContainer | ConnectContainer | UpdateContainer], None]
     """Checks a node's request to create or connect a container; raises ClusterError if invalid.
 
     The node's Engine API checks the request first, but the manager does not trust nodes.
@@ -189,18 +189,27 @@ class Handlers:
         identity = self._identity(request)
         body = await _body(request, ContainerCall, REQUEST_BYTES_MAX)
         operation = (
-            body.make or body.start or body.remove or body.attach or body.connect or body.disconnect
+            (
+                body.make
+                or body.start
+                or body.remove
+                or body.attach
+                or body.connect
+                or body.disconnect
+            )
+            or body.run
+            or body.update
         )
         if operation is None:
             raise MalformedMessageError("invalid container request: no operation is set")
         budget = self.sessions.write_budget
         await budget.spend(identity.node, len(encode_body(body)))
         # Concurrent requests would all pass the checks of limits and of names.
-        is_addition = body.make or body.attach or body.connect
+        is_addition = body.make or body.attach or body.connect or body.update
         async with budget.lock(identity.node) if is_addition else nullcontext():
             await self.read_barrier()
             self.admission.member(identity)
-            if isinstance(operation, CreateContainer | ConnectContainer):
+            if isinstance(operation, CreateContainer | ConnectContainer | UpdateContainer):
                 self.validate_container(operation)
             await self.propose(
                 decide(self.replica.snapshot(), identity.node, operation, self.clock())

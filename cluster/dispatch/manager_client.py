@@ -16,7 +16,9 @@ from cluster.control.standalone import (
     CreateContainer,
     DisconnectContainer,
     RemoveContainer,
+    RunContainer,
     StartContainer,
+    UpdateContainer,
 )
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
 from cluster.dispatch.channel import Channel
@@ -199,6 +201,10 @@ class ManagerClient:
                 body = ContainerCall(connect=request)
             case DisconnectContainer():
                 body = ContainerCall(disconnect=request)
+            case RunContainer():
+                body = ContainerCall(run=request)
+            case UpdateContainer():
+                body = ContainerCall(update=request)
             case _:
                 assert_never(request)
         await self._call_any(managers, CONTAINERS_PATH, body)

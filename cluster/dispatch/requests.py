@@ -13,7 +13,9 @@ from cluster.control.standalone import (
     CreateContainer,
     DisconnectContainer,
     RemoveContainer,
+    RunContainer,
     StartContainer,
+    UpdateContainer,
 )
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
 from cluster.dispatch.messages import (
@@ -171,6 +173,8 @@ class ContainerCall:
     attach: AttachGuest | None = None
     connect: ConnectContainer | None = None
     disconnect: DisconnectContainer | None = None
+    run: RunContainer | None = None
+    update: UpdateContainer | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,6 +45,8 @@ Modules:
         (pure).
     service: Services, their specs and the state of their updates (pure).
     sharing: The rules under which several services share an HTTPS hostname (pure).
+    standalone: The settings and process state that only standalone containers (`docker run`) have
+        (pure).
     task: Tasks: single attempts to run one replica of a service (pure).
     templates: Expands the subset of Go templates that Docker Swarm supports in service specs
         (pure).

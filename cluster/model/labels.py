@@ -274,7 +274,8 @@ LABELS = (
         _BOOLEAN,
         "`false`",
         "Allows the attachments of a worker to publish ports in ingress mode, that is, on every "
-        "node. The attachments of a manager always may.",
+        "node, and keeps services from taking the ports of its standalone containers. This always "
+        "applies to managers.",
         applies_to="node",
     ),
     LabelDefinition(

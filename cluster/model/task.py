@@ -12,6 +12,7 @@ from cluster.model.guest import GuestSpec
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.meta import Meta
 from cluster.model.service import PortSpec, TaskSpec
+from cluster.model.standalone import ContainerSettings
 from cluster.model.text import printable
 
 SHORT_ID_LENGTH = 12
@@ -69,6 +70,11 @@ class TaskStatus:
     """Unix times at which the node restarted the task itself, without involving a manager.
 
     These restarts count toward the restart policy's maximum number of attempts.
+    """
+    run: int = 0
+    """How many times the managers have started a standalone container anew (`state.containers`).
+
+    The state never decreases within one run. A report for another run is ignored.
     """
 
 
@@ -169,6 +175,10 @@ class Task:
     """Set if the task is an attachment: a standalone task with one network and no process."""
     interfaces: tuple[str, ...] = ()
     """The result of `interface_layout`, once a container's networks have changed."""
+    container: ContainerSettings | None = None
+    """The options of `docker run`. None for other tasks, and if a node ran 0.2 at its creation."""
+    is_run_requested: bool = False
+    """Whether a standalone container waits for the addresses and ports of its next run."""
     generic_resources: tuple[GenericResource, ...] = ()
     """The units that the scheduler selected for `spec.generic_reservations` on the task's node."""
 
@@ -196,6 +206,7 @@ def sanitized_status(status: TaskStatus) -> TaskStatus:
         exit_code=min(max(-_INT32_MAX, status.exit_code), _INT32_MAX),
         pid=min(max(0, status.pid), _INT32_MAX),
         restarts=min(max(0, status.restarts), _INT32_MAX),
+        run=min(max(0, status.run), _INT32_MAX),
         attempts=tuple(
             min(max(0.0, at), TIMESTAMP_S_MAX) for at in status.attempts[-ATTEMPTS_RECORDED_MAX:]
         ),

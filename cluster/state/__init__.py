@@ -7,6 +7,8 @@ Modules:
     changes: The changes that can be applied to the replicated state (pure).
     codec: Encodes transactions and snapshots as MessagePack, and decodes them with type checks
         (pure).
+    containers: Applies the changes that rename a standalone container or start it again (pure,
+        deterministic).
     features: Keeps features of this release and nodes of release 0.2 apart (pure).
     guests: Finds attachments in the cluster state, and detects conflicts over names and ports
         (pure).

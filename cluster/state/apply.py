@@ -2,7 +2,7 @@
 
 Invariants:
 - Names of services, networks, secrets and configs are unique within their kind.
-- A task's state and desired state never decrease.
+- A task's state and desired state never decrease, except when a container begins a new run.
 - A removed node cannot be added again.
 - A rejected transaction changes nothing.
 
@@ -33,7 +33,8 @@ from cluster.model.port_access import with_access_of
 from cluster.model.service import PublishMode, Service, host_ports
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state import changes as c
-from cluster.state.guests import guest_port_error, merged_guest
+from cluster.state.containers import with_container_change
+from cluster.state.guests import merged_guest, standalone_port_error
 from cluster.state.https import routing_conflict
 from cluster.state.ports import can_roll_back, clashing_port
 from cluster.state.secrets_configs import changed_files, check_references
@@ -171,6 +172,8 @@ class SnapshotDraft:
                 self._merge_task(change)
             case c.ConnectTask() | c.AttachTask() | c.DisconnectTask():
                 self._change_networks(change)
+            case c.ChangeContainer() | c.RequestRun() | c.BeginRun():
+                self._change_container(change)
             case c.SetNodeState() | c.DescribeNode():
                 self._merge_node(change)
             case c.PutFile() | c.RelabelFile() | c.DeleteFile():
@@ -313,7 +316,7 @@ class SnapshotDraft:
                 f"port '{port.published_port}' is already in use by service "
                 f"'{holder.spec.name}' ({holder.id}) as an ingress port"
             )
-        if error := guest_port_error(self.snapshot(), service.spec.ports):
+        if error := standalone_port_error(self.snapshot(), service.spec.ports):
             raise FailedPreconditionError(error)
         if conflict := routing_conflict(service.spec, self.snapshot()):
             raise FailedPreconditionError(conflict)
@@ -423,6 +426,12 @@ class SnapshotDraft:
             if changed is not task:
                 self._tasks.put(replace(changed, meta=self._stamp(task.meta)))
 
+    def _change_container(self, change: c.ChangeContainer | c.RequestRun | c.BeginRun) -> None:
+        if (task := self._tasks.get(change.id)) is not None:
+            changed = with_container_change(self.snapshot(), task, change)
+            if changed is not task:
+                self._tasks.put(replace(changed, meta=self._stamp(task.meta)))
+
     def _merge_node(self, change: c.SetNodeState | c.DescribeNode) -> None:
         node = self._nodes.get(change.id)
         if node is None:
@@ -480,7 +489,7 @@ def _merged_task(
         case c.ReportStatus():
             new, old = change.status, task.status
             has_changed = (new.state, new.restarts) >= (state, old.restarts) and new != old
-            if change.node == task.node and has_changed:
+            if change.node == task.node and has_changed and new.run == old.run:
                 since = task.serving_since or _serving_since(change.status)
                 return replace(task, status=change.status, serving_since=since, meta=meta)
         case c.SetDesiredState():

@@ -23,6 +23,7 @@ from cluster.model.network import Network
 from cluster.model.node import Absence, Node, NodeDescription, NodeState
 from cluster.model.secret_config import SecretOrConfig
 from cluster.model.service import Endpoint, NetworkAttachmentSpec, PortSpec, Service, UpdateStatus
+from cluster.model.standalone import ContainerRestart
 from cluster.model.task import Attachment, Task, TaskState, TaskStatus
 from cluster.model.volume import VolumeBinding, VolumeMove
 
@@ -209,6 +210,38 @@ class DisconnectTask:
 
 
 @dataclass(frozen=True, slots=True)
+class ChangeContainer:
+    """Change the name or the restart policy of a standalone container."""
+
+    id: TaskId
+    name: str = ""
+    restart: ContainerRestart | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class RequestRun:
+    """Mark a standalone container as waiting to start. The allocator follows with `BeginRun`."""
+
+    id: TaskId
+    after: int
+    """The container's current run. The change is ignored if a later one has begun."""
+
+
+@dataclass(frozen=True, slots=True)
+class BeginRun:
+    """Give a standalone container the addresses and ports of its next run, and make it READY."""
+
+    id: TaskId
+    after: int
+    timestamp: float
+    attachments: tuple[Attachment, ...] = ()
+    gateway_host: int = 0
+    host_ports: tuple[PortSpec, ...] = ()
+    error: str = ""
+    """If set, the run fails with this error instead."""
+
+
+@dataclass(frozen=True, slots=True)
 class AssignTask:
     """Assign a PENDING task to a node, and advance it to ASSIGNED."""
 
@@ -387,7 +420,7 @@ Change = (
     | RollBackService | PutFile | RelabelFile | DeleteFile | PutCertificate | DeleteCertificate
     | PutVolumeBinding | ReleaseVolume
     | BeginMove | AdvanceMove | ForgetStaleCopy | PutGuest
-    | ConnectTask | AttachTask | DisconnectTask
+    | ConnectTask | AttachTask | DisconnectTask | ChangeContainer | RequestRun | BeginRun
 )  # fmt: skip
 
 CHANGES: tuple[type[Change], ...] = (
@@ -397,6 +430,6 @@ CHANGES: tuple[type[Change], ...] = (
     PutFile, RelabelFile, DeleteFile, PutCertificate, DeleteCertificate, PutVolumeBinding,
     ReleaseVolume,
     BeginMove, AdvanceMove, ForgetStaleCopy, PutGuest,
-    ConnectTask, AttachTask, DisconnectTask,
+    ConnectTask, AttachTask, DisconnectTask, ChangeContainer, RequestRun, BeginRun,
 )  # fmt: skip
 """All change types. The position of a type is its tag on the wire, so only append to this tuple."""

@@ -32,6 +32,7 @@ from cluster.state.snapshot import Snapshot
 
 PREVIOUS_RELEASE = "0.2"
 NETWORK_CONNECT = "`network connect` and `network disconnect`"
+CONTAINER_OPTIONS = "`-p`, `--ip`, `--restart`, `rename` and repeated `start` of containers"
 FLOATING_ADDRESSES = "floating addresses"
 
 
@@ -118,6 +119,8 @@ def features_in_use(snapshot: Snapshot) -> Iterator[str]:
         yield "network attachments"
     if any(task.interfaces for task in snapshot.tasks.values()):
         yield NETWORK_CONNECT
+    if any(it.container or it.status.run or it.is_run_requested for it in snapshot.tasks.values()):
+        yield CONTAINER_OPTIONS
 
 
 def is_upgraded(snapshot: Snapshot) -> bool:

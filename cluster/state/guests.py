@@ -6,7 +6,7 @@ mode is published by nothing else. An attachment that is being removed holds nei
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 
 from cluster.model.errors import ConflictError, FailedPreconditionError, NotFoundError
@@ -14,7 +14,7 @@ from cluster.model.ids import NodeId, is_same_name
 from cluster.model.labels import PUBLISH_LABEL
 from cluster.model.node import Role, node_name
 from cluster.model.service import PortSpec, PublishMode, host_ports
-from cluster.model.task import Task, TaskState, is_ended
+from cluster.model.task import Task, TaskState, is_ended, is_standalone
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import Group
 
@@ -44,7 +44,7 @@ def may_publish(snapshot: Snapshot, node_id: NodeId | None) -> bool:
 
 
 def is_binding(snapshot: Snapshot, task: Task, port: PortSpec) -> bool:
-    """Return whether an attachment's port is unavailable to services.
+    """Return whether the port of an attachment or a container is unavailable to services.
 
     The host-mode ports of an untrusted worker are not, or it could keep any service from being
     created. That worker serves the service's port instead.
@@ -52,15 +52,33 @@ def is_binding(snapshot: Snapshot, task: Task, port: PortSpec) -> bool:
     return port.mode is PublishMode.INGRESS or may_publish(snapshot, task.node)
 
 
-def guest_port_error(snapshot: Snapshot, ports: Iterable[PortSpec]) -> str:
-    """Return an error if an attachment holds a port that a service requests, or an empty string."""
+def standalone_ports(snapshot: Snapshot) -> Iterator[tuple[Task, PortSpec]]:
+    """Yield the published ports of attachments and of running containers, each with its task."""
+    for group in snapshot.tasks.by_node.values():
+        yield from group.derive(_standalone_ports)
+
+
+def standalone_port_error(
+    snapshot: Snapshot, ports: Iterable[PortSpec], among: Callable[[Task], bool] = is_standalone
+) -> str:
+    """Return an error if an attachment or a container holds a service's port, or an empty string.
+
+    `among` selects the tasks to consider.
+    """
     requested = [port for port in ports if port.published_port]
-    for task in sorted(guests(snapshot), key=lambda it: it.id) if requested else ():
-        for held in guest_ports(task):
-            is_clash = any(_clash(held, port, is_same_node=False) for port in requested)
-            if is_clash and is_binding(snapshot, task, held):
-                return _in_use(snapshot, held, task)
+    for task, held in sorted(standalone_ports(snapshot), key=lambda it: it[0].id):
+        is_clash = any(_clash(held, port, is_same_node=False) for port in requested)
+        if is_clash and among(task) and is_binding(snapshot, task, held):
+            return _in_use(snapshot, held, task)
     return ""
+
+
+def displaced_ports(snapshot: Snapshot, ports: Iterable[PortSpec]) -> Iterator[str]:
+    """Yield a warning for each port that a service takes away from an untrusted worker."""
+    requested = [port for port in ports if port.published_port]
+    for task, held in standalone_ports(snapshot):
+        if any(_clash(held, port, is_same_node=False) for port in requested):
+            yield f"{_in_use(snapshot, held, task)}, which loses it to this service"
 
 
 def merged_guest(snapshot: Snapshot, task: Task, index: int) -> Task:
@@ -95,6 +113,15 @@ def _guests(tasks: Group) -> list[Task]:
     return [task for task in tasks.values() if is_attached(task)]
 
 
+def _standalone_ports(tasks: Group) -> list[tuple[Task, PortSpec]]:
+    return [
+        (task, port)
+        for task in tasks.values()
+        if is_standalone(task) and not is_ended(max(task.desired_state, task.status.state))
+        for port in guest_ports(task) or task.host_ports or ()
+    ]
+
+
 def _check_conflict(snapshot: Snapshot, task: Task, other: Task) -> None:
     if is_same_name(other.service_name, task.service_name):
         raise ConflictError(
@@ -112,8 +139,9 @@ def _clash(a: PortSpec, b: PortSpec, *, is_same_node: bool) -> bool:
 
 
 def _in_use(snapshot: Snapshot, port: PortSpec, holder: Task) -> str:
+    kind = "container" if holder.guest is None else "attachment"
     return (
-        f"port '{port.published_port}' is already in use by attachment '{holder.service_name}' on "
+        f"port '{port.published_port}' is already in use by {kind} '{holder.service_name}' on "
         f"node {_node(snapshot, holder)}"
     )
 

@@ -8,7 +8,11 @@ from cluster.model.host_port import split_host_port
 from cluster.model.ids import ServiceId
 from cluster.model.node import GOSSIP_PORT, Role
 from cluster.model.service import PortSpec, PublishMode, Service
-from cluster.state.guests import guest_port_error, guest_ports, guests, is_binding
+from cluster.state.guests import (
+    is_binding,
+    standalone_port_error,
+    standalone_ports,
+)
 from cluster.state.https import routing_conflict
 from cluster.state.secrets_configs import references
 from cluster.state.snapshot import Snapshot
@@ -25,24 +29,23 @@ def published_ports(service: Service) -> tuple[PortSpec, ...]:
 
 
 def used_ports(snapshot: Snapshot) -> set[tuple[str, int]]:
-    """Return the (protocol, port) pairs of services, of attachments and of the cluster itself.
+    """Return the (protocol, port) pairs of services, standalone tasks and the cluster itself.
 
-    The host-mode ports of untrusted workers' attachments are omitted (see `guests.is_binding`).
+    The host-mode ports of untrusted workers are omitted (see `guests.is_binding`).
     """
     held = [port for service in snapshot.services.values() for port in published_ports(service)]
-    for task in guests(snapshot):
-        held += (port for port in guest_ports(task) if is_binding(snapshot, task, port))
+    held += (port for task, port in standalone_ports(snapshot) if is_binding(snapshot, task, port))
     return cluster_ports(snapshot) | {(port.protocol, port.published_port) for port in held}
 
 
 def free_ports(snapshot: Snapshot, protocol: str, numbers: Iterable[int]) -> Iterator[int]:
     """Return those of `numbers` that are not in `used_ports`, in the order in which to allocate.
 
-    Those that an untrusted worker's attachment has come last. An honest worker thus keeps its
+    Those that an untrusted worker has come last. An honest worker thus keeps its
     ports, and a compromised one cannot use up the range.
     """
     used = used_ports(snapshot)
-    ports = (port for task in guests(snapshot) for port in guest_ports(task))
+    ports = (port for _, port in standalone_ports(snapshot))
     attached = {port.published_port for port in ports if port.protocol == protocol}
     free = (number for number in numbers if (protocol, number) not in used)
     return iter(sorted(free, key=attached.__contains__))
@@ -89,7 +92,7 @@ def can_roll_back(snapshot: Snapshot, service: Service) -> bool:
         and all(attachment.target in snapshot.networks for attachment in spec.task.networks)
         and references(spec.task) <= snapshot.files.keys()
         and clashing_port(snapshot, service.id, spec.ports) is None
-        and not guest_port_error(snapshot, spec.ports)
+        and not standalone_port_error(snapshot, spec.ports)
         and routing_conflict(spec, snapshot) is None
     )
 

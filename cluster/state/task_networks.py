@@ -26,7 +26,7 @@ BRIDGE = NetworkId(NodeNetwork.BRIDGE.value)
 def is_on_bridge(task: Task) -> bool:
     """Return whether a task is on `bridge`, either by name or because it has no other network."""
     own = task.spec.options.network
-    return own is NodeNetwork.BRIDGE or (own is None and not task.attachments)
+    return own is NodeNetwork.BRIDGE or (own is None and not task.spec.networks)
 
 
 def is_connected(task: Task, network: NetworkId) -> bool:
@@ -73,8 +73,10 @@ def with_network_change(
 
 def _connected(task: Task, requested: NetworkAttachmentSpec) -> Task:
     task = replace(task, interfaces=interface_layout(task))
+    if requested.target == BRIDGE or is_on_bridge(task):
+        task = _with_node_network(task, has_bridge=True)
     if requested.target == BRIDGE:
-        return _with_node_network(task, has_bridge=True)
+        return task
     return replace(task, spec=replace(task.spec, networks=(*task.spec.networks, requested)))
 
 

@@ -12,7 +12,7 @@ from cluster.model.https import LABEL, PORT, Https, balancers_of
 from cluster.model.ids import ServiceId
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import PortSpec, ServiceSpec
-from cluster.state.guests import guest_port_error
+from cluster.state.guests import standalone_port_error
 from cluster.state.https import acme_certificate, https_problem, name_conflict
 from cluster.state.snapshot import Snapshot
 
@@ -56,7 +56,7 @@ def check_hostnames(
             raise FailedPreconditionError(
                 f"label {LABEL} requires port {PORT}, which service {each.name} already publishes"
             )
-    if error := guest_port_error(snapshot, [PortSpec("tcp", PORT, PORT)]):
+    if error := standalone_port_error(snapshot, [PortSpec("tcp", PORT, PORT)]):
         raise FailedPreconditionError(f"label {LABEL} requires port {PORT}, but {error}")
     for other in others:
         held = other.spec.https

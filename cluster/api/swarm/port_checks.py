@@ -11,6 +11,7 @@ from cluster.model.port_access import loosened
 from cluster.model.port_labels import ADDRESS, FROM, split_port_label
 from cluster.model.service import ServiceSpec, publishes_sctp
 from cluster.state.features import is_upgraded
+from cluster.state.guests import displaced_ports
 from cluster.state.snapshot import Snapshot
 from dataplane.access import IPV4, IPV6, Access, of_family
 
@@ -75,6 +76,7 @@ def port_warnings(spec: ServiceSpec, old: ServiceSpec | None, snapshot: Snapshot
         f"{subject} now admits clients that the previous spec denied"
         for subject in (() if old is None else loosened(old, spec))
     ]
+    warnings += displaced_ports(snapshot, spec.ports)
     if not _serves_ipv6(snapshot):
         warnings += (
             f"{subject} is not served at its IPv6 addresses: {_ENABLE_IPV6}"

@@ -97,8 +97,14 @@ class AddressPool:
         self._recent = recent
         self._is_exhausted = False
 
-    def take(self) -> str | None:
-        """Allocate and return the next free address, or return None if the pool is exhausted."""
+    def take(self, preferred: str = "") -> str | None:
+        """Allocate and return an address, or return None if the pool is exhausted.
+
+        The result is `preferred` if that is free, and otherwise the next free address.
+        """
+        if preferred and (wanted := address_to_int(preferred)) not in self._held:
+            self._held.add(wanted)
+            return preferred
         if self._is_exhausted:
             return None
         for number in chain(*self._search_order()):

@@ -6,6 +6,7 @@ One pass works in dependency order:
 2. Services get their published ports and a VIP on each network.
 3. NEW tasks get an address on each network, and become PENDING.
 4. Standalone containers get an address on each network that was connected to them later.
+5. Standalone containers that are started anew get their addresses and ports.
 
 A failed allocation is retried in every pass, and the waiting tasks report the reason in their
 status.
@@ -24,16 +25,19 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from ipaddress import IPv4Network, IPv6Network
 
+from cluster.control.ipam import container_claims as claims
 from cluster.control.ipam.address_usage import UsageIndex
 from cluster.control.ipam.addresses import AddressPool, find_free_subnet, parse_subnet
 from cluster.control.ipam.ipv6 import allocate_subnet6
 from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.cluster import Cluster
+from cluster.model.errors import ClusterError, ConflictError, FailedPreconditionError, NotFoundError
 from cluster.model.ids import NetworkId, ServiceId, TaskId
 from cluster.model.network import Network, SubnetSpec
 from cluster.model.service import (
     Endpoint,
     EndpointMode,
+    NetworkAttachmentSpec,
     PortSpec,
     PublishMode,
     Service,
@@ -46,10 +50,12 @@ from cluster.state.changes import (
     AllocateService,
     AllocateTask,
     AttachTask,
+    BeginRun,
     Change,
     DisconnectTask,
     ReportStatus,
 )
+from cluster.state.containers import is_idle
 from cluster.state.features import is_upgraded
 from cluster.state.ports import free_ports
 from cluster.state.snapshot import Snapshot
@@ -117,10 +123,15 @@ def decide(
     for task in new_tasks:
         with barrier(task.id):
             changes += _allocate_task(task, failures.get(task.service), addresses, now)
-    for key in snapshot.tasks.by_service if services is None else services:
-        if (container := snapshot.tasks.get(TaskId(key))) is not None:
-            with barrier(container.id):
-                changes += _attach_container(container, addresses)
+    keys = snapshot.tasks.by_service if services is None else services
+    containers = [found for key in keys if (found := snapshot.tasks.get(TaskId(key))) is not None]
+    for container in containers:
+        with barrier(container.id):
+            changes += _attach_container(container, addresses)
+    # One per node and pass, so that the next one sees its ports.
+    for container in {it.node: it for it in containers if _awaits_run(it)}.values():
+        with barrier(container.id):
+            changes.append(_begin_run(snapshot, container, addresses, now))
     return changes
 
 
@@ -190,11 +201,30 @@ def _allocate_task(
 def _attach_container(task: Task, addresses: _Addresses) -> Iterator[Change]:
     """Yield an address for each newly connected network, or undo the connect if there is none."""
     for requested in unattached_networks(task):
-        address = None if is_ended(task.status.state) else addresses.take(requested.target)
-        if isinstance(address, str):
-            yield AttachTask(task.id, Attachment(requested.target, address, requested.aliases))
-        else:
+        if is_ended(task.status.state) or (requested.address and is_idle(task)):
+            continue  # it gets the address when it starts
+        try:
+            yield AttachTask(task.id, addresses.claim(task, requested))
+        except ClusterError:
             yield DisconnectTask(task.id, requested.target)
+
+
+def _awaits_run(task: Task) -> bool:
+    return task.is_run_requested and not is_ended(task.desired_state)
+
+
+def _begin_run(snapshot: Snapshot, task: Task, addresses: _Addresses, now: float) -> BeginRun:
+    """Return the addresses and ports of a container's next run, or the reason why it fails."""
+    try:
+        claims.check_volumes(snapshot, task)
+        host, ports = (
+            claims.choose_gateway_host(snapshot, task),
+            claims.choose_ports(snapshot, task),
+        )
+        attachments = tuple(addresses.claim(task, requested) for requested in task.spec.networks)
+    except ClusterError as error:
+        return BeginRun(task.id, task.status.run, now, error=str(error))
+    return BeginRun(task.id, task.status.run, now, attachments, host, ports)
 
 
 def _attachments(task: Task, addresses: _Addresses) -> tuple[Attachment, ...] | AllocationFailure:
@@ -207,7 +237,7 @@ def _attachments(task: Task, addresses: _Addresses) -> tuple[Attachment, ...] | 
     failure: AllocationFailure | None = None
     is_complete = True
     for requested in task.spec.networks:
-        if addresses.is_routed(requested.target):
+        if addresses.is_routed(requested.target) or requested.address:  # see `claims_at_start`
             continue
         match addresses.take(requested.target):
             case AllocationFailure() if addresses.is_held_by(requested.target, task.standby_for):
@@ -401,6 +431,8 @@ class _Addresses:
         self._networks = networks
         self._pools: dict[NetworkId, AddressPool] = {}
         self._index = index
+        self._claimed: set[tuple[NetworkId, str]] = set()
+        """The static addresses that were given out in this pass."""
 
     def is_routed(self, network_id: NetworkId) -> bool:
         """Return whether this is the ingress network, in which tasks have no interface."""
@@ -412,14 +444,35 @@ class _Addresses:
         task = self._snapshot.tasks.get(task_id) if task_id else None
         return task is not None and any(it.network == network_id for it in task.attachments)
 
-    def take(self, network_id: NetworkId) -> str | AllocationFailure:
-        """Allocate an address on the network, or return the reason why none is available."""
+    def claim(self, task: Task, requested: NetworkAttachmentSpec) -> Attachment:
+        """Allocate a container's static address, or else preferably its previous one.
+
+        Raises:
+            ClusterError: If the network is gone or full, or the static address is in use.
+        """
+        network = requested.target
+        if network not in self._networks:
+            raise NotFoundError(f"network {network} not found")
+        previous = next((it.address for it in task.attachments if it.network == network), "")
+        if requested.address:
+            claims.check_address(self._snapshot, task, requested, is_needed_now=True)
+            if (network, requested.address) in self._claimed:
+                raise ConflictError(f"Address already in use: {requested.address}")
+            self._claimed.add((network, requested.address))
+        is_held = bool(previous) and not is_ended(task.status.state)
+        address = requested.address or (previous if is_held else self.take(network, previous))
+        if isinstance(address, AllocationFailure):
+            raise FailedPreconditionError(address.error)
+        return Attachment(network, address, requested.aliases)
+
+    def take(self, network_id: NetworkId, preferred: str = "") -> str | AllocationFailure:
+        """Allocate `preferred` or another address, or return the reason why none is available."""
         network = self._networks.get(network_id)
         if network is None:
             return AllocationFailure(f"network {network_id} not found")
         if not network.vni:
             return AllocationFailure(_why_unallocated(network))
-        address = self._pool(network).take()
+        address = self._pool(network).take(preferred)
         if address is None:
             subnets = ", ".join(it.subnet for it in network.subnets)
             return AllocationFailure(
