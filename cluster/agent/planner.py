@@ -41,7 +41,8 @@ from cluster.model.assignment import Assignment, ClusterInfo, DirectoryEntry, No
 from cluster.model.container import NodeNetwork
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.service import PublishMode
-from cluster.model.task import Attachment, Task, can_use_ipv6
+from cluster.model.task import Attachment, Task, can_use_ipv6, is_standalone
+from cluster.state.containers import is_container
 from dataplane.addressing import Address, endpoint_mac, gateway_subnet, wireguard_address
 from dataplane.listener import Listener
 from dataplane.plan import (
@@ -473,14 +474,18 @@ def _host_offers(node: _Node, ingress: Collection[_Offer]) -> Iterator[_Offer]:
     assignment = node.view.assignment
     for task_id, phase in node.view.phases.items():
         task = assignment.tasks.get(task_id)
-        if task is None or phase is Phase.STARTING:
+        if task is None:
+            continue
+        # A container's ports have no other backend, and must work when `docker start` returns.
+        is_serving = phase is Phase.SERVING or (phase is Phase.STARTING and is_container(task))
+        if phase is Phase.STARTING and not is_serving:
             continue
         address = gateway_address(task, assignment.networks, node.subnet)
         if address is not None:
             for port in published_ports(task.host_ports or (), PublishMode.HOST):
-                # A service may take the host-mode port of an untrusted worker's attachment.
-                if task.guest is None or not _is_offered(port, ingress):
-                    yield _Offer(port, node.own.index, address, phase is Phase.SERVING)
+                # A service may take the host-mode port of an untrusted worker's standalone task.
+                if not is_standalone(task) or not _is_offered(port, ingress):
+                    yield _Offer(port, node.own.index, address, is_serving)
 
 
 def _is_offered(port: RecordPort, offers: Iterable[_Offer]) -> bool:

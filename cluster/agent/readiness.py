@@ -14,6 +14,7 @@ from cluster.allocation.records import Phase
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import NodeState
+from cluster.state.containers import is_container
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +60,7 @@ def reachable_services(
     backends = [it for it in ingress if it.is_backend and not it.record.is_standalone]
     serving = (assignment.tasks.get(key) for key, it in phases.items() if it is Phase.SERVING)
     local = {it.record.service_name for it in backends if it.owner == node}
-    local |= {task.service_name for task in serving if task is not None and task.host_ports}
+    local |= {it.service_name for it in serving if it and it.host_ports and not is_container(it)}
     anywhere = local | {it.record.service_name for it in backends}
     blocked = {
         it.record.service_name

@@ -23,6 +23,7 @@ from cluster.agent.gossip_view import GossipView
 from cluster.linux.atomic_file import write_private
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import TaskId
+from cluster.model.standalone import ProcessHistory
 from cluster.model.task import Task, TaskStatus
 
 logger = logging.getLogger(__name__)
@@ -52,6 +53,7 @@ class WorkerState:
 
     It is saved in case the daemon exits before it has reported these tasks to the managers.
     """
+    histories: dict[TaskId, ProcessHistory] = field(default_factory=dict[TaskId, ProcessHistory])
 
     def predates(self, boot_id: str) -> bool:
         """Return whether this state is known to be from an earlier boot than the given one."""

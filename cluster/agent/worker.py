@@ -31,6 +31,8 @@ from cluster.agent.publisher import Gossip
 from cluster.agent.readiness import Serving
 from cluster.agent.state_file import StateFile, WorkerState
 from cluster.agent.tasks import local_restart, overlap
+from cluster.agent.tasks.container_control import LocalContainers
+from cluster.agent.tasks.container_runner import ContainerRunner
 from cluster.agent.tasks.files import Contents
 from cluster.agent.tasks.guest_runner import GuestRunner
 from cluster.agent.tasks.health_monitor import HealthChecks
@@ -42,6 +44,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.health import HealthReport
 from cluster.model.ids import ClusterId, FileId, NodeId, TaskId
+from cluster.model.standalone import RESTARTING, ProcessHistory
 from cluster.model.task import (
     NODE_RESTARTED,
     NODE_SHUT_DOWN,
@@ -49,6 +52,7 @@ from cluster.model.task import (
     TaskState,
     TaskStatus,
     guest_state,
+    is_standalone,
 )
 from cluster.model.templates import with_hostname
 from cluster.runtime.base import Exec, ExecSpec, Runtime, TaskRuntimeError
@@ -85,17 +89,20 @@ class WorkerStats:
     plan: PlanStats
     guests: Mapping[str, int] = field(default_factory=dict[str, int])
     """The number of attachments, by `guest_state`."""
+    restarting: int = 0
+    """The number of standalone containers that wait for a restart by their policy."""
 
 
 class _SavedTasks:
     """Tracks the tasks in the state file. Only those may start (see `tasks.state_machine`)."""
 
-    def __init__(self, saved: Assignment | None) -> None:
-        self.saved = saved
+    def __init__(self, state: WorkerState) -> None:
+        self.state = state
         self.last_error = ""
 
-    def holds(self, task: TaskId) -> bool:
-        return self.saved is not None and task in self.saved.tasks
+    def holds(self, task: TaskId, run: int = 0) -> bool:
+        assignment, status = self.state.assignment, self.state.statuses.get(task, TaskStatus())
+        return assignment is not None and task in assignment.tasks and run in (0, status.run)
 
 
 class Worker:
@@ -119,6 +126,7 @@ class Worker:
         now: Callable[[], float],
         proxy_ports: AbstractSet[ProxySocket] = frozenset(),
         on_yield: Callable[[], None] = lambda: None,
+        on_event: Callable[[Task, str, Mapping[str, str]], None] = lambda *_: None,
     ) -> None:
         """Create the agent and load its saved state. It starts nothing before `run`.
 
@@ -138,6 +146,7 @@ class Worker:
             now: Returns the Unix time in seconds.
             proxy_ports: The ports on which the previous daemon's HTTPS proxy listens.
             on_yield: Called when the set of published ports that host programs occupy changes.
+            on_event: Called with a task, one of Docker's container events, and its attributes.
         """
         self._node_id = node_id
         self._architecture = architecture
@@ -167,7 +176,7 @@ class Worker:
         self._unsaved = asyncio.Event()
         self._awaited = asyncio.Event()
         """Set when a task is waiting for the state file to be written."""
-        self._memory = _SavedTasks(self._saved.assignment)
+        self._memory = _SavedTasks(self._saved)
         self._emptied = asyncio.Event()
         self._adopted = 0
         self._drains: Counter[bool] = Counter()
@@ -204,9 +213,16 @@ class Worker:
             node=self._node_facts,
             now=now,
             changed=self._changed,
+            emit=on_event,
             drained=self._count_drain,
             spawn=self._spawn,
         )
+        self.containers = LocalContainers(self._tasks, self._context)
+
+    def saved_tasks(self) -> list[Task]:
+        """Return the tasks in the state file, each with its saved status."""
+        tasks = (self._saved.assignment or Assignment()).tasks.values()
+        return [replace(it, status=self._saved.statuses.get(it.id, it.status)) for it in tasks]
 
     async def run(self) -> None:
         """Run the agent until canceled. Call it only once.
@@ -381,6 +397,7 @@ class Worker:
             drains_timed_out=self._drains[False],
             plan=self._plans.stats(),
             guests=Counter(guest_state(replace(it.task, status=it.status)) for it in guests),
+            restarting=sum(it.message == RESTARTING for it in self._tasks.statuses().values()),
         )
 
     def _take(self, assignment: Assignment) -> None:
@@ -389,7 +406,7 @@ class Worker:
             self._begin(task)
         if any(not self._memory.holds(task) for task in assignment.tasks):
             self._awaited.set()
-        if policies(assignment) != policies(self._memory.saved):
+        if policies(assignment) != policies(self._saved.assignment):
             self._awaited.set()  # a daemon that restarts without a manager applies the saved ones
         for task_id, status in self._tasks.ahead_of(assignment).items():
             self._report(task_id, status)
@@ -404,11 +421,16 @@ class Worker:
     def _begin(self, task: Task) -> None:
         saved = self._saved.statuses.get(task.id, task.status)
         status = max(saved, task.status, key=lambda s: (s.state, s.restarts))
-        local = LocalTask(task, status)
+        if saved.run != task.status.run:
+            status = saved  # the runner begins the new run
+        local = LocalTask(
+            task, status, history=self._saved.histories.get(task.id, ProcessHistory())
+        )
         local.is_adopting = task.id in self._unknown or status.state is TaskState.RUNNING
         local.interruption = self._interruption(local)
         self._unknown.discard(task.id)
-        runner = (TaskRunner if task.guest is None else GuestRunner)(self._context, local)
+        kind = ContainerRunner if is_standalone(task) else TaskRunner
+        runner = (kind if task.guest is None else GuestRunner)(self._context, local)
         self._tasks.runners[task.id] = runner
         self._spawn(self._run(runner))
 
@@ -460,6 +482,8 @@ class Worker:
         status = self._tasks.to_report(task_id)
         if status is not None:
             self._report(task_id, status)
+            if status.run and not self._memory.holds(task_id, status.run):
+                self._awaited.set()
         if self._tasks.runners[task_id].local.exit is not None:
             for runner in self._tasks.runners.values():  # see `_may_overlap`
                 if runner.local.status.state is TaskState.STARTING and not runner.local.is_started:
@@ -536,7 +560,7 @@ class Worker:
             self._memory.last_error = str(error)
             self._wake()
         else:
-            self._saved, self._memory.saved, self._memory.last_error = state, state.assignment, ""
+            self._saved, self._memory.state, self._memory.last_error = state, state, ""
             for runner in self._tasks.runners.values():
                 runner.wake()
 
@@ -551,5 +575,6 @@ class Worker:
             self._plans.gossip_view,
             boot_id=self._boot_id,
             interruptions=self._tasks.interruptions(),
+            histories=self._tasks.histories(),
         )
         return None if state == self._saved else state

@@ -42,6 +42,7 @@ from cluster.api.diagnose.routes import DiagnoseRoutes
 from cluster.api.engine.archives import ArchiveRoutes
 from cluster.api.engine.attach import AttachRoutes
 from cluster.api.engine.attachments import AttachmentRoutes
+from cluster.api.engine.container_changes import ContainerChangeRoutes
 from cluster.api.engine.container_create import ContainerCreateRoutes
 from cluster.api.engine.container_networks import ContainerNetworkRoutes
 from cluster.api.engine.containers import ContainerRoutes
@@ -182,6 +183,7 @@ def _routes(backend: Backend, events: EventRoutes, requests: RequestStats) -> li
         ExecRoutes(backend),
         AttachRoutes(backend),
         ContainerCreateRoutes(backend),
+        ContainerChangeRoutes(backend),
         AttachmentRoutes(backend),
         ContainerNetworkRoutes(backend),
         BackupRoutes(backend),

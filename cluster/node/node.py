@@ -386,6 +386,7 @@ class Node:
             cgroups=self._cgroups,
             images=self.images,
             volumes=self.volumes,
+            events=self.local_events,
             clock=self.now,
             rng=self._rng,
             backend=self,

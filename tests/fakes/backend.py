@@ -43,6 +43,7 @@ from cluster.model.meta import Meta
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.model.service import Endpoint, EndpointMode, Service, ServiceMode, VirtualAddress
+from cluster.model.standalone import ProcessHistory
 from cluster.model.task import Attachment, Task, TaskState, TaskStatus, is_standalone
 from cluster.runtime.base import LogLine
 from cluster.state.changes import (
@@ -86,6 +87,28 @@ class _RuntimeWithSampleLogs(MemoryRuntime):
         ]
         for line in deque((it for it in lines if it.written_at_ns >= since_ns), maxlen=tail):
             yield line
+
+
+class _Containers:
+    """A `ContainerControl` without an agent: it only stops processes."""
+
+    def __init__(self, runtime: MemoryRuntime) -> None:
+        self._runtime = runtime
+
+    def history(self, task: TaskId) -> ProcessHistory:  # noqa: ARG002
+        return ProcessHistory()
+
+    async def stop(self, task: TaskId, signal: str, grace_s: float) -> None:
+        await self._runtime.stop(task, signal=signal, grace_s=grace_s)
+
+    async def restart(self, task: TaskId, signal: str, grace_s: float) -> None:
+        await self.stop(task, signal, grace_s)
+
+    async def cancel_restarts(self, task: TaskId) -> None:
+        await self._runtime.retire(task)
+
+    async def wait_for_managers(self) -> None:
+        return
 
 
 class MemoryBackend:
@@ -204,6 +227,8 @@ class MemoryBackend:
             self.runtime,
             lambda task: self.health.get(task, HealthReport()),
             lambda task, spec: self.runtime.execute(build_run_spec(tasks[task], NodeFacts()), spec),
+            _Containers(self.runtime),
+            volumes=self.volumes.used_by,
         )
 
     async def start(self, task: Task) -> None:

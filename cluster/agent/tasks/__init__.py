@@ -1,6 +1,12 @@
 """Runs the tasks of one node: state machine, health checks and restarts.
 
 Modules:
+    container_control: The operations on this node's tasks that the Engine API performs without the
+        managers.
+    container_restart: Decides whether and when a standalone container's restart policy starts it
+        again (pure).
+    container_runner: Runs a standalone container with Docker's semantics, which differ from those
+        of a replica.
     files: Builds the files that a task mounts from its secrets and configs (pure).
     guest_machine: Decides the status of an attachment from the state of its sandbox and its guest
         (pure).

@@ -35,7 +35,7 @@ class HealthChecks:
     """Returns the Unix time in seconds."""
 
     async def monitor(
-        self, execute: Execute, probe: Probe, before: HealthReport
+        self, execute: Execute, probe: Probe, before: HealthReport, *, is_endless: bool = False
     ) -> AsyncGenerator[HealthReport]:
         """Run health checks, and yield the updated report after each until the task is unhealthy.
 
@@ -43,10 +43,11 @@ class HealthChecks:
             execute: Starts an exec process in the task.
             probe: The health check's settings. As in Docker, a delay precedes the first check.
             before: The initial report.
+            is_endless: Whether to continue while the task is unhealthy, so that it can recover.
         """
         clock = asyncio.get_running_loop().time
         begun, report = clock(), before
-        while report.health is not Health.UNHEALTHY:
+        while is_endless or report.health is not Health.UNHEALTHY:
             await asyncio.sleep(pause_s(probe, report.health, clock() - begun))
             age_s = clock() - begun
             report = judge(probe, report, await self.check(execute, probe), age_s)

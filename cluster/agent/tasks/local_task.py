@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -17,6 +17,7 @@ from cluster.allocation.records import Phase
 from cluster.model.container import NodeNetwork
 from cluster.model.health import HealthReport
 from cluster.model.ids import ServiceId, TaskId
+from cluster.model.standalone import ProcessHistory
 from cluster.model.task import Task, TaskState, TaskStatus, is_ended
 from cluster.runtime.base import Exit, Runtime
 from dataplane.guests import GuestStatus
@@ -45,6 +46,12 @@ class LocalTask:
     failure: str = ""
     interruption: str = ""
     """The reason if a host reboot or shutdown stops the task (see `TaskView`); otherwise empty."""
+    history: ProcessHistory = ProcessHistory()
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the managers have begun another run of this standalone container."""
+        return self.status.run != self.task.status.run
 
     @property
     def has_process(self) -> bool:
@@ -76,7 +83,7 @@ class LocalTask:
         if status.state is TaskState.ORPHANED:
             # Only managers may set this state. After a restore from a backup, they have lost it.
             status = replace(status, state=TaskState.SHUTDOWN)
-        return status if self.task.status.state < status.state else None
+        return status if self.task.status.state < status.state and not self.is_outdated else None
 
     @property
     def is_on_host(self) -> bool:
@@ -87,12 +94,14 @@ class LocalTask:
     def needs_sandbox(self) -> bool:
         """Whether the data plane plan must include a network namespace for this task."""
         is_in_progress = TaskState.PREPARING <= self.status.state <= TaskState.RUNNING
-        return not self.is_on_host and (is_in_progress or self.has_process)
+        return not (self.is_on_host or self.is_outdated) and (is_in_progress or self.has_process)
 
     @property
     def phase(self) -> Phase | None:
         """The task's endpoint phase (starting, serving or draining), or None if unreachable."""
         match self.status.state:
+            case _ if self.is_outdated:
+                return None
             case TaskState.READY | TaskState.STARTING:
                 return Phase.STARTING
             case TaskState.RUNNING if self.has_process and self.is_draining:
@@ -152,8 +161,8 @@ class TaskNetwork(Protocol):
 class TaskStateStore(Protocol):
     """Reports which tasks are saved in the agent's state file."""
 
-    def holds(self, task: TaskId) -> bool:
-        """Return whether the task is in the assignment that is saved on disk."""
+    def holds(self, task: TaskId, run: int = 0) -> bool:
+        """Return whether the task is in the assignment on disk, with a status of run `run`."""
         ...
 
     @property
@@ -206,6 +215,8 @@ class TaskContext:
     """Returns the Unix time in seconds."""
     changed: Callable[[TaskId], None]
     """Notifies the worker that a task's local state changed. Does not block."""
+    emit: Callable[[Task, str, Mapping[str, str]], None]
+    """Reports one of Docker's container events: the task, the action and additional attributes."""
     drained: Callable[[bool], None]
     """Updates the drain counters. Called with True if a task drained fully, False on a timeout."""
     spawn: Callable[[Coroutine[None, None, None]], asyncio.Task[None]]

@@ -10,7 +10,7 @@ import msgspec
 from cluster.model.container import HOST_GATEWAY, NodeNetwork
 from cluster.model.generic_resources import environment
 from cluster.model.service import TaskSpec
-from cluster.model.task import SlotHistory, Task, hostname, task_name
+from cluster.model.task import SlotHistory, Task, hostname, is_standalone, task_name
 from cluster.model.templates import Value, expand, values_of
 from cluster.runtime.base import RunSpec
 
@@ -82,6 +82,8 @@ def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
         pids_max=spec.limits.pids,
         is_standby=task.standby_for is not None,
         is_restart=history.is_restart and history.last_good_node == task.node,
+        keeps_layer=is_standalone(task),
+        is_durable=is_standalone(task) and not task.is_removed_at_end,
     )
 
 

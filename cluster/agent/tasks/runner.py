@@ -16,6 +16,8 @@ from dataclasses import replace
 from signal import SIGKILL
 from typing import assert_never
 
+from msgspec import structs
+
 from cluster.agent.drain import ScopeMember
 from cluster.agent.state_file import WITHHELD_LOGIN
 from cluster.agent.tasks import state_machine as machine
@@ -29,7 +31,7 @@ from cluster.model.container import HealthCheck
 from cluster.model.errors import ClusterError, InvalidArgumentError
 from cluster.model.health import Health, HealthReport
 from cluster.model.task import NODE_SHUT_DOWN, TaskState, TaskStatus, is_ended
-from cluster.runtime.base import Exec, ExecSpec, Exit, RunSpec, TaskRuntimeError
+from cluster.runtime.base import OUT_OF_MEMORY, Exec, ExecSpec, Exit, RunSpec, TaskRuntimeError
 
 logger = logging.getLogger(__name__)
 
@@ -82,6 +84,9 @@ _LOST = 128 + SIGKILL
 class TaskRunner:
     """Prepares, starts, monitors, drains and stops one task on this node."""
 
+    _outlives_failed_checks = False
+    """Whether the task keeps running and serving regardless of its health."""
+
     def __init__(self, context: TaskContext, local: LocalTask) -> None:
         """Create the runner for a task. `local` is shared with the worker."""
         self.local = local
@@ -89,7 +94,7 @@ class TaskRunner:
         self._wake = asyncio.Event()
         self._probed = asyncio.Event()
         self._checks: asyncio.Task[None] | None = None
-        self._manager_wait: asyncio.Task[None] | None = None
+        self._restart_wait: asyncio.Task[None] | None = None
         self._is_restart_due = False
         self._is_exit_final = False
         """The task will not restart in place."""
@@ -115,6 +120,8 @@ class TaskRunner:
         if not local.has_process:
             self._is_exit_final = local.is_started and not self._context.was_down_briefly
             return
+        if local.history.finished_at >= local.history.started_at:  # the start was not saved
+            local.history = structs.replace(local.history, started_at=self._context.now())
         self._begin_checks(probe)
         self._context.spawn(self._renew_socket())
         local.status = replace(local.status, pid=self._context.runtime.pid(local.task.id))
@@ -135,7 +142,7 @@ class TaskRunner:
         """Perform the task's lifecycle steps, and return once the task is removed."""
         while True:
             self._wake.clear()
-            step = machine.next_step(self._view())
+            step = self._next_step()
             try:
                 await self._perform(step)
             except Exception as error:
@@ -147,6 +154,9 @@ class TaskRunner:
                 continue
             if isinstance(step, machine.Remove):
                 return
+
+    def _next_step(self) -> machine.Step:
+        return machine.next_step(self._view())
 
     async def _watch(self) -> None:
         """Wait for the task's process to exit, and notify the worker immediately."""
@@ -165,9 +175,23 @@ class TaskRunner:
                 local.exit = end
         if self._checks is not None:
             self._checks.cancel()
+        if local.exit is not None:
+            self._record_exit(local.exit)
         self._probed.set()
         self._context.changed(local.task.id)
         self._wake.set()
+
+    def _record_exit(self, end: Exit) -> None:
+        local, now = self.local, self._context.now()
+        history = local.history
+        if is_ended(local.status.state) or history.finished_at > history.started_at:
+            return  # a previous daemon has seen it
+        local.history = structs.replace(history, finished_at=now, exit_code=end.code)
+        if end.message == OUT_OF_MEMORY:
+            self._context.emit(local.task, "oom", {})
+        duration_s = int(now - (history.started_at or now))
+        attributes = {"exitCode": str(end.code), "execDuration": str(duration_s)}
+        self._context.emit(local.task, "die", attributes)
 
     def _lost(self, reason: str) -> None:
         local = self.local
@@ -196,13 +220,13 @@ class TaskRunner:
             and self._context.may_restart(local.task),
             is_restart_due=self._is_restart_due and not self._context.is_shutting_down(),
             is_drained=local.is_drained,
-            is_remembered=self._context.memory.holds(local.task.id),
+            is_remembered=self._context.memory.holds(local.task.id, local.status.run),
             may_overlap=not local.is_started and self._context.may_overlap(local.task),
             has_login=local.task.spec.registry_auth != WITHHELD_LOGIN,
             has_files=has_contents(local.task.spec, self._context.contents()),
         )
 
-    async def _perform(self, step: machine.Step) -> None:  # noqa: C901  (one case per step)
+    async def _perform(self, step: machine.Step) -> None:  # noqa: C901, PLR0912  (one per step)
         match step:
             case machine.Report():
                 await self._report(step)
@@ -216,22 +240,33 @@ class TaskRunner:
             case machine.Start():
                 await self._start()
             case machine.AwaitManagers():
-                self._manager_wait = self._manager_wait or self._context.spawn(
-                    self._await_managers()
+                self._restart_wait = self._restart_wait or self._context.spawn(
+                    self._await_restart()
                 )
                 await self._wake.wait()
             case machine.Restart():
                 await self._restart()
+            case machine.BeginRun():
+                await self._begin_run()
             case machine.Drain():
                 await self._drain()
             case machine.Stop():
                 await self._stop()
             case machine.Remove():
-                await self._context.runtime.remove(self.local.task.id)
+                await self._remove()
             case machine.Wait():
                 await self._wake.wait()
             case _:
                 assert_never(step)
+
+    async def _begin_run(self) -> None:
+        raise AssertionError("only standalone containers have more than one run")
+
+    async def _remove(self) -> None:
+        local = self.local
+        if local.status.state is not TaskState.REJECTED:
+            self._context.emit(local.task, "destroy", {})  # while its image's labels are known
+        await self._context.runtime.remove(local.task.id)
 
     def _explain(self, step: machine.AwaitRecord | machine.AwaitFiles) -> None:
         """Report why a task that is otherwise ready cannot start yet."""
@@ -265,7 +300,10 @@ class TaskRunner:
             is_opening=is_running and self._may_listen(),
             restarts=local.status.restarts,
             attempts=local.status.attempts,
+            run=local.status.run,
         )
+        if step.state is TaskState.READY:
+            self._context.emit(local.task, "create", {})
         if local.status.is_opening:
             self._context.spawn(self._await_open_ports())
         level = logging.WARNING if step.error else logging.INFO
@@ -338,6 +376,9 @@ class TaskRunner:
         local.health = HealthReport(Health.NONE if probe is None else Health.STARTING)
         local.is_started, local.exit = True, None
         local.status = replace(local.status, pid=pid)
+        now = max(self._context.now(), local.history.finished_at)  # the clock can be set back
+        local.history = structs.replace(local.history, started_at=now, exit_code=0)
+        self._context.emit(local.task, "start", {})
         self._begin_checks(probe)
         self._context.spawn(self._watch())
 
@@ -357,7 +398,7 @@ class TaskRunner:
             return None
         return restart_delay_s(local.task, local.status, self._exit_cause(), self._context.now())
 
-    async def _await_managers(self) -> None:
+    async def _await_restart(self) -> None:
         """Report that the task is not serving, and schedule a restart unless that is committed."""
         local, context = self.local, self._context
         if (delay_s := self._restart_delay_s()) is None:
@@ -391,9 +432,7 @@ class TaskRunner:
             self._is_exit_final = True
         if machine.next_step(self._view()) != machine.Restart():
             return
-        if self._manager_wait is not None:
-            self._manager_wait.cancel()
-        self._manager_wait, self._is_restart_due = None, False
+        self._cancel_wait()
         await self._start()
         if not local.has_process:
             self._is_exit_final = True
@@ -406,6 +445,11 @@ class TaskRunner:
         if local.status.is_opening:
             context.spawn(self._await_open_ports())
         context.changed(local.task.id)
+
+    def _cancel_wait(self) -> None:
+        if self._restart_wait is not None:
+            self._restart_wait.cancel()
+        self._restart_wait, self._is_restart_due = None, False
 
     def _probe(self) -> Probe | None:
         task = self.local.task
@@ -425,18 +469,27 @@ class TaskRunner:
 
     async def _check(self, probe: Probe) -> None:
         """Run health checks until the task is unhealthy or its process exits."""
-        local = self.local
-        while local.health.health is not Health.UNHEALTHY:
+        local, is_endless = self.local, self._outlives_failed_checks
+        monitor = self._context.health.monitor
+        while is_endless or local.health.health is not Health.UNHEALTHY:
             try:
-                async for report in self._context.health.monitor(self.execute, probe, local.health):
+                async for report in monitor(
+                    self.execute, probe, local.health, is_endless=is_endless
+                ):
                     self._update_health(report)
             except Exception:
                 logger.exception("failed to run health check, retrying: task=%s", local.task.id)
                 await asyncio.sleep(RETRY_AFTER_S)
 
+    def _set_health(self, report: HealthReport) -> None:
+        local = self.local
+        if report.health is not local.health.health:
+            self._context.emit(local.task, f"health_status: {report.health.value}", {})
+        local.health = report
+
     def _update_health(self, report: HealthReport) -> None:
         local = self.local
-        local.health = report
+        self._set_health(report)
         if is_ended(local.task.desired_state):
             return  # failed checks are expected while the task stops
         if report.health is Health.UNHEALTHY:
@@ -450,7 +503,8 @@ class TaskRunner:
         missing = declared = self._context.declared_ports(local.task.id)
         pause_s, pause_s_max = OPENING_POLL_S
         # A task that restarted in place is RUNNING before its first health check.
-        while local.has_process and local.health.health not in (Health.NONE, Health.HEALTHY):  # noqa: ASYNC110
+        passing = tuple(Health) if self._outlives_failed_checks else (Health.NONE, Health.HEALTHY)
+        while local.has_process and local.health.health not in passing:  # noqa: ASYNC110
             await asyncio.sleep(pause_s_max)
         deadline = clock() + (OPENING_TIMEOUT_S if declared else UNDECLARED_S)
         while local.has_process and clock() < deadline:

@@ -105,13 +105,19 @@ class Start:
 class AwaitManagers:
     """Step: after the task's process exits, wait for the managers to respond.
 
-    If none responds in time, this node restarts the process itself.
+    If none responds in time, this node restarts the process itself. A standalone container waits
+    for the backoff of its restart policy instead.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class Restart:
     """Step: start the task's process again, with the same addresses (see `local_restart`)."""
+
+
+@dataclass(frozen=True, slots=True)
+class BeginRun:
+    """Step: prepare a standalone container for the new run that the managers have granted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +142,7 @@ class Wait:
 
 Step = (
     Report | Prepare | AwaitSandbox | AwaitRecord | AwaitFiles | Start | Drain | Stop | Remove
-    | Wait | AwaitManagers | Restart
+    | Wait | AwaitManagers | Restart | BeginRun
 )  # fmt: skip
 
 

@@ -12,6 +12,7 @@ from cluster.allocation.records import Phase
 from cluster.model.assignment import Allocation, Assignment, Directory, ServiceInfo
 from cluster.model.ids import NetworkId, ServiceId, TaskId
 from cluster.model.network import Network
+from cluster.model.standalone import ProcessHistory
 from cluster.model.task import Task, TaskStatus
 from cluster.model.volume import is_node_bound
 
@@ -101,6 +102,10 @@ class TaskTable:
     def statuses(self) -> dict[TaskId, TaskStatus]:
         """Return the status of every task."""
         return {task: runner.local.status for task, runner in sorted(self.runners.items())}
+
+    def histories(self) -> dict[TaskId, ProcessHistory]:
+        """Return the last start and exit of every task."""
+        return {task: runner.local.history for task, runner in sorted(self.runners.items())}
 
     def interruptions(self) -> dict[TaskId, str]:
         """Return the cause for each task that is stopped by a host reboot or shutdown."""

@@ -21,6 +21,7 @@ from cluster.model.assignment import Assignment
 from cluster.model.finding import Finding
 from cluster.model.health import HealthReport
 from cluster.model.ids import NodeId, TaskId
+from cluster.model.standalone import ProcessHistory
 from cluster.model.task import Task
 from cluster.runtime.base import Exec, ExecSpec, Runtime
 from cluster.volumes.store import VolumeStore
@@ -70,6 +71,33 @@ class LocalGossip:
     """Hostnames by node ID and network names by network ID, as received from the managers."""
 
 
+class ContainerControl(Protocol):
+    """The operations on this node's containers that need no manager."""
+
+    def history(self, task: TaskId) -> ProcessHistory:
+        """Return the last start and exit of a task's process."""
+        ...
+
+    async def stop(self, task: TaskId, signal: str, grace_s: float) -> None:
+        """Stop a task like `Runtime.stop`. A standalone container's restart policy is suspended."""
+        ...
+
+    async def restart(self, task: TaskId, signal: str, grace_s: float) -> None:
+        """Stop a running standalone container, and start it again with its addresses and ports.
+
+        If it cannot be started, it has exited when this method returns.
+        """
+        ...
+
+    async def cancel_restarts(self, task: TaskId) -> None:
+        """Keep a standalone container stopped after its next exit."""
+        ...
+
+    async def wait_for_managers(self) -> None:
+        """Wait briefly until the managers know that stopped containers have freed their ports."""
+        ...
+
+
 @dataclass(frozen=True, slots=True)
 class LocalTasks:
     """The tasks assigned to this node, and the runtime that runs them."""
@@ -83,6 +111,7 @@ class LocalTasks:
     health: Callable[[TaskId], HealthReport]
     execute: Callable[[TaskId, ExecSpec], Awaitable[Exec]]
     """Starts an exec process in a task. See `Runtime.execute`."""
+    containers: ContainerControl
     subnet: IPv4Network | None = None
     """The subnet that connects this node's tasks to the host, like Docker's `docker_gwbridge`.
 
@@ -94,6 +123,8 @@ class LocalTasks:
     """Returns the path of a task's network namespace, or None if it has none."""
     has_networks: Callable[[Task], bool] = lambda _: True
     """Returns whether a task's interfaces match its networks, and are ready for traffic."""
+    volumes: Callable[[TaskId], Mapping[str, tuple[str, Path]]] = lambda _: {}
+    """Returns the name and the host directory of each of a task's volumes, by mount target."""
 
     @property
     def with_guests(self) -> Assignment:

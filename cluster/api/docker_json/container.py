@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from ipaddress import IPv4Network, ip_address, ip_network
+from pathlib import Path
 
 from cluster.allocation.build import gateway_address
 from cluster.api.backend.local_node import LocalTasks
@@ -13,12 +14,15 @@ from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp
 from cluster.api.docker_json.health import health_view
 from cluster.api.docker_json.node_network import NODE_NETWORK_IDS
+from cluster.api.docker_json.run.config import config_view, host_config_view, mounts_view
+from cluster.api.docker_json.run.settings import read_port, verbatim_config
 from cluster.images.image import Image, ImageConfig
 from cluster.model.assignment import Assignment
-from cluster.model.container import Mount, MountKind, NodeNetwork, is_container_image
+from cluster.model.container import NodeNetwork, is_container_image
 from cluster.model.health import Health, HealthReport
-from cluster.model.network import Network
-from cluster.model.service import PortSpec, PublishMode
+from cluster.model.network import Network, SubnetSpec
+from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode
+from cluster.model.standalone import RESTARTING, ProcessHistory
 from cluster.model.task import (
     Task,
     TaskState,
@@ -40,6 +44,7 @@ class ContainerState(StrEnum):
 
     CREATED = "created"
     RUNNING = "running"
+    RESTARTING = "restarting"
     EXITED = "exited"
 
 
@@ -62,6 +67,9 @@ class Container:
 
     The API presents it as Docker's `bridge` network.
     """
+    history: ProcessHistory = ProcessHistory()
+    volumes: Mapping[str, tuple[str, Path]] = field(default_factory=dict[str, tuple[str, Path]])
+    """The name and the host directory of each of the task's volumes, by mount target."""
 
     @property
     def state(self) -> ContainerState | None:
@@ -85,18 +93,35 @@ class Container:
 def container_of(local: LocalTasks, task: Task) -> Container:
     """Combine a local task with its health, image and network details."""
     image = local.runtime.image(task.id)
-    return Container(task, local.assignment, local.health(task.id), image, local.subnet)
+    has_volumes = task.spec.mounts or (image is not None and image.config.volumes)
+    return Container(
+        task,
+        local.assignment,
+        local.health(task.id),
+        image,
+        local.subnet,
+        local.containers.history(task.id),
+        local.volumes(task.id) if has_volumes else {},
+    )
 
 
 def container_state(task: Task) -> ContainerState | None:
     """Return the state of a task's container, or None if no container has been created for it."""
     state = task.status.state
+    if state is TaskState.RUNNING and task.status.message == RESTARTING:
+        return ContainerState.RESTARTING
     if state is TaskState.RUNNING or (state is TaskState.STARTING and task.status.pid):
         return ContainerState.RUNNING
     if state in (TaskState.READY, TaskState.STARTING):
         return ContainerState.CREATED
     has_exited = is_ended(state) and state < TaskState.REJECTED
-    return ContainerState.EXITED if has_exited else None
+    is_orphan = state is TaskState.ORPHANED and is_standalone(task)  # it can be started again
+    return ContainerState.EXITED if has_exited or is_orphan else None
+
+
+def is_active(task: Task) -> bool:
+    """Return whether a task's container is running or waits for a restart (Docker's `Running`)."""
+    return container_state(task) in (ContainerState.RUNNING, ContainerState.RESTARTING)
 
 
 def labels_of(container: Container) -> dict[str, str]:
@@ -134,18 +159,18 @@ def container_summary(container: Container, now: float) -> Json:
         "ImageID": _image_id(container),
         "Command": " ".join(container.command),
         "Created": int(task.meta.created_at),
-        "Ports": _ports(container),
+        "Ports": ports_of(container),
         "Labels": labels_of(container),
         "State": container.state or "",
         "Status": _status_text(container, now),
         "HostConfig": {"NetworkMode": _network_mode(container)},
         "NetworkSettings": {"Networks": endpoints_of(container)},
-        "Mounts": [_mount(mount) for mount in task.spec.mounts],
+        "Mounts": mounts_view(task, container.volumes),
     }
 
 
-def container_view(container: Container) -> Json:
-    """Return a container as the response to `GET /containers/{id}/json`."""
+def container_view(container: Container, pid: int) -> Json:
+    """Return the response to `GET /containers/{id}/json`. `pid` is 0 or that of the command."""
     task = container.task
     path, *arguments = container.command or ("",)
     return {
@@ -153,15 +178,15 @@ def container_view(container: Container) -> Json:
         "Created": timestamp(task.meta.created_at),
         "Path": path,
         "Args": arguments,
-        "State": _state(container),
+        "State": _state(container, pid),
         "Image": _image_id(container),
         "Name": f"/{task_name(task)}",
-        "RestartCount": 0,
+        "RestartCount": container.history.retries,
         "Driver": "overlay2",
         "Platform": "linux",
-        "HostConfig": _host_config(container),
-        "Mounts": [_mount(mount) for mount in task.spec.mounts],
-        "Config": _config(container),
+        "HostConfig": host_config_view(task, _network_mode(container)),
+        "Mounts": mounts_view(task, container.volumes),
+        "Config": config_view(task, container.config, labels_of(container)),
         "NetworkSettings": {
             "Ports": _port_map(container),
             **_bridge_address(container),
@@ -170,21 +195,23 @@ def container_view(container: Container) -> Json:
     }
 
 
-def _state(container: Container) -> Json:
-    state, status = container.state, container.task.status
-    is_running = state is ContainerState.RUNNING
+def _state(container: Container, pid: int) -> Json:
+    state, status, history = container.state, container.task.status, container.history
+    # A task that release 0.2 started has no history.
+    started_at = history.started_at or (status.timestamp if is_active(container.task) else 0)
+    finished_at = history.finished_at or (status.timestamp if state is ContainerState.EXITED else 0)
     view: Json = {
         "Status": state or "",
-        "Running": is_running,
+        "Running": is_active(container.task),
         "Paused": False,
-        "Restarting": False,
+        "Restarting": state is ContainerState.RESTARTING,
         "OOMKilled": "out of memory" in status.error,
         "Dead": False,
-        "Pid": status.pid if is_running else 0,
+        "Pid": pid,
         "ExitCode": status.exit_code,
         "Error": status.error,
-        "StartedAt": timestamp(status.timestamp if is_running else 0),
-        "FinishedAt": timestamp(status.timestamp if state is ContainerState.EXITED else 0),
+        "StartedAt": timestamp(started_at),
+        "FinishedAt": timestamp(finished_at),
     }
     if container.health.health is not Health.NONE:
         view["Health"] = health_view(container.health)
@@ -199,56 +226,12 @@ def _status_text(container: Container, now: float) -> str:
             health = container.health.health
             shown = "health: starting" if health is Health.STARTING else health.value
             return f"Up {since}" + (f" ({shown})" if health is not Health.NONE else "")
+        case ContainerState.RESTARTING:
+            return f"Restarting ({status.exit_code}) {since} ago"
         case ContainerState.EXITED:
             return f"Exited ({status.exit_code}) {since} ago"
         case _:
             return "Created"
-
-
-def _config(container: Container) -> Json:
-    task, image = container.task, container.config
-    spec, options = task.spec, task.spec.options
-    environment = {**dict(image.environment), **dict(spec.environment)}
-    return {
-        "Hostname": hostname(task),
-        "Domainname": "",
-        "User": spec.user or image.user,
-        "AttachStdin": False,
-        "AttachStdout": False,
-        "AttachStderr": False,
-        "ExposedPorts": {f"{port}/{protocol}": {} for protocol, port in image.exposed_ports},
-        "Tty": options.has_tty,
-        "OpenStdin": options.is_stdin_open,
-        "StdinOnce": False,
-        "Env": [f"{name}={value}" for name, value in environment.items()],
-        "Cmd": list(spec.command or (() if spec.entry_point else image.command)) or None,
-        "Entrypoint": list(spec.entry_point or image.entry_point) or None,
-        "Image": spec.image,
-        "Volumes": None,
-        "WorkingDir": spec.working_directory or image.working_directory,
-        "Labels": labels_of(container),
-        **({"StopSignal": spec.stop_signal} if spec.stop_signal else {}),
-        "StopTimeout": int(spec.stop_grace_s),
-    }
-
-
-def _host_config(container: Container) -> Json:
-    task, spec, options = container.task, container.task.spec, container.task.spec.options
-    return {
-        "NetworkMode": _network_mode(container),
-        "PortBindings": {},
-        "RestartPolicy": {"Name": "no", "MaximumRetryCount": 0},
-        "AutoRemove": task.is_removed_at_end,
-        "Binds": None,
-        "CapAdd": list(options.capabilities_added) or None,
-        "CapDrop": list(options.capabilities_dropped) or None,
-        "Privileged": False,
-        "ReadonlyRootfs": options.is_read_only,
-        "Memory": spec.limits.memory_bytes,
-        "NanoCpus": spec.limits.nano_cpus,
-        "PidsLimit": spec.limits.pids or None,
-        "LogConfig": {"Type": spec.log_driver.name or "json-file", "Config": {}},
-    }
 
 
 def _image_id(container: Container) -> str:
@@ -266,18 +249,27 @@ def _network_mode(container: Container) -> str:
 def endpoints_of(container: Container) -> dict[str, Json]:
     """Return the container's endpoints by network name."""
     task, assignment = container.task, container.assignment
+    addresses = {attachment.network: attachment.address for attachment in task.attachments}
+    requests = [
+        NetworkAttachmentSpec(it.network, it.aliases, it.address) for it in task.attachments
+    ]
+    if is_standalone(task):
+        requests = list(task.spec.networks)
+        addresses = {} if is_ended(task.status.state) else addresses
     found: dict[str, Json] = {}
-    for attachment in task.attachments:
-        network = assignment.networks.get(attachment.network)
+    for requested in requests:
+        network = assignment.networks.get(requested.target)
         if network is None or not network.subnet:
             continue
-        subnet = network.subnet_of(attachment.address)
+        address = addresses.get(network.id, "")
+        subnet = network.subnet_of(address) if address else SubnetSpec("")
+        static = {"IPv4Address": requested.address, "IPv6Address": requested.address6}
         found[network.spec.name] = {
-            **_endpoint(container, network.id, attachment.address, subnet.gateway, subnet.subnet),
-            **(_ipv6_endpoint(network, attachment.address) if can_use_ipv6(task) else {}),
-            "IPAMConfig": {"IPv4Address": attachment.address},
-            "Aliases": [*attachment.aliases],
-            "DNSNames": [task_name(task), hostname(task)],
+            **_endpoint(container, network.id, address, subnet.gateway, subnet.subnet),
+            **(_ipv6_endpoint(network, address) if can_use_ipv6(task) else {}),
+            "IPAMConfig": {key: value for key, value in static.items() if value} or None,
+            "Aliases": [*requested.aliases],
+            "DNSNames": list(dict.fromkeys([task_name(task), *requested.aliases, hostname(task)])),
         }
     own = str(task.spec.options.network or NodeNetwork.BRIDGE)
     if not found or (is_standalone(task) and is_on_bridge(task)):
@@ -349,11 +341,14 @@ def _open_ports(container: Container) -> list[tuple[int, str]]:
     service = container.assignment.services.get(task.service)
     routed = () if service is None else service.endpoint.ports
     found = {(number, protocol) for protocol, number in container.config.exposed_ports}
+    exposed = verbatim_config(task.container).fields("ExposedPorts").raw()
+    found |= {(number, protocol) for protocol, number in map(read_port, exposed)}
     found |= {(p.target_port, p.protocol) for p in routed if p.mode is PublishMode.INGRESS}
     return sorted(found - {(p.target_port, p.protocol) for p in task.host_ports or ()})
 
 
-def _ports(container: Container) -> list[Json]:
+def ports_of(container: Container) -> list[Json]:
+    """Return the published and the exposed ports of a running container, as `docker ps` does."""
     if container.state is not ContainerState.RUNNING:
         return []
     bound: list[Json] = [
@@ -370,6 +365,8 @@ def _ports(container: Container) -> list[Json]:
 
 
 def _port_map(container: Container) -> Mapping[str, object]:
+    if is_standalone(container.task) and container.state is not ContainerState.RUNNING:
+        return {}
     found: dict[str, list[Json] | None] = {
         f"{number}/{protocol}": None for number, protocol in _open_ports(container)
     }
@@ -384,15 +381,3 @@ def _port_map(container: Container) -> Mapping[str, object]:
 def _host_addresses(port: PortSpec) -> list[str]:
     """Return a port's host addresses. Clients cannot parse a prefix, so its first one is used."""
     return [str(it.network_address) for it in networks(port.access.addresses or ("0.0.0.0/0",))]
-
-
-def _mount(mount: Mount) -> Json:
-    view: Json = {
-        "Type": mount.kind.value,
-        "Source": mount.source,
-        "Destination": mount.target,
-        "Mode": "",
-        "RW": not mount.is_read_only,
-        "Propagation": mount.propagation,
-    }
-    return {"Name": mount.source, **view} if mount.kind is MountKind.VOLUME else view

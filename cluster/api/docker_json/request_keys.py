@@ -187,10 +187,11 @@ CONTAINER_CREATE = KeyTree(
     Healthcheck=_HEALTH_CHECK,
     HostConfig=KeyTree(
         "AutoRemove Binds CapAdd CapDrop ConsoleSize Dns DnsOptions DnsSearch ExtraHosts GroupAdd "
-        "Init Memory NanoCPUs NetworkMode OomScoreAdj PidsLimit ReadonlyRootfs SecurityOpt",
+        "Init Memory NanoCPUs NetworkMode OomScoreAdj PidsLimit PublishAllPorts "
+        "ReadonlyRootfs SecurityOpt",
         LogConfig=KeyTree("Type", Config=ANY_KEYS),
         Mounts=_MOUNT,
-        PortBindings=ANY_KEYS,
+        PortBindings=MapOf(KeyTree("HostIp HostPort")),
         RestartPolicy=KeyTree("Name MaximumRetryCount"),
         Sysctls=ANY_KEYS,
         Tmpfs=ANY_KEYS,
@@ -202,7 +203,7 @@ CONTAINER_CREATE = KeyTree(
             "CpuRealtimeRuntime CpuShares CpusetCpus CpusetMems DeviceCgroupRules DeviceRequests "
             "Devices IOMaximumBandwidth IOMaximumIOps IpcMode Isolation KernelMemory "
             "KernelMemoryTCP Links MaskedPaths MemoryReservation MemorySwap MemorySwappiness "
-            "OomKillDisable PidMode Privileged PublishAllPorts ReadonlyPaths Runtime ShmSize "
+            "OomKillDisable PidMode Privileged ReadonlyPaths Runtime ShmSize "
             "StorageOpt UTSMode UsernsMode VolumeDriver VolumesFrom"
         ),
     ),
@@ -212,3 +213,4 @@ CONTAINER_CREATE = KeyTree(
 
 The module `run_spec` rejects a request that sets an unsupported one to a non-default value.
 """
+CONTAINER_UPDATE = CONTAINER_CREATE.children["hostconfig"][1]

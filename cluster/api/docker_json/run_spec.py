@@ -9,8 +9,9 @@ request is rejected.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
+from ipaddress import IPv4Address, IPv6Address
 
 import msgspec
 
@@ -21,13 +22,16 @@ from cluster.api.docker_json.fields import Fields, Json, as_list, as_object
 from cluster.api.docker_json.formats import check_dns_name
 from cluster.api.docker_json.log_driver import read_log_driver
 from cluster.api.docker_json.node_network import split_networks
-from cluster.api.docker_json.request_keys import CONTAINER_CREATE
+from cluster.api.docker_json.request_keys import CONTAINER_CREATE, CONTAINER_UPDATE
+from cluster.api.docker_json.run.settings import check_restart, check_settings, read_restart
 from cluster.api.docker_json.service_view import task_spec_view
-from cluster.control.standalone import ConnectContainer, CreateContainer
+from cluster.control.standalone import ConnectContainer, CreateContainer, UpdateContainer
 from cluster.images.manifest import is_digest
+from cluster.model.container import NodeNetwork
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.model.ids import NetworkId
 from cluster.model.service import NetworkAttachmentSpec, Resources, TaskSpec
+from cluster.model.standalone import ContainerRestart
 
 _CONFIG = {
     "Cmd": "Args", "Entrypoint": "Command", "Env": "Env", "Hostname": "Hostname", "Image": "Image",
@@ -48,8 +52,10 @@ _HOST_CONFIG = {
 _HOST_CONFIG_READ = frozenset({
     "AutoRemove", "Binds", "ConsoleSize", "Dns", "DnsOptions", "DnsSearch", "ExtraHosts",
     "LogConfig", "Memory", "Mounts", "NanoCPUs", "NetworkMode", "PidsLimit", "PortBindings",
-    "RestartPolicy", "SecurityOpt", "Tmpfs",
+    "PublishAllPorts", "RestartPolicy", "SecurityOpt", "Tmpfs",
 })  # fmt: skip
+_ENDPOINT_STATE = ("IPAddress", "IPv6Gateway")
+"""Output fields that Compose fills with copies of `IPAMConfig`. Docker ignores them in requests."""
 _UNSET_VALUES = (None, False, 0, -1, "", "private", "default")
 """Values that clients send for options that the user did not set."""
 _BIND_PARTS = (2, 3)
@@ -59,6 +65,8 @@ _PROPAGATIONS = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
 def read_run(body: Json) -> TaskSpec:
     """Parse the body of `POST /containers/create`. Network names are not yet resolved to IDs.
 
+    `run.settings` parses the options that a task spec has no place for.
+
     Raises:
         InvalidArgumentError: If a value is malformed or out of range.
         UnimplementedError: If the request sets an unsupported option, which the message names.
@@ -67,16 +75,6 @@ def read_run(body: Json) -> TaskSpec:
     host = config.fields("HostConfig")
     _reject_unsupported(config, {*_CONFIG, *_CONFIG_READ})
     _reject_unsupported(host, {*_HOST_CONFIG, *_HOST_CONFIG_READ})
-    restart = host.fields("RestartPolicy").text("Name")
-    if restart not in ("", "no"):
-        raise UnimplementedError(
-            f"--restart {restart} is not supported for containers: use `docker service "
-            "create` for automatic restarts"
-        )
-    if host.fields("PortBindings").raw():
-        raise UnimplementedError(
-            "--publish is not supported for containers: use `docker service create --publish`"
-        )
     # This rejects a driver that would send the logs elsewhere. The others get a warning.
     read_log_driver(Fields({"LogDriver": {"Name": host.fields("LogConfig").text("Type")}}))
     return _task_spec(Fields(_container(config, host)), config, host)
@@ -91,7 +89,25 @@ def run_warnings(body: Json) -> list[str]:
     return warnings
 
 
-def validate_container(request: CreateContainer | ConnectContainer) -> None:
+def read_update(body: Json) -> tuple[ContainerRestart | None, list[str]]:
+    """Parse the body of `docker update` into a new restart policy, if any, and warnings.
+
+    Raises:
+        InvalidArgumentError: If the restart policy is invalid.
+        UnimplementedError: If the request changes anything else.
+    """
+    host = Fields(canonical(body, CONTAINER_UPDATE))
+    for key, value in host.raw().items():
+        if key != "RestartPolicy" and (not _is_unset(value) or value == -1):
+            raise UnimplementedError(
+                f"updating {key} is not supported: create the container again, or use a service"
+            )
+    policy = host.fields("RestartPolicy")
+    warnings = unknown_key_warnings(body, CONTAINER_UPDATE, is_unset=_is_unset)
+    return read_restart(policy) if policy.text("Name") else None, warnings
+
+
+def validate_container(request: CreateContainer | ConnectContainer | UpdateContainer) -> None:
     """Validate a container spec that an untrusted node has sent to a manager.
 
     The spec may contain only settings that `docker run` could have produced. To check this, it is
@@ -104,15 +120,24 @@ def validate_container(request: CreateContainer | ConnectContainer) -> None:
         UnimplementedError: If the spec uses an unsupported feature.
     """
     if isinstance(request, ConnectContainer):
-        _check_aliases(request.network.aliases)
+        _check_endpoint(request.network)
+        return
+    if isinstance(request, UpdateContainer):
+        check_restart(request.restart or ContainerRestart())
+        if request.name:
+            check_dns_name("container name", request.name)
         return
     check_dns_name("--name", request.name)
+    check_settings(request.settings)
     spec, limits = request.spec, request.spec.limits
     view = Fields(task_spec_view(spec))
     endpoints: Json = {
         network.text("Target"): {"Aliases": list(network.texts("Aliases"))}
         for network in view.items("Networks")
     }
+    for it in spec.networks:
+        addresses = {"IPv4Address": it.address, "IPv6Address": it.address6}
+        endpoints[it.target] = {"Aliases": list(it.aliases), "IPAMConfig": addresses}
     config = Fields({"NetworkingConfig": {"EndpointsConfig": endpoints}})
     host = Fields(
         {"NanoCPUs": limits.nano_cpus, "Memory": limits.memory_bytes, "PidsLimit": limits.pids}
@@ -128,7 +153,12 @@ def validate_container(request: CreateContainer | ConnectContainer) -> None:
 
 def _task_spec(container: Fields, config: Fields, host: Fields) -> TaskSpec:
     spec = read_container_spec(container)
-    networks, own = split_networks(_networks(config, host), ())
+    requested = _networks(config, host)
+    networks, own = split_networks(requested, ())
+    if any(it.address or it.address6 for it in requested if it not in networks):
+        raise InvalidArgumentError(
+            "user specified IP address is supported on user defined networks only"
+        )
     return replace(
         spec,
         networks=networks,
@@ -166,12 +196,15 @@ def _container(config: Fields, host: Fields) -> Json:
         container["Image"] = f"sha256:{config.text('Image')}"
     if config.has("StopTimeout"):
         container["StopGracePeriod"] = config.integer("StopTimeout") * 1_000_000_000
-    container["Mounts"] = [
+    mounts: list[Json] = [
         *map(_bind, host.texts("Binds")),
         *(mount.raw() for mount in host.items("Mounts")),
-        *({"Type": "tmpfs", "Target": path} for path in _tmpfs(host)),
-        *({"Type": "volume", "Target": path} for path in config.fields("Volumes").raw()),
+        *(Json(Type="tmpfs", Target=path) for path in _tmpfs(host)),
     ]
+    # Compose lists a path in both places when it passes an anonymous volume on to a new container.
+    targets = [mount.get("Target") for mount in mounts]
+    anonymous = (path for path in config.fields("Volumes").raw() if path not in targets)
+    container["Mounts"] = [*mounts, *({"Type": "volume", "Target": path} for path in anonymous)]
     container["DNSConfig"] = {
         "Nameservers": list(host.texts("Dns")),
         "Search": list(host.texts("DnsSearch")),
@@ -224,6 +257,8 @@ def _networks(config: Fields, host: Fields) -> tuple[NetworkAttachmentSpec, ...]
     networks: list[NetworkAttachmentSpec] = []
     for name in dict.fromkeys([host.text("NetworkMode"), *endpoints.raw()]):
         if name in ("", "default"):
+            default = read_endpoint(NodeNetwork.BRIDGE, endpoints.fields(name))
+            networks += [default] if default.address or default.address6 else []  # an error
             continue
         if name.startswith("container:"):
             raise UnimplementedError("--network container:… is not supported")
@@ -235,22 +270,29 @@ def read_endpoint(network: str, endpoint: Fields) -> NetworkAttachmentSpec:
     """Parse a container's `EndpointSettings` for a network, which is given by name or ID.
 
     Raises:
-        InvalidArgumentError: If an alias is invalid.
-        UnimplementedError: If a setting other than aliases is used.
+        InvalidArgumentError: If an alias or an address is invalid.
+        UnimplementedError: If a setting other than aliases and addresses is used.
     """
-    if not _is_unset(endpoint.raw().get("IPAMConfig")):
-        raise UnimplementedError(
-            f"--ip, --ip6 and --link-local-ip ({endpoint.path('IPAMConfig')}) are not supported: "
-            "reach the container by its name or an alias"
-        )
-    _reject_unsupported(endpoint, {"Aliases", "DNSNames"})
+    ipam = endpoint.fields("IPAMConfig")
+    _reject_unsupported(endpoint, {"Aliases", "DNSNames", "IPAMConfig", *_ENDPOINT_STATE})
+    _reject_unsupported(ipam, {"IPv4Address", "IPv6Address"})
     aliases = tuple(dict.fromkeys(endpoint.texts("Aliases")))
-    _check_aliases(aliases)
-    return NetworkAttachmentSpec(NetworkId(network), aliases)
+    requested = NetworkAttachmentSpec(
+        NetworkId(network), aliases, ipam.text("IPv4Address"), ipam.text("IPv6Address")
+    )
+    _check_endpoint(requested)
+    return requested
 
 
-def _check_aliases(aliases: Sequence[str]) -> None:
-    if len(aliases) > ALIASES_MAX:
+def _check_endpoint(requested: NetworkAttachmentSpec) -> None:
+    if len(requested.aliases) > ALIASES_MAX:
         raise InvalidArgumentError(f"too many network aliases: expected at most {ALIASES_MAX}")
-    for alias in aliases:
+    for alias in requested.aliases:
         check_dns_name("network alias", alias)
+    for text, kind in ((requested.address, IPv4Address), (requested.address6, IPv6Address)):
+        try:
+            kind(text.replace("%", "?") or 0)  # a zone is meaningless here
+        except ValueError:
+            raise InvalidArgumentError(
+                f"invalid {kind.__name__} {text!r}: expected an address without a prefix length"
+            ) from None

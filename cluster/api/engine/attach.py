@@ -9,18 +9,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator
+from functools import partial
 
 from aiohttp import web
 
 from cluster.api.backend.local_node import LocalNode, LocalTasks
 from cluster.api.docker_json.container import ContainerState, container_state
+from cluster.api.engine.container_events import emit
 from cluster.api.engine.containers import find_container, wait_for_start
 from cluster.api.engine.execs import read_terminal_size
 from cluster.api.engine.hijack import attach_streams, is_upgrade
 from cluster.api.http.request import Route, query_flag
 from cluster.model.errors import ConflictError
-from cluster.model.ids import TaskId
 from cluster.model.logs import LogStream
+from cluster.model.task import Task, is_standalone
 from cluster.runtime.base import Streams, TaskRuntimeError
 
 
@@ -42,14 +44,20 @@ class AttachRoutes:
         local, task = find_container(self._backend, request.match_info["id"])
         options = task.spec.options
         since_ns = 0
-        if container_state(task) is ContainerState.CREATED:
+        state, wants_logs = container_state(task), query_flag(request, "logs")
+        # `docker start --attach` attaches before it starts the container again.
+        awaits_next = state is ContainerState.EXITED and is_standalone(task) and not wants_logs
+        awaits_next = awaits_next and query_flag(request, "stream")
+        if state is ContainerState.CREATED or awaits_next:
             local.runtime.announce_client(task.id)
-        elif not query_flag(request, "logs"):
+        if state is not ContainerState.CREATED and not wants_logs:
             since_ns = int(self._backend.now() * 1e9)
+        emit(self._backend, task, "attach")
         attached = _ContainerStreams(
             self._backend,
             local,
-            task.id,
+            task,
+            awaits_next=awaits_next,
             since_ns=since_ns,
             has_input=query_flag(request, "stdin") and is_upgrade(request),
         )
@@ -74,6 +82,7 @@ class AttachRoutes:
             console = await local.runtime.attach(task.id, is_watching=False)
             console.resize(rows, columns)
             await console.close()
+        emit(self._backend, task, "resize", height=str(rows), width=str(columns))
         return web.Response(status=200)
 
 
@@ -84,14 +93,15 @@ class _ContainerStreams:
         self,
         backend: LocalNode,
         local: LocalTasks,
-        task: TaskId,
+        task: Task,
         *,
+        awaits_next: bool,
         since_ns: int,
         has_input: bool,
     ) -> None:
-        self._backend = backend
         self._local = local
-        self._task = task
+        self._task = task.id
+        self._wait_for_start = partial(wait_for_start, backend, task, awaits_next=awaits_next)
         self._since_ns = since_ns
         self._has_input = has_input
         self._console: Streams | None = None
@@ -99,7 +109,7 @@ class _ContainerStreams:
 
     async def output(self) -> AsyncGenerator[tuple[LogStream, bytes]]:
         """Wait for the container to start, and yield its output until it exits."""
-        await wait_for_start(self._backend, self._task)
+        await self._wait_for_start()
         with contextlib.suppress(TaskRuntimeError):  # no console, or it is already closed
             self._console = await self._local.runtime.attach(self._task)
         self._is_open.set()
@@ -139,6 +149,6 @@ class _ContainerStreams:
 
     async def wait_for_exit(self) -> None:
         """Wait until the container has exited."""
-        await wait_for_start(self._backend, self._task)
+        await self._wait_for_start()
         with contextlib.suppress(TaskRuntimeError):
             await self._local.runtime.wait(self._task)

@@ -1,8 +1,8 @@
-"""The `docker run` routes, which create, start and prune standalone containers.
+"""The `docker run` routes, which create and prune standalone containers.
 
 A standalone container is a task without a service. It is registered with the managers (see
-`control.standalone`), which give it addresses and DNS names in its networks. It can be started only
-once. After it exits, only its logs are kept, until the container is removed.
+`control.standalone`), which give it addresses and DNS names in its networks. Its files and logs are
+kept until it is removed. `container_changes` starts it.
 """
 
 from __future__ import annotations
@@ -12,14 +12,16 @@ import asyncio
 from aiohttp import web
 
 from cluster.api.backend.local_node import LocalNode
-from cluster.api.docker_json.container import ContainerState, container_state
+from cluster.api.docker_json.canonical import canonical
+from cluster.api.docker_json.container import container_state
 from cluster.api.docker_json.fields import Fields
 from cluster.api.docker_json.formats import check_dns_name, read_until_filter_untrusted
+from cluster.api.docker_json.request_keys import CONTAINER_CREATE
+from cluster.api.docker_json.run.settings import read_settings
 from cluster.api.docker_json.run_spec import read_run, run_warnings
 from cluster.api.docker_json.socket_warnings import socket_warnings
 from cluster.api.engine.containers import (
     POLL_S,
-    find_container,
     local_task,
     remove_container,
     wait_until_removed,
@@ -27,34 +29,34 @@ from cluster.api.engine.containers import (
 from cluster.api.engine.unsupported import reject_builder
 from cluster.api.http.filters import read_filters_untrusted
 from cluster.api.http.request import Route, json_response, read_body_untrusted
-from cluster.control.standalone import CreateContainer, StartContainer
+from cluster.control.standalone import CreateContainer
 from cluster.model.container import is_container_image
 from cluster.model.errors import (
+    FailedPreconditionError,
     InvalidArgumentError,
     NotFoundError,
     UnavailableError,
-    UnimplementedError,
 )
 from cluster.model.ids import TaskId, new_id
-from cluster.model.task import Task, TaskState, container_id, is_ended, is_standalone
-from cluster.runtime.base import TaskRuntimeError
+from cluster.model.task import Task, TaskState, container_id, is_standalone
+from cluster.state.containers import is_idle
+from cluster.state.features import CONTAINER_OPTIONS, PREVIOUS_RELEASE
 
 _PRUNE_FILTERS = frozenset({"label", "label!", "until"})
 READY_TIMEOUT_S = 60.0
-"""The time allowed for preparing or starting a container whose image is already present."""
+"""The time allowed for preparing a container whose image is already present."""
 
 
 class ContainerCreateRoutes:
-    """Handlers that create, start and prune standalone containers on this node."""
+    """Handlers that create and prune standalone containers on this node."""
 
     def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the create, start and prune routes of containers."""
+        """Return the create and prune routes of containers."""
         return [
             Route("POST", "/containers/create", self.create),
-            Route("POST", "/containers/{id}/start", self.start),
             Route("POST", "/containers/prune", self.prune),
         ]
 
@@ -69,48 +71,31 @@ class ContainerCreateRoutes:
         reject_builder(request.query.get("name", ""))
         body = await read_body_untrusted(request)
         spec = read_run(body)
-        if is_container_image(spec.image) and not await self._backend.images.restore(spec.image):
+        is_stored = is_container_image(spec.image)
+        image = await self._backend.images.restore(spec.image) if is_stored else None
+        if is_stored and image is None:
             raise NotFoundError(f"No such image: {spec.image}")
         task_id = TaskId(new_id(self._backend.rng))
         name = request.query.get("name", "").removeprefix("/") or f"run-{task_id[:12]}"
         check_dns_name("--name", name)
-        is_removed = Fields(body).fields("HostConfig").flag("AutoRemove")
+        config = Fields(canonical(body, CONTAINER_CREATE))
+        settings = read_settings(config, () if image is None else image.config.exposed_ports)
+        is_removed = config.fields("HostConfig").flag("AutoRemove")
+        creation = CreateContainer(task_id, name, spec, is_removed, settings)
         try:
-            await self._backend.change_container(CreateContainer(task_id, name, spec, is_removed))
+            await self._backend.change_container(creation)
         except NotFoundError as error:  # a missing network: 404 would make clients pull the image
             raise InvalidArgumentError(str(error)) from error
         try:
-            await self._wait(task_id, TaskState.READY)
+            await self._finish(creation)
         except BaseException:
-            await remove_container(self._backend, task_id)
+            await remove_container(self._backend, task_id, deletes_volumes=True)
             raise
         warnings = run_warnings(body) + socket_warnings(spec)
         return json_response({"Id": container_id(task_id), "Warnings": warnings}, 201)
 
-    async def start(self, request: web.Request) -> web.Response:
-        """Start a created container, or respond with 304 if it is already running.
-
-        Raises:
-            UnimplementedError: If the container has already exited.
-            InvalidArgumentError: If the container fails to start.
-        """
-        _, task = find_container(self._backend, request.match_info["id"])
-        match container_state(task):
-            case ContainerState.RUNNING:
-                return web.Response(status=304)
-            case ContainerState.EXITED:
-                raise UnimplementedError(
-                    "restarting an exited container is not supported: create a new one with "
-                    "`docker run`, or use a service"
-                )
-            case _:
-                await self._backend.change_container(StartContainer(task.id))
-                await self._wait(task.id, TaskState.RUNNING)
-                await self._check_started(task.id)
-                return web.Response(status=204)
-
     async def prune(self, request: web.Request) -> web.Response:
-        """Remove the exited standalone containers that match the filters.
+        """Remove the created and the exited standalone containers that match the filters.
 
         Exited service tasks are kept, because they form their service's task history.
         """
@@ -123,7 +108,8 @@ class ContainerCreateRoutes:
             task
             for task in tasks
             if is_standalone(task)
-            and is_ended(task.status.state)
+            and is_idle(task)
+            and container_state(task) is not None
             and filters.prunes(task.spec.labels)
             and all(task.meta.created_at < moment for moment in before)
         ]
@@ -132,20 +118,11 @@ class ContainerCreateRoutes:
         for task in ended:
             await wait_until_removed(self._backend, task.id)
         removed = [container_id(task.id) for task in ended]
+        self._backend.local_events.emit("container", "prune", "", {"reclaimed": "0"})
         return json_response({"ContainersDeleted": removed or None, "SpaceReclaimed": 0})
 
-    async def _check_started(self, task_id: TaskId) -> None:
-        """Raise `InvalidArgumentError` with the task's error if it failed before it could start."""
-        local, task = self._backend.local_tasks(), local_task(self._backend, task_id)
-        if local is None or task is None or task.status.state is not TaskState.FAILED:
-            return
-        try:
-            await local.runtime.wait(task_id)
-        except TaskRuntimeError:
-            raise InvalidArgumentError(task.status.error) from None
-
-    async def _wait(self, task_id: TaskId, state: TaskState) -> None:
-        """Wait until a task has reached the given state.
+    async def _wait_until_ready(self, task_id: TaskId) -> Task:
+        """Wait until this node has prepared a new container, and return it.
 
         Raises:
             InvalidArgumentError: If the task was rejected, or removed before it was ready.
@@ -157,15 +134,13 @@ class ContainerCreateRoutes:
                 while True:
                     task = local_task(self._backend, task_id)
                     if task is None and last is not None:
-                        if state is TaskState.READY:
-                            reason = "the container was removed before it was ready"
-                            raise InvalidArgumentError(last.status.error or reason)
-                        return  # it exited and was removed immediately
+                        reason = "the container was removed before it was ready"
+                        raise InvalidArgumentError(last.status.error or reason)
                     last = task
                     if task is not None and task.status.state is TaskState.REJECTED:
                         raise InvalidArgumentError(task.status.error)
-                    if task is not None and (task.status.state >= state or task.status.pid):
-                        return
+                    if task is not None and task.status.state >= TaskState.READY:
+                        return task
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
             reason = "it was not assigned to this node. Check whether the node is drained"
@@ -174,3 +149,13 @@ class ContainerCreateRoutes:
             raise UnavailableError(
                 f"the container is not ready after {READY_TIMEOUT_S:g} s: {reason}"
             ) from None
+
+    async def _finish(self, creation: CreateContainer) -> None:
+        task = await self._wait_until_ready(creation.id)
+        if creation.needs_upgrade and task.container is None:  # it has dropped the unknown fields
+            raise FailedPreconditionError(
+                f"a manager runs release {PREVIOUS_RELEASE}, which does not support "
+                f"{CONTAINER_OPTIONS}: finish the upgrade first"
+            )
+        # From now on, only `docker rm --volumes` and `--rm` delete its anonymous volumes.
+        await self._backend.volumes.set_kept(task.id, is_kept=not task.is_removed_at_end)

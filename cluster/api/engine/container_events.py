@@ -1,56 +1,62 @@
-"""Derives Docker's container events from two states of a node's tasks (pure)."""
+"""Reports the events of this node's containers with Docker's attributes.
+
+The agent reports what happens to a container's process, and the routes report what clients do.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-from cluster.api.docker_json.container import (
-    Container,
-    ContainerState,
-    container_state,
-    labels_of,
-)
-from cluster.api.engine.event_diff import CONTAINER, Event
-from cluster.model.assignment import Assignment
-from cluster.model.ids import TaskId
+from cluster.aio.local_events import LocalEvents
+from cluster.api.backend.local_node import LocalNode
+from cluster.api.docker_json.container import Container, container_of, endpoints_of, labels_of
+from cluster.api.docker_json.run.config import mounts_view
+from cluster.api.engine.event_diff import CONTAINER
 from cluster.model.task import Task, container_id, task_name
+from cluster.runtime.prepare import signal_number
 
-_LIFECYCLE_ACTIONS = {ContainerState.CREATED: "create", ContainerState.RUNNING: "start",
-         ContainerState.EXITED: "die"}  # fmt: skip
-"""The event action that leads to each container state, in lifecycle order."""
-
-
-def container_events(old: Assignment, new: Assignment, now: float) -> list[Event]:
-    """Return the container events that occurred between two observations of a node's tasks.
-
-    Args:
-        old: The earlier assignment.
-        new: The later assignment.
-        now: The timestamp for the events, as Unix time in seconds.
-    """
-    before, after = _states(old), _states(new)
-    order = list(_LIFECYCLE_ACTIONS)
-    events: list[Event] = []
-    for task_id, state in after.items():
-        known = before.get(task_id)
-        begun = 0 if known is None else order.index(known) + 1
-        task = new.tasks[task_id]
-        events += [
-            _event(task, new, _LIFECYCLE_ACTIONS[it], now)
-            for it in order[begun : order.index(state) + 1]
-        ]
-    gone = [old.tasks[task_id] for task_id in before if task_id not in after]
-    return events + [_event(task, old, "destroy", now) for task in gone]
+_NODE_DRIVERS = {"bridge": "bridge", "host": "host", "none": "null"}
 
 
-def _states(assignment: Assignment) -> Mapping[TaskId, ContainerState]:
-    found = {task.id: container_state(task) for task in assignment.tasks.values()}
-    return {task_id: state for task_id, state in found.items() if state is not None}
+def emit(backend: LocalNode, task: Task, action: str, **attributes: str) -> None:
+    """Report that a client has performed `action` on a container, with additional attributes."""
+    if (local := backend.local_tasks()) is not None:
+        emit_container(backend.local_events, container_of(local, task), action, attributes)
 
 
-def _event(task: Task, assignment: Assignment, action: str, now: float) -> Event:
-    labels = labels_of(Container(task, assignment))
-    attributes = {**labels, "image": task.spec.image, "name": task_name(task)}
-    if action == "die":
-        attributes["exitCode"] = str(task.status.exit_code)
-    return Event(CONTAINER, action, container_id(task.id), attributes, labels, int(now * 1e9))
+def emit_container(
+    events: LocalEvents, container: Container, action: str, attributes: Mapping[str, str]
+) -> None:
+    """Report a container event. A start or an exit is also an event of its networks and volumes."""
+    task = container.task
+    if action == "start":
+        _emit_resources(events, container, "connect", "mount")
+    elif action == "die":
+        _emit_resources(events, container, "disconnect", "unmount")
+    if "signal" in attributes:  # Docker reports its number
+        attributes = {**attributes, "signal": str(signal_number(attributes["signal"]))}
+    named = {**labels_of(container), "image": task.spec.image, "name": task_name(task)}
+    events.emit(CONTAINER, action, container_id(task.id), {**named, **attributes})
+
+
+def emit_network(events: LocalEvents, task: Task, action: str, network_id: str, name: str) -> None:
+    """Report that a running container was connected to a network, or disconnected from it."""
+    driver = _NODE_DRIVERS.get(name, "overlay")
+    attributes = {"container": container_id(task.id), "name": name, "type": driver}
+    events.emit("network", action, network_id, attributes)
+
+
+def _emit_resources(
+    events: LocalEvents, container: Container, network_action: str, volume_action: str
+) -> None:
+    for name, endpoint in endpoints_of(container).items():
+        emit_network(events, container.task, network_action, str(endpoint["NetworkID"]), name)
+    for mount in (it for it in mounts_view(container.task, container.volumes) if it.get("Name")):
+        attributes = {"container": container_id(container.task.id), "driver": str(mount["Driver"])}
+        if volume_action == "mount":
+            attributes |= {
+                "destination": str(mount["Destination"]),
+                "propagation": str(mount["Propagation"]),
+                "read/write": str(mount["RW"]).lower(),
+            }
+        events.emit("volume", volume_action, str(mount["Name"]), attributes)

@@ -13,10 +13,12 @@ from aiohttp import web
 
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.docker_json.canonical import canonical
+from cluster.api.docker_json.container import container_of, endpoints_of, is_active
 from cluster.api.docker_json.fields import Fields
 from cluster.api.docker_json.node_network import find_node_network
 from cluster.api.docker_json.request_keys import NETWORK_CONNECT
 from cluster.api.docker_json.run_spec import read_endpoint
+from cluster.api.engine.container_events import emit_network
 from cluster.api.engine.containers import POLL_S, find_container
 from cluster.api.http.lookup import find_network
 from cluster.api.http.request import Route, fresh_snapshot, read_body_untrusted
@@ -31,6 +33,7 @@ from cluster.model.errors import (
 )
 from cluster.model.ids import TaskId
 from cluster.model.task import SHORT_ID_LENGTH, Task, is_ended, is_standalone, task_name
+from cluster.state.containers import is_idle
 from cluster.state.snapshot import Snapshot
 from cluster.state.task_networks import BRIDGE, is_on_bridge
 
@@ -52,7 +55,7 @@ class ContainerNetworkRoutes:
         ]
 
     async def connect(self, request: web.Request) -> web.Response:
-        """Connect a created or running container to an attachable network or to `bridge`.
+        """Connect a container to an attachable network or to `bridge`.
 
         Raises:
             UnavailableError: If the interface is not ready in time. The connect is then undone.
@@ -60,6 +63,7 @@ class ContainerNetworkRoutes:
         """
         body, task, network = await self._read(request)
         requested = read_endpoint(network, body.fields("EndpointConfig"))
+        before = self._endpoints(task.id)
         await self._backend.change_container(ConnectContainer(task.id, requested))
         try:
             await self._wait(task.id, network, is_connected=True)
@@ -67,6 +71,7 @@ class ContainerNetworkRoutes:
             with contextlib.suppress(ClusterError):
                 await self._backend.change_container(DisconnectContainer(task.id, network))
             raise
+        self._emit(task, before)
         return web.Response()
 
     async def disconnect(self, request: web.Request) -> web.Response:
@@ -79,9 +84,24 @@ class ContainerNetworkRoutes:
             ClusterError: If the request is invalid, or the managers reject it.
         """
         _, task, network = await self._read(request)
+        before = self._endpoints(task.id)
         await self._backend.change_container(DisconnectContainer(task.id, network))
         await self._wait(task.id, network, is_connected=False)
+        self._emit(task, before)
         return web.Response()
+
+    def _endpoints(self, task_id: TaskId) -> set[tuple[str, str]]:
+        """Return the (ID, name) pairs of a container's networks."""
+        local = self._backend.local_tasks()
+        if local is None or (task := local.assignment.tasks.get(task_id)) is None:
+            return set()
+        endpoints = endpoints_of(container_of(local, task))
+        return {(str(it["NetworkID"]), name) for name, it in endpoints.items() if name != "none"}
+
+    def _emit(self, task: Task, before: set[tuple[str, str]]) -> None:
+        for network in sorted(before ^ self._endpoints(task.id)) if is_active(task) else ():
+            action = "disconnect" if network in before else "connect"
+            emit_network(self._backend.local_events, task, action, *network)
 
     async def _read(self, request: web.Request) -> tuple[Fields, Task, str]:
         """Return the request's body, its container, and the ID or else the name of its network."""
@@ -125,9 +145,14 @@ class ContainerNetworkRoutes:
         task = None if local is None else local.assignment.tasks.get(task_id)
         if local is None or task is None:
             return True  # it was removed in the meantime
-        known = (local.assignment.networks.get(it.network) for it in task.attachments)
+        # These networks get their address when the container starts.
+        deferred = [it.target for it in task.spec.networks if it.address and is_idle(task)]
+        ids = [*deferred, *(it.network for it in task.attachments)]
+        if is_ended(task.status.state):
+            ids = [it.target for it in task.spec.networks]
+        known = map(local.assignment.networks.get, ids)
         names = {name for it in known if it is not None for name in (it.id, it.spec.name)}
         is_listed = is_on_bridge(task) if network == BRIDGE else network in names
         if is_ended(task.status.state):
-            return is_connected or not is_listed
+            return is_listed == is_connected
         return is_listed == is_connected and local.has_networks(task)

@@ -16,17 +16,17 @@ from aiohttp import web
 from cluster.api.backend.local_node import LocalNode, LocalTasks
 from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.docker_json.container import (
-    Container,
     ContainerState,
     container_of,
     container_state,
     container_summary,
     container_view,
-    endpoints_of,
-    labels_of,
+    is_active,
 )
 from cluster.api.docker_json.formats import read_time_ns_untrusted, signal_name
-from cluster.api.http.filters import Filters, read_filters_untrusted
+from cluster.api.engine.container_events import emit
+from cluster.api.engine.container_filters import FILTERS, ContainerFilter
+from cluster.api.http.filters import read_filters_untrusted
 from cluster.api.http.request import Handler, Route, json_response, query_flag, query_integer
 from cluster.api.http.streaming import stream
 from cluster.api.swarm.logs import FRAME_HEADER_BYTES, content_type, frame, read_options_untrusted
@@ -38,12 +38,9 @@ from cluster.model.errors import (
     UnimplementedError,
 )
 from cluster.model.ids import NodeId, ServiceId, TaskId
-from cluster.model.task import Task, container_id, is_standalone, slot_name, task_name
+from cluster.model.task import Task, container_id, is_ended, is_standalone, slot_name, task_name
 from cluster.runtime.base import TaskRuntimeError
 
-_FILTERS = frozenset({
-    "ancestor", "exited", "health", "id", "is-task", "label", "name", "network", "status",
-})  # fmt: skip
 GRACE_S_MAX = 24 * 3600
 """The longest grace period that `docker stop` can give a task."""
 KILL_GRACE_S = 10.0
@@ -55,8 +52,6 @@ _UNSUPPORTED = {
     ("GET", "export"): "`docker export` is not supported: copy files with `docker cp`",
     ("POST", "pause"): "`docker pause` is not supported: use `docker stop`",
     ("POST", "unpause"): "`docker unpause` is not supported: use `docker start`",
-    ("POST", "rename"): "`docker rename` is not supported: create a new container",
-    ("POST", "update"): "`docker update` is not supported: use `docker service update`",
 }
 
 
@@ -74,7 +69,6 @@ class ContainerRoutes:
             Route("GET", "/containers/{id}/logs", self.logs),
             Route("POST", "/containers/{id}/wait", self.wait),
             Route("POST", "/containers/{id}/stop", self.stop),
-            Route("POST", "/containers/{id}/restart", self.stop),
             Route("POST", "/containers/{id}/kill", self.kill),
             Route("DELETE", "/containers/{id}", self.remove),
             *(
@@ -85,7 +79,8 @@ class ContainerRoutes:
 
     async def list(self, request: web.Request) -> web.Response:
         """Respond with the containers that match the filters, newest first."""
-        filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
+        filters = read_filters_untrusted(request.query.get("filters", ""), FILTERS)
+        selection = ContainerFilter(filters, lambda text: find_container(self._backend, text)[1])
         limit = query_integer(request, "limit")
         local = self._backend.local_tasks()
         if local is None:
@@ -96,7 +91,7 @@ class ContainerRoutes:
         ]
         tasks.sort(key=lambda task: task.meta.created_at, reverse=True)
         found = [
-            it for it in (container_of(local, task) for task in tasks) if _matches(it, filters)
+            it for it in (container_of(local, task) for task in tasks) if selection.matches(it)
         ]
         now = self._backend.now()
         return json_response(
@@ -106,7 +101,8 @@ class ContainerRoutes:
     async def inspect(self, request: web.Request) -> web.Response:
         """Respond with the details of a container, for `docker inspect`."""
         local, task = self._find(request)
-        return json_response(container_view(container_of(local, task)))
+        pid = await local.runtime.main_pid(task.id) if is_active(task) else 0
+        return json_response(container_view(container_of(local, task), pid))
 
     async def logs(self, request: web.Request) -> web.StreamResponse:
         """Stream a container's logs, for `docker logs`."""
@@ -133,79 +129,70 @@ class ContainerRoutes:
         """Send the response headers immediately, and the exit code once the container exits."""
         local, task = self._find(request)
 
+        condition = request.query.get("condition")
+        awaits_next = condition == "next-exit" and is_standalone(task)
+
         async def outcome() -> AsyncIterator[bytes]:
-            code = task.status.exit_code
-            await wait_for_start(self._backend, task.id)
-            if container_state(task) is not ContainerState.EXITED:
+            await wait_for_start(self._backend, task, awaits_next=awaits_next)
+            latest = local_task(self._backend, task.id) or task
+            code = latest.status.exit_code
+            if container_state(latest) is not ContainerState.EXITED:
                 try:
                     code = (await local.runtime.wait(task.id)).code
                 except TaskRuntimeError as error:
                     seen = local_task(self._backend, task.id)
                     code = 0 if seen is None else seen.status.exit_code
-                    if not code:
+                    if not code and (seen is None or not is_active(seen)):
                         message = {"StatusCode": 125, "Error": {"Message": str(error)}}
                         yield msgspec.json.encode(message)
                         return
-            if request.query.get("condition") == "removed":
+            if condition == "removed":
                 await wait_until_removed(self._backend, task.id)
             yield msgspec.json.encode({"StatusCode": code})
 
         return await stream(request, "application/json", outcome())
 
     async def stop(self, request: web.Request) -> web.Response:
-        """Stop a container gracefully, by default with its stop signal and grace period.
-
-        This also handles `restart` for a service's task, because the service starts a replacement.
-
-        Raises:
-            UnimplementedError: If a standalone container is to be restarted.
-        """
-        local, task = self._find(request)
-        if request.path.endswith("/restart") and is_standalone(task):
-            raise UnimplementedError(
-                "restarting a standalone container is not supported: create a new one, or use a "
-                "service"
-            )
-        if container_state(task) is not ContainerState.RUNNING:
-            return web.Response(status=304)
-        grace_s = query_integer(request, "t", int(task.spec.stop_grace_s))
-        name = request.query.get("signal", "")
-        signal = signal_name(name) if name else task.spec.stop_signal
-        grace = GRACE_S_MAX if grace_s < 0 else min(grace_s, GRACE_S_MAX)
-        await local.runtime.stop(task.id, signal=signal, grace_s=grace)
-        return web.Response(status=204)
+        """Stop a container gracefully, by default with its stop signal and grace period."""
+        return await stop_container(self._backend, request)
 
     async def kill(self, request: web.Request) -> web.Response:
         """Send a signal to a container, by default SIGKILL.
+
+        As in Docker, SIGKILL and the container's stop signal suspend its restart policy.
 
         Raises:
             ConflictError: If the container is not running.
             UnimplementedError: If the signal is SIGSTOP.
         """
         local, task = self._find(request)
-        if container_state(task) is not ContainerState.RUNNING:
+        if not is_active(task):
             raise ConflictError(f"cannot kill container: {request.match_info['id']}: container "
                            f"{container_id(task.id)} is not running")  # fmt: skip
-        match signal_name(request.query.get("signal") or "SIGKILL"):
-            case "SIGKILL":
-                await local.runtime.stop(task.id, signal="SIGKILL", grace_s=KILL_GRACE_S)
-            case "SIGSTOP":
-                raise UnimplementedError("SIGSTOP is not supported: containers cannot be paused")
-            case signal:
-                local.runtime.send_signal(task.id, signal)
+        signal = signal_name(request.query.get("signal") or "SIGKILL")
+        if signal == "SIGSTOP":
+            raise UnimplementedError("SIGSTOP is not supported: containers cannot be paused")
+        emit(self._backend, task, "kill", signal=signal)
+        if signal == "SIGKILL":
+            await local.containers.stop(task.id, signal, KILL_GRACE_S)
+        else:
+            if signal == stop_signal(local, task):
+                await local.containers.cancel_restarts(task.id)
+            local.runtime.send_signal(task.id, signal)
         return web.Response(status=204)
 
     async def remove(self, request: web.Request) -> web.Response:
         """Kill a container, and delete it if it is standalone.
 
-        The files and logs of a service's container are deleted later, together with its task.
+        The files and logs of a service's container are deleted later, together with its task. A
+        standalone container's anonymous volumes are deleted only with the parameter `v` or `--rm`.
 
         Raises:
             ConflictError: If the container is running and `force` is not set, or if it is an exited
                 task of a service.
         """
         local, task = self._find(request)
-        is_running = container_state(task) is ContainerState.RUNNING
+        is_running = is_active(task)
         if not is_running and not is_standalone(task):
             raise ConflictError(
                 f"cannot remove container {task_name(task)}: it is part of the task history "
@@ -217,9 +204,12 @@ class ContainerRoutes:
                 f'cannot remove container "/{task_name(task)}": container is running: stop the '
                 "container before removing or force remove"
             )
-        await local.runtime.stop(task.id, signal="SIGKILL", grace_s=KILL_GRACE_S)
+        if is_running:
+            emit(self._backend, task, "kill", signal="SIGKILL")
+            await local.containers.stop(task.id, "SIGKILL", KILL_GRACE_S)
         if is_standalone(task):
-            await remove_container(self._backend, task.id)
+            deletes_volumes = query_flag(request, "v") or task.is_removed_at_end
+            await remove_container(self._backend, task.id, deletes_volumes=deletes_volumes)
             await wait_until_removed(self._backend, task.id)
         return web.Response(status=204)
 
@@ -233,6 +223,34 @@ def _unsupported_handler(message: str) -> Handler:
         raise UnimplementedError(message)
 
     return handler
+
+
+def read_stop_options(request: web.Request, task: Task) -> tuple[str, float]:
+    """Return the signal, or "" for the image's, and the grace period of a stop or a restart."""
+    grace_s = query_integer(request, "t", int(task.spec.stop_grace_s))
+    name = request.query.get("signal", "")
+    signal = signal_name(name) if name else task.spec.stop_signal
+    return signal, GRACE_S_MAX if grace_s < 0 else min(grace_s, GRACE_S_MAX)
+
+
+async def stop_container(backend: LocalNode, request: web.Request) -> web.Response:
+    """Stop the container that a request names, or respond with 304 if it is not running."""
+    local, task = find_container(backend, request.match_info["id"])
+    if not is_active(task):
+        return web.Response(status=304)
+    signal, grace_s = read_stop_options(request, task)
+    emit(backend, task, "kill", signal=signal or stop_signal(local, task))
+    await local.containers.stop(task.id, signal, grace_s)
+    emit(backend, task, "stop")
+    return web.Response(status=204)
+
+
+def stop_signal(local: LocalTasks, task: Task) -> str:
+    """Return the name of the signal that stops a container: its own, its image's or SIGTERM."""
+    with contextlib.suppress(InvalidArgumentError):
+        name = task.spec.stop_signal or container_of(local, task).config.stop_signal
+        return signal_name(name or "SIGTERM")
+    return "SIGTERM"
 
 
 def find_container(backend: LocalNode, text: str) -> tuple[LocalTasks, Task]:
@@ -266,20 +284,29 @@ def find_container(backend: LocalNode, text: str) -> tuple[LocalTasks, Task]:
     return local, found[0]
 
 
-async def wait_for_start(backend: LocalNode, task_id: TaskId) -> None:
-    """Wait until a local container has left the created state or has been removed."""
-    while True:
-        task = local_task(backend, task_id)
-        if task is None or container_state(task) is not ContainerState.CREATED:
+async def wait_for_start(backend: LocalNode, task: Task, *, awaits_next: bool = False) -> None:
+    """Wait until a local container has left the created state or has been removed.
+
+    With `awaits_next`, a container that has exited in `task` must first be started again.
+    """
+    run = task.status.run + (awaits_next and is_ended(task.status.state))
+    while (latest := local_task(backend, task.id)) is not None:
+        if latest.status.run >= run and container_state(latest) is not ContainerState.CREATED:
             return
         await asyncio.sleep(POLL_S)
 
 
-async def remove_container(backend: LocalNode, task_id: TaskId) -> None:
+async def remove_container(
+    backend: LocalNode, task_id: TaskId, *, deletes_volumes: bool = False
+) -> None:
     """Request that the managers remove a standalone container.
+
+    Its anonymous volumes are kept, unless `deletes_volumes` is set.
 
     It is not an error if the container was already removed, for example by `--rm`.
     """
+    with contextlib.suppress(OSError):  # a full disk must not prevent the removal that frees it
+        await backend.volumes.set_kept(task_id, is_kept=not deletes_volumes)
     with contextlib.suppress(NotFoundError):
         await backend.change_container(RemoveContainer(task_id))
 
@@ -301,22 +328,4 @@ def local_task(backend: LocalNode, task_id: TaskId) -> Task | None:
 
 
 def _is_listed(task: Task, *, is_all: bool) -> bool:
-    state = container_state(task)
-    return state is ContainerState.RUNNING or (is_all and state is not None)
-
-
-def _matches(container: Container, filters: Filters) -> bool:
-    task, endpoints = container.task, endpoints_of(container)
-    names = [*endpoints, *(str(it["NetworkID"]) for it in endpoints.values())]
-    exited = container.state is ContainerState.EXITED
-    return (
-        filters.prefix("id", container_id(task.id))
-        and filters.pattern("name", task_name(task), f"/{task_name(task)}")
-        and filters.labels("label", labels_of(container))
-        and filters.exact("status", container.state or "")
-        and filters.exact("ancestor", task.spec.image, task.spec.image.partition("@")[0])
-        and filters.exact("network", *names)
-        and filters.exact("health", container.health.health.value)
-        and filters.exact("exited", str(task.status.exit_code) if exited else "")
-        and filters.flag("is-task") in (None, not is_standalone(task))
-    )
+    return is_active(task) or (is_all and container_state(task) is not None)

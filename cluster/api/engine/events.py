@@ -1,10 +1,10 @@
-"""The `/events` route, which streams cluster and container events as JSON objects.
+"""The `/events` route, which streams cluster and local events as JSON objects.
 
 A manager derives cluster events from successive snapshots. A worker receives them from a manager,
-but only while a client is listening. Container events are local to the node, and are polled only
-while a client is listening. Recent events are kept for the `since` parameter.
+but only while a client is listening. The events of containers, images and volumes are local to the
+node, and arrive through `aio.local_events`. Recent events are kept for the `since` parameter.
 
-Two changes in quick succession may be merged into one event.
+Two changes of the cluster state in quick succession may be merged into one event.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from cluster.aio.fault_barrier import FaultBarrier
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.docker_json.formats import read_time_ns_untrusted
-from cluster.api.engine.container_events import container_events
 from cluster.api.engine.event_diff import (
     FILTERS,
     Event,
@@ -34,7 +33,6 @@ from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.forwarding import is_worker
 from cluster.api.http.request import Route
 from cluster.api.http.streaming import lines, stream
-from cluster.model.assignment import Assignment
 from cluster.model.errors import ClusterError
 
 logger = logging.getLogger(__name__)
@@ -47,8 +45,6 @@ WATCH_PERIOD_S = 1.0
 The node may leave its cluster and join another. Subscribing again ensures that events from the new
 cluster are delayed by at most this long.
 """
-CONTAINERS_PERIOD_S = 0.5
-"""The polling interval for container events."""
 UNTIL_CHECK_PERIOD_S = 0.5
 """How often an idle stream checks whether its `until` time has passed."""
 
@@ -88,11 +84,10 @@ class EventRoutes:
         return [kept for kept in self._history if kept[0] > number]
 
     async def run(self) -> None:
-        """Collect cluster and container events until canceled."""
+        """Collect cluster events until canceled."""
         async with TaskGroup() as group:
             group.create_task(self._watch_state())
             group.create_task(self._follow_managers_on_demand())
-            group.create_task(self._watch_containers())
 
     async def _watch_state(self) -> None:
         """Derive events from successive snapshots.
@@ -110,20 +105,6 @@ class EventRoutes:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(WATCH_PERIOD_S):
                         await changed.wait()
-
-    async def _watch_containers(self) -> None:
-        """Poll the local tasks for container events while a client is listening."""
-        seen: Assignment | None = None
-        while True:
-            if not self._has_listeners.is_set():
-                seen = None
-                await self._has_listeners.wait()
-            local = self._backend.local_tasks()
-            latest = Assignment() if local is None else local.assignment
-            if seen is not None:
-                self._add(container_events(seen, latest, self._backend.now()))
-            seen = latest
-            await asyncio.sleep(CONTAINERS_PERIOD_S)
 
     async def _follow_managers_on_demand(self) -> None:
         while True:

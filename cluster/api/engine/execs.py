@@ -26,6 +26,7 @@ from cluster.api.docker_json.exec_spec import (
 )
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.request_keys import EXEC_START
+from cluster.api.engine.container_events import emit
 from cluster.api.engine.containers import find_container
 from cluster.api.engine.hijack import attach_streams, send_error_output
 from cluster.api.http.request import Route, json_response, query_integer, read_body_untrusted
@@ -90,6 +91,7 @@ class ExecRoutes:
         self._evict_if_full()
         exec_id = exec_id_prefix(task.node or "") + self._backend.rng.randbytes(24).hex()
         self._instances[exec_id] = _ExecInstance(exec_id, local, task, options)
+        emit(self._backend, task, f"exec_create: {' '.join(options.spec.command)}", execID=exec_id)
         return json_response({"Id": exec_id}, 201)
 
     async def start(self, request: web.Request) -> web.StreamResponse:
@@ -106,10 +108,13 @@ class ExecRoutes:
             raise ConflictError(f"exec {instance.id} has already been started")
         instance.is_started = True
         options, is_detached = instance.request, body.flag("Detach")
+        action = f"exec_start: {' '.join(options.spec.command)}"
+        emit(self._backend, instance.task, action, execID=instance.id)
         try:
             program = await instance.local.execute(instance.task.id, options.spec)
         except TaskRuntimeError as error:
             instance.code = _NOT_FOUND if "not found" in str(error) else _CANNOT_RUN
+            self._emit_exit(instance)
             message = f"OCI runtime exec failed: {error}"
             if is_detached:
                 raise InvalidArgumentError(message) from error
@@ -135,6 +140,16 @@ class ExecRoutes:
             instance.program = None
             if instance.code is None:  # the client disconnected
                 instance.code = _KILLED
+            self._emit_exit(instance)
+
+    def _emit_exit(self, instance: _ExecInstance) -> None:
+        emit(
+            self._backend,
+            instance.task,
+            "exec_die",
+            execID=instance.id,
+            exitCode=str(instance.code),
+        )
 
     async def resize(self, request: web.Request) -> web.Response:
         """Resize the terminal of an exec process.

@@ -9,6 +9,7 @@ Modules:
         manager.
     conditions: Detects when this node runs low on disk space, conntrack entries or neighbor (ARP)
         entries.
+    containers: Starts the stopped containers with `--restart always` once, when the daemon starts.
     description: Collects the host information that a node reports to the API and the managers.
     enrollment: Writes and deletes the files that make this node a cluster member.
     floating: Drives this node's part in the cluster's floating addresses.

@@ -7,7 +7,7 @@ import contextlib
 import logging
 import platform
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
@@ -15,10 +15,14 @@ from random import Random
 from cluster.agent.readiness import Serving
 from cluster.agent.state_file import StateFile
 from cluster.agent.worker import Worker, WorkerStats
+from cluster.aio.fault_barrier import FaultBarrier
+from cluster.aio.local_events import LocalEvents
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.agent_view import AgentView
 from cluster.api.backend.local_guests import LocalGuests
 from cluster.api.backend.local_node import LocalGossip, LocalTasks, LocalTunnels
+from cluster.api.docker_json.container import container_of
+from cluster.api.engine.container_events import emit_container
 from cluster.ca.tls import TlsContexts
 from cluster.dispatch.channel import Channel
 from cluster.dispatch.client import ClientStats, SessionClient
@@ -29,9 +33,10 @@ from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import NodeDescription
-from cluster.model.task import TaskStatus
+from cluster.model.task import Task, TaskStatus
 from cluster.node.member.addresses import gossip_host, is_behind_nat
 from cluster.node.member.conditions import ConditionMonitor, ConditionStats
+from cluster.node.member.containers import start_stopped
 from cluster.node.member.floating import FloatingAddresses, FloatingStats
 from cluster.node.member.gossip_peer import create_peer, probe_host
 from cluster.node.member.http_routing import HaproxyWatcher, RoutingStats, routing_stats
@@ -124,6 +129,7 @@ class Agent:
         cgroups: Cgroups,
         images: ImageStore,
         volumes: VolumeStore,
+        events: LocalEvents,
         contexts: TlsContexts,
         peers: ManagerClient,
         on_cluster_info: Callable[[ClusterInfo], None],
@@ -140,6 +146,7 @@ class Agent:
             cgroups: The cgroup hierarchy for tasks.
             images: This node's image store.
             volumes: This node's volume store.
+            events: Receives the events of this node's containers.
             contexts: This node's TLS contexts.
             peers: Client for the managers.
             on_cluster_info: Called with each update of the cluster information.
@@ -147,6 +154,7 @@ class Agent:
             rng: Cryptographically secure random number generator.
         """
         self._config = config
+        self._volumes, self._events, self._barrier = volumes, events, FaultBarrier("events")
         self._record = record
         self._contexts = contexts
         self.managers = ManagerConnections(peers, record, self._gossip_address, rng)
@@ -242,6 +250,7 @@ class Agent:
             group.create_task(self._guest_tunnels.run())
             group.create_task(self._proxy.run())
             group.create_task(worker.run())
+            group.create_task(start_stopped(worker.saved_tasks(), self.managers.change_container))
             group.create_task(self.runtime.watch_disk())
             group.create_task(self.driver.run())
             group.create_task(self._invalidate())
@@ -414,10 +423,12 @@ class Agent:
             self.runtime,
             worker.health,
             worker.execute,
+            worker.containers,
             worker.subnet,
             LocalGuests(guests, self.driver, worker.guest_status, self._guest_tunnels.tunnels),
             worker.sandbox,
             has_networks=worker.has_networks,
+            volumes=self._volumes.used_by,
         )
 
     # Callbacks of the manager session.
@@ -479,7 +490,13 @@ class Agent:
             now=self._clock,
             proxy_ports=self._proxy_ports(),
             on_yield=self._needs_registration.set,
+            on_event=self._emit,
         )
+
+    def _emit(self, task: Task, action: str, attributes: Mapping[str, str]) -> None:
+        if (local := self.local_tasks()) is not None:
+            with self._barrier(task.id):
+                emit_container(self._events, container_of(local, task), action, attributes)
 
     def _proxy_ports(self) -> frozenset[tuple[str, int, int]]:
         """Return the ports of an HTTPS proxy that outlived the previous daemon, if it responds."""

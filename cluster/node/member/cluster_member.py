@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
+from cluster.aio.local_events import LocalEvents
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.interfaces import Backend
 from cluster.ca.certificates import PeerIdentity
@@ -67,6 +68,7 @@ class ClusterMember:
         cgroups: Cgroups,
         images: ImageStore,
         volumes: VolumeStore,
+        events: LocalEvents,
         clock: Callable[[], float],
         rng: Random,
         backend: Backend,
@@ -83,6 +85,7 @@ class ClusterMember:
             cgroups: The cgroup hierarchy for tasks.
             images: This node's image store.
             volumes: This node's volume store.
+            events: Receives the events of this node's containers.
             clock: Returns the Unix time in seconds.
             rng: Cryptographically secure random number generator.
             backend: On a manager, serves the API requests that workers forward.
@@ -102,6 +105,7 @@ class ClusterMember:
         self._cgroups = cgroups
         self._images = images
         self._volumes = volumes
+        self._events = events
         self._clock = clock
         self._rng = rng
         self._backend = backend
@@ -147,6 +151,7 @@ class ClusterMember:
                 cgroups=self._cgroups,
                 images=self._images,
                 volumes=self._volumes,
+                events=self._events,
                 contexts=contexts,
                 peers=peers,
                 on_cluster_info=partial(self._update_cluster_info, trust),

@@ -54,6 +54,12 @@ WORKER: tuple[Metric[WorkerStats], ...] = (
         ("state",),
     ),
     Metric(
+        MetricKind.GAUGE,
+        "hivewire_worker_containers_restarting",
+        "Standalone containers that have exited and wait for a restart by their policy.",
+        lambda s: s.restarting,
+    ),
+    Metric(
         MetricKind.COUNTER,
         "hivewire_worker_adopted_total",
         "Tasks that were already running when the daemon started.",

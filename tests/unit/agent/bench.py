@@ -61,6 +61,8 @@ class Bench:
         self.hosts_answer = False
         """Whether the hosts of dead nodes respond to probes."""
         self.reports: list[tuple[TaskId, TaskStatus]] = []
+        self.events: list[str] = []
+        """The actions of the container events so far."""
         self.peer = EtherPeer(self.ether, node)
 
     def states(self, task: TaskId) -> list[TaskState]:
@@ -106,6 +108,7 @@ class Bench:
             state_directory=self.directory / "worker",
             boot_id=self.boot_id,
             probe_host=self._probe_host,
+            on_event=lambda _task, action, _attributes: self.events.append(action),
             now=lambda: self.started_at + asyncio.get_running_loop().time(),
         )
         async with asyncio.TaskGroup() as group:

@@ -24,7 +24,7 @@ from cluster.model.service import NetworkAttachmentSpec
 from cluster.model.task import Task, interface_layout
 from cluster.state.apply import apply
 from cluster.state.changes import DeleteNetwork, PutNetwork, PutNode
-from cluster.state.features import NETWORK_CONNECT, features_in_use
+from cluster.state.features import CONTAINER_OPTIONS, NETWORK_CONNECT, features_in_use
 from cluster.state.snapshot import Snapshot
 from tests.unit.control.test_standalone import ME, OTHER, after, make
 from tests.unit.control.world import World
@@ -71,7 +71,7 @@ def test_connect_allocates_an_address_that_outranks_its_previous_owner() -> None
     task = snapshot.tasks[BOX]
     assert (task.attachments[1].address, task.attachments[1].aliases) == ("10.9.0.2", ("db",))
     assert task.allocation > before.index
-    assert list(features_in_use(snapshot)) == [NETWORK_CONNECT]
+    assert list(features_in_use(snapshot)) == [NETWORK_CONNECT, CONTAINER_OPTIONS]
 
 
 @settings(deadline=None, max_examples=60)

@@ -48,7 +48,9 @@ from cluster.control.standalone import (
     CreateContainer,
     DisconnectContainer,
     RemoveContainer,
+    RunContainer,
     StartContainer,
+    UpdateContainer,
 )
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.dispatch import messages as m
@@ -72,6 +74,7 @@ from cluster.model.service import (
     ServiceSpec,
     TaskSpec,
 )
+from cluster.model.standalone import ContainerRestart, ContainerSettings, PortRequest, RestartMode
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.node.metrics.manager import CLUSTER
 from cluster.runtime.base import LogLine
@@ -128,6 +131,16 @@ SAMPLES: list[Any] = [
     r.RenewRequest(CSR),
     r.ContainerCall(make=CreateContainer(NEW, "new", SPEC)),
     r.ContainerCall(start=StartContainer(CONTAINER)),
+    r.ContainerCall(
+        make=CreateContainer(
+            NEW,
+            "new",
+            replace(SPEC, networks=(NetworkAttachmentSpec(SPARE, (), "10.0.0.9", "fd00::9"),)),
+            settings=ContainerSettings(ports=(PortRequest("tcp", 80, 81, 82, ("10.0.0.1/32",)),)),
+        )
+    ),
+    r.ContainerCall(run=RunContainer(CONTAINER, 0)),
+    r.ContainerCall(update=UpdateContainer(CONTAINER, "x", ContainerRestart(RestartMode.ALWAYS))),
     r.ContainerCall(remove=RemoveContainer(CONTAINER)),
     r.ContainerCall(connect=ConnectContainer(CONTAINER, NetworkAttachmentSpec(SPARE, ("db",)))),
     r.ContainerCall(disconnect=DisconnectContainer(CONTAINER, "shop")),

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from dataclasses import replace
-from itertools import pairwise
 
 import msgspec
 import pytest
@@ -13,10 +12,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.aio.task_group import TaskGroup
+from cluster.api.docker_json.canonical import canonical
+from cluster.api.docker_json.fields import Fields
+from cluster.api.docker_json.request_keys import CONTAINER_CREATE
+from cluster.api.docker_json.run.settings import read_settings
 from cluster.api.docker_json.run_spec import read_run
-from cluster.api.engine.container_events import container_events
 from cluster.control.standalone import ContainerRequest, decide
-from cluster.model.assignment import Assignment
 from cluster.model.container import Mount, MountKind, NodeNetwork
 from cluster.model.errors import ClusterError
 from cluster.model.task import Attachment, Task, TaskState, TaskStatus, container_id
@@ -47,9 +48,6 @@ async def test_container_is_created_started_and_removed(
     (found,) = await api.get("/containers/json", filters=filters(**{"is-task": ["false"]}))
     assert found["State"] == "running"
     assert await api.get("/tasks") == []
-    assert "restarting a standalone container is not supported" in await api.refused(
-        "POST", "/containers/box/restart", 501
-    )
     assert "is running" in await api.refused("DELETE", "/containers/box", 409)
     await api.delete("/containers/box", 204, force="1")
     assert not backend.snapshot().tasks
@@ -121,33 +119,37 @@ async def test_start_failure_is_reported_to_client(api: Caller, backend: MemoryB
     assert await api.post("/containers/box/wait") == {"StatusCode": 127}
 
 
-async def test_container_creation_emits_local_event(api: Caller, backend: MemoryBackend) -> None:
-    query = {"filters": filters(type=["container"])}
-    async with TaskGroup() as group, api.client.get("/events", params=query) as response:
-        watching = group.create_task(api.events.run())
-        await asyncio.sleep(0.05)  # wait for the first poll
-        task = await created(api, backend)
-        event = msgspec.json.decode(await response.content.readline())
-        watching.cancel()
-    assert (event["Action"], event["scope"]) == ("create", "local")
-    assert event["Actor"]["ID"] == container_id(task.id)
-
-
-async def test_container_events_follow_lifecycle(api: Caller, backend: MemoryBackend) -> None:
+async def test_client_actions_emit_local_events(api: Caller, backend: MemoryBackend) -> None:
     task = await created(api, backend)
+    await backend.start(task)
+    await api.post("/containers/box/start", expect=204)
+    query = {"filters": filters(container=[container_id(task.id)[:12]], image=["host"])}
+    async with api.client.get("/events", params=query) as response:
+        await asyncio.sleep(0.01)  # wait until the stream has begun
+        await api.post("/containers/box/exec", {"Cmd": ["echo", "hi"]}, 201)
+        await api.post("/containers/box/rename", expect=204, name="new")
+        await api.post("/containers/new/stop", expect=204)
+        events = [msgspec.json.decode(await response.content.readline()) for _ in range(4)]
+    assert [it["Action"] for it in events] == ["exec_create: echo hi", "rename", "kill", "stop"]
+    assert {(it["scope"], it["Actor"]["ID"]) for it in events} == {("local", container_id(task.id))}
+    assert events[1]["Actor"]["Attributes"] == {"image": "host", "name": "new", "oldName": "/box"}
+    assert events[2]["Actor"]["Attributes"]["signal"] == "15"
 
-    def assignment_in(state: TaskState) -> Assignment:
-        status = TaskStatus(state, 1.0, exit_code=3)
-        return Assignment(tasks={task.id: replace(task, status=status)})
 
-    states = (TaskState.PREPARING, TaskState.READY, TaskState.RUNNING, TaskState.FAILED)
-    assignments = [Assignment(), *map(assignment_in, states), Assignment()]
-    steps = [container_events(old, new, 1.0) for old, new in pairwise(assignments)]
-    actions = [[event.action for event in events] for events in steps]
-    assert actions == [[], ["create"], ["start"], ["die"], ["destroy"]]
-    assert steps[3][0].attributes == {"image": "host", "name": "box", "exitCode": "3"}
-    at_once = container_events(assignments[0], assignment_in(TaskState.FAILED), 1.0)
-    assert [event.action for event in at_once] == ["create", "start", "die"]
+async def test_containers_are_filtered(api: Caller, backend: MemoryBackend) -> None:
+    await created(api, backend, "a", Binds=["data:/data"])
+    await api.post("/containers/create", body(ExposedPorts={"53/udp": {}}), 201, name="b")
+    await api.post("/containers/b/start", expect=204)
+    await created(api, backend, "c", Binds=["/srv:/web"])
+    for key, value, names in (
+        ("volume", "data", "a"), ("volume", "/web", "c"), ("volume", "/srv", "c"),
+        ("before", "c", "ba"), ("since", "a", "cb"), ("expose", "50-60/udp", "b"),
+        ("expose", "53", ""), ("publish", "53/udp", ""), ("isolation", "default", "cba"),
+    ):  # fmt: skip
+        found = await api.get("/containers/json", all="1", filters=filters(**{key: [value]}))
+        assert "".join(it["Names"][0][1:] for it in found) == names, (key, value)
+    for key, status in (("publish", 400), ("status", 400), ("before", 404)):
+        await api.refused("GET", "/containers/json", status, filters=filters(**{key: ["x"]}))
 
 
 async def test_attach_before_start_receives_all_output(api: Caller, backend: MemoryBackend) -> None:
@@ -196,6 +198,7 @@ def test_run_options_are_converted_to_task_spec() -> None:
                 "ExtraHosts": ["db:192.0.2.1"],
             },
             Env=["A=b"],
+            Volumes={"/data": {}},
             Tty=True,
             NetworkingConfig={"EndpointsConfig": {"shop": {"Aliases": ["me"]}}},
         )
@@ -214,8 +217,6 @@ def test_run_options_are_converted_to_task_spec() -> None:
     ("host", "text"),
     [
         ({"Privileged": True}, "HostConfig.Privileged"),
-        ({"PortBindings": {"80/tcp": [{"HostPort": "80"}]}}, "--publish"),
-        ({"RestartPolicy": {"Name": "always"}}, "--restart always"),
         ({"PidMode": "host"}, "PidMode"),
         ({"NetworkMode": "container:x"}, "container:"),
     ],
@@ -225,7 +226,8 @@ def test_unsupported_run_option_is_rejected_by_name(host: dict[str, object], tex
         read_run(body(host))
 
 
-KEYS = ("Binds", "Mounts", "NetworkMode", "Tmpfs", "PortBindings", "Dns", "ExtraHosts", "Memory")
+KEYS = ("Binds", "Mounts", "NetworkMode", "Tmpfs", "PortBindings", "Dns", "ExtraHosts", "Memory",
+        "RestartPolicy", "PublishAllPorts")  # fmt: skip
 
 
 @given(st.dictionaries(st.sampled_from(KEYS), JSON), JSON)
@@ -234,3 +236,16 @@ def test_arbitrary_run_request_is_parsed_or_rejected(
 ) -> None:
     with suppress(ClusterError):
         assert read_run(body(host, NetworkingConfig={"EndpointsConfig": networks})).image == "host"
+    with suppress(ClusterError):
+        read_settings(Fields(canonical(body(host), CONTAINER_CREATE)), ())
+
+
+PORT_TEXT = st.text("0189-/tcpud:.%", max_size=9) | st.sampled_from(["80/tcp", "53", "::", ""])
+BINDING = st.fixed_dictionaries({"HostIp": PORT_TEXT, "HostPort": PORT_TEXT})
+
+
+@given(st.dictionaries(PORT_TEXT, st.lists(BINDING, max_size=3), max_size=3))
+def test_arbitrary_port_bindings_are_parsed_or_rejected(bindings: dict[str, object]) -> None:
+    with suppress(ClusterError):
+        ports = read_settings(Fields(body({"PortBindings": bindings})), ()).ports
+        assert all(port.first <= port.last for port in ports)

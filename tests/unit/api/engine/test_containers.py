@@ -168,7 +168,7 @@ async def test_remove_requires_force_when_running(
 
 @pytest.mark.usefixtures("web")
 async def test_unsupported_container_operations_are_rejected(api: Caller) -> None:
-    for method, path in (("POST", "pause"), ("GET", "changes"), ("POST", "rename")):
+    for method, path in (("POST", "pause"), ("GET", "changes"), ("GET", "export")):
         assert "not supported" in await api.refused(method, f"/containers/web.1/{path}", 501)
     assert "-ef" in await api.refused("GET", "/containers/web.1/top", 400, ps_args="-o pid")
 

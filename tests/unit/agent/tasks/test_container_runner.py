@@ -1,0 +1,135 @@
+"""A node restarts, stops and starts standalone containers with Docker's semantics."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from cluster.agent.tasks.container_restart import backoff_s
+from cluster.agent.worker import Worker
+from cluster.model.container import HealthCheck
+from cluster.model.health import Health
+from cluster.model.ids import ServiceId
+from cluster.model.standalone import (
+    RESTARTING,
+    ContainerRestart,
+    ContainerSettings,
+    ProcessHistory,
+    RestartMode,
+)
+from cluster.model.task import Task, TaskState, TaskStatus, is_ended
+from cluster.runtime.base import OUT_OF_MEMORY
+from tests.unit.agent.bench import Bench, wait_until
+from tests.unit.agent.objects import A, assignment, info, service, task
+from tests.unit.virtual_time import virtual
+
+ALWAYS = ContainerRestart(RestartMode.ALWAYS)
+BOX = replace(task(), service=ServiceId(task().id), container=ContainerSettings(ALWAYS))
+
+
+def assign(worker: Worker, container: Task = BOX) -> None:
+    worker.set_cluster_info(info(A))
+    worker.set_assignment(assignment(container, services=(replace(service(), id=BOX.service),)))
+
+
+async def start(bench: Bench, worker: Worker, container: Task = BOX) -> None:
+    assign(worker, container)
+    await wait_until(lambda: bench.runtime.pid(BOX.id))
+    await asyncio.sleep(2)
+
+
+def test_backoff_doubles_and_is_reset_by_a_long_run() -> None:
+    history, delays = ProcessHistory(1.0, 2.0), list[float | None]()
+    for _ in range(12):
+        delays.append(backoff_s(ALWAYS, history))
+        history = ProcessHistory(1.0, 2.0, backoff_s=delays[-1] or 0.0)
+    assert (delays[:3], delays[-2:]) == ([0.1, 0.2, 0.4], [60.0, 60.0])
+    assert backoff_s(ALWAYS, ProcessHistory(1.0, 11.0, backoff_s=60.0)) == 0.1
+
+
+@pytest.mark.parametrize(
+    ("policy", "code", "restarts"),
+    [
+        (ContainerRestart(), 1, 0),
+        (ALWAYS, 0, 3),
+        (ContainerRestart(RestartMode.UNLESS_STOPPED), 0, 3),
+        (ContainerRestart(RestartMode.ON_FAILURE), 0, 0),
+        (ContainerRestart(RestartMode.ON_FAILURE, 2), 1, 2),
+    ],
+)
+@virtual
+async def test_policy_applies_across_daemon_restarts(
+    tmp_path: Path, policy: ContainerRestart, code: int, restarts: int
+) -> None:
+    bench = Bench(tmp_path)
+    async with bench.worker() as worker:
+        await start(bench, worker, replace(BOX, container=ContainerSettings(policy)))
+    for _ in range(3):
+        bench.runtime.finish(BOX.id, code)
+        bench.started_at += 86400
+        async with bench.worker() as worker:
+            await asyncio.sleep(20)
+    assert worker.containers.history(BOX.id).retries == restarts
+    assert is_ended(bench.status(BOX.id).state) is (restarts < 3)
+
+
+@virtual
+async def test_stop_ends_a_crash_loop(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    async with bench.worker() as worker:
+        assign(worker, replace(BOX, spec=replace(BOX.spec, command=("exit", "3"))))
+        await wait_until(lambda: worker.containers.history(BOX.id).retries == 5)
+        await wait_until(lambda: bench.status(BOX.id).message == RESTARTING)
+        await worker.containers.stop(BOX.id, "", 1)
+        assert (bench.status(BOX.id).state, bench.status(BOX.id).exit_code) == (TaskState.FAILED, 3)
+        await asyncio.sleep(20)
+        assert worker.containers.history(BOX.id).retries == 5
+
+
+@virtual
+async def test_stop_is_not_undone_by_a_daemon_crash(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    async with bench.worker() as worker:
+        await start(bench, worker)
+        await worker.containers.cancel_restarts(BOX.id)
+    bench.runtime.finish(BOX.id, 143)
+    async with bench.worker():
+        await wait_until(lambda: is_ended(bench.status(BOX.id).state))
+    assert bench.events.count("start") == 1
+
+
+@virtual
+async def test_container_restarts_in_place_and_begins_a_new_run(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    async with bench.worker() as worker:
+        await start(bench, worker)
+        await worker.containers.restart(BOX.id, "", 1)
+        assert bench.runtime.pid(BOX.id)
+        assert not any(map(is_ended, bench.states(BOX.id)))
+        await worker.containers.stop(BOX.id, "", 1)
+        assign(worker, replace(BOX, status=TaskStatus(TaskState.READY, run=1), gateway_host=99))
+    async with bench.worker() as worker:  # the daemon crashed before it could start the run
+        await wait_until(lambda: bench.status(BOX.id).state is TaskState.RUNNING)
+        assert bench.status(BOX.id).run == 1
+        assert str(bench.driver.plans[-1].sandboxes[0].gateway_address).endswith(".99")
+        worker.set_assignment(assignment())
+        await wait_until(lambda: not worker.statuses())
+    assert " ".join(bench.events) == "create start die start die start die destroy"
+
+
+@virtual
+async def test_unhealthy_container_keeps_running(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    health = HealthCheck(("CMD", "false"), interval_s=1, retries=1)
+    async with bench.worker() as worker:
+        await start(bench, worker, replace(BOX, spec=replace(BOX.spec, health=health)))
+        await asyncio.sleep(10)
+        assert worker.health(BOX.id).health is Health.UNHEALTHY
+        assert worker.health(BOX.id).failing_streak > 1
+        assert bench.status(BOX.id).state is TaskState.RUNNING
+        bench.runtime.finish(BOX.id, 137, OUT_OF_MEMORY)
+        await asyncio.sleep(0.01)
+    assert bench.events == ["create", "start", "health_status: unhealthy", "oom", "die"]
