@@ -1,0 +1,46 @@
+"""Services that share a hostname use one ACME certificate, which also covers redirected names."""
+
+from __future__ import annotations
+
+import ssl
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from deploy.demo.api import Api
+from tests.e2e.lab import local_cluster, short_directory, wait_until
+from tests.e2e.networking.test_acme import LABELS, NAMES, SERVICE, configure_acme, get, public_key
+from tests.e2e.pebble import running_pebble
+from tests.prerequisites import LOCAL_CLUSTER, program, requires
+
+pytestmark = [
+    requires(LOCAL_CLUSTER, *map(program, ("haproxy", "pebble", "pebble-challtestsrv", "openssl"))),
+    pytest.mark.timeout(180),
+]
+
+
+def test_hostname_stays_served_when_the_service_that_ordered_its_certificate_is_removed(
+    tmp_path: Path,
+) -> None:
+    app, www = NAMES
+    with local_cluster(short_directory(), managers=1, workers=1) as layout:
+        manager, worker = layout.nodes
+        api = Api(layout.socket(manager))
+        with running_pebble(layout, worker, tmp_path, validation_s=0) as pebble:
+            configure_acme(pebble, api)
+            labels = {**LABELS, "hivewire.https": f"{app}/api", "hivewire.https.redirect": www}
+            api.call("POST", "/services/create", {**SERVICE, "Name": "api", "Labels": labels})
+            labels = {**LABELS, "hivewire.https": app}
+            api.call("POST", "/services/create", {**SERVICE, "Labels": labels})
+            trusted = ssl.create_default_context(cadata=pebble.root())
+            get_root = partial(get, layout, worker, app, trusted)
+            wait_until("the hostname is served", lambda: b"web." in get_root())
+            assert get(layout, worker, www, trusted) == b""  # a redirect has no body
+            assert pebble.log.read_text().count("POST /order-plz") == 1
+
+            first = public_key(layout, manager, trusted)
+            api.call("DELETE", "/services/api")
+            while public_key(layout, manager, trusted) == first:
+                assert b"web." in get_root()
+            assert b"web." in get_root()
