@@ -21,6 +21,8 @@ Modules:
         (pure).
     floating: Validates floating addresses, and selects the nodes that may hold them (pure).
     guests: Handles a node's requests to attach a guest to a network (pure).
+    image_copies: Decides which nodes keep local images, and which nodes may fetch an image from
+        which (pure).
     incremental: Runs the control loops only for services whose inputs have changed (pure, except
         for a cache).
     ipam: IP address management: subnets, addresses, VNIs and published ports (pure).

@@ -34,6 +34,8 @@ Modules:
     ids: Object IDs: 25 base36 characters as in Docker Swarm, so that prefix matching works (pure).
     labels: The catalog of `hivewire.*` labels, and the parsers of the duration labels (pure).
     link_local: The service label that lets tasks connect to link-local addresses (pure).
+    local_image: The cluster's records of local images, which were loaded and are in no registry
+        (pure).
     logs: Output streams of a task, and the options for reading its logs (pure).
     meta: The version and timestamps of a replicated object (pure).
     network: Overlay networks and their specs (pure).

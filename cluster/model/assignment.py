@@ -127,6 +127,8 @@ class Assignment:
     """
     directory: Directory = field(default_factory=Directory)
     """DNS names and VIPs of all services that are attached to one of `networks`."""
+    images: dict[str, str] = field(default_factory=dict[str, str])
+    """The local images of which the node must keep a copy, as {digest: reference}."""
 
 
 @dataclass(frozen=True, slots=True)

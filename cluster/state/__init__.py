@@ -13,6 +13,7 @@ Modules:
     guests: Finds attachments in the cluster state, and detects conflicts over names and ports
         (pure).
     https: Checks a service's HTTPS settings against the secrets and services of the cluster (pure).
+    local_images: The local images that services use, and the records of their copies (pure).
     ports: Detects conflicts between published ports, and lists the ports of the cluster itself
         (pure).
     secrets_configs: Applies changes to secrets and configs, with Docker-compatible error messages

@@ -36,6 +36,7 @@ from cluster.state import changes as c
 from cluster.state.containers import with_container_change
 from cluster.state.guests import merged_guest, standalone_port_error
 from cluster.state.https import routing_conflict
+from cluster.state.local_images import changed_copies
 from cluster.state.ports import can_roll_back, clashing_port
 from cluster.state.secrets_configs import changed_files, check_references
 from cluster.state.snapshot import Snapshot
@@ -98,6 +99,8 @@ class SnapshotDraft:
         self._volumes = base.volumes
         self._moves = base.moves
         self._stale_copies = base.stale_copies
+        self._image_tags = base.image_tags
+        self._image_copies = base.image_copies
 
     def snapshot(self) -> Snapshot:
         """Return the resulting snapshot. Do not modify the draft while that snapshot is in use."""
@@ -114,6 +117,8 @@ class SnapshotDraft:
             volumes=self._volumes,
             moves=self._moves,
             stale_copies=self._stale_copies,
+            image_tags=self._image_tags,
+            image_copies=self._image_copies,
         )
 
     def apply_next(self, change: c.Change, index: int) -> None:
@@ -200,6 +205,13 @@ class SnapshotDraft:
                 nodes = _without(self._stale_copies.get(change.volume, {}), change.node)
                 others = _without(self._stale_copies, change.volume)
                 self._stale_copies = {**others, change.volume: nodes} if nodes else others
+            case c.SetImageTag():
+                tag = self._image_tags.get(change.name)
+                if change.replaces in (None, tag.digest if tag else ""):
+                    self._image_tags = _with(self._image_tags, change.name, change.tag)
+            case c.SetImageCopies() | c.GrantImage():
+                copies = changed_copies(self._image_copies.get(change.digest), change)
+                self._image_copies = _with(self._image_copies, change.digest, copies)
             case _:
                 assert_never(change)
 
@@ -535,6 +547,10 @@ def _validity_s(cluster: Cluster) -> float:
 
 def _publishes(service: Service) -> bool:
     return any(p.mode is PublishMode.INGRESS for p in service.spec.ports)
+
+
+def _with(table: dict[_Id, _Object], key: _Id, value: _Object | None) -> dict[_Id, _Object]:
+    return _without(table, key) if value is None else {**table, key: value}
 
 
 def _without(table: dict[_Id, _Object], key: _Id) -> dict[_Id, _Object]:

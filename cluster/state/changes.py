@@ -19,6 +19,7 @@ from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.cluster import Cluster
 from cluster.model.generic_resources import GenericResource
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.local_image import ImageCopies, ImageTag
 from cluster.model.network import Network
 from cluster.model.node import Absence, Node, NodeDescription, NodeState
 from cluster.model.secret_config import SecretOrConfig
@@ -413,6 +414,35 @@ class ForgetStaleCopy:
     node: NodeId
 
 
+@dataclass(frozen=True, slots=True)
+class SetImageTag:
+    """Record the local image that a tag resolves to, or delete the record if `tag` is None."""
+
+    name: str
+    tag: ImageTag | None
+    replaces: str | None = None
+    """If set, the change is ignored unless the tag has this digest. Empty matches a missing tag."""
+
+
+@dataclass(frozen=True, slots=True)
+class SetImageCopies:
+    """Record the nodes that keep a local image, or delete the record if `copies` is None.
+
+    The record keeps its `granted` nodes.
+    """
+
+    digest: str
+    copies: ImageCopies | None
+
+
+@dataclass(frozen=True, slots=True)
+class GrantImage:
+    """Allow a node to fetch a local image before it has a task. Ignored if the image is unused."""
+
+    digest: str
+    node: NodeId
+
+
 Change = (
     PutCluster | PutNode | DeleteNode | PutNetwork | DeleteNetwork | PutService | DeleteService
     | PutTask | DeleteTask | AllocateNetwork | AllocateService | AllocateTask | AssignTask
@@ -421,6 +451,7 @@ Change = (
     | PutVolumeBinding | ReleaseVolume
     | BeginMove | AdvanceMove | ForgetStaleCopy | PutGuest
     | ConnectTask | AttachTask | DisconnectTask | ChangeContainer | RequestRun | BeginRun
+    | SetImageTag | SetImageCopies | GrantImage
 )  # fmt: skip
 
 CHANGES: tuple[type[Change], ...] = (
@@ -431,5 +462,6 @@ CHANGES: tuple[type[Change], ...] = (
     ReleaseVolume,
     BeginMove, AdvanceMove, ForgetStaleCopy, PutGuest,
     ConnectTask, AttachTask, DisconnectTask, ChangeContainer, RequestRun, BeginRun,
+    SetImageTag, SetImageCopies, GrantImage,
 )  # fmt: skip
 """All change types. The position of a type is its tag on the wire, so only append to this tuple."""

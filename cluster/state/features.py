@@ -34,6 +34,7 @@ PREVIOUS_RELEASE = "0.2"
 NETWORK_CONNECT = "`network connect` and `network disconnect`"
 CONTAINER_OPTIONS = "`-p`, `--ip`, `--restart`, `rename` and repeated `start` of containers"
 FLOATING_ADDRESSES = "floating addresses"
+LOCAL_IMAGES = "images that are in no registry"
 
 
 def service_features(spec: ServiceSpec) -> Iterator[str]:
@@ -41,6 +42,8 @@ def service_features(spec: ServiceSpec) -> Iterator[str]:
     yield from _label_features(spec)
     if publishes_sctp(spec):
         yield "sctp ports"
+    if spec.task.is_image_local:
+        yield LOCAL_IMAGES
     if spec.task.generic_reservations:
         yield "generic resources"
 
@@ -107,6 +110,8 @@ def features_in_use(snapshot: Snapshot) -> Iterator[str]:
         yield "IPv6 node addresses"
     if snapshot.cluster is not None and snapshot.cluster.floating_addresses:
         yield FLOATING_ADDRESSES
+    if snapshot.image_tags or snapshot.image_copies:
+        yield LOCAL_IMAGES
     for service in snapshot.services.values():
         yield from _stored_service_features(service)
     if snapshot.cluster is not None:

@@ -12,6 +12,7 @@ from typing import TypeVar
 from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.cluster import Cluster
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId
+from cluster.model.local_image import ImageCopies, ImageTag
 from cluster.model.network import Network
 from cluster.model.node import Node, RemovedNode
 from cluster.model.secret_config import SecretOrConfig
@@ -55,6 +56,10 @@ class Snapshot:
 
     The layout is {volume name: {node with the outdated copy: node with the current data}}.
     """
+    image_tags: dict[str, ImageTag] = field(default_factory=dict[str, ImageTag])
+    """The tags of images that were loaded on managers, by fully qualified reference."""
+    image_copies: dict[str, ImageCopies] = field(default_factory=dict[str, ImageCopies])
+    """The copies of the local images that services use, by digest."""
 
 
 def differing(before: Mapping[_K, object], after: Mapping[_K, object]) -> dict[_K, None]:

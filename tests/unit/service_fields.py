@@ -116,7 +116,10 @@ BASE_REQUEST: Json = {
     },
 }
 """The body of `POST /services/create` for the minimal service."""
-DERIVED = {"docker": "holds the request body itself, so that clients read back what they sent"}
+DERIVED = {
+    "docker": "holds the request body itself, so that clients read back what they sent",
+    "task.is_image_local": "set by the manager, if the image was loaded",
+}
 """Fields that have no row, with the reason."""
 
 _VOLUME = under("task.mounts", kind="volume", source="data", target="/d")

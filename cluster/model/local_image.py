@@ -1,0 +1,45 @@
+"""The cluster's records of local images, which were loaded and are in no registry (pure).
+
+A local image is identified by the digest of its manifest. Services refer to it as
+`name:tag@digest`, with `TaskSpec.is_image_local` set.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from cluster.model.ids import NodeId
+from cluster.model.service import Platform
+
+COPIES = 2
+"""Number of nodes that keep each local image that a service uses."""
+
+
+@dataclass(frozen=True, slots=True)
+class ImageTag:
+    """The image that a tag resolves to on all managers."""
+
+    digest: str
+    """Digest of the local image, or empty if the tag refers to a registry again."""
+    node: NodeId
+    """The manager whose image store has the tag."""
+    platform: Platform = Platform()
+
+
+@dataclass(frozen=True, slots=True)
+class ImageCopies:
+    """The nodes that keep a local image while services use it."""
+
+    image: str
+    """A reference to the image, including its digest."""
+    assigned: tuple[NodeId, ...] = ()
+    """The nodes that must fetch the image and protect it from removal, sorted."""
+    confirmed: tuple[NodeId, ...] = ()
+    """The assigned nodes whose copy passed the leader's latest check, sorted. They may be down."""
+    granted: tuple[NodeId, ...] = ()
+    """Further nodes that may fetch the image, because a volume and its tasks are moved there."""
+
+
+def digest_of(image: str) -> str:
+    """Return the digest in an image reference, or an empty string if it has none."""
+    return image.partition("@")[2]

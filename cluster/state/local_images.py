@@ -1,0 +1,65 @@
+"""The local images that services use, and the records of their copies (pure)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from cluster.model.ids import NodeId
+from cluster.model.local_image import COPIES, ImageCopies, digest_of
+from cluster.model.node import Node, NodeState
+from cluster.model.service import Service, TaskSpec
+from cluster.model.task import Task, TaskState, is_ended, is_standalone
+from cluster.state.changes import GrantImage, SetImageCopies
+from cluster.state.snapshot import Snapshot
+
+
+def changed_copies(
+    old: ImageCopies | None, change: SetImageCopies | GrantImage
+) -> ImageCopies | None:
+    """Return an image's record after a change, or None if it has none."""
+    if isinstance(change, GrantImage):
+        return old and replace(old, granted=tuple(sorted({*old.granted, change.node})))
+    return change.copies and replace(change.copies, granted=old.granted if old else ())
+
+
+def local_specs(service: Service) -> Iterator[TaskSpec]:
+    """Yield a service's current task spec and its rollback version, if their images are local."""
+    for spec in (service.spec, service.previous_spec):
+        if spec is not None and spec.task.is_image_local:
+            yield spec.task
+
+
+def needs_image(task: Task) -> bool:
+    """Return whether managers assigned a task's image to its node, and it may still have to start.
+
+    Standalone containers do not count, because a node creates them with any image that it names.
+    """
+    return (
+        not is_standalone(task)
+        and task.desired_state <= TaskState.RUNNING
+        and not is_ended(task.status.state)
+    )
+
+
+def images_in_use(snapshot: Snapshot) -> dict[str, str]:
+    """Return the local images of services and their rollback versions, as {digest: reference}."""
+    specs = (spec for _, it in sorted(snapshot.services.items()) for spec in local_specs(it))
+    return {digest_of(spec.image): spec.image for spec in specs}
+
+
+def is_up(node: Node | None) -> bool:
+    """Return whether a node's copies count. They do while its daemon restarts."""
+    return node is not None and node.state in (NodeState.READY, NodeState.DISCONNECTED)
+
+
+def live_copies(snapshot: Snapshot, digest: str) -> list[NodeId]:
+    """Return the nodes that are up and have a confirmed copy of a local image."""
+    copies = snapshot.image_copies.get(digest)
+    confirmed = () if copies is None else copies.confirmed
+    return [node for node in confirmed if is_up(snapshot.nodes.get(node))]
+
+
+def copies_wanted(snapshot: Snapshot) -> int:
+    """Return the number of copies that each local image should have in a cluster of this size."""
+    return min(COPIES, len(snapshot.nodes))

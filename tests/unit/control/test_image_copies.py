@@ -1,0 +1,105 @@
+"""Placement of the copies of local images, and access to images."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.control.image_copies import decide, is_assigned, sources
+from cluster.model.ids import NodeId
+from cluster.model.local_image import ImageTag
+from cluster.state.changes import PutService, SetImageTag
+from cluster.state.local_images import live_copies
+from tests.unit.control.world import World
+
+OLD, NEW = (f"sha256:{digit * 64}" for digit in "12")
+
+
+class Cluster(World):
+    """Two managers and two workers. The service `web` uses an image that was loaded on m2."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.handle("cluster\nnode w1\nnode w2\nnode m1 role=manager\nnode m2 role=manager")
+        self.handle("service web replicas=0")
+        self.deploy(OLD)
+
+    def deploy(self, digest: str) -> None:
+        (service,) = self.snapshot.services.values()
+        task = replace(service.spec.task, image=f"web:1@{digest}", is_image_local=True)
+        changed = replace(
+            service, spec=replace(service.spec, task=task), previous_spec=service.spec
+        )
+        self.apply([SetImageTag("web:1", ImageTag(digest, NodeId("m2"))), PutService(changed)])
+
+    def place(self, stored: Collection[str] = (), avoided: Collection[str] = ()) -> str:
+        """Decide until nothing changes, and return the nodes that are assigned the old image."""
+        checks = {(OLD, node): node in stored for node in self.snapshot.nodes}
+        for _ in range(3):
+            self.apply(decide(self.snapshot, checks, {(OLD, NodeId(it)) for it in avoided}))
+        assert decide(self.snapshot, checks, {(OLD, NodeId(it)) for it in avoided}) == []
+        copies = self.snapshot.image_copies.get(OLD)
+        return " ".join(copies.assigned if copies else ())
+
+
+def test_copies_go_to_managers_and_no_worker_may_fetch_them() -> None:
+    cluster = Cluster()
+    assert cluster.place() == "m1 m2"
+    assert not is_assigned(cluster.snapshot, NodeId("w1"), OLD)
+    assert sources(cluster.snapshot, NodeId("m1"), OLD) == ["m2"]
+
+
+@pytest.mark.parametrize("fault", ["state=down", "availability=drain", "conditions=DiskPressure"])
+def test_copy_is_released_only_after_its_replacement_is_confirmed(fault: str) -> None:
+    cluster = Cluster()
+    cluster.place({"m1", "m2"})
+    cluster.handle(f"node m1 role=manager {fault}")
+    assert cluster.place({"m1", "m2"}) == "m1 m2 w1"
+    assert cluster.place({"m1", "m2", "w1"}) == "m2 w1"
+
+
+def test_worker_that_fails_its_checks_is_replaced() -> None:
+    cluster = Cluster()
+    cluster.handle("remove m1")
+    assert cluster.place({"m2", "w1"}) == "m2 w1"
+    assert cluster.place({"m2"}, avoided={"w1"}) == "m2 w1 w2"
+    assert live_copies(cluster.snapshot, OLD) == ["m2"]
+    assert cluster.place({"m2", "w2"}, avoided={"w1"}) == "m2 w2"
+
+
+def test_rollback_version_is_kept_until_the_next_update() -> None:
+    cluster = Cluster()
+    cluster.place({"m1", "m2"})
+    cluster.deploy(NEW)
+    assert cluster.place({"m1", "m2"}) == "m1 m2"
+    cluster.deploy(NEW)
+    assert cluster.place({"m1", "m2"}) == ""
+
+
+def test_node_may_fetch_an_image_only_while_it_has_a_task_with_it() -> None:
+    cluster = Cluster()
+    cluster.handle(f"service web image=web@{NEW} constraints=node.hostname==w1\ndecide")
+    assert [it for it in cluster.snapshot.nodes if is_assigned(cluster.snapshot, it, NEW)] == ["w1"]
+    assert not is_assigned(cluster.snapshot, NodeId("w1"), OLD)
+    cluster.handle("delete service web\ndecide")
+    assert not is_assigned(cluster.snapshot, NodeId("w1"), NEW)
+
+
+_NODES = st.sampled_from(["m1", "m2", "w1", "w2"])
+_STATES = st.sampled_from(["", "state=down", "availability=drain", "conditions=DiskPressure"])
+
+
+@given(st.lists(st.tuples(_NODES, _STATES, st.sets(_NODES), st.sets(_NODES)), max_size=8))
+def test_no_node_is_released_without_two_live_copies(
+    steps: list[tuple[str, str, set[str], set[str]]],
+) -> None:
+    cluster = Cluster()
+    assigned = set(cluster.place().split())
+    for node, state, stored, avoided in steps:
+        cluster.handle(f"node {node} role={'manager' if node[0] == 'm' else 'worker'} {state}")
+        before, assigned = assigned, set(cluster.place(stored, avoided).split())
+        assert before <= assigned or len(live_copies(cluster.snapshot, OLD)) == 2
