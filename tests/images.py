@@ -23,6 +23,7 @@ class DirectoryImages:
         on_progress: OnProgress,  # noqa: ARG002
         *,
         is_restart: bool = False,  # noqa: ARG002
+        is_local: bool = False,  # noqa: ARG002
     ) -> Image:
         if reference not in self._images:
             raise ImageError(f"No such image: {reference}")

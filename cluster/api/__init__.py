@@ -13,6 +13,7 @@ Modules:
     docker_json: Converts between the Docker Engine API's JSON and the cluster model (pure).
     engine: Engine API routes that concern one node: containers, images, volumes and events.
     http: HTTP support for all routes: requests, errors, filters, streaming and forwarding.
+    local_images: Resolves the names of local images, and serves images to other nodes.
     node_proxy: Proxies API requests from a manager to the node that can handle them.
     server: The API server: listeners, route registration, version checks and error responses.
     swarm: Engine API routes for swarm objects: services, tasks, nodes, networks, secrets and

@@ -71,6 +71,7 @@ from cluster.api.http.request import (
     error_response,
     version_numbers,
 )
+from cluster.api.local_images.blobs import BlobRoutes
 from cluster.api.node_proxy import NodeProxy
 from cluster.api.swarm.access_logs import AccessLogRoutes
 from cluster.api.swarm.cluster import SwarmRoutes
@@ -175,6 +176,7 @@ def _routes(backend: Backend, events: EventRoutes, requests: RequestStats) -> li
         VolumeTransferRoutes(backend),
         PullRoutes(backend),
         ImageTransferRoutes(backend),
+        BlobRoutes(backend),
         DiskUsageRoutes(backend),
         SecretConfigRoutes(backend, FileKind.SECRET),
         SecretConfigRoutes(backend, FileKind.CONFIG),

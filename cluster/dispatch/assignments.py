@@ -147,6 +147,9 @@ def affected_nodes(view: SnapshotView, before: SnapshotView) -> Iterable[NodeId]
     nodes = set(differing(old.tasks.by_node, new.tasks.by_node))
     for service_id in differing(before.services, view.services):
         nodes |= {task.node for task in new.tasks.by_service.get(service_id, NO_TASKS).values()}
+    for digest in differing(old.image_copies, new.image_copies):
+        for copies in filter(None, (it.image_copies.get(digest) for it in (old, new))):
+            nodes.update(copies.assigned)
     if networks := differing(before.directory, view.directory).keys():
         groups = new.tasks.by_node.items()
         nodes |= {node for node, it in groups if not networks.isdisjoint(it.derive(_needs)[1])}
@@ -173,6 +176,7 @@ def sources_of(view: SnapshotView, node: NodeId) -> Sources:
         snapshot.nodes.get(node),
         snapshot.files,
         snapshot.certificates,
+        snapshot.image_copies,
         *map(view.services.get, services),
         *map(snapshot.networks.get, networks),
         *map(view.directory.get, networks),
@@ -216,6 +220,7 @@ def assignment_of(
             **{i: services[i] for i in service_ids if i in services},
             **{t.service: _own_service(t) for t in tasks.values() if is_standalone(t)},
         },
+        images={i: it.image for i, it in view.snapshot.image_copies.items() if node in it.assigned},
     )
     assignment.allocations.update(_allocations(view.snapshot, node, assignment, issuer, barrier))
     return assignment

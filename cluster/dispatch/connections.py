@@ -36,11 +36,13 @@ DIAL_BACKS_MAX = 256
 
 The manager may open the same number again through other managers.
 """
-WORKER_CONNECTIONS_MAX = 4 + API_CONNECTIONS_MAX + NODE_DIAL_BACKS_MAX
+IMAGE_CONNECTIONS_MAX = 6
+"""Maximum concurrent blob downloads of one node through one manager."""
+WORKER_CONNECTIONS_MAX = 4 + API_CONNECTIONS_MAX + IMAGE_CONNECTIONS_MAX + NODE_DIAL_BACKS_MAX
 """Maximum concurrent connections from one worker to a manager's control port.
 
-Besides API requests and tunnels, it allows 4 connections for the worker's session, a previous
-session that is still closing, and a certificate renewal.
+Besides API requests, downloads and tunnels, it allows 4 connections for the worker's session, a
+previous session that is still closing, and a certificate renewal.
 """
 MANAGER_CONNECTIONS_MAX = 160 + NODE_DIAL_BACKS_MAX + DIAL_BACKS_MAX
 """Maximum concurrent connections from another manager to the control port, excluding Raft.

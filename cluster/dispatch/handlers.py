@@ -5,6 +5,7 @@
 | any client | CA certificate; join, with a token |
 | cluster members | certificate renewal, session, reverse tunnel, containers, volume removal |
 | nodes with a task that mounts the Engine API socket | read-only parts of the Engine API |
+| nodes to which an image is assigned | its sources and its blobs |
 | managers | Raft membership, liveness reports, the APIs of other nodes |
 
 Apart from the Engine API's JSON, bodies are msgpack of bounded size. An error is an `ErrorBody`. It
@@ -31,6 +32,7 @@ from aiohttp import web
 from cluster.ca.certificates import PeerIdentity
 from cluster.ca.errors import CertificateError
 from cluster.ca.tls import identity_of
+from cluster.control import image_copies
 from cluster.control.guests import decide
 from cluster.control.standalone import ConnectContainer, CreateContainer, UpdateContainer
 from cluster.control.volume_removal import VolumeRemoval, decide_removal
@@ -49,6 +51,8 @@ from cluster.dispatch.requests import (
     CONTENT_TYPE,
     DIAL_BACK_PATH,
     ERROR_HEADER,
+    IMAGE_BLOB_PATH,
+    IMAGE_SOURCES_PATH,
     JOIN_PATH,
     LIVENESS_PATH,
     LOGS_PATH,
@@ -62,6 +66,7 @@ from cluster.dispatch.requests import (
     Body,
     ContainerCall,
     ErrorBody,
+    ImageSources,
     JoinRequest,
     LivenessReport,
     RaftJoinRequest,
@@ -74,6 +79,7 @@ from cluster.dispatch.requests import (
 from cluster.dispatch.reverse_tunnel import TunnelBroker
 from cluster.dispatch.sessions.server import SessionServer
 from cluster.dispatch.splice import MESSAGE_BYTES_MAX, splice
+from cluster.images.manifest import is_digest
 from cluster.model.container import is_engine_socket
 from cluster.model.errors import ClusterError, ForbiddenError, UnavailableError, error_code
 from cluster.model.ids import ClusterId, NodeId, TaskId
@@ -137,6 +143,8 @@ class Handlers:
     """
     api: web.Application
     """The parts of the Engine API that workers may read."""
+    serve_blob: Callable[[web.Request, NodeId], Awaitable[web.StreamResponse]]
+    """Responds to a node's request for `IMAGE_BLOB_PATH`, after it has been authorized."""
 
     def application(self) -> web.Application:
         """Return the aiohttp application that serves the control port."""
@@ -154,6 +162,8 @@ class Handlers:
                 web.get(LOGS_PATH, self._legacy_logs),
                 web.post(CONTAINERS_PATH, self._containers),
                 web.post(VOLUME_REMOVAL_PATH, self._volume_removal),
+                web.get(IMAGE_SOURCES_PATH, self._image_sources),
+                web.get(IMAGE_BLOB_PATH, self._image_blob),
                 web.get(DIAL_BACK_PATH, self._dial_back),
                 web.get(NODE_API_PATH, self._node_api),
             ]
@@ -287,6 +297,30 @@ class Handlers:
             and any(map(is_engine_socket, task.spec.mounts))
             for task in self.replica.snapshot().tasks.values()
         )
+
+    # Endpoints for nodes to which an image is assigned.
+
+    async def _image_sources(self, request: web.Request) -> web.Response:
+        node = await self._image_assignee(request)
+        found = image_copies.sources(self.replica.snapshot(), node, request.match_info["image"])
+        return _response(ImageSources(tuple(found)))
+
+    async def _image_blob(self, request: web.Request) -> web.StreamResponse:
+        # The digest becomes part of a request to another node's API.
+        if not is_digest(request.match_info["blob"]):
+            raise MalformedMessageError("invalid blob: expected a sha256 digest")
+        return await self.serve_blob(request, await self._image_assignee(request))
+
+    async def _image_assignee(self, request: web.Request) -> NodeId:
+        """Return the calling node, or raise ForbiddenError unless it may fetch the image."""
+        node, image = self.admission.member(self._identity(request)).id, request.match_info["image"]
+        if not self.has_caught_up() or not image_copies.is_assigned(
+            self.replica.snapshot(), node, image
+        ):
+            await self.read_barrier()  # the node may have its assignment from another manager
+        if not image_copies.is_assigned(self.replica.snapshot(), node, image):
+            raise ForbiddenError(f"the image is not assigned to node {node}")
+        return node
 
     # Endpoints for managers.
 

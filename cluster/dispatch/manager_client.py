@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from http import HTTPStatus
 from pathlib import Path
 from typing import TypeVar, assert_never
 
@@ -39,6 +40,8 @@ from cluster.dispatch.requests import (
     API_PATH,
     CONTAINERS_PATH,
     DIAL_BACK_PATH,
+    IMAGE_BLOB_PATH,
+    IMAGE_SOURCES_PATH,
     LIVENESS_PATH,
     NODE_API_PATH,
     RAFT_JOIN_PATH,
@@ -47,6 +50,7 @@ from cluster.dispatch.requests import (
     VOLUME_REMOVAL_PATH,
     Body,
     ContainerCall,
+    ImageSources,
     LivenessReport,
     RaftJoinRequest,
     RaftJoinResponse,
@@ -220,8 +224,42 @@ class ManagerClient:
         manager, answer = await self._call_any(managers, VOLUME_REMOVAL_PATH, removal)
         return _decoded(manager, answer, RemovalPermit)
 
+    async def image_sources(
+        self, managers: Sequence[ManagerAddress], image: str
+    ) -> tuple[NodeId, ...]:
+        """Return the nodes that may have the image with this digest, best first.
+
+        Raises:
+            ClusterError: If no manager responds, or the image is not assigned to this node.
+        """
+        path = IMAGE_SOURCES_PATH.format(image=image)
+        manager, answer = await self._call_any(managers, path, None)
+        return _decoded(manager, answer, ImageSources).nodes
+
+    @asynccontextmanager
+    async def read_blob(
+        self, managers: Sequence[ManagerAddress], source: NodeId, image: str, blob: str
+    ) -> AsyncGenerator[AsyncIterator[bytes]]:
+        """Yield the unverified chunks of a blob, which the first reachable manager relays.
+
+        Args:
+            managers: The managers to try, in order.
+            source: The node that has the image.
+            image: Digest of the image's manifest or index.
+            blob: Digest of the blob.
+
+        Raises:
+            ClusterError: If the blob is unavailable, or the image is not assigned to this node.
+        """
+        path = IMAGE_BLOB_PATH.format(image=image, source=source, blob=blob)
+        async with AsyncExitStack() as stack:
+            reply = await self._first_reply(managers, path, stack)
+            if reply.status != HTTPStatus.OK:
+                raise UnavailableError(f"the manager responded with HTTP status {reply.status}")
+            yield reply.pieces
+
     async def _call_any(
-        self, managers: Sequence[ManagerAddress], path: str, body: Body
+        self, managers: Sequence[ManagerAddress], path: str, body: Body | None
     ) -> tuple[ManagerAddress, bytes]:
         """Return the first manager that responds, and its response."""
         errors: list[str] = []
@@ -250,7 +288,7 @@ class ManagerClient:
             UnavailableError: If no manager responds.
         """
         async with AsyncExitStack() as stack:
-            yield await self._first_reply(managers, path, stack)
+            yield await self._first_reply(managers, f"{API_PATH}{path}", stack)
 
     async def _first_reply(
         self, managers: Sequence[ManagerAddress], path: str, stack: AsyncExitStack
@@ -260,7 +298,7 @@ class ManagerClient:
             request = reading(
                 self._session,
                 manager.address,
-                f"{API_PATH}{path}",
+                path,
                 context=self._contexts.http,
                 node=manager.node,
             )

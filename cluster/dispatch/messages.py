@@ -195,6 +195,7 @@ class Removed:
     services: tuple[ServiceId, ...] = ()
     files: tuple[FileId, ...] = ()
     directory: tuple[tuple[NetworkId, ServiceId], ...] = ()
+    images: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -56,6 +56,10 @@ NODE_API_PATH = "/v1/node-api"
 
 The query parameter `node` holds the node's ID.
 """
+IMAGE_SOURCES_PATH = "/v1/images/{image}/sources"
+"""The URL path at which a node asks for the nodes that may have the image with digest `image`."""
+IMAGE_BLOB_PATH = "/v1/images/{image}/sources/{source}/blobs/{blob}"
+"""The URL path at which a node reads one blob of an image from the node `source`."""
 API_PATH = "/v1/api"
 """Prefix of the Engine API endpoints that workers may read."""
 REQUEST_BYTES_MAX = 64 * 1024
@@ -98,6 +102,13 @@ class JoinResponse:
     data_path_port: int
     encrypted_path_port: int = ENCRYPTED_PATH_PORT
     is_ingress_encrypted: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ImageSources:
+    """The nodes from which the caller may try to fetch an image, in that order."""
+
+    nodes: tuple[NodeId, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,7 +200,7 @@ class ErrorBody:
 Body = (
     JoinRequest | JoinResponse | RenewRequest | RenewResponse | RaftJoinRequest | RaftJoinResponse
     | LivenessReport | LogQuery | LogPage | ContainerCall | ErrorBody
-    | VolumeRemoval | RemovalPermit
+    | VolumeRemoval | RemovalPermit | ImageSources
 )  # fmt: skip
 _B = TypeVar("_B", bound=Body)
 

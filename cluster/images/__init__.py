@@ -17,6 +17,7 @@ Modules:
         directory.
     locks: File locks (flock(2)) that coordinate the daemons of one host.
     manifest: Parses image manifests, indexes and configurations, which are untrusted input (pure).
+    peers: Fetches images from other nodes, and keeps the copies that managers assign to this node.
     reference: Parses image references with Docker's rules (pure).
     registry: The registry client, built on skopeo, which handles mirrors, TLS, tokens and retries.
     relay: Runs skopeo on behalf of daemons that cannot reach registries, as in a local cluster.

@@ -20,7 +20,7 @@ _CONTEXT = re.compile(
 )
 """Prefixes that skopeo adds to the registry's own message."""
 _UNAUTHORIZED = ("unauthorized", "authentication required", "invalid username/password")
-_DENIED = "denied"
+_DENIED = ("denied", "forbidden")
 _UNKNOWN = ("manifest unknown", "name unknown", "name invalid", "repository name not known")
 _OTHER_PLATFORM = "no image found in"
 _INVALID_REFERENCE = "invalid reference format"
@@ -33,7 +33,7 @@ def explain(error: str, reference: Reference) -> ImageError:
     if any(word in lowered for word in _UNKNOWN):
         return ImageNotFoundError(f"manifest for {reference.familiar()} not found: {text}")
     is_unauthorized = any(word in lowered for word in _UNAUTHORIZED)
-    if is_unauthorized or _DENIED in lowered:
+    if is_unauthorized or any(word in lowered for word in _DENIED):
         return (LoginRequiredError if is_unauthorized else AccessDeniedError)(
             f"pull access denied for {reference.familiar_name}, repository does not exist or may "
             f"require 'docker login': {text}"
@@ -51,14 +51,14 @@ def explain(error: str, reference: Reference) -> ImageError:
 def explain_login(error: str, domain: str) -> ImageError:
     """Convert skopeo's error output for a login into the matching `ImageError`."""
     text = _registry_message(error)
-    is_refused = any(word in text.lower() for word in (*_UNAUTHORIZED, _DENIED))
+    is_refused = any(word in text.lower() for word in (*_UNAUTHORIZED, *_DENIED))
     return (LoginRequiredError if is_refused else ImageError)(f"login to {domain} failed: {text}")
 
 
 def explain_push(error: str, reference: Reference) -> ImageError:
     """Convert skopeo's error output for a push into the matching `ImageError`."""
     text = _registry_message(error)
-    if any(word in text.lower() for word in (*_UNAUTHORIZED, _DENIED)):
+    if any(word in text.lower() for word in (*_UNAUTHORIZED, *_DENIED)):
         return AccessDeniedError(
             f"push access denied for {reference.familiar_name}, repository does not exist or may "
             f"require 'docker login': {text}"

@@ -19,7 +19,7 @@ from cluster.images.image import ImageError
 from cluster.images.inventory import DISK_FULL_RATIO, StoredImage, expired, find
 from cluster.images.locks import try_locked
 from cluster.images.reference import Reference
-from cluster.images.removal import names_to_remove
+from cluster.images.removal import names_to_remove, without_copies
 from cluster.images.store import LOCK, ImageStore
 from cluster.linux.file_tree import remove_tree
 
@@ -91,7 +91,10 @@ class GarbageCollector:
         """
         image = find(self._store.stored(), name)
         tasks = [lease.task for lease in self._store.leases.current() if lease.image.id == image.id]
-        return self._remove(names_to_remove(image, name, tasks, is_forced=is_forced), [image])
+        names = names_to_remove(image, name, tasks, is_forced=is_forced)
+        return self._remove(
+            without_copies(names, self._store.copies.current(), is_forced=is_forced), [image]
+        )
 
     def prune(self, predicate: Callable[[StoredImage], bool]) -> RemovalResult:
         """Remove all images that no task uses and for which `predicate` returns True."""
@@ -100,8 +103,11 @@ class GarbageCollector:
         return self._remove_all([it for it in images if it.id not in used and predicate(it)])
 
     def _used(self) -> set[str]:
-        """Return the IDs of the images that tasks use."""
-        return {lease.image.id for lease in self._store.leases.current()}
+        """Return the IDs of the images that tasks use, or that this node keeps for the cluster."""
+        store = self._store
+        copies = {name.digest for name in store.copies.current()}
+        kept = (entry for entry, _ in store.catalog.entries() if entry.digest in copies)
+        return {lease.image.id for lease in store.leases.current()} | {it.config for it in kept}
 
     def _remove_all(self, images: Sequence[StoredImage]) -> RemovalResult:
         return self._remove(
@@ -137,6 +143,7 @@ class GarbageCollector:
                     # needed to send it to other nodes, or to unpack it again
                     with_layers = has_space or entry.is_local or store.image(entry) is None
                     blobs.update(store.blobs_of(entry, with_layers=with_layers))
+                    blobs.add(entry.digest)  # the index, with which other nodes verify the image
                 except (ImageError, FileNotFoundError):
                     store.catalog.remove(entry.reference)  # corrupt; the next pull restores it
             freed = sum(store.layers.remove(name) for name in store.layers.names() - layers)

@@ -2,16 +2,22 @@
 
 Daemons that share a store see each other's leases. A lease ends when the task's file disappears, so
 it never has to be released explicitly, even after a crash.
+
+The copies that managers assign to a node are tracked in the same way, with one symlink per node.
 """
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 
 from cluster.images.image import Image
+from cluster.images.reference import Reference, parse_reference
+from cluster.linux.atomic_file import write_private
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +59,35 @@ class ImageLeases:
 
     def _links(self) -> list[Path]:
         return sorted(self._directory.glob("*"))
+
+
+class CopyLeases:
+    """The images that the nodes of a store keep for the cluster, which must not be removed."""
+
+    def __init__(self, directory: Path) -> None:
+        """Store the leases in `directory`, which is created with the first lease."""
+        self._directory = directory
+
+    def set(self, node: str, record: Path, images: Sequence[str]) -> None:
+        """Protect exactly the references `images` for `node`, for as long as `record` exists."""
+        link = self._directory / node
+        if not images:
+            link.unlink(missing_ok=True)
+            return
+        record.parent.mkdir(mode=0o700, exist_ok=True)
+        write_private(record, msgspec.json.encode(images))
+        self._directory.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._directory.mkdir(mode=0o700, exist_ok=True)
+        with contextlib.suppress(FileExistsError):
+            link.symlink_to(record.absolute())
+
+    def current(self) -> frozenset[Reference]:
+        """Return the protected references, each with a digest and without a tag."""
+        images: list[str] = []
+        for link in self._directory.glob("*"):
+            with contextlib.suppress(FileNotFoundError):  # the node has left its cluster
+                images += msgspec.json.decode(link.read_bytes(), type=list[str])
+        return frozenset(parse_reference(image).pinned for image in images)
 
 
 def _read(link: Path) -> Image | None:

@@ -32,6 +32,8 @@ VOLUMES_MAX = 128
 
 For each path, every task of the image needs a new volume, a mount, and a copy of the image's files.
 """
+VARIANTS_MAX = 8
+"""Maximum number of an index's manifests for one CPU architecture that are considered."""
 _PATH_BYTES_MAX = 4095
 _Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 CHAIN_CHARS = 24
@@ -64,6 +66,7 @@ class _Platform(msgspec.Struct):
 
 
 class _Listed(msgspec.Struct):
+    digest: str = ""
     platform: _Platform | None = None
 
 
@@ -235,6 +238,32 @@ def read_manifest_or_index_untrusted(content: bytes) -> ManifestOrIndex:
         is_index=is_index,
         platforms=tuple(dict.fromkeys(platforms)),
     )
+
+
+def read_platform_manifests_untrusted(content: bytes, architecture: str) -> list[str] | None:
+    """Return the digests that an index lists for Linux on `architecture`, such as `amd64`.
+
+    Returns None if the document is not an index.
+
+    Raises:
+        ImageError: If the document is malformed or too large.
+    """
+    listed = _decode(content, _Index, "manifest").manifests
+    if listed is None:
+        return None
+    matching = (it.digest for it in listed if it.platform == _Platform(architecture, "linux"))
+    return list(filter(is_digest, matching))[:VARIANTS_MAX]
+
+
+def read_blob_sizes_untrusted(content: bytes) -> dict[str, int]:
+    """Return the sizes in bytes that a manifest states for its configuration and layers, by digest.
+
+    Raises:
+        ImageError: If the manifest is malformed, too large, or uses unsupported features.
+    """
+    read_manifest_untrusted(content)
+    manifest = _decode(content, _Manifest, "manifest")
+    return {it.digest: it.size for it in (manifest.config, *manifest.layers)}
 
 
 def layout_index(digest: str, size_bytes: int) -> bytes:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import binascii
+import contextlib
 import hashlib
 import re
 import shutil
@@ -30,6 +31,7 @@ from cluster.images.manifest import (
 )
 from cluster.images.reference import Reference, registry_domain
 from cluster.images.skopeo import OnLine, Runner, SkopeoCall
+from cluster.linux.atomic_file import write_private
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.service import Platform
 
@@ -37,6 +39,7 @@ ANSWER_TIMEOUT_S = 60.0
 """Timeout of lookups and logins. A pull has no timeout as long as data keeps arriving."""
 PUSH_TIMEOUT_S = 6 * 3600.0
 """Timeout of a push. skopeo does not report whether data is still flowing."""
+INDEX_TIMEOUT_S = 10.0
 RETRIES = 2
 """Number of times that skopeo retries a pull or push after a transient failure, with backoff."""
 AUTH_CHARS_MAX = 64 * 1024
@@ -108,6 +111,18 @@ class Registry:
             ImageError: If the image is not found, access is denied or the registry is unreachable.
         """
         return f"sha256:{hashlib.sha256(await self.inspect(reference, auth)).hexdigest()}"
+
+    async def save_index(self, reference: Reference, auth: str, path: Path) -> None:
+        """Store the index that `reference` names by digest, which `copy` discards, in `path`.
+
+        Other nodes need it to verify the image. Registry errors are ignored, because this node does
+        not.
+        """
+        with contextlib.suppress(ImageError, TimeoutError):
+            async with asyncio.timeout(INDEX_TIMEOUT_S):
+                content = await self.inspect(reference, auth)
+            if read_manifest_or_index_untrusted(content).digest == reference.digest:
+                await asyncio.to_thread(write_private, path, content)
 
     async def copy(
         self,

@@ -8,7 +8,7 @@ Source: moby, daemon/images/image_delete.go.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from cluster.images.inventory import StoredImage
 from cluster.images.reference import Reference, parse_reference
@@ -57,6 +57,24 @@ def names_to_remove(
     # Removing the last tag of a repository also removes its digest references.
     same = (it for it in image.digests if it.repository == named.repository and it != named)
     return (named, *same)
+
+
+def without_copies(
+    names: Sequence[Reference], copies: Collection[Reference], *, is_forced: bool
+) -> tuple[Reference, ...]:
+    """Return `names` without the references `copies`, which this node keeps for the cluster.
+
+    Raises:
+        ConflictError: If a copy is among the names, unless `is_forced` and other names remain.
+    """
+    others = tuple(name for name in names if name not in copies)
+    kept = next((name for name in names if name in copies), None)
+    if kept is not None and not (is_forced and others):
+        raise ConflictError(
+            f"conflict: unable to delete {kept.familiar()} - it is in no registry, and this node "
+            "keeps a copy for a service or its rollback: remove the service, or drain the node"
+        )
+    return others
 
 
 def _named(image: StoredImage, requested: str) -> Reference | None:

@@ -6,6 +6,7 @@
     pulls/...          pulls in progress
     staging/...        loads, uploads and transfers in progress (`staging`)
     uses/...           the images that tasks use (`leases`)
+    copies/...         the images that managers told a node to keep (`leases`)
     lock               held shared to add or lease layers, and exclusively to delete them
 
 Several daemons on one host may share a store.
@@ -34,7 +35,7 @@ from cluster.images.download import received_bytes, supervise
 from cluster.images.image import Image, ImageError, OnProgress, Progress
 from cluster.images.inventory import Layer, StoredImage, find, is_id_prefix, is_image_id
 from cluster.images.layers import Layers, LayerSource
-from cluster.images.leases import ImageLeases
+from cluster.images.leases import CopyLeases, ImageLeases
 from cluster.images.locks import locked
 from cluster.images.manifest import (
     MANIFEST_BYTES_MAX,
@@ -84,6 +85,7 @@ class ImageStore:
         self.catalog = Catalog(directory / "names")
         self.layers = Layers(directory / "layers")
         self.leases = ImageLeases(directory / "uses")
+        self.copies = CopyLeases(directory / "copies")
         self.staging = StagingArea(directory / "staging", directory / "blobs" / "sha256")
         self._pulls = asyncio.Semaphore(PULLS_MAX)
 
@@ -342,6 +344,8 @@ class ImageStore:
             remove_tree(layout, ignore_errors=True)
             try:
                 await self._fetch(pinned, layout, auth, on_progress, lock)
+                if not (path := self.blob(pinned.digest)).exists():
+                    await self.registry.save_index(pinned, auth, path)
                 async with locked(self.directory / LOCK, is_shared=True):
                     index = msgspec.json.decode((layout / "index.json").read_bytes())
                     manifest = index["manifests"][0]["digest"]

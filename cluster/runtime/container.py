@@ -48,10 +48,16 @@ task used.
 
 
 class ImageProvider(Protocol):
-    """Source of container images, implemented by `cluster.images.store.ImageStore`."""
+    """Source of container images, implemented by `cluster.images.peers.provider.ClusterImages`."""
 
     async def ensure(
-        self, reference: str, auth: str, on_progress: OnProgress, *, is_restart: bool = False
+        self,
+        reference: str,
+        auth: str,
+        on_progress: OnProgress,
+        *,
+        is_restart: bool = False,
+        is_local: bool = False,
     ) -> Image:
         """Return an image, pulling it if necessary.
 
@@ -60,6 +66,7 @@ class ImageProvider(Protocol):
             auth: Credentials, in the format of Docker's X-Registry-Auth header.
             on_progress: Called with the progress of the pull.
             is_restart: Whether to use a stored image without resolving its tag again.
+            is_local: Whether the image is in no registry.
 
         Raises:
             ImageError: If the image is not stored and cannot be pulled.
@@ -109,6 +116,7 @@ class ContainerDriver:
                 run_spec.registry_auth,
                 lambda progress: on_progress(f"pulling {run_spec.image}: {progress}"),
                 is_restart=run_spec.is_restart,
+                is_local=run_spec.is_image_local,
             )
             if not oci.arguments(run_spec, image.config):
                 raise TaskRuntimeError("No command specified")

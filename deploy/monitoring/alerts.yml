@@ -97,6 +97,19 @@ groups:
             Find the nodes with `hivewire node ls`. Start each host and run `hivewire doctor` on it,
             or remove it permanently with `hivewire node rm --force NODE`.
 
+      - alert: HivewireImageCopiesMissing
+        expr: >-
+          max by (job, image) (hivewire_cluster_image_copies and on (job, instance)
+          hivewire_raft_leader_known == 1) < on (job) group_left
+          max by (job) (hivewire_cluster_image_copies_wanted)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Only {{ $value }} nodes have a copy of the image {{ $labels.image }}
+          description: >-
+            The image is in no registry. Find the nodes that should have it in `hivewire service
+            inspect SERVICE`, and check their logs. If no copy is left, load the image again.
+
       - alert: HivewireServiceDegraded
         expr: >-
           max by (job) (max_over_time(hivewire_cluster_services_degraded[2m]) and on (job, instance)

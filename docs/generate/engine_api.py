@@ -144,6 +144,8 @@ _OWN: Mapping[str, str] = {
     "POST /hivewire/secrets/{id}/rollback": "Restore the previous version of a secret.",
     "POST /hivewire/diagnose": "Find out why a task cannot reach a destination.",
     "GET /hivewire/doctor": "Run the node's diagnostic checks.",
+    "GET /hivewire/image-copies/{image}/blobs/{blob}": "Read a blob of an image for another node.",
+    "POST /hivewire/image-copies/check": "List those of the given images that the node has.",
     "POST /hivewire/image-uploads": "Start an image upload, and list the layers to send.",
     "PUT /hivewire/image-uploads/{id}/blobs/{digest}": "Upload one layer.",
     "POST /hivewire/image-uploads/{id}/commit": "Verify and name the uploaded images.",

@@ -201,6 +201,17 @@ tests:
     promql_expr_test:
       - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireHaproxyFailing", alertstate="firing"})', exp_samples: []}
       - {eval_time: 40m, expr: 'count by (job) (ALERTS{alertname="HivewireHaproxyFailing", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_raft_leader_known{job="hivewire-ok", instance="a"}', values: '1x60'}
+      - {series: 'hivewire_cluster_image_copies_wanted{job="hivewire-ok", instance="a"}', values: '2x60'}
+      - {series: 'hivewire_cluster_image_copies{job="hivewire-ok", instance="a", image="web"}', values: '2x30 1x5 2x23'}
+      - {series: 'hivewire_raft_leader_known{job="hivewire", instance="a"}', values: '1x60'}
+      - {series: 'hivewire_cluster_image_copies_wanted{job="hivewire", instance="a"}', values: '2x60'}
+      - {series: 'hivewire_cluster_image_copies{job="hivewire", instance="a", image="web"}', values: '2x19 1x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireImageCopiesMissing", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireImageCopiesMissing", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
   - name: all managers are gone, and only a worker answers
     interval: 1m
     input_series:

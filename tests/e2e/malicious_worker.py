@@ -3,6 +3,9 @@
 The program uses the node's certificate, keys and allocations. Until it is killed, it publishes
 both the genuine endpoint records of the node's tasks and forged ones. Run it in the node's network
 namespace while the node's daemon is stopped.
+
+`python -m tests.e2e.malicious_worker DATA_ROOT steal SOURCE IMAGE BLOB` instead asks the managers
+for a blob of an image on the node SOURCE, and prints its size or the error.
 """
 
 from __future__ import annotations
@@ -29,8 +32,12 @@ from cluster.allocation.records import (
 from cluster.allocation.tokens import TOKEN_BYTES
 from cluster.ca.files import CertificateDirectory
 from cluster.ca.tls import node_of_untrusted, tls_contexts
+from cluster.dispatch.http_client import http_session
+from cluster.dispatch.manager_client import ManagerClient
+from cluster.dispatch.messages import ManagerAddress
 from cluster.model.assignment import Assignment, ClusterInfo
-from cluster.model.ids import TaskId
+from cluster.model.errors import ClusterError
+from cluster.model.ids import NodeId, TaskId
 from cluster.node.storage import gossip_keys, state_file
 from cluster.node.storage.keystore import KeyStore
 from dataplane.plan import Protocol
@@ -95,5 +102,26 @@ def publish_records(peer: Peer, info: ClusterInfo, assignment: Assignment, netwo
             peer.publish(scope, f"{forged.task}.{token[:1].hex()}{len(token)}", value)
 
 
+async def steal_blob(data_root: Path, source: str, image: str, blob: str) -> str:
+    """Request a blob with the node's certificate, and describe the outcome."""
+    record = state_file.load(data_root)
+    assert record is not None
+    contexts = tls_contexts(CertificateDirectory(data_root / "certificates"), record.cluster)
+    managers = [ManagerAddress(*it) for it in record.managers]
+    try:
+        async with (
+            http_session() as session,
+            ManagerClient(session, contexts).read_blob(
+                managers, NodeId(source), image, blob
+            ) as chunks,
+        ):
+            return f"received {sum([len(chunk) async for chunk in chunks])} bytes"
+    except ClusterError as error:
+        return repr(error)
+
+
 if __name__ == "__main__":
-    asyncio.run(impersonate_node(Path(sys.argv[1]), sys.argv[2]))
+    if sys.argv[2] == "steal":
+        sys.stdout.write(asyncio.run(steal_blob(Path(sys.argv[1]), *sys.argv[3:])))
+    else:
+        asyncio.run(impersonate_node(Path(sys.argv[1]), sys.argv[2]))

@@ -73,6 +73,7 @@ def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
         options=spec.options,
         log_driver=spec.log_driver,
         registry_auth=spec.registry_auth,
+        is_image_local=spec.is_image_local,
         init_hosts=(*((address, name) for address in addresses), *hosts),
         dns_servers=(dns.servers or node.resolvers) if is_on_host else (CLUSTER_DNS,),
         dns_search=tuple(domain for domain in dns.search if domain != "."),

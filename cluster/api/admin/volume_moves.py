@@ -35,10 +35,11 @@ from cluster.control.volume_moves import LEASE_S, check_move, volume_group
 from cluster.model.container import is_container_image
 from cluster.model.errors import ClusterError, ConflictError, InvalidArgumentError, UnavailableError
 from cluster.model.ids import new_id
+from cluster.model.local_image import digest_of
 from cluster.model.node import Availability, Node, NodeState
 from cluster.model.task import Task, TaskState, slot_name
 from cluster.model.volume import VolumeMove
-from cluster.state.changes import AdvanceMove, BeginMove, MoveStep
+from cluster.state.changes import AdvanceMove, BeginMove, GrantImage, MoveStep
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from cluster.state.volume_moves import running_users
@@ -223,14 +224,17 @@ class _Mover:
     async def _pull_images(self) -> None:
         """Pull the images of the volume's tasks on the target before the tasks are stopped."""
         snapshot = self._backend.snapshot()
-        logins = {
-            service.spec.task.image: service.spec.task.registry_auth
+        specs = {
+            service.spec.task.image: service.spec.task
             for user in filter(is_live, running_users(snapshot, self._move))
             if (service := snapshot.services.get(user.service))
         }
-        for image in filter(is_container_image, sorted(logins)):
+        for image in filter(is_container_image, sorted(specs)):
             await self._report(MoveProgress(f"Pulling {image.partition('@')[0]}"))
-            await self._target.post(IMAGE_PATH, ImageRequest(image, logins[image]))
+            auth, is_local = specs[image].registry_auth, specs[image].is_image_local
+            if is_local:
+                await self._backend.propose([GrantImage(digest_of(image), self._target.id)])
+            await self._target.post(IMAGE_PATH, ImageRequest(image, auth, is_local))
 
     async def _stop_users(self) -> None:
         move = self._move

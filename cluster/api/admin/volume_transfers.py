@@ -56,6 +56,8 @@ class ImageRequest(msgspec.Struct):
 
     image: str
     auth: str
+    is_local: bool = False
+    """Whether the image is in no registry, so that it must come from another node."""
 
 
 class VolumeTransferRoutes:
@@ -119,15 +121,21 @@ class VolumeTransferRoutes:
         """
         try:
             image_request = msgspec.convert(await read_body_untrusted(request), ImageRequest)
-            pull = self._backend.images.ensure(
-                image_request.image, image_request.auth, is_restart=True
-            )
-            await while_connected(request, pull)
+            await while_connected(request, self._obtain(image_request))
         except msgspec.ValidationError as error:
             raise InvalidArgumentError(f"invalid image request: {error}") from error
         except ImageError as error:
             raise ConflictError(f"failed to pull the image: {error}") from error
         return json_response(None)
+
+    async def _obtain(self, wanted: ImageRequest) -> None:
+        if not wanted.is_local:
+            await self._backend.images.ensure(wanted.image, wanted.auth, is_restart=True)
+            return
+        local = self._backend.local_tasks()
+        if local is None or local.images is None:
+            raise ImageError("this node is still starting")
+        await local.images.ensure(wanted.image, "", lambda _: None, is_local=True)
 
     async def open_staging(self, request: web.Request) -> web.StreamResponse:
         """Create the temporary directory that receives the volumes of one move.

@@ -24,6 +24,7 @@ from cluster.model.ids import NodeId, TaskId
 from cluster.model.standalone import ProcessHistory
 from cluster.model.task import Task
 from cluster.runtime.base import Exec, ExecSpec, Runtime
+from cluster.runtime.container import ImageProvider
 from cluster.volumes.store import VolumeStore
 from dataplane.driver import Tunnel
 
@@ -125,6 +126,8 @@ class LocalTasks:
     """Returns whether a task's interfaces match its networks, and are ready for traffic."""
     volumes: Callable[[TaskId], Mapping[str, tuple[str, Path]]] = lambda _: {}
     """Returns the name and the host directory of each of a task's volumes, by mount target."""
+    images: ImageProvider | None = None
+    """Provides the images of tasks, including those that only other nodes have."""
 
     @property
     def with_guests(self) -> Assignment:

@@ -21,8 +21,9 @@ from cluster.model.generic_resources import GenericResource
 from cluster.model.https import Https
 from cluster.model.ids import NetworkId, ServiceId
 from cluster.model.labels import ALLOW_LABEL
+from cluster.model.local_image import ImageCopies, digest_of
 from cluster.model.meta import Meta
-from cluster.model.node import NodeState
+from cluster.model.node import NodeState, node_name
 from cluster.model.secret_config import FileKind
 from cluster.model.service import (
     EndpointMode,
@@ -37,6 +38,7 @@ from cluster.model.service import (
 from cluster.model.task import TaskState, is_ended
 from cluster.state.https import acme_certificate
 from cluster.state.sites import serving_problem
+from cluster.state.local_images import copies_wanted, live_copies, local_specs
 from cluster.state.snapshot import Snapshot
 from dataplane.access import shortened
 
@@ -79,6 +81,8 @@ def service_view(
         view["HttpsError"] = problem
     if ALLOW_LABEL in service.spec.labels:
         view["AccessPolicy"] = _access_policy(service.spec, snapshot)
+    if images := dict.fromkeys(spec.image for spec in local_specs(service)):
+        view["ImageCopies"] = [_image_copies(image, snapshot) for image in images]
     if service.spec.mode.is_job:
         view["JobStatus"] = {
             "JobIteration": {"Index": service.spec_version},
@@ -89,6 +93,19 @@ def service_view(
     if status is not None:
         view["ServiceStatus"] = status
     return view
+
+
+def _image_copies(image: str, snapshot: Snapshot) -> Json:
+    """Return the nodes that have a verified copy of a local image, and those that should."""
+    live = live_copies(snapshot, digest_of(image))
+    assigned = snapshot.image_copies.get(digest_of(image), ImageCopies(image)).assigned
+    names = {it: node_name(snapshot.nodes[it]) for it in assigned if it in snapshot.nodes}
+    return {
+        "Image": image,
+        "Nodes": sorted(name for node, name in names.items() if node in live),
+        "Pending": sorted(name for node, name in names.items() if node not in live),
+        "Wanted": copies_wanted(snapshot),
+    }
 
 
 def _access_policy(spec: ServiceSpec, snapshot: Snapshot) -> Json:

@@ -26,6 +26,7 @@ from cluster.api.engine.images import emit_image_event, image_reference
 from cluster.api.engine.progress import Report, layer_message, stream_progress
 from cluster.api.http.request import Route, json_response, query_flag, read_body_untrusted
 from cluster.api.http.streaming import abort_on_error, stream, while_connected
+from cluster.api.local_images.tags import publish_tags
 from cluster.api.swarm.registries import registry_auth
 from cluster.images.catalog import Entry
 from cluster.images.image import ImageError, OnProgress, Progress
@@ -233,6 +234,7 @@ class ImageTransferRoutes:
         entries = await load(self._backend.images, staging, images, layers, on_progress)
         for image in images:
             emit_image_event(self._backend, "load", image.id)
+        await publish_tags(self._backend, [name for image in images for name in image.names])
         return entries
 
     def _create_staging(self) -> Staging:

@@ -14,12 +14,14 @@ from fnmatch import fnmatchcase
 
 from aiohttp import web
 
+from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import read_until_filter_untrusted
 from cluster.api.docker_json.image import created_at, history_view, image_summaries, image_view
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.request import Route, json_response, query_flag
+from cluster.api.local_images.tags import publish_tags, sync_tags
 from cluster.images.gc import GarbageCollector, RemovalResult
 from cluster.images.inventory import StoredImage, find
 from cluster.images.reference import Reference, parse_reference
@@ -33,7 +35,7 @@ _PRUNE_FILTERS = frozenset({"dangling", "label", "label!", "until"})
 class ImageRoutes:
     """Handlers that list, inspect, tag and remove this node's images."""
 
-    def __init__(self, backend: LocalNode) -> None:
+    def __init__(self, backend: StoreAndLocal) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
@@ -86,6 +88,7 @@ class ImageRoutes:
             raise InvalidArgumentError("refusing to create a tag with a digest reference")
         await self._backend.images.tag(image, name)
         emit_image_event(self._backend, "tag", image.id, name.familiar())
+        await publish_tags(self._backend, [name])
         return web.Response(status=201)
 
     async def delete(self, request: web.Request) -> web.Response:
@@ -94,6 +97,7 @@ class ImageRoutes:
         is_forced = query_flag(request, "force")
         removed = await asyncio.to_thread(collector.remove, name, is_forced=is_forced)
         self._emit_removed(removed)
+        await sync_tags(self._backend)
         return json_response(_removed_view(removed))
 
     async def prune(self, request: web.Request) -> web.Response:
@@ -111,6 +115,7 @@ class ImageRoutes:
         self._emit_removed(removed)
         reclaimed = {"reclaimed": str(removed.freed_bytes)}
         self._backend.local_events.emit("image", "prune", "", reclaimed)
+        await sync_tags(self._backend)
         return json_response(
             {
                 "ImagesDeleted": _removed_view(removed) or None,

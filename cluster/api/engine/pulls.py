@@ -6,11 +6,13 @@ from functools import partial
 
 from aiohttp import web
 
-from cluster.api.backend.local_node import LocalNode
+from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.docker_json.fields import Json
 from cluster.api.engine.images import emit_image_event, image_reference
 from cluster.api.engine.progress import Report, layer_message, stream_progress
 from cluster.api.http.request import Route
+from cluster.api.local_images.pinning import check_pullable
+from cluster.api.local_images.tags import sync_tags
 from cluster.api.swarm.registries import api_error_for, registry_auth
 from cluster.images.image import ImageError, ImageNotFoundError, Progress
 from cluster.images.reference import Reference
@@ -21,7 +23,7 @@ from cluster.model.node import go_architecture
 class PullRoutes:
     """The handler that pulls an image and streams the progress to the client."""
 
-    def __init__(self, backend: LocalNode) -> None:
+    def __init__(self, backend: StoreAndLocal) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
@@ -33,6 +35,7 @@ class PullRoutes:
 
         Raises:
             NotFoundError: If the image does not exist or access to it is denied.
+            ConflictError: If the name belongs to a local image on another manager.
             UnimplementedError: If the request is an import, or is for all tags or another platform.
         """
         query = request.query
@@ -45,6 +48,7 @@ class PullRoutes:
         if not query.get("tag") and ":" not in source.rpartition("/")[2]:
             raise UnimplementedError("`docker pull --all-tags` is not supported: specify a tag")
         self._check_platform(query.get("platform", ""))
+        check_pullable(self._backend, name)
         return await stream_progress(request, partial(self._pull, name, registry_auth(request)))
 
     def _check_platform(self, platform: str) -> None:
@@ -68,6 +72,7 @@ class PullRoutes:
         except ImageError as failure:
             raise api_error_for(failure) from failure
         emit_image_event(self._backend, "pull", name.familiar(), name.familiar_name)
+        await sync_tags(self._backend)
         is_new = before is None or before.digest != image.digest
         status = "Downloaded newer image" if is_new else "Image is up to date"
         report({"status": f"Digest: {image.digest}"})

@@ -6,15 +6,18 @@ Docker's clients use `/distribution` to pin images: `service create nginx` becom
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from aiohttp import web
 
-from cluster.api.backend.local_node import LocalNode
+from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.container_spec import read_image
-from cluster.api.docker_json.fields import Fields
+from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.request_keys import AUTH_CONFIG
 from cluster.api.http.errors import UnauthorizedError
 from cluster.api.http.request import Route, json_response, read_body_untrusted
+from cluster.api.local_images.pinning import find_local
 from cluster.images.image import (
     AccessDeniedError,
     ImageError,
@@ -32,6 +35,7 @@ from cluster.model.errors import (
     UnavailableError,
     UnimplementedError,
 )
+from cluster.model.service import Platform
 
 _AUTH_HEADER = "X-Registry-Auth"
 
@@ -39,7 +43,7 @@ _AUTH_HEADER = "X-Registry-Auth"
 class RegistryRoutes:
     """Handles requests that query an image registry on behalf of the client."""
 
-    def __init__(self, backend: LocalNode) -> None:
+    def __init__(self, backend: StoreAndLocal) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
@@ -63,23 +67,22 @@ class RegistryRoutes:
                 f"{name} is not a registry image: its tasks run programs from the host"
             )
         reference = parse_reference(name)
+        store, local = self._backend.images, await find_local(self._backend, reference)
+        if local is not None and not store.local(local.reference):  # only other nodes have it
+            return _distribution_response({"digest": local.reference.digest}, local.platforms)
         try:
-            offer = await self._backend.images.resolve(reference, registry_auth(request))
+            if local is None:
+                offer = await store.registry.describe(reference, registry_auth(request))
+            else:
+                offer = await store.resolve(local.reference)
         except ImageError as failure:
             raise api_error_for(failure) from failure
-        return json_response(
-            {
-                "Descriptor": {
-                    "mediaType": offer.media_type,
-                    "digest": offer.digest,
-                    "size": offer.size_bytes,
-                },
-                "Platforms": [
-                    {"architecture": platform.architecture, "os": platform.os}
-                    for platform in offer.platforms
-                ],
-            }
-        )
+        descriptor: Json = {
+            "mediaType": offer.media_type,
+            "digest": offer.digest,
+            "size": offer.size_bytes,
+        }
+        return _distribution_response(descriptor, offer.platforms)
 
     async def login(self, request: web.Request) -> web.Response:
         """Handle `POST /auth`: verify credentials with a registry. The node does not store them.
@@ -113,6 +116,11 @@ class RegistryRoutes:
         raise UnimplementedError(
             "'docker search' is not supported: see https://hub.docker.com/search"
         )
+
+
+def _distribution_response(descriptor: Json, platforms: Iterable[Platform]) -> web.Response:
+    listed = [{"architecture": it.architecture, "os": it.os} for it in platforms]
+    return json_response({"Descriptor": descriptor, "Platforms": listed})
 
 
 def registry_auth(request: web.Request) -> str:

@@ -8,7 +8,7 @@ from functools import partial
 from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
-from cluster.api.backend.cluster_store import ClusterStore
+from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.node_context import EngineInfo
 from cluster.api.docker_json.canonical import unknown_key_warnings
 from cluster.api.docker_json.fields import Json
@@ -33,6 +33,7 @@ from cluster.api.http.request import (
     read_body_untrusted,
     require_manager,
 )
+from cluster.api.local_images.pinning import with_local_image
 from cluster.api.swarm.access_warnings import access_warnings
 from cluster.api.swarm.capability_warnings import capability_warnings
 from cluster.api.swarm.hostnames import certificate_warnings, check_hostnames
@@ -50,6 +51,7 @@ from cluster.api.swarm.volume_bindings import (
 from cluster.control.admission import check_ingress, check_ports
 from cluster.control.constraints import parse_constraints
 from cluster.images.reference import is_same_registry
+from cluster.images.store import ImageStore
 from cluster.model.access import check_access_labels
 from cluster.model.balance import check_balance_label
 from cluster.model.errors import (
@@ -71,7 +73,7 @@ _FILTERS = frozenset({"id", "label", "mode", "name", "runtime"})
 class ServiceRoutes:
     """Handles requests to list, inspect, create, update and delete services."""
 
-    def __init__(self, backend: ClusterStore) -> None:
+    def __init__(self, backend: StoreAndLocal) -> None:
         self._backend = backend
         self._barrier = FaultBarrier("services")
 
@@ -121,7 +123,9 @@ class ServiceRoutes:
             body[name] = f"service-{service_id[:8]}"
         snapshot = await fresh_snapshot(self._backend)
         body, warnings = without_wildcard_addresses(body, snapshot)
-        spec = _with_auth(_resolve(read_service_spec(body), snapshot), registry_auth(request))
+        spec = _resolve(read_service_spec(body), snapshot)
+        spec = with_local_image(spec, snapshot, self._backend.images)
+        spec = _with_auth(spec, registry_auth(request))
         is_dry_run = query_flag(request, DRY_RUN)
         _check(spec, service_id, snapshot, self._backend.now(), is_dry_run=is_dry_run)
         warnings += _warnings(spec, snapshot, self._backend.engine_info())
@@ -159,6 +163,7 @@ class ServiceRoutes:
             auth=auth,
             auth_from=auth_from,
             is_dry_run=is_dry_run,
+            images=self._backend.images,
         )
         spec = change.service.spec
         warnings += _warnings(spec, snapshot, self._backend.engine_info())
@@ -185,6 +190,7 @@ def update_change(
     auth: str = "",
     auth_from: str = "",
     is_dry_run: bool = False,
+    images: ImageStore | None = None,
 ) -> PutService:
     """Validate a service update or rollback, and return the change that applies it.
 
@@ -196,6 +202,7 @@ def update_change(
         auth: New `X-Registry-Auth` credentials. If empty, existing credentials are kept.
         auth_from: Source of the kept credentials: `spec` (the default) or `previous-spec`.
         is_dry_run: Tolerate HTTPS secrets that do not exist yet.
+        images: This manager's image store, in which names of local images are also looked up.
 
     Raises:
         ClusterError: If the spec is invalid or conflicts with the cluster state.
@@ -203,7 +210,7 @@ def update_change(
     if body is None:
         spec = _previous(service)
     else:
-        spec = _resolve(read_service_spec(body), snapshot)
+        spec = with_local_image(_resolve(read_service_spec(body), snapshot), snapshot, images)
         if with_sorted_maps(spec.task) == with_sorted_maps(service.spec.task):
             spec = replace(spec, task=service.spec.task)  # another order must not replace the tasks
         spec = _with_auth(spec, auth or _kept_auth(service, auth_from, spec.task.image))

@@ -14,6 +14,8 @@ from cluster.api.backend.cluster_store import RaftView, Reachability
 from cluster.api.backend.interfaces import Backend
 from cluster.api.docker_json.run_spec import validate_container
 from cluster.api.engine.events import EventRoutes
+from cluster.api.local_images.blobs import BlobRelay
+from cluster.api.local_images.tags import keep_tags_current
 from cluster.api.server import make_worker_app
 from cluster.ca.certificates import PeerIdentity
 from cluster.ca.tls import TlsContexts
@@ -34,6 +36,7 @@ from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.host_port import host_port, split_host_port
 from cluster.model.ids import NodeId
 from cluster.node.manager.acme_certificates import AcmeCertificates
+from cluster.node.manager.image_copies import ImageCopyMonitor
 from cluster.node.manager.leader import Leader
 from cluster.node.manager.leader_health import LeaderHealthCheck
 from cluster.node.manager.voter_cleanup import remove_stale_voters
@@ -180,6 +183,8 @@ class Manager:
             hand_over=self.raft.transfer_leadership,
         )
         self._events = EventRoutes(backend)
+        self._backend = backend
+        self._blobs = BlobRelay(backend)
         tunnel_broker = TunnelBroker(self.sessions.request_tunnel)
         self.nodes = NodeConnector(tunnel_broker, self._reachable_managers, peers.connect_through)
         endpoints = Handlers(
@@ -195,6 +200,7 @@ class Manager:
             propose=self.proposer.propose,
             validate_container=validate_container,
             api=make_worker_app(backend, self._events),
+            serve_blob=self._blobs.serve,
         )
         self._port = ControlPort(
             context=contexts.server,
@@ -225,6 +231,7 @@ class Manager:
                 group.create_task(self._lead())
                 await self._become_member()
                 self.ready.set()
+                group.create_task(keep_tags_current(self._backend))
                 await self._apply_autolock()
         finally:
             await self._port.close()
@@ -403,6 +410,7 @@ class Manager:
         async with TaskGroup() as group:
             group.create_task(leader.run())
             group.create_task(AcmeCertificates(self.replica, self.proposer, self._clock).run())
+            group.create_task(ImageCopyMonitor(self._backend, self._blobs).run())
             group.create_task(remove_stale_voters(self.replica, self.raft))
 
     def _liveness_inputs(self, started_at: float) -> LivenessInputs:

@@ -28,11 +28,14 @@ from cluster.dispatch.channel import Channel
 from cluster.dispatch.client import ClientStats, SessionClient
 from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import ManagerAddress, Registration
+from cluster.images.peers.fetch import PeerFetcher
+from cluster.images.peers.keeper import CopyKeeper
+from cluster.images.peers.provider import ClusterImages
 from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId, TaskId
-from cluster.model.node import NodeDescription
+from cluster.model.node import NodeDescription, go_architecture
 from cluster.model.task import Task, TaskStatus
 from cluster.node.member.addresses import gossip_host, is_behind_nat
 from cluster.node.member.conditions import ConditionMonitor, ConditionStats
@@ -73,6 +76,7 @@ logger = logging.getLogger(__name__)
 
 WORKER_DIRECTORY = "worker"
 TASKS_DIRECTORY = "tasks"
+COPIES_FILE = "image-copies.json"
 REGISTER_AGAIN_S = 10.0
 """Minimum interval at which a node reconnects to a manager to send its changed description.
 
@@ -119,7 +123,7 @@ class AgentStats:
 class Agent:
     """Runs a member's manager session, gossip peer, tasks and data plane."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0915  (one statement per component)
         self,
         *,
         config: NodeConfig,
@@ -166,9 +170,14 @@ class Agent:
         self._on_cluster_info = on_cluster_info
         self._clock = clock
         self._rng = rng
+        fetcher = PeerFetcher(images, self.managers, go_architecture(platform.machine()))
+        self._copies = CopyKeeper(
+            images, fetcher, record.node, self._worker_directory / COPIES_FILE
+        )
+        self._images = ClusterImages(images, fetcher)
         self.runtime = SupervisedRuntime(
             config.data_root / TASKS_DIRECTORY,
-            images=images,
+            images=self._images,
             mounts=TaskMounts(volumes, socket=config.api_socket, private=config.private),
             hidden=config.private,
             shared=config.shared,
@@ -251,6 +260,7 @@ class Agent:
             group.create_task(self._proxy.run())
             group.create_task(worker.run())
             group.create_task(start_stopped(worker.saved_tasks(), self.managers.change_container))
+            group.create_task(self._copies.run())
             group.create_task(self.runtime.watch_disk())
             group.create_task(self.driver.run())
             group.create_task(self._invalidate())
@@ -429,6 +439,7 @@ class Agent:
             worker.sandbox,
             has_networks=worker.has_networks,
             volumes=self._volumes.used_by,
+            images=self._images,
         )
 
     # Callbacks of the manager session.
@@ -447,6 +458,7 @@ class Agent:
         await self._running.wait()
         if self.worker is not None:
             self.worker.set_assignment(assignment)
+        self._copies.assign(assignment.images.values())
         self._network_names = _network_names(assignment)
         self._disconnected_at = None
         self.has_session.set()

@@ -9,7 +9,7 @@ join` are the fallback.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from random import Random
@@ -112,6 +112,22 @@ class ManagerConnections:
     async def request_removal(self, removal: VolumeRemoval) -> RemovalPermit:
         """Request a manager's permission to delete one of this node's volumes."""
         return await self._client.request_removal(self._managers, removal)
+
+    async def image_sources(self, image: str) -> Sequence[NodeId]:
+        """Return the nodes that may have the image with this digest, best first."""
+        return await self._client.image_sources(self._by_preference(), image)
+
+    def read_blob(
+        self, source: NodeId, image: str, blob: str
+    ) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
+        """Return a context manager for the unverified chunks of a blob on the node `source`."""
+        # A manager serves its own blobs without a relay.
+        managers = sorted(self._by_preference(), key=lambda it: it.node != source)
+        return self._client.read_blob(managers, source, image, blob)
+
+    def _by_preference(self) -> list[ManagerAddress]:
+        """Return the managers, starting with the session's, which is most likely to be up."""
+        return list(dict.fromkeys(filter(None, (self._session_manager, *self._managers))))
 
     async def _open_session_at(self, manager: NodeId, host: str, port: int) -> Channel:
         self._session_manager = ManagerAddress(manager, host_port(host, port))

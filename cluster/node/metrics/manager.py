@@ -12,6 +12,7 @@ from cluster.model.conditions import Condition
 from cluster.model.node import NodeState, current_conditions
 from cluster.model.service import RestartCondition
 from cluster.model.task import TaskState
+from cluster.state.local_images import copies_wanted, images_in_use, live_copies
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 
@@ -309,5 +310,18 @@ CLUSTER: tuple[Metric[Snapshot], ...] = (
         "Tasks in the cluster by state, including the task history.",
         _tasks,
         ("state",),
+    ),
+    Metric(
+        MetricKind.GAUGE,
+        "hivewire_cluster_image_copies",
+        "Verified copies on live nodes of each image that services use and that is in no registry.",
+        lambda s: {image: len(live_copies(s, i)) for i, image in images_in_use(s).items()},
+        ("image",),
+    ),
+    Metric(
+        MetricKind.GAUGE,
+        "hivewire_cluster_image_copies_wanted",
+        "Copies that each such image should have: 2, or 1 in a cluster with a single node.",
+        copies_wanted,
     ),
 )

@@ -215,6 +215,7 @@ class Manager:
             propose=world.proposer.propose,
             validate_container=validate_container,
             api=self.api(),
+            serve_blob=self._serve_blob,
         )
         self.port = ControlPort(
             context=self.contexts.server,
@@ -239,6 +240,9 @@ class Manager:
         application = web.Application()
         application.router.add_get("/{path:.+}", say)
         return application
+
+    async def _serve_blob(self, request: web.Request, _node: NodeId) -> web.Response:
+        return web.Response(body=request.match_info["blob"].encode())
 
     async def _forward(self, report: LivenessReport) -> None:
         self.forwarded.append(report)

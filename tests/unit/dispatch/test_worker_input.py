@@ -175,12 +175,13 @@ SAMPLES: list[Any] = [
 ]
 FROM_MANAGERS = {
     r.JoinResponse, r.RenewResponse, r.RaftJoinRequest, r.RaftJoinResponse, r.LivenessReport,
-    r.LogQuery, r.LogPage, r.ErrorBody, RemovalPermit,
+    r.LogQuery, r.LogPage, r.ErrorBody, RemovalPermit, r.ImageSources,
 }  # fmt: skip
 ROUTES = {
     r.JOIN_PATH, r.RENEW_PATH, r.SESSION_PATH, r.CONTAINERS_PATH,  # see SAMPLES
     r.VOLUME_REMOVAL_PATH,  # see SAMPLES
     r.DIAL_BACK_PATH,  # reports in SAMPLES; HTTP in api/test_node_client.py
+    r.IMAGE_SOURCES_PATH, r.IMAGE_BLOB_PATH,  # see test_image_access.py
     r.CA_PATH, r.API_PATH,  # read-only; see api/test_forwarding.py
     r.RAFT_JOIN_PATH, r.LIVENESS_PATH, r.LOGS_PATH, r.NODE_API_PATH,  # managers only
 }  # fmt: skip

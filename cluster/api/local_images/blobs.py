@@ -1,0 +1,169 @@
+"""Serves the blobs of stored images to managers, and relays them to other nodes.
+
+    node ── control port ──► manager (`BlobRelay`) ── reverse tunnel ──► source (`BlobRoutes`)
+
+Invariant: a blob is served only as part of an image that contains it. The manager checks that the
+image is assigned to the node (`cluster.dispatch.handlers`), and the node verifies the content.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import BinaryIO
+
+import msgspec
+from aiohttp import web
+
+from cluster.api.backend.interfaces import StoreLocalAndRemote
+from cluster.api.http.node_api import NodeApi
+from cluster.api.http.request import Route, json_response, read_body_untrusted
+from cluster.api.http.streaming import Write, stream_written, while_connected
+from cluster.dispatch.connections import IMAGE_CONNECTIONS_MAX, NODE_DIAL_BACKS_MAX
+from cluster.images.peers.holdings import complete_images, open_blob
+from cluster.model.errors import (
+    ClusterError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    NotFoundError,
+    UnavailableError,
+)
+from cluster.model.ids import NodeId
+
+BLOB_PATH = "/hivewire/image-copies/{image}/blobs/{blob}"
+CHECK_PATH = "/hivewire/image-copies/check"
+CHUNK_BYTES = 512 * 1024
+RELAYS_PER_SOURCE_MAX = NODE_DIAL_BACKS_MAX // 2
+"""Maximum concurrent relayed downloads from one node. Half of its tunnels remain for exec."""
+STALLED_S = 60.0
+"""Time after which a download ends if the receiver accepts no data."""
+
+
+class CopyCheck(msgspec.Struct):
+    """The digests of the images to check, or in the response, of those that are stored."""
+
+    images: list[str]
+
+
+class BlobRoutes:
+    """The routes through which managers read and check this node's images."""
+
+    def __init__(self, backend: StoreLocalAndRemote) -> None:
+        self._backend = backend
+
+    def routes(self) -> list[Route]:
+        """Return the `/hivewire/image-copies` routes."""
+        return [Route("GET", BLOB_PATH, self.blob), Route("POST", CHECK_PATH, self.check)]
+
+    async def blob(self, request: web.Request) -> web.StreamResponse:
+        """Send one blob of an image.
+
+        Raises:
+            NotFoundError: If the image is not stored, or the blob is not part of it.
+        """
+        image, blob = request.match_info["image"], request.match_info["blob"]
+        async with _read_stored(self._backend, image, blob) as chunks:
+            return await _send(request, chunks)
+
+    async def check(self, request: web.Request) -> web.Response:
+        """Respond with those images of a `CopyCheck` whose blobs are all stored.
+
+        Raises:
+            InvalidArgumentError: If the body is not a `CopyCheck`.
+        """
+        try:
+            asked = msgspec.convert(await read_body_untrusted(request), CopyCheck)
+        except msgspec.ValidationError as error:
+            raise InvalidArgumentError(f"invalid image check: {error}") from error
+        found = await asyncio.to_thread(complete_images, self._backend.images, asked.images)
+        return json_response({"images": sorted(found)})
+
+
+class BlobRelay:
+    """Passes blobs from any node to the nodes that download them through this manager."""
+
+    def __init__(self, backend: StoreLocalAndRemote) -> None:
+        self._backend = backend
+        self._downloads = Counter[NodeId]()
+        self._relays: dict[NodeId, asyncio.Semaphore] = {}
+
+    async def serve(self, request: web.Request, node: NodeId) -> web.StreamResponse:
+        """Respond to a request for `IMAGE_BLOB_PATH` that `node` is authorized to make.
+
+        Raises:
+            FailedPreconditionError: If the node has too many downloads.
+            NotFoundError: If the source is unreachable or does not have the blob.
+        """
+        if self._downloads[node] >= IMAGE_CONNECTIONS_MAX:
+            raise FailedPreconditionError(
+                f"too many image downloads: the limit is {IMAGE_CONNECTIONS_MAX} per node"
+            )
+        source, image, blob = (request.match_info[it] for it in ("source", "image", "blob"))
+        self._downloads[node] += 1
+        try:
+            async with AsyncExitStack() as stack:
+                opening = stack.enter_async_context(self.read_blob(NodeId(source), image, blob))
+                try:
+                    chunks = await while_connected(request, opening)
+                except ConnectionResetError:
+                    raise UnavailableError("the node abandoned the download") from None
+                except ClusterError as error:  # other managers would fail too, so it is final
+                    raise NotFoundError(str(error)) from error
+                return await _send(request, chunks)
+        finally:
+            self._downloads -= Counter([node])
+
+    @asynccontextmanager
+    async def read_blob(
+        self, source: NodeId, image: str, blob: str
+    ) -> AsyncGenerator[AsyncIterator[bytes]]:
+        """Yield the unverified chunks of a blob of the image `image` on the node `source`.
+
+        Raises:
+            ClusterError: If the source is unreachable or does not have the blob. The error may be
+                inside an exception group.
+        """
+        if source == self._backend.membership().node:
+            async with _read_stored(self._backend, image, blob) as chunks:
+                yield chunks
+            return
+        nodes = self._backend.snapshot().nodes
+        if source not in nodes:
+            raise NotFoundError(f"node {source} not found")
+        self._relays = {node: it for node, it in self._relays.items() if node in nodes}
+        async with (
+            self._relays.setdefault(source, asyncio.Semaphore(RELAYS_PER_SOURCE_MAX)),
+            NodeApi(self._backend, nodes[source]).request(
+                "GET", BLOB_PATH.format(image=image, blob=blob)
+            ) as chunks,
+        ):
+            yield chunks
+
+
+@asynccontextmanager
+async def _read_stored(
+    backend: StoreLocalAndRemote, image: str, blob: str
+) -> AsyncGenerator[AsyncIterator[bytes]]:
+    with await asyncio.to_thread(open_blob, backend.images, image, blob) as file:
+        yield _chunks(file)
+
+
+async def _chunks(file: BinaryIO) -> AsyncIterator[bytes]:
+    while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
+        yield chunk
+
+
+async def _send(request: web.Request, chunks: AsyncIterator[bytes]) -> web.StreamResponse:
+    """Send a blob. If it ends early, the receiver notices by its digest."""
+
+    async def copy(write: Write) -> None:
+        async for chunk in chunks:
+            try:
+                async with asyncio.timeout(STALLED_S):
+                    await write(chunk)
+            except TimeoutError:
+                raise UnavailableError("the receiver of the blob has stalled") from None
+
+    return await stream_written(request, {"Content-Type": "application/octet-stream"}, copy)

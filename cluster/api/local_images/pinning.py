@@ -1,0 +1,153 @@
+"""Resolves the image of a service to a local image, if its name belongs to one.
+
+The manager does this for every client, because some send tags without digests, and a node cannot
+resolve the tag of a local image.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+import msgspec
+
+from cluster.api.backend.interfaces import StoreAndLocal
+from cluster.api.docker_json.fields import as_object
+from cluster.api.local_images.tags import stored_tag
+from cluster.images.inventory import is_image_id
+from cluster.images.reference import Reference, parse_reference
+from cluster.images.store import ImageStore
+from cluster.model.container import is_container_image
+from cluster.model.errors import ConflictError, UnavailableError
+from cluster.model.ids import NodeId
+from cluster.model.local_image import ImageTag
+from cluster.model.node import node_name
+from cluster.model.service import Platform, ServiceSpec, TaskSpec
+from cluster.state.snapshot import Snapshot
+
+
+@dataclass(frozen=True, slots=True)
+class LocalImage:
+    """The result of resolving a name to a local image."""
+
+    reference: Reference
+    """The name with the image's digest."""
+    platforms: tuple[Platform, ...]
+    """The image's platform, or nothing if it is unknown."""
+
+
+async def find_local(backend: StoreAndLocal, name: Reference) -> LocalImage | None:
+    """Resolve a name like `resolve_local`, with the most recent state that this node can get."""
+    try:
+        snapshot = await backend.fresh_snapshot()
+    except UnavailableError:
+        snapshot = backend.snapshot()
+    return resolve_local(name, snapshot, backend.images)
+
+
+def check_pullable(backend: StoreAndLocal, name: Reference) -> None:
+    """Check that a pull does not request another manager's local image from a registry.
+
+    `docker run` pulls every image that its node lacks, and anyone might own the name there.
+
+    Raises:
+        ConflictError: If the name is a tag that was loaded on another manager.
+    """
+    snapshot = backend.snapshot()
+    tag = snapshot.image_tags.get(str(name.tagged))
+    if tag is None or not tag.digest or name.digest not in ("", tag.digest):
+        return
+    if tag.node != backend.membership().node and not backend.images.local(name.tagged):
+        owner = snapshot.nodes.get(tag.node)
+        raise ConflictError(
+            f"image {name.familiar()} is in no registry: it was loaded on node "
+            f"{node_name(owner) if owner else tag.node}. Use it in a service, or load it on this "
+            "node too. To replace it with a registry's image, pull it on that node"
+        )
+
+
+def resolve_local(
+    name: Reference, snapshot: Snapshot, store: ImageStore | None
+) -> LocalImage | None:
+    """Return the local image that `name` refers to, or None if it refers to a registry.
+
+    Args:
+        name: A reference with a tag, a digest or both.
+        snapshot: The cluster state.
+        store: This manager's store, whose tags may not be recorded yet.
+    """
+    if name.digest:
+        return _resolve_digest(name, snapshot, store)
+    tag = snapshot.image_tags.get(str(name)) or _stored(store, name)
+    if tag is not None:
+        return LocalImage(replace(name, digest=tag.digest), (tag.platform,)) if tag.digest else None
+    # The tag is gone, but must not reach a registry while a service uses it.
+    for used, spec in _pinned_specs(snapshot):
+        if spec.is_image_local and used.tagged == name:
+            return LocalImage(used, spec.placement.platforms)
+    return None
+
+
+def _resolve_digest(
+    name: Reference, snapshot: Snapshot, store: ImageStore | None
+) -> LocalImage | None:
+    for tag in (*snapshot.image_tags.values(), _stored(store, name.pinned)):
+        if tag is not None and tag.digest == name.digest:
+            return LocalImage(name, (tag.platform,))
+    for used, spec in _pinned_specs(snapshot):
+        if used.pinned == name.pinned:
+            return LocalImage(name, spec.placement.platforms) if spec.is_image_local else None
+    # An earlier version of a local tag, which some manager may still have.
+    is_local = name.tag and resolve_local(name.tagged, snapshot, store)
+    return LocalImage(name, ()) if is_local else None
+
+
+def _stored(store: ImageStore | None, name: Reference) -> ImageTag | None:
+    return None if store is None else stored_tag(store, NodeId(""), name)
+
+
+def _named(image: str, store: ImageStore | None) -> Reference | None:
+    """Parse a service's image. An image ID yields the name of that local image, if it is stored."""
+    if not is_container_image(image):
+        return None
+    if not is_image_id(image):
+        return parse_reference(image)
+    prefix = f"sha256:{image.removeprefix('sha256:')}"
+    entries = () if store is None else store.catalog.entries()
+    found = [it for it, _ in entries if it.is_local and it.config.startswith(prefix)]
+    is_unique = len({it.config for it in found}) == 1
+    return replace(found[0].reference, tag="", digest=found[0].digest) if is_unique else None
+
+
+def _pinned_specs(snapshot: Snapshot) -> Iterator[tuple[Reference, TaskSpec]]:
+    """Yield the task specs whose images have digests: newest first, and rollback versions last."""
+    services = sorted(snapshot.services.values(), key=lambda it: -it.meta.updated_at)
+    for spec in (*(it.spec for it in services), *(it.previous_spec for it in services)):
+        if spec is not None and "@" in spec.task.image and is_container_image(spec.task.image):
+            yield parse_reference(spec.task.image), spec.task
+
+
+def with_local_image(
+    spec: ServiceSpec, snapshot: Snapshot, store: ImageStore | None
+) -> ServiceSpec:
+    """Return the spec pinned to the digest and platform of its image, if that image is local."""
+    name = _named(spec.task.image, store)
+    found = None if name is None else resolve_local(name, snapshot, store)
+    if found is None:
+        return spec
+    image, platforms = found.reference.familiar(), found.platforms or spec.task.placement.platforms
+    document = as_object(msgspec.json.decode(spec.docker)) or {}
+    template = as_object(document.get("TaskTemplate")) or {}
+    template["ContainerSpec"] = {**(as_object(template.get("ContainerSpec")) or {}), "Image": image}
+    if platforms:
+        listed = [{"Architecture": it.architecture, "OS": it.os} for it in platforms]
+        template["Placement"] = {
+            **(as_object(template.get("Placement")) or {}),
+            "Platforms": listed,
+        }
+    placement = replace(spec.task.placement, platforms=platforms)
+    return replace(
+        spec,
+        task=replace(spec.task, image=image, is_image_local=True, placement=placement),
+        docker=msgspec.json.encode({**document, "TaskTemplate": template}).decode(),
+    )

@@ -1,0 +1,128 @@
+"""Records the tags of this manager's local images in the cluster state.
+
+Every manager then resolves a tag to the same image: the one that was loaded last on any of them.
+The tags of workers are never recorded.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Iterator, Mapping
+
+from cluster.api.backend.interfaces import StoreAndLocal
+from cluster.images.catalog import Entry
+from cluster.images.image import ImageError
+from cluster.images.reference import Reference
+from cluster.images.store import ImageStore
+from cluster.model.errors import ClusterError, UnavailableError
+from cluster.model.ids import NodeId
+from cluster.model.local_image import ImageTag
+from cluster.model.service import Platform
+from cluster.state.changes import SetImageTag
+from cluster.state.features import is_upgraded
+from cluster.state.local_images import images_in_use
+from cluster.state.snapshot import Snapshot
+
+logger = logging.getLogger(__name__)
+
+SYNC_S = 15.0
+"""Interval between comparisons of the store with the recorded tags."""
+
+
+async def publish_tags(backend: StoreAndLocal, names: Collection[Reference]) -> None:
+    """Make all managers resolve tags that were just loaded or set as this manager's store does.
+
+    It does nothing on a worker, or while a node runs the previous release.
+
+    Raises:
+        UnavailableError: If the tags cannot be recorded.
+    """
+    node = _manager_id(backend)
+    if node is None:
+        return
+    tags = {str(it.tagged): stored_tag(backend.images, node, it.tagged) for it in names if it.tag}
+    recorded = backend.snapshot().image_tags
+    changes = [
+        SetImageTag(name, tag or ImageTag("", node))
+        for name, tag in tags.items()
+        if tag is not None or name in recorded
+    ]
+    try:
+        if changes:
+            await backend.propose(changes)
+    except UnavailableError as error:
+        raise UnavailableError(
+            f"the image is stored on this node, but services may not see its tag: {error}. "
+            "Repeat the command when the cluster has a leader"
+        ) from error
+
+
+async def sync_tags(backend: StoreAndLocal) -> None:
+    """Record new tags, and update those that this manager recorded. Failures are only logged."""
+    node = _manager_id(backend)
+    if node is None:
+        return
+    snapshot = backend.snapshot()  # first, so that it is not newer than the store
+    try:
+        stored = await asyncio.to_thread(_stored_tags, backend.images, node)
+        if changes := list(tag_changes(snapshot, node, stored)):
+            await backend.propose(changes)
+    except (ClusterError, OSError) as error:
+        logger.warning("failed to record image tags, will retry: error=%s", error)
+
+
+async def keep_tags_current(backend: StoreAndLocal) -> None:
+    """Run `sync_tags` until canceled. This covers images that were loaded before a promotion."""
+    while True:
+        await sync_tags(backend)
+        await asyncio.sleep(SYNC_S)
+
+
+def tag_changes(
+    snapshot: Snapshot, node: NodeId, stored: Mapping[str, ImageTag]
+) -> Iterator[SetImageTag]:
+    """Yield the changes that bring the recorded tags in line with a manager's store.
+
+    Args:
+        snapshot: The cluster state.
+        node: The manager.
+        stored: All tags in its store. Those of pulled images have no digest.
+    """
+    for name, tag in stored.items():
+        if tag.digest and name not in snapshot.image_tags:
+            yield SetImageTag(name, tag, replaces="")
+    used = images_in_use(snapshot)
+    for name, recorded in snapshot.image_tags.items():
+        current = stored.get(name)
+        is_kept = current is None and recorded.digest in used  # a redeploy must still resolve it
+        if recorded.node == node and current != recorded and not is_kept:
+            yield SetImageTag(name, current, replaces=recorded.digest)
+
+
+def stored_tag(store: ImageStore, node: NodeId, name: Reference) -> ImageTag | None:
+    """Return the local image that `name` refers to in the store of `node`, or None."""
+    entry = store.local(name)
+    return None if entry is None else _tag_of(store, node, entry)
+
+
+def _tag_of(store: ImageStore, node: NodeId, entry: Entry) -> ImageTag | None:
+    if not entry.is_local:
+        return ImageTag("", node)
+    try:
+        description = store.describe(entry)
+    except (ImageError, FileNotFoundError):
+        return None
+    return ImageTag(entry.digest, node, Platform(description.os, description.architecture))
+
+
+def _stored_tags(store: ImageStore, node: NodeId) -> dict[str, ImageTag]:
+    entries = (entry for entry, _ in store.catalog.entries() if entry.reference.tag)
+    return {entry.name: tag for entry in entries if (tag := _tag_of(store, node, entry))}
+
+
+def _manager_id(backend: StoreAndLocal) -> NodeId | None:
+    """Return this node's ID if it may record tags."""
+    membership, snapshot = backend.membership(), backend.snapshot()
+    is_ready = membership.is_manager and snapshot.cluster is not None and is_upgraded(snapshot)
+    return membership.node if is_ready else None

@@ -1,0 +1,204 @@
+"""Downloads the missing blobs of an image from other nodes, which are untrusted.
+
+Invariant: only the digest that managers assigned is trusted. It verifies the index or manifest,
+which gives the digest and the size of every further blob. Each blob may come from a different node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+from typing import Protocol
+
+from cluster.images.download import PROGRESS_S
+from cluster.images.image import Image, ImageError, OnProgress, Progress
+from cluster.images.locks import locked
+from cluster.images.manifest import (
+    MANIFEST_BYTES_MAX,
+    read_blob_sizes_untrusted,
+    read_platform_manifests_untrusted,
+)
+from cluster.images.peers.pace import Download, Pace, paced
+from cluster.images.reference import Reference
+from cluster.images.staging import Staging
+from cluster.images.store import PULLS_MAX, ImageStore
+from cluster.images.transfer.importer import NewImage, add_images
+from cluster.model.errors import ClusterError
+from cluster.model.ids import NodeId
+from cluster.model.text import loggable
+
+logger = logging.getLogger(__name__)
+
+PACES = (Pace(5 << 20, 5.0), Pace(1 << 20, 15.0), Pace(32 << 10, 30.0))
+"""The minimum rates, from 1 MiB/s down to 1 KiB/s.
+
+A lower rate is accepted only if no node achieves the higher one. A node that stalls on purpose thus
+loses to the others, and a slow network still works.
+"""
+
+
+class Peers(Protocol):
+    """Access to the images of other nodes. Methods raise `ClusterError`."""
+
+    async def image_sources(self, image: str) -> Sequence[NodeId]:
+        """Return the nodes that may have the image with this digest, best first."""
+        ...
+
+    def read_blob(self, source: NodeId, image: str, blob: str) -> Download:
+        """Return the download of a blob of the image `image` from the node `source`."""
+        ...
+
+
+class PeerFetcher:
+    """Adds images from other nodes to a store."""
+
+    def __init__(self, store: ImageStore, peers: Peers, architecture: str) -> None:
+        """Create a fetcher for a host whose CPU has Docker's name `architecture`, such as amd64."""
+        self._store = store
+        self._peers = peers
+        self._architecture = architecture
+        self._fetches = asyncio.Semaphore(PULLS_MAX)
+
+    async def fetch(
+        self,
+        reference: Reference,
+        on_progress: OnProgress = lambda _: None,
+        *,
+        is_local: bool,
+        is_repair: bool = False,
+    ) -> Image:
+        """Return an image, after fetching the blobs that are missing or corrupt on this node.
+
+        Args:
+            reference: The image, with its digest. The tag is not stored.
+            on_progress: Called with the progress of the download.
+            is_local: Whether the image is in no registry.
+            is_repair: Whether to check the blobs even if the image is ready to run.
+
+        Raises:
+            ImageError: If no node provides the image, or it cannot be stored.
+        """
+        store, name = self._store, reference.pinned
+        try:
+            store.create_directories()
+            async with locked(store.directory / "pulls" / f"{name.digest}.lock"):
+                if not is_repair and (found := store.find(str(name))):
+                    return found  # another task has fetched it
+                async with self._fetches, store.staging.temporary() as staging:
+                    blobs = _ImageDownload(store, staging, self._peers, name.digest, on_progress)
+                    manifest = await blobs.stage_image(self._architecture)
+                    if blobs.has_received or not (store.local(name) and store.find(str(name))):
+                        image = NewImage(manifest, (name,), is_local)
+                        await add_images(store, staging, [image], on_progress)
+        except OSError as error:
+            raise ImageError(f"failed to store image {name.familiar()}: {error}") from error
+        if blobs.has_received:
+            logger.info(
+                "image fetched from other nodes: image=%s received_bytes=%d",
+                *(name.familiar(), blobs.received_bytes),
+            )
+        found = store.find(str(name))
+        if found is None:
+            raise ImageError(f"image {name.familiar()} was removed while it was fetched")
+        return found
+
+
+class _ImageDownload:
+    """Stages the blobs of one image, and remembers which node served it best."""
+
+    def __init__(
+        self, store: ImageStore, staging: Staging, peers: Peers, image: str, on_progress: OnProgress
+    ) -> None:
+        self._store = store
+        self._staging = staging
+        self._peers = peers
+        self._image = image
+        self._on_progress = on_progress
+        self._attempts: list[tuple[NodeId, Pace]] | None = None
+        self._reported_at = 0.0
+        self.has_received = False
+        self.received_bytes = 0
+
+    async def stage_image(self, architecture: str) -> str:
+        """Stage all blobs, and return the digest of the manifest for `architecture`."""
+        manifest = self._image
+        listed = read_platform_manifests_untrusted(await self._document(manifest), architecture)
+        if listed is not None:
+            manifest = await self._first_available(listed)
+        for blob, size_bytes in read_blob_sizes_untrusted(await self._document(manifest)).items():
+            await self._stage(blob, size_bytes)
+        if listed is not None:  # so that this node can pass the image on
+            self._staging.publish(self._image)
+        return manifest
+
+    async def _first_available(self, manifests: Sequence[str]) -> str:
+        """Stage one of the manifests. Other nodes store only the one that they run."""
+        failure = ImageError("no matching manifest for this host's CPU architecture")
+        for manifest in manifests:
+            try:
+                await self._stage(manifest, MANIFEST_BYTES_MAX)
+            except ImageError as error:
+                failure = error
+            else:
+                return manifest
+        raise failure
+
+    async def _document(self, digest: str) -> bytes:
+        await self._stage(digest, MANIFEST_BYTES_MAX)
+        with self._staging.path(digest).open("rb") as file:
+            return file.read(MANIFEST_BYTES_MAX + 1)
+
+    async def _stage(self, blob: str, size_bytes_max: int) -> None:
+        if self._staging.reuse(blob):
+            if await asyncio.to_thread(_digest_of, self._staging.path(blob)) == blob:
+                return
+            logger.warning("stored blob is corrupt, fetching it again: blob=%s", blob)
+            self._staging.path(blob).unlink()
+            self._store.blob(blob).unlink(missing_ok=True)
+        attempts = await self._load_attempts()
+        failed: set[NodeId] = set()
+        reason = "no other node that may have it is ready"
+        for source, pace in attempts:
+            if source in failed:
+                continue
+            try:
+                async with paced(self._peers.read_blob(source, self._image, blob), pace) as chunks:
+                    await self._staging.receive(blob, self._counted(chunks), size_bytes_max)
+            except TimeoutError:
+                reason = f"node {source} is too slow"
+            except (ClusterError, ImageError) as error:
+                reason = loggable(error)
+                failed.add(source)
+            else:
+                attempts.remove((source, pace))
+                attempts.insert(0, (source, pace))
+                self.has_received = True
+                return
+            logger.info("blob download failed: node=%s blob=%s error=%s", source, blob, reason)
+        raise ImageError(f"no reachable node has the image ({reason})")
+
+    async def _load_attempts(self) -> list[tuple[NodeId, Pace]]:
+        if self._attempts is None:
+            try:
+                sources = await self._peers.image_sources(self._image)
+            except ClusterError as error:
+                raise ImageError(f"failed to locate the image on other nodes: {error}") from error
+            self._attempts = [(source, pace) for pace in PACES for source in sources]
+        return self._attempts
+
+    async def _counted(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        clock = asyncio.get_running_loop().time
+        async for chunk in chunks:
+            self.received_bytes += len(chunk)
+            if clock() >= self._reported_at + PROGRESS_S:
+                self._reported_at = clock()
+                self._on_progress(Progress("Fetching from other nodes", "", self.received_bytes))
+            yield chunk
+
+
+def _digest_of(path: Path) -> str:
+    with path.open("rb") as file:
+        return f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}"

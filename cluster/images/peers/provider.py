@@ -1,0 +1,131 @@
+"""Provides the images of tasks, from their registries or from other nodes.
+
+Invariants:
+- A local image is never requested from a registry.
+- Other nodes provide an image only by digest, and not if its registry denies access.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from pathlib import Path
+
+from cluster.aio.task_group import TaskGroup
+from cluster.images.image import (
+    AccessDeniedError,
+    Image,
+    ImageError,
+    LoginRequiredError,
+    OnProgress,
+    Progress,
+)
+from cluster.images.peers.fetch import PeerFetcher
+from cluster.images.reference import Reference, parse_reference
+from cluster.images.store import ImageStore
+from cluster.model.errors import InvalidArgumentError
+from cluster.model.local_image import digest_of
+
+SILENT_S = 10.0
+"""Time without progress after which other nodes are tried, while the pull continues."""
+
+_Outcome = Image | ImageError
+
+
+class ClusterImages:
+    """The runtime's `ImageProvider` on a cluster member."""
+
+    def __init__(self, store: ImageStore, fetcher: PeerFetcher) -> None:
+        self._store = store
+        self._fetcher = fetcher
+
+    async def ensure(
+        self,
+        reference: str,
+        auth: str,
+        on_progress: OnProgress,
+        *,
+        is_restart: bool = False,
+        is_local: bool = False,
+    ) -> Image:
+        """Return an image that is ready to run. See `ImageStore.ensure`.
+
+        Args:
+            reference: Name of the image.
+            auth: Credentials, in the format of Docker's X-Registry-Auth header.
+            on_progress: Called with the progress of the download.
+            is_restart: Whether to use a stored image without resolving its tag again.
+            is_local: Whether the image is in no registry. `reference` must then have a digest.
+
+        Raises:
+            ImageError: If the image is not stored and cannot be obtained.
+        """
+        if not digest_of(reference):
+            return await self._store.ensure(reference, auth, on_progress, is_restart=is_restart)
+        try:
+            name = parse_reference(reference)
+        except InvalidArgumentError as error:
+            raise ImageError(f"{reference!r}: {error}") from None
+        if is_local or self._store.local(name):
+            return await self._ensure_local(name, on_progress)
+        outcome = await self._pull_or_fetch(name, auth, on_progress)
+        if isinstance(outcome, ImageError):
+            raise outcome
+        return outcome
+
+    async def hold(self, task: str, image: Image, record: Path) -> None:
+        """Protect an image from removal while a task needs it. See `ImageStore.hold`."""
+        await self._store.hold(task, image, record)
+
+    async def _ensure_local(self, name: Reference, on_progress: OnProgress) -> Image:
+        self._store.catalog.touch(name)
+        try:
+            found = self._store.find(str(name))
+            return found or await self._fetcher.fetch(name, on_progress, is_local=True)
+        except ImageError as error:
+            raise ImageError(
+                f"failed to fetch image {name.tagged.familiar()}, which is in no registry: "
+                f"{error}. Start a node that has a copy, or load the image again on a manager"
+            ) from error
+
+    async def _pull_or_fetch(self, name: Reference, auth: str, on_progress: OnProgress) -> _Outcome:
+        clock = asyncio.get_running_loop().time
+        heard_at = clock()
+
+        def on_pull_progress(progress: Progress) -> None:
+            nonlocal heard_at
+            heard_at = clock()
+            on_progress(progress)
+
+        async with TaskGroup() as group:
+            pull = group.create_task(
+                _outcome(self._store.ensure(str(name), auth, on_pull_progress))
+            )
+            while not pull.done() and clock() < heard_at + SILENT_S:
+                await asyncio.wait((pull,), timeout=heard_at + SILENT_S - clock())
+            if _is_final(pull):
+                return pull.result()
+            fetch = group.create_task(
+                _outcome(self._fetcher.fetch(name, on_progress, is_local=False))
+            )
+            while True:
+                for task, other in ((pull, fetch), (fetch, pull)):
+                    if _is_final(task):
+                        other.cancel()
+                        return task.result()
+                running = [task for task in (pull, fetch) if not task.done()]
+                if not running:
+                    return ImageError(f"{pull.result()}; {fetch.result()}")
+                await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+
+
+async def _outcome(work: Awaitable[Image]) -> _Outcome:
+    try:
+        return await work
+    except ImageError as error:
+        return error
+
+
+def _is_final(task: asyncio.Task[_Outcome]) -> bool:
+    """Return whether a task has produced the image, or an error that forbids other attempts."""
+    return task.done() and isinstance(task.result(), Image | LoginRequiredError | AccessDeniedError)

@@ -1,0 +1,166 @@
+"""Images that nodes fetch from each other. Unlike a local cluster, each node has its own store."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from deploy.demo.registry.images import base
+from deploy.demo.registry.packing import Layer, archive
+from tests.applications.lab import CONVERGENCE_TIMEOUT_S, Lab, Node, running_lab
+from tests.e2e.lab import wait_until
+from tests.image_archives import docker_entries, text_layer
+
+pytestmark = pytest.mark.timeout(600)
+
+ROOT = Path(__file__).parents[2]
+CREATE = "service create --detach --restart-delay 1s --stop-grace-period 0s"
+
+
+def load(node: Node, name: str, *layers: Layer) -> None:
+    """Load an image that consists of busybox and `layers`."""
+    path = node.log.with_name("image.tar")
+    path.write_bytes(archive(docker_entries(([name], [base(), *layers]))))
+    node.docker(f"load --input {path}")
+
+
+def digest_of(manager: Node, service: str) -> str:
+    spec = json.loads(manager.api.call("GET", f"/services/{service}"))["Spec"]
+    return str(spec["TaskTemplate"]["ContainerSpec"]["Image"]).partition("@")[2]
+
+
+def wait_for_copies(manager: Node, service: str, *nodes: str) -> None:
+    """Wait until exactly `nodes` are up and have verified copies of each of a service's images."""
+
+    def is_settled() -> bool:
+        copies = json.loads(manager.api.call("GET", f"/services/{service}"))["ImageCopies"]
+        return all(it["Nodes"] == list(nodes) for it in copies)
+
+    wait_until(f"{nodes} have copies", is_settled, seconds=CONVERGENCE_TIMEOUT_S)
+
+
+def wait_for_content(node: Node, service: str, content: str) -> None:
+    """Wait until a task of `service` runs on `node` with the file of `text_layer(content)`."""
+
+    def has_content() -> bool:
+        containers = node.docker(f"ps -q -f label=com.docker.swarm.service.name={service}")
+        return any(content in node.docker(f"logs {it}") for it in containers.split())
+
+    wait_until(f"{node.name} runs {content}", has_content, seconds=CONVERGENCE_TIMEOUT_S)
+
+
+def create(manager: Node, service: str, image: str, node: str) -> None:
+    options = f"--name {service} --no-resolve-image --constraint node.hostname=={node}"
+    manager.docker(f"{CREATE} {options} {image} sh -c 'cat /file; echo; exec sleep 1000'")
+
+
+def steal(thief: Node, source: Node, image: str, blob: str) -> str:
+    source_id = source.docker("info --format {{.Swarm.NodeID}}")
+    program = f"{sys.executable} -m tests.e2e.malicious_worker {thief.data_root}"
+    return thief.run(f"cd {ROOT}; {program} steal {source_id} {image} {blob}")
+
+
+def test_task_starts_on_new_node_after_uploading_manager_died() -> None:
+    with running_lab(managers=3, workers=1) as lab:
+        m1, m2, m3, w1 = lab.nodes
+        load(m3, "web:1", text_layer("first"))
+        load(w1, "web:1", text_layer("forged"))
+        create(m2, "web", "web:1", "m3")
+        wait_for_copies(m1, "web", "m1", "m3")
+        wait_for_content(m3, "web", "first")
+        assert "in no registry" in m2.docker("run web:1 true", status=125)
+        m1.docker("image prune --all --force")
+        assert "keeps a copy" in m1.docker(f"rmi --force web@{digest_of(m1, 'web')}", status=1)
+
+        m3.power_off()
+        wait_for_copies(m1, "web", "m1", "m2")
+        move = "--constraint-rm node.hostname==m3 --constraint-add node.hostname==w1"
+        m1.docker(f"service update --detach --image web:1 {move} web")
+        wait_for_content(w1, "web", "first")
+
+        load(m2, "web:1", text_layer("second"))
+        m1.docker("service update --detach --image web:1 web")
+        wait_for_content(w1, "web", "second")
+        wait_for_copies(m1, "web", "m1", "m2")
+        tasks = m1.wait_running("web", 1)
+        m2.docker("service update --image web:1 web")
+        assert m1.wait_running("web", 1) == tasks
+        assert lab.registry.requests == []
+
+
+@pytest.fixture(scope="module")
+def lab() -> Iterator[Lab]:
+    with running_lab() as running:
+        yield running
+
+
+@pytest.mark.parametrize("verdict", ["reject", "drop"])
+def test_image_comes_from_another_worker_while_registry_is_down(lab: Lab, verdict: str) -> None:
+    m1 = lab["m1"]
+    with lab.scheduling_only_on("w1"):
+        m1.docker(f"{CREATE} --name {verdict} nginx:{verdict}")
+        m1.wait_running(verdict, 1)
+    with lab.registry_down(verdict), lab.scheduling_only_on("w2"):
+        m1.docker(f"service scale --detach {verdict}=2")
+        m1.wait_running(verdict, 2)
+    assert [(it.node, it.error) for it in m1.tasks(verdict)] == [("w1", ""), ("w2", "")]
+    m1.docker(f"service rm {verdict}")
+
+
+def test_malicious_worker_reads_only_assigned_images(lab: Lab) -> None:
+    m1, w1, w2 = lab.nodes
+    for name, node in (("secret", w1), ("own", w2)):
+        load(m1, name, text_layer(name))
+        create(m1, name, name, node.name)
+        wait_for_content(node, name, name)
+    secret, own = digest_of(m1, "secret"), digest_of(m1, "own")
+
+    assert "received" in steal(w2, m1, own, own)
+    for source in (m1, w1):
+        assert "not assigned" in steal(w2, source, secret, secret)
+        assert "NotFoundError" in steal(w2, source, own, secret)
+    m1.docker("service rm secret own")
+
+
+def test_volume_move_fetches_a_local_image_first(lab: Lab) -> None:
+    m1 = lab["m1"]
+    load(m1, "db", text_layer("db"))
+    with lab.scheduling_only_on("w1"):
+        m1.docker(f"{CREATE} --name db --mount source=data,target=/data db sleep 1000")
+        m1.wait_running("db", 1)
+    wait_for_copies(m1, "db", "m1", "w1")
+    assert "Pulling db" in m1.hivewire("volume move data w2")
+    assert m1.wait_running("db", 1)[0].node == "w2"
+    m1.docker("service rm db")
+
+
+def test_corrupt_copy_does_not_count_and_task_recovers_with_its_source(lab: Lab) -> None:
+    m1, w1, w2 = lab.nodes
+    layer = text_layer("precious")
+    load(m1, "app", layer)
+    create(m1, "app", "app", "w1")
+    wait_for_content(w1, "app", "precious")
+    wait_for_copies(m1, "app", "m1", "w1")
+
+    w1.path(w1.data_root / "images/blobs" / layer.diff_id.replace(":", "/")).write_text("forged")
+    m1.stop_daemon()  # a new leader does not wait for the next periodic audit
+    m1.start_daemon()
+    wait_for_copies(m1, "app", "m1", "w2")
+    assert "hivewire_cluster_image_copies{" in m1.api.call("GET", "/metrics").decode()
+
+    m1.docker("service scale --detach app=0")
+    wait_until("w1 releases its copy", lambda: "app@" in w1.docker("image prune --all --force"))
+    w2.stop_daemon()
+    m1.run(f"rm {m1.data_root}/images/blobs/{layer.diff_id.replace(':', '/')}")
+    m1.docker("service scale --detach app=1")
+    wait_until(
+        "the task explains its failure",
+        lambda: any("no reachable node has the image" in it.error for it in m1.tasks("app")),
+        seconds=CONVERGENCE_TIMEOUT_S,
+    )
+    w2.start_daemon()
+    wait_for_content(w1, "app", "precious")

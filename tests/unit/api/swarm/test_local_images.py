@@ -1,0 +1,89 @@
+"""Services whose images were loaded on a manager."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from cluster.api.local_images.tags import tag_changes
+from cluster.model.ids import NodeId
+from cluster.model.local_image import ImageTag
+from cluster.model.service import Platform
+from cluster.state.changes import PutNode, SetImageTag
+from tests.fakes.backend import MemoryBackend
+from tests.unit.api.caller import Caller, container
+
+NAME = "docker.io/library/web:1"
+OLD, NEW = (f"sha256:{digit * 64}" for digit in "12")
+LOADER = NodeId("m2")
+
+
+def tag(digest: str) -> ImageTag:
+    return ImageTag(digest, LOADER, Platform("linux", "arm64"))
+
+
+async def deploy(api: Caller, image: str) -> dict[str, Any]:
+    """Create or update the service `web`, and return it."""
+    body = container(Image=image)
+    if services := await api.get("/services"):
+        await api.post("/services/web/update", body, version=str(services[0]["Version"]["Index"]))
+    else:
+        await api.post("/services/create", body, expect=201)
+    return dict(await api.get("/services/web"))
+
+
+def image_of(service: dict[str, Any]) -> str:
+    return str(service["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"])
+
+
+async def test_tag_from_another_manager_is_pinned_for_every_client(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    await backend.propose([SetImageTag(NAME, tag(OLD))])
+    assert (await api.get("/distribution/web:1/json"))["Descriptor"]["digest"] == OLD
+    created = await deploy(api, "web:1")
+    assert image_of(created) == f"web:1@{OLD}"
+    platforms = created["Spec"]["TaskTemplate"]["Placement"]["Platforms"]
+    assert platforms == [{"Architecture": "arm64", "OS": "linux"}]
+    for image in ("web:1", NAME, f"web:1@{OLD}"):
+        assert (await deploy(api, image))["Spec"] == created["Spec"]
+
+    await backend.propose([SetImageTag(NAME, tag(NEW))])
+    assert (await deploy(api, f"web:1@{OLD}"))["Spec"] == created["Spec"]
+    copies = (await deploy(api, "web:1"))["ImageCopies"]
+    assert [it["Image"] for it in copies] == [f"web:1@{NEW}", f"web:1@{OLD}"]
+
+
+async def test_name_stays_local_while_in_use_unless_it_is_pulled(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    await backend.propose([SetImageTag(NAME, tag(OLD))])
+    await deploy(api, "web:1")
+    await api.post("/images/create", expect=409, fromImage="web", tag="1")
+    assert list(tag_changes(backend.snapshot(), LOADER, {})) == []
+    await backend.propose([SetImageTag(NAME, None)])
+    assert image_of(await deploy(api, "web:1")) == f"web:1@{OLD}"
+
+    await backend.propose([SetImageTag(NAME, tag(OLD))])
+    await backend.propose(list(tag_changes(backend.snapshot(), LOADER, {NAME: tag("")})))
+    assert image_of(await deploy(api, "web:1")) == "web:1"
+
+
+async def test_older_tag_of_another_manager_does_not_replace_the_recorded_one(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    other = NodeId("m3")
+    stale = list(tag_changes(backend.snapshot(), other, {NAME: ImageTag(OLD, other)}))
+    await backend.propose([SetImageTag(NAME, tag(NEW)), *stale])
+    assert list(tag_changes(backend.snapshot(), other, {NAME: ImageTag(OLD, other)})) == []
+    assert image_of(await deploy(api, "web:1")) == f"web:1@{NEW}"
+
+
+async def test_local_image_is_rejected_during_an_upgrade(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    (node,) = backend.snapshot().nodes.values()
+    old = replace(node, description=replace(node.description, engine_version="0.2.0"))
+    await backend.propose([PutNode(old), SetImageTag(NAME, tag(OLD))])
+    error = await api.post("/services/create", container(Image="web:1"), expect=400)
+    assert "does not support images that are in no registry" in str(error)

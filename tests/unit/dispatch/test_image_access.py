@@ -1,0 +1,48 @@
+"""The control port serves an image only to the nodes to which managers assigned it."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from cluster.control.standalone import CreateContainer
+from cluster.dispatch.manager_client import ManagerClient
+from cluster.model.errors import ForbiddenError, InvalidArgumentError
+from cluster.model.ids import TaskId
+from cluster.model.local_image import ImageCopies
+from cluster.model.node import Role
+from cluster.model.service import TaskSpec
+from cluster.state.changes import DeleteNode, SetImageCopies
+from tests.unit.dispatch.control_plane import Manager, World, running
+
+IMAGE, OTHER = (f"sha256:{digit * 64}" for digit in "12")
+
+
+async def read(client: ManagerClient, manager: Manager, image: str, blob: str = OTHER) -> bytes:
+    async with client.read_blob([manager.at], manager.node, image, blob) as chunks:
+        return b"".join([chunk async for chunk in chunks])
+
+
+async def test_worker_reads_only_assigned_images(tmp_path: Path) -> None:
+    world = World(tmp_path, lambda: datetime.now(UTC).timestamp())
+    worker = world.certify(Role.WORKER)
+    async with running(Manager(world)) as manager, worker.peers() as client:
+        await world.add_node(worker, Role.WORKER)
+        copies = ImageCopies(f"web@{IMAGE}", (worker.node,))
+        manager.committed_elsewhere = (SetImageCopies(IMAGE, copies),)
+        assert await read(client, manager, IMAGE) == OTHER.encode()
+        with pytest.raises(InvalidArgumentError):
+            await read(client, manager, IMAGE, "..%2F..%2F..%2Fsecrets")
+
+        container = CreateContainer(TaskId("c" * 25), "own", TaskSpec(f"secret@{OTHER}"))
+        await client.change_container([manager.at], container)
+        with pytest.raises(ForbiddenError, match="not assigned"):
+            await read(client, manager, OTHER)
+        with pytest.raises(ForbiddenError, match="not assigned"):
+            await client.image_sources([manager.at], OTHER)
+
+        await world.propose(DeleteNode(worker.node))
+        with pytest.raises(ForbiddenError):
+            await read(client, manager, IMAGE)

@@ -1,0 +1,1 @@
+"""Tests of fetching images from other nodes."""

@@ -1,0 +1,230 @@
+"""Fetching images from other nodes, some of which lie or stall."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import platform
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.images.gc import GarbageCollector
+from cluster.images.image import Image, ImageError
+from cluster.images.inventory import KEEP_S
+from cluster.images.manifest import (
+    is_digest,
+    read_blob_sizes_untrusted,
+    read_platform_manifests_untrusted,
+)
+from cluster.images.peers import fetch, provider
+from cluster.images.peers.fetch import PeerFetcher
+from cluster.images.peers.holdings import complete_images, open_blob
+from cluster.images.peers.keeper import CopyKeeper
+from cluster.images.peers.pace import Pace
+from cluster.images.peers.provider import ClusterImages
+from cluster.images.reference import parse_reference
+from cluster.images.registry import Registry as RegistryClient
+from cluster.images.skopeo import OnLine, SkopeoCall, SkopeoResult
+from cluster.images.store import ImageStore
+from cluster.model.errors import ConflictError, NotFoundError
+from cluster.model.ids import NodeId
+from cluster.model.node import go_architecture
+from tests.image_archives import text_layer
+from tests.prerequisites import IMAGES, requires
+from tests.unit.dispatch.control_plane import wait_until
+from tests.unit.images.test_gc import now
+from tests.unit.images.transfer.test_importer import NAME, add, contents
+
+pytestmark = requires(IMAGES)
+
+
+class Neighbors:
+    """Other nodes, each named after its behavior. The honest one serves `store`."""
+
+    def __init__(self, store: ImageStore, *nodes: str) -> None:
+        self._store = store
+        self._nodes = nodes or ("honest",)
+        self.requests: list[tuple[str, str]] = []
+
+    async def image_sources(self, image: str) -> Sequence[NodeId]:  # noqa: ARG002
+        return list(map(NodeId, self._nodes))
+
+    @asynccontextmanager
+    async def read_blob(
+        self, source: NodeId, image: str, blob: str
+    ) -> AsyncGenerator[AsyncIterator[bytes]]:
+        self.requests.append((source, blob))
+        if source == "silent":
+            await asyncio.Event().wait()
+        with open_blob(self._store, image, blob) as file:
+            yield _chunks(source, file.read())
+
+
+async def _chunks(behavior: str, content: bytes) -> AsyncIterator[bytes]:
+    while behavior == "endless":
+        yield bytes(1 << 20)
+    while behavior == "trickling":
+        await asyncio.sleep(0.001)
+        yield b"x"
+    yield {"corrupt": content[::-1], "truncated": content[:-1]}.get(behavior, content)
+
+
+class Receiver:
+    """A node with an empty store. Its registry fails with `error`, or hangs without one."""
+
+    def __init__(self, directory: Path, peers: Neighbors, error: str = "") -> None:
+        self._error = error
+        self.registry_calls = 0
+        self.store = ImageStore(directory / "receiver", RegistryClient(self._skopeo))
+        self.fetcher = PeerFetcher(self.store, peers, go_architecture(platform.machine()))
+
+    async def ensure(self, reference: str, *, is_local: bool = True) -> Image:
+        images = ClusterImages(self.store, self.fetcher)
+        return await images.ensure(reference, "", lambda _: None, is_local=is_local)
+
+    async def _skopeo(self, call: SkopeoCall, on_line: OnLine, lock: int | None) -> SkopeoResult:
+        del call, on_line, lock
+        self.registry_calls += 1
+        if not self._error:
+            await asyncio.Event().wait()
+        return SkopeoResult(1, b"", self._error)
+
+
+async def test_only_missing_blobs_are_fetched_once_and_never_from_a_registry(
+    image_store: ImageStore, tmp_path: Path
+) -> None:
+    old = await add(image_store, text_layer("base"), text_layer("old"))
+    new = await add(image_store, text_layer("base"), text_layer("new"))
+    peers = Neighbors(image_store)
+    node = Receiver(tmp_path, peers)
+    await node.ensure(old.name)
+    peers.requests.clear()
+
+    images = await asyncio.gather(*(node.ensure(f"{NAME}@{new.digest}") for _ in range(3)))
+
+    assert {image.id for image in images} == {new.config}
+    changed = image_store.manifest(new.manifest).layers[1]
+    assert [blob for _, blob in peers.requests] == [new.manifest, new.config, changed]
+    assert node.registry_calls == 0
+    assert node.store.catalog.find(NAME) is None
+
+
+async def test_dishonest_nodes_neither_block_a_fetch_nor_leave_files(
+    image_store: ImageStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fetch, "PACES", (Pace(1 << 20, 0.05),))
+    entry = await add(image_store, text_layer("mine"))
+    liars = ("silent", "trickling", "endless", "corrupt", "truncated")
+    node = Receiver(tmp_path, Neighbors(image_store, *liars))
+    with pytest.raises(ImageError, match="in no registry: no reachable node has the image"):
+        await node.ensure(entry.name)
+    assert [it for it in contents(node.store) if it.suffix != ".lock"] == []
+
+    peers = Neighbors(image_store, *liars, "honest")
+    assert (await Receiver(tmp_path, peers).ensure(entry.name)).id == entry.config
+    assert [source for source, _ in peers.requests] == [*liars, "honest", "honest", "honest"]
+
+
+async def test_blob_is_served_only_as_part_of_its_image(image_store: ImageStore) -> None:
+    public, secret = (
+        await add(image_store, text_layer("a")),
+        await add(image_store, text_layer("b")),
+    )
+    for blob in (*image_store.blobs_of(secret, with_layers=True), "sha256:../../lock"):
+        with pytest.raises(NotFoundError):
+            open_blob(image_store, public.digest, blob)
+
+
+@pytest.mark.parametrize("error", ["connection refused", "manifest unknown", ""])
+async def test_multi_platform_image_comes_from_a_node_if_its_registry_fails(
+    image_store: ImageStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: str
+) -> None:
+    monkeypatch.setattr(provider, "SILENT_S", 0.01)
+    pulled = await image_store.ensure("busybox")
+    GarbageCollector(image_store).sweep()
+    node = Receiver(tmp_path, Neighbors(image_store), error)
+
+    image = await node.ensure(f"busybox@{pulled.digest}", is_local=False)
+
+    assert (image.id, image.digest) == (pulled.id, pulled.digest)
+    assert complete_images(node.store, [pulled.digest]) == {pulled.digest}
+    foreign = PeerFetcher(ImageStore(tmp_path / "foreign"), Neighbors(image_store), "s390x")
+    with pytest.raises(ImageError, match="no matching manifest"):
+        await foreign.fetch(parse_reference(f"busybox@{pulled.digest}"), is_local=False)
+
+
+@pytest.mark.parametrize("error", ["unauthorized", "denied", "status 403 (Forbidden)"])
+async def test_nodes_are_not_asked_if_the_registry_denies_access(
+    image_store: ImageStore, tmp_path: Path, error: str
+) -> None:
+    peers = Neighbors(image_store)
+    with pytest.raises(ImageError, match="pull access denied"):
+        await Receiver(tmp_path, peers, error).ensure(f"app@sha256:{'0' * 64}", is_local=False)
+    assert peers.requests == []
+
+
+async def test_nodes_are_not_asked_for_a_tag(image_store: ImageStore, tmp_path: Path) -> None:
+    await add(image_store, text_layer("mine"))
+    with pytest.raises(ImageError, match="connection refused"):
+        await Receiver(tmp_path, Neighbors(image_store), "connection refused").ensure(
+            str(NAME), is_local=False
+        )
+
+
+async def test_repair_replaces_a_corrupt_blob(image_store: ImageStore, tmp_path: Path) -> None:
+    entry = await add(image_store, text_layer("mine"))
+    node = Receiver(tmp_path, Neighbors(image_store))
+    await node.ensure(entry.name)
+    (blob,) = image_store.manifest(entry.manifest).layers
+    node.store.blob(blob).write_bytes(b"rot")
+
+    await node.fetcher.fetch(entry.reference, is_local=True, is_repair=True)
+
+    assert node.store.blob(blob).read_bytes() == image_store.blob(blob).read_bytes()
+
+
+async def test_assigned_copy_cannot_be_removed_until_it_is_released(
+    image_store: ImageStore, tmp_path: Path
+) -> None:
+    entry = await add(image_store, text_layer("mine"))
+    node = Receiver(tmp_path, Neighbors(image_store))
+    keeper = CopyKeeper(node.store, node.fetcher, NodeId("n1"), tmp_path / "copies.json")
+    collector = GarbageCollector(node.store)
+    async with asyncio.TaskGroup() as group:
+        running = group.create_task(keeper.run())
+        keeper.assign([str(replace(NAME, digest=entry.digest))])
+        await wait_until(lambda: node.store.find(entry.name) is not None, timeout_s=60)
+        await node.store.tag(node.store.stored()[0], NAME)
+
+        assert collector.prune(lambda _: True).names == ()
+        assert collector.collect(now() + 2 * KEEP_S).names == ()
+        with pytest.raises(ConflictError, match="keeps a copy"):
+            collector.remove(str(NAME), is_forced=False)
+        assert collector.remove(str(NAME), is_forced=True).names == (NAME.familiar(),)
+        with pytest.raises(ConflictError, match="keeps a copy"):
+            collector.remove(entry.config, is_forced=True)
+        assert complete_images(node.store, [entry.digest])
+
+        keeper.assign([])
+        await wait_until(lambda: not node.store.copies.current())
+        running.cancel()
+    assert collector.prune(lambda _: True).ids == (entry.config,)
+
+
+_KEYS = st.sampled_from(["manifests", "platform", "os", "digest", "size", "config", "layers"])
+_VALUES = st.sampled_from([None, -1, 2**70, "", "linux", "../x", f"sha256:{'a' * 64}"])
+
+
+@given(st.recursive(_VALUES, lambda it: st.lists(it) | st.dictionaries(_KEYS, it)))
+def test_documents_yield_only_valid_digests(document: object) -> None:
+    content = json.dumps(document).encode()
+    with suppress(ImageError):
+        assert all(map(is_digest, read_platform_manifests_untrusted(content, "") or ()))
+    with suppress(ImageError):
+        assert all(map(is_digest, read_blob_sizes_untrusted(content)))
