@@ -23,6 +23,8 @@ Modules:
     guest: Throughput of a guest, compared with a task.
     https: Performance of the HTTPS proxy, compared with HAProxy in HTTP mode.
     idle: Memory and CPU usage of an idle node.
+    image_transfer: Speed at which a node gets an image from another node, against a pull from a
+        registry on the LAN.
     ingress: Throughput and connection rate of a published port, compared with HAProxy in TCP mode.
     ipv6: Throughput and connection rate over IPv6, compared with IPv4 on the same dual-stack
         network.

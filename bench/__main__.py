@@ -19,6 +19,7 @@ NAMES = (
     "ipv6",
     "orchestration",
     "containers",
+    "image_transfer",
     "idle",
     "cli",
     "convergence",
