@@ -12,7 +12,7 @@ from cluster.model.sharing import admits_no_more, disagreement
 from cluster.state.features import is_upgraded
 from cluster.state.https import https_services
 from cluster.state.snapshot import Snapshot
-from dataplane.haproxy.program import INSTALL_COMMAND
+from dataplane.haproxy.program import INSTALL_COMMAND, VERSION_MIN
 
 
 def check_haproxy(spec: ServiceSpec, old: ServiceSpec | None, snapshot: Snapshot) -> None:
@@ -26,9 +26,10 @@ def check_haproxy(spec: ServiceSpec, old: ServiceSpec | None, snapshot: Snapshot
     """
     is_new = _needs_haproxy(spec) and not _needs_haproxy(old)
     if is_new and (nodes := _lacking(snapshot)):
+        version = ".".join(map(str, VERSION_MIN))
         raise FailedPreconditionError(
-            f"the {LABEL} labels of service {spec.name} require HAProxy, which is not installed "
-            f"on {nodes}: run {INSTALL_COMMAND} there, and try again"
+            f"the {LABEL} labels of service {spec.name} require HAProxy {version} or later, "
+            f"which is not installed on {nodes}: run {INSTALL_COMMAND} there, and try again"
         )
 
 
