@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import http.client
 import json
+import shlex
 import socket
 import ssl
 import subprocess
 import threading
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
@@ -70,6 +71,13 @@ class Cluster:
 
     def get(self, url: str, *options: str, node: str = "w1") -> Response:
         return self.curl(self.lab[node].address, url, *options)
+
+    def call_grpc(self, node: str, hostname: str) -> set[str]:
+        """Return the output of `GRPC_CLIENT`, or nothing if a call fails."""
+        address, ca = f"{self.lab[node].address}:443", self.directory / "ca"
+        with suppress(AssertionError):
+            return set(run(PYTHON, "-Ic", GRPC_CLIENT, address, hostname, ca).split())
+        return set()
 
     def wait(self, url: str, expected: str | int, *options: str) -> None:
         """Wait until every node responds with a status, or from the tasks of a service."""
@@ -221,17 +229,37 @@ def test_path_without_tasks_gets_503_and_a_client_over_the_limit_429(cluster: Cl
 @requires(GRPC)
 def test_grpc_calls_of_one_connection_are_balanced(cluster: Cluster) -> None:
     cluster.create("rpc", "rpc.shop.test,backend-protocol=h2", "--replicas 2", GRPC_SERVER)
-    address, ca = f"{cluster.lab['w1'].address}:443", cluster.directory / "ca"
-
-    def is_balanced() -> bool:
-        with suppress(AssertionError):
-            output = run(PYTHON, "-Ic", GRPC_CLIENT, address, "rpc.shop.test", ca)
-            return set(output.split()) == {f"rpc.1@{GATEWAY}", f"rpc.2@{GATEWAY}"}
-        return False
-
-    wait_until("both tasks respond", is_balanced)
+    both = {f"rpc.1@{GATEWAY}", f"rpc.2@{GATEWAY}"}
+    wait_until("both tasks respond", lambda: cluster.call_grpc("w1", "rpc.shop.test") == both)
     assert cluster.get("rpc.shop.test/", "--http2", "-H", "Host: app.shop.test").status == 421
     cluster.lab["m1"].docker("service rm rpc")
+
+
+def test_stack_deployment_changes_a_shared_setting(cluster: Cluster) -> None:
+    def deploy(client: Callable[..., str], labels: dict[str, str], status: int = 0) -> str:
+        services = {
+            name: {
+                "image": "host",
+                "command": shlex.split(ECHO)[1:],
+                "deploy": {"labels": {"hivewire.https": f"stack.shop.test/{name}", **labels}},
+            }
+            for name in "ab"
+        }
+        text = json.dumps({"version": "3.8", "services": services})
+        return client("stack deploy --detach -c - st", stdin=text, status=status)
+
+    m1 = cluster.lab["m1"]
+    plain = {"hivewire.https.port": "80", "hivewire.https.tls": "pair"}
+    closed = {**plain, "hivewire.https.from": "192.0.2.1"}
+    deploy(m1.hivewire, plain)
+    cluster.wait("stack.shop.test/b", "st_b")
+    assert "Nothing was changed" in deploy(m1.hivewire, closed, status=1)
+    deploy(m1.hivewire, {**closed, "hivewire.https.revision": "1"})
+    cluster.wait("stack.shop.test/b", 0)
+    deploy(m1.docker, {**plain, "hivewire.https.revision": "2"})
+    for name in "ab":
+        cluster.wait(f"stack.shop.test/{name}", f"st_{name}")
+    m1.docker("stack rm st")
 
 
 def test_access_policy_and_ipv6_clients_work_with_paths(cluster: Cluster) -> None:
@@ -247,6 +275,20 @@ def test_access_policy_and_ipv6_clients_work_with_paths(cluster: Cluster) -> Non
         "IPv6 is served", lambda: cluster.curl(f"[{address}]", "app.shop.test/api").echo
     )
     assert echo["x-forwarded-for"] == IPV6_GATEWAY
+
+
+def check_deprecated_h2_label(cluster: Cluster) -> None:
+    """Check that w1 routes a `speaks=h2` service, and that w2, without HAProxy, relays it."""
+    m1, pair = cluster.lab["m1"], authority().issue("old.test")
+    m1.docker("secret create old -", stdin=(pair.chain + pair.key).decode())
+    publish = "--publish target=80,tls=old,host=old.test,speaks=h2"
+    assert "without HAProxy on w2" in m1.hivewire(
+        f"service create --name old {publish} {GRPC_SERVER}"
+    )
+    for node, client in (("w1", GATEWAY), ("w2", "6.6.6.6")):
+        callers = wait_until(f"{node} responds", partial(cluster.call_grpc, node, "old.test"))
+        assert callers == {f"old.1@{client}"}
+    m1.docker("service rm old")
 
 
 def test_node_without_haproxy_is_reported_and_forwards(cluster: Cluster) -> None:
@@ -266,6 +308,8 @@ def test_node_without_haproxy_is_reported_and_forwards(cluster: Cluster) -> None
         cluster.create("late", "app.shop.test/late")
     cluster.wait("app.shop.test/api", "api")
     assert cluster.get("app.shop.test/api", node="w2").echo["x-forwarded-for"] == GATEWAY
+    if GRPC.is_met:
+        check_deprecated_h2_label(cluster)
     w2.run(f"umount {' '.join(copies)}")
     wait_until("w2 finds HAProxy without a restart", has_haproxy)
     wait_for_metric(w2, "hivewire_haproxy_running 1")
