@@ -20,6 +20,7 @@ _VOLUME = container(Mounts=[{"Type": "volume", "Target": "/d"}])
 _TMPFS = container(Mounts=[{"Type": "tmpfs", "Target": "/d"}])
 _OVERLAY = [{"Target": "id of net", "Aliases": ["www"]}]
 _LABELS = {"a": "b"}
+_ONE_ITEM: list[Json] = [{}]
 
 SERVICE = Request(
     keys.SERVICE_SPEC,
@@ -37,14 +38,14 @@ SERVICE = Request(
         "TaskTemplate.NetworkAttachmentSpec": Rejected({"ContainerID": "a"}),
         "TaskTemplate.Networks.DriverOpts": Rejected(_LABELS, given=task(Networks=_OVERLAY)),
         "Networks.DriverOpts": Rejected(_LABELS, given={"Networks": _OVERLAY}),
-        "TaskTemplate.Resources.Limits.GenericResources": Rejected([{}]),
+        "TaskTemplate.Resources.Limits.GenericResources": Rejected(_ONE_ITEM),
         "TaskTemplate.Resources.Reservations.GenericResources.NamedResourceSpec": Rejected(
             {"Kind": "gpu", "Value": "a"},
-            given={"TaskTemplate.Resources.Reservations.GenericResources": [{}]},
+            given={"TaskTemplate.Resources.Reservations.GenericResources": _ONE_ITEM},
         ),
         f"{_CONTAINER}.Isolation": Warned("hyperv"),
-        f"{_CONTAINER}.Configs.Runtime": Rejected({}, given=container(Configs=[{}])),
-        f"{_CONTAINER}.Secrets.Runtime": Rejected({}, given=container(Secrets=[{}])),
+        f"{_CONTAINER}.Configs.Runtime": Rejected({}, given=container(Configs=_ONE_ITEM)),
+        f"{_CONTAINER}.Secrets.Runtime": Rejected({}, given=container(Secrets=_ONE_ITEM)),
         f"{_PRIVILEGES}.CredentialSpec": Rejected({"File": "a"}),
         f"{_PRIVILEGES}.SELinuxContext.Disable": Implied(True, "tasks get no SELinux label"),
         **{
