@@ -11,7 +11,8 @@ smuggling.
 After a protocol upgrade such as WebSocket, data passes through unchanged. That is safe only if the
 replica has accepted the upgrade, so the proxy checks for status 101. It does not otherwise parse
 responses, and can locate only the first one on a connection. An upgrade request that follows other
-requests is therefore sent on a new replica connection.
+requests is therefore sent on a new replica connection. A request with a body loses its `Upgrade`
+field, because servers that use httptools would parse that body as the next request.
 
 Source: RFC 9112 (2.2, 3, 5, 6, 7.1), RFC 9110 (7.8), RFC 7239.
 """
@@ -32,14 +33,18 @@ STEPS_MAX = 256
 STATUS_BYTES = len(b"HTTP/1.1 101")
 """Number of response bytes needed to recognize a 101 (Switching Protocols) status."""
 
-_FIELD = rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]++:[^\r\n\0]*+\r\n"
+_TOKEN = rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]++"
+_QUOTED = rb'"(?:[\t !#-\[\]-~\x80-\xff]|\\[\t -~\x80-\xff])*+"'
+_FIELD = _TOKEN + rb":[\t -~\x80-\xff]*+\r\n"
 _HEAD = re.compile(
     rb"(?!CONNECT )[!-~]++ (?:(?=/|\* )|(?i:https?)://(?P<authority>[^/? ]++))"
     rb"[!-~\x80-\xff]*+ HTTP/1\.[01]\r\n(?:" + _FIELD + rb")*+\r\n"
 )
 """A valid request head. CONNECT is excluded, because it would open a tunnel for unchecked data."""
 _TRAILER = re.compile(rb"(?:" + _FIELD + rb"|\r\n)")
-_CHUNK = re.compile(rb"([0-9a-fA-F]{1,15})(?:;[^\r\n\0]*)?\r\n")
+_CHUNK = re.compile(rb"([0-9a-fA-F]{1,15})(?:;%b(?:=(?:%b|%b))?)*+\r\n" % (_TOKEN, _TOKEN, _QUOTED))
+"""A valid chunk size line. After an unclosed quote, a replica might read on past the line's end."""
+_UPGRADE = re.compile(rb"\nupgrade:[^\r]*\r", re.IGNORECASE)
 _REMOVED = re.compile(
     rb"\n(?:(?:forwarded|x[^a-z0-9:](?:forwarded[^:]*|real[^a-z0-9:]ip)"
     rb"|content[^a-z0-9:-]length|transfer[^a-z0-9:-]encoding):|upgrade:[^\r]*h2c)[^\r]*\r",
@@ -215,8 +220,7 @@ class RequestRewriter:
         head = data[at : end + 4]
         if len(head) > HEAD_BYTES_MAX or (found := _HEAD.fullmatch(head)) is None:
             raise MalformedRequestError("HTTP request head is malformed or too long")
-        head = _REMOVED.sub(b"", head)
-        fields = _read_fields(head)
+        head, fields = _clean(head)
         host = fields.get(b"host", b"")
         if host and host != self._host:
             self._check_host(host)
@@ -292,13 +296,25 @@ class RequestRewriter:
         return end - at
 
 
+def _clean(head: bytes) -> tuple[bytes, dict[bytes, bytes]]:
+    """Return a head without the fields that may not pass, and the result of `_read_fields`."""
+    head = _REMOVED.sub(b"", head)
+    fields = _read_fields(head)
+    if b"upgrade" in fields and (
+        b"transfer-encoding" in fields or fields.get(b"content-length", b"").strip(b"0")
+    ):
+        del fields[b"upgrade"]
+        head = _UPGRADE.sub(b"", head)
+    return head, fields
+
+
 def _read_fields(head: bytes) -> dict[bytes, bytes]:
     """Return the header fields that affect routing and framing, keyed by lowercase name."""
     fields: dict[bytes, bytes] = {}
     for found, value in _READ.findall(head):
         name = found.lower()
         if name not in fields:
-            fields[name] = value.strip(b" \t")
+            fields[name] = value.lstrip(b" \t").rstrip(b" ")  # llhttp keeps a trailing tab
         elif name == b"connection":
             fields[name] += b"," + value
         else:

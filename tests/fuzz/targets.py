@@ -83,6 +83,7 @@ from gossip.messages import (
 from tests.unit.consensus.test_messages import EXAMPLES as RAFT_MESSAGES
 from tests.unit.dataplane.dns import test_dhcp as dhcp
 from tests.unit.dataplane.ingress import test_http1 as web
+from tests.unit.dataplane.ingress import test_http1_differential as differential
 from tests.unit.dataplane.ingress.test_client_hello import hello_of, in_records
 from tests.unit.dataplane.ingress.test_proxy_protocol import V4, V6, check_any_cut
 from tests.unit.dataplane.wireguard import known as wireguard
@@ -502,6 +503,7 @@ TARGETS: Mapping[str, Target] = MappingProxyType(
         "web_request": Target(
             _web_request, (web.GET, web.POST + web.GET, web.CHUNKED, web.GET + web.UPGRADE)
         ),
+        "web_differential": Target(differential.check_against_httptools, differential.SEEDS),
         "service_json": Target(_service_json, (_SERVICE,)),
         "other_json": Target(_other_json, (_NETWORK, _SWARM)),
         "api_query": Target(

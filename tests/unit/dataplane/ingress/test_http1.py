@@ -96,6 +96,10 @@ def test_ipv6_client_is_quoted_in_forwarded_header() -> None:
         b"PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n1\nG",
         b"PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nGET /\r\n",
         b"PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\nX: y\n\r\n",
+        b"GET / HTTP/1.1\r\nX: \x0by\r\n\r\n",
+        b"PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\t\r\n\r\n",
+        b'PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n1;x="y\r\n',
+        b"PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n1;\r\n",
         b"GET /" + b"x" * HEAD_BYTES_MAX,
         b"GET / HTTP/1.1\r\nCookie: " + b"x" * HEAD_BYTES_MAX + b"\r\n\r\n",
     ],
@@ -120,6 +124,19 @@ def test_requests_are_still_rewritten_after_declined_upgrade() -> None:
     editor.read_response(b"HTTP/1.1 200 OK")
     assert not editor.awaits_response
     assert editor.feed_untrusted(b"") == edited(GET)
+
+
+@pytest.mark.parametrize("request_", [POST, CHUNKED])
+def test_upgrade_is_removed_from_a_request_with_a_body(request_: bytes) -> None:
+    editor = rewriter()
+    sent = request_.replace(b"a.test\r\n", b"a.test\r\nUpgrade: websocket\r\n")
+    assert editor.feed_untrusted(sent + GET) == edited(request_) + edited(GET)
+    assert not editor.awaits_response
+
+
+def test_upgrade_is_kept_with_an_empty_body() -> None:
+    request = UPGRADE[:-2] + b"Content-Length: 0\r\n\r\n"
+    assert rewriter().feed_untrusted(request) == edited(request)
 
 
 def test_upgrade_needs_new_connection_unless_it_is_the_first_request() -> None:
