@@ -21,7 +21,8 @@ Modules:
     growth_reads: CPU time to restore a snapshot, list tasks and compute a plan in large simulated
         clusters.
     guest: Throughput of a guest, compared with a task.
-    https: Performance of the HTTPS proxy, compared with HAProxy in HTTP mode.
+    https: Performance of the HTTPS proxy, compared with HAProxy in HTTP mode and the previous
+        release.
     idle: Memory and CPU usage of an idle node.
     image_transfer: Speed at which a node gets an image from another node, against a pull from a
         registry on the LAN.
