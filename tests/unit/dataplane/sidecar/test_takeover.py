@@ -12,6 +12,7 @@ from pathlib import Path
 
 import dns.asyncquery
 import dns.message
+import psutil
 import pytest
 
 from dataplane.dns.names import names_of
@@ -22,6 +23,7 @@ from dataplane.dns.sidecar.messages import encode_names
 from dataplane.ingress.client import ProxyClient
 from dataplane.ingress.controller import ProxyController
 from dataplane.ingress.routes import ProtocolMode, ProxyPort, ProxyRoute
+from dataplane.ingress.workers.scaling import ProcessLimits
 from dataplane.sidecar.spawn import kill, process_id
 from dataplane.wireguard.client import WireGuardClient
 from dataplane.wireguard.messages import WireGuardPeer
@@ -29,6 +31,7 @@ from tests import previous_release
 from tests.unit.dataplane.dns.test_zone import PLAN
 from tests.unit.dataplane.ingress.authority import authority
 from tests.unit.dataplane.ingress.site import LOOPBACK, Site, answering, replica
+from tests.unit.dataplane.ingress.workers.test_processes import has_exited, until
 
 TIMEOUT_S = 30.0
 # These scripts run in the previous release, so they use its module and class names.
@@ -51,6 +54,10 @@ asyncio.run(main())
 """
 START_PROXY = """
 module("ingress.client").Edge.start(directory)
+"""
+TAKE_OVER_PROXY = """
+edge = module("ingress.client").Edge.find(directory)
+assert not edge.is_current() and len(edge.retire()) == 1
 """
 START_WIREGUARD = """
 module("speaker.client").Speaker.start(directory, *descriptors)
@@ -123,15 +130,25 @@ async def test_proxy_is_replaced_without_closing_a_connection(
             site.apply(route, credentials=(credential,))
         established = await site.connect()
         ports = (ProxyPort(site.port, (route,)),)
-        await ProxyController(directory).apply(ports, {credential.digest: credential}, None)
+        controller = ProxyController(directory, limits=ProcessLimits(2, 2))
+        await controller.apply(ports, {credential.digest: credential}, None)
         assert process_id(path) != old_pid
         for reader, writer in (established, await site.connect()):
             writer.write(b"GET / HTTP/1.1\r\nHost: app.test\r\n\r\n")
             assert await reader.readline() == b"HTTP/1.1 200 OK\r\n"
         with ProxyClient(path) as new:
             assert new.is_current()
-            assert new.stats()[0].connections == 1
+            await until(lambda: new.stats()[0].connections == 1)
+
+        # After a downgrade, the previous release retires the worker without knowing of it.
+        clients = [await site.connect() for _ in range(2)]
+        worker = psutil.Process(process_id(directory / "edge-1.sock"))
+        await asyncio.to_thread(run_in, release, TAKE_OVER_PROXY, directory)
+        for reader, writer in clients:
+            writer.write(b"GET / HTTP/1.1\r\nHost: app.test\r\n\r\n")
+            assert await reader.readline() == b"HTTP/1.1 200 OK\r\n"
         await site.close()
+        await until(lambda: has_exited(worker))
 
 
 def test_wireguard_sidecar_accepts_requests_of_this_release(release: Path, directory: Path) -> None:
