@@ -40,13 +40,14 @@ Modules:
     relay: Copies data in both directions between a client and its replica.
     responses: HTTP responses that the proxy generates itself: errors, redirects and ACME challenges
         (pure).
-    routes: The proxy's configuration: ports, routes, backends and credentials (pure).
+    routes: The proxy's configuration: ports, routes, backends, credentials and processes (pure).
     scheduler: Shares a process's only thread equally among client addresses.
     shares: Tracks how much of a limited resource, such as connections, each client IP address uses
         (pure).
     table: Looks up routes by hostname and selects a replica for each connection (pure).
     tls: Server-side TLS on a non-blocking socket, with a bound on the work of each call.
     tls_contexts: Creates and caches the `SSLContext` of each credential on first use.
+    tls_tickets: Makes a TLS session ticket of one process valid in the others.
     transparent: Binds outgoing sockets to the client's IP address with IP_TRANSPARENT (see ip(7)).
     workers: Worker processes, with which the HTTPS proxy uses several CPU cores.
 """

@@ -14,8 +14,7 @@ from dataplane.ingress.messages import (
     decode_status,
     encode_request,
 )
-from dataplane.ingress.routes import Credential, ProxyPort, TproxyConfig, socket_of
-from dataplane.ingress.workers.scaling import ProcessLimits
+from dataplane.ingress.routes import Credential, ProcessLimits, ProxyPort, TproxyConfig, socket_of
 from dataplane.sidecar.client import SidecarClient
 from dataplane.sidecar.ipc import DESCRIPTORS_MAX
 from dataplane.sidecar.spawn import code_version

@@ -21,15 +21,16 @@ from dataplane.ingress.client import LOG, SOCKET, ProxyClient
 from dataplane.ingress.listening import has_ipv6, listen
 from dataplane.ingress.messages import RouteStats
 from dataplane.ingress.routes import (
+    ONE_PROCESS,
     V6,
     Credential,
+    ProcessLimits,
     ProtocolMode,
     ProxyPort,
     TproxyConfig,
     socket_of,
 )
 from dataplane.ingress.workers.launcher import Configure, InNamespace, Launcher
-from dataplane.ingress.workers.scaling import ONE_PROCESS, ProcessLimits
 from dataplane.sidecar.controller import SidecarController
 
 logger = logging.getLogger(__name__)

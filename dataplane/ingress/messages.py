@@ -16,14 +16,15 @@ from typing import Any
 
 from dataplane.access import Access
 from dataplane.ingress.routes import (
+    ONE_PROCESS,
     Credential,
+    ProcessLimits,
     ProtocolMode,
     ProxyBackend,
     ProxyPort,
     ProxyRoute,
     TproxyConfig,
 )
-from dataplane.ingress.workers.scaling import ONE_PROCESS, ProcessLimits
 from dataplane.sidecar import replies
 
 

@@ -14,9 +14,10 @@ from time import monotonic
 
 from dataplane.ingress.messages import Command, ProxyStatus, decode_request, encode_status
 from dataplane.ingress.proxy import Proxy
+from dataplane.ingress.routes import ProcessLimits
 from dataplane.ingress.workers.member import Member
 from dataplane.ingress.workers.pool import Pool
-from dataplane.ingress.workers.scaling import LoadMeter, ProcessLimits
+from dataplane.ingress.workers.scaling import LoadMeter
 from dataplane.sidecar.ipc import DESCRIPTORS_MAX
 from dataplane.sidecar.privileges import TLS_PROXY, drop_privileges
 from dataplane.sidecar.server import ORPHAN_CHECK_S, ControlServer, log, prepare_process

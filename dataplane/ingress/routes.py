@@ -1,4 +1,4 @@
-"""The proxy's configuration: ports, routes, backends and credentials (pure).
+"""The proxy's configuration: ports, routes, backends, credentials and processes (pure).
 
 Routes refer to credentials by digest and never contain them, because routes are compared and
 logged.
@@ -19,6 +19,10 @@ UDP = 1 << 16
 """Flag that is added to a UDP port's number, so that one integer identifies protocol and port."""
 V6 = 1 << 17
 """Flag that is added to the number of a port on which the proxy serves IPv6 instead of IPv4."""
+PROCESSES_MAX = 64
+"""Upper bound for any configured number of processes."""
+DEFAULT_PROCESSES_MAX = 8
+"""Maximum number of processes by default, however many CPUs the node has."""
 
 
 def protocol_and_port(number: int) -> tuple[str, int]:
@@ -209,3 +213,31 @@ class Credential:
         for part in (self.chain, self.key, self.client_ca):
             digest.update(len(part).to_bytes(8, "big") + part)
         return digest.hexdigest()
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessLimits:
+    """The range for the number of proxy processes, including the main process."""
+
+    minimum: int = 1
+    maximum: int = 1
+
+    def __post_init__(self) -> None:
+        if not 1 <= self.minimum <= self.maximum <= PROCESSES_MAX:
+            raise ValueError(
+                f"invalid number of proxy processes, from {self.minimum} to {self.maximum}: "
+                f"expected 1 <= minimum <= maximum <= {PROCESSES_MAX}"
+            )
+
+    @classmethod
+    def for_cpus(cls, cpus: int, minimum: int = 1, maximum: int | None = None) -> ProcessLimits:
+        """Return the limits for a node. The default maximum is one process per CPU.
+
+        Raises:
+            ValueError: If the range is empty or out of bounds.
+        """
+        default = max(minimum, min(cpus, DEFAULT_PROCESSES_MAX))
+        return cls(minimum, default if maximum is None else maximum)
+
+
+ONE_PROCESS = ProcessLimits()

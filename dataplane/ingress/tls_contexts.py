@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import BinaryIO
 
 from dataplane.ingress.routes import Credential, ProtocolMode
-from dataplane.ingress.workers.tickets import SECRET_BYTES, share_tickets
+from dataplane.ingress.tls_tickets import SECRET_BYTES, share_tickets
 from dataplane.memfd import memfd_create
 from dataplane.sidecar.privileges import descriptor_path
 

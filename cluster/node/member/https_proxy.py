@@ -24,8 +24,14 @@ from dataplane.haproxy.controller import HaproxyController
 from dataplane.haproxy.traffic import ServiceTraffic
 from dataplane.ingress.controller import ProxyController
 from dataplane.ingress.messages import Failure, RouteStats
-from dataplane.ingress.routes import V6, Credential, ProtocolMode, ProxyPort
-from dataplane.ingress.workers.scaling import ONE_PROCESS, ProcessLimits
+from dataplane.ingress.routes import (
+    ONE_PROCESS,
+    V6,
+    Credential,
+    ProcessLimits,
+    ProtocolMode,
+    ProxyPort,
+)
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.node import prepare_for_proxy
 

@@ -16,5 +16,4 @@ Modules:
     member: A worker's end of its link: adopts connections, and reports its load and counters.
     pool: The main process's end of the links: distributes connections and releases idle workers.
     scaling: Decides how many processes should accept connections (pure).
-    tickets: Makes a TLS session ticket of one process valid in the others.
 """

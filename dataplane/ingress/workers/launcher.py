@@ -15,7 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from dataplane.ingress.client import ProxyClient
-from dataplane.ingress.workers.scaling import ProcessLimits
+from dataplane.ingress.routes import ProcessLimits
 from dataplane.sidecar.spawn import code_version, kill
 
 logger = logging.getLogger(__name__)

@@ -16,8 +16,9 @@ from collections import deque
 from time import monotonic
 
 from dataplane.ingress.proxy import CLIENTS_MAX, Proxy
+from dataplane.ingress.routes import ProcessLimits
 from dataplane.ingress.workers.link import UNCONFIRMED_MAX, Handover, Link
-from dataplane.ingress.workers.scaling import ProcessLimits, Scaler
+from dataplane.ingress.workers.scaling import Scaler
 from dataplane.sidecar.server import log
 
 STALLED_S = 0.25

@@ -6,46 +6,14 @@ adding and removing a process are far apart, so that a steady load causes neithe
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataplane.ingress.routes import ONE_PROCESS, ProcessLimits
 
-PROCESSES_MAX = 64
-"""Upper bound for any configured number of processes."""
-DEFAULT_PROCESSES_MAX = 8
-"""Maximum number of processes by default, however many CPUs the node has."""
 SAMPLE_S = 1.0
 """Minimum interval over which a load is measured."""
 HIGH_LOAD, GROW_AFTER_S = 0.6, 3.0
 """A process is added when the average load has been at least this high for this long."""
 LOW_LOAD, SHRINK_AFTER_S = 0.3, 60.0
 """A process is removed when the others could have handled all work at this load for this long."""
-
-
-@dataclass(frozen=True, slots=True)
-class ProcessLimits:
-    """The range for the number of proxy processes, including the main process."""
-
-    minimum: int = 1
-    maximum: int = 1
-
-    def __post_init__(self) -> None:
-        if not 1 <= self.minimum <= self.maximum <= PROCESSES_MAX:
-            raise ValueError(
-                f"invalid number of proxy processes, from {self.minimum} to {self.maximum}: "
-                f"expected 1 <= minimum <= maximum <= {PROCESSES_MAX}"
-            )
-
-    @classmethod
-    def for_cpus(cls, cpus: int, minimum: int = 1, maximum: int | None = None) -> ProcessLimits:
-        """Return the limits for a node. The default maximum is one process per CPU.
-
-        Raises:
-            ValueError: If the range is empty or out of bounds.
-        """
-        default = max(minimum, min(cpus, DEFAULT_PROCESSES_MAX))
-        return cls(minimum, default if maximum is None else maximum)
-
-
-ONE_PROCESS = ProcessLimits()
 
 
 class LoadMeter:

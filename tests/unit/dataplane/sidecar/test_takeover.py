@@ -22,8 +22,7 @@ from dataplane.dns.sidecar.controller import DnsController
 from dataplane.dns.sidecar.messages import encode_names
 from dataplane.ingress.client import ProxyClient
 from dataplane.ingress.controller import ProxyController
-from dataplane.ingress.routes import ProtocolMode, ProxyPort, ProxyRoute
-from dataplane.ingress.workers.scaling import ProcessLimits
+from dataplane.ingress.routes import ProcessLimits, ProtocolMode, ProxyPort, ProxyRoute
 from dataplane.sidecar.spawn import kill, process_id
 from dataplane.wireguard.client import WireGuardClient
 from dataplane.wireguard.messages import WireGuardPeer

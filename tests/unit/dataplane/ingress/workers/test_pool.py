@@ -12,11 +12,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dataplane.ingress.proxy import Proxy
-from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
+from dataplane.ingress.routes import (
+    ProcessLimits,
+    ProtocolMode,
+    ProxyBackend,
+    ProxyPort,
+    ProxyRoute,
+)
 from dataplane.ingress.workers import pool
 from dataplane.ingress.workers.link import UNCONFIRMED_MAX, Link
 from dataplane.ingress.workers.member import Member
-from dataplane.ingress.workers.scaling import GROW_AFTER_S, SHRINK_AFTER_S, ProcessLimits
+from dataplane.ingress.workers.scaling import GROW_AFTER_S, SHRINK_AFTER_S
 from tests.unit.dataplane.ingress.site import LOOPBACK
 
 

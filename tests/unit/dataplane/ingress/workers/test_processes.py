@@ -15,8 +15,14 @@ import pytest
 from dataplane.ingress import client
 from dataplane.ingress.client import ProxyClient
 from dataplane.ingress.controller import ProxyController
-from dataplane.ingress.routes import Credential, ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
-from dataplane.ingress.workers.scaling import ProcessLimits
+from dataplane.ingress.routes import (
+    Credential,
+    ProcessLimits,
+    ProtocolMode,
+    ProxyBackend,
+    ProxyPort,
+    ProxyRoute,
+)
 from dataplane.sidecar.spawn import kill, process_id
 from tests.unit.dataplane.ingress.authority import authority
 from tests.unit.dataplane.ingress.site import LOOPBACK, Site, Streams, client_context, replica
@@ -149,7 +155,11 @@ async def test_upgrade_keeps_the_connections_of_all_processes(
 ) -> None:
     clients = await node.connect_to_both()
     old = [psutil.Process(process_id(path)) for path in (node.main, node.worker)]
-    monkeypatch.setattr(client, "code_version", lambda _: "new")
+
+    def code_version(_: str) -> str:
+        return "new"
+
+    monkeypatch.setattr(client, "code_version", code_version)
     await node.apply()
     await node.connect_to_both()
     assert await are_open(clients) == [True, True]

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dataplane.ingress.workers.scaling import LoadMeter, ProcessLimits, Scaler
+from dataplane.ingress.routes import ProcessLimits
+from dataplane.ingress.workers.scaling import LoadMeter, Scaler
 
 
 def counts(loads: list[float], limits: ProcessLimits) -> list[int]:
