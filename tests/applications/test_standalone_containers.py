@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+import time
 from collections.abc import Generator
 from pathlib import Path
 from urllib.error import URLError
@@ -11,6 +12,7 @@ from urllib.request import urlopen
 
 import pytest
 
+from cluster.agent.port_conflicts import POLL_INTERVAL_S
 from tests.applications.lab import Lab, Node, run, running_lab
 from tests.e2e.lab import wait_until
 from tests.prerequisites import program, requires
@@ -150,6 +152,37 @@ def test_name_and_static_address_are_reachable_from_another_node(lab: Lab) -> No
     assert not reaches(m1, "client", "old")
 
 
+def test_static_ipv6_address_is_reachable(lab: Lab) -> None:
+    m1, w1 = lab["m1"], lab["w1"]
+    subnets = "--subnet 10.62.0.0/24 --subnet fd00:62::/64"
+    m1.docker(f"network create -d overlay --attachable --ipv6 {subnets} six")
+    m1.docker(f"run -d --name client --network six {IDLE}")
+    w1.docker("run -d --name box --network six --ip6 fd00:62::32 nginx")
+    assert field(w1, "box", ".NetworkSettings.Networks.six.IPAddress") == "10.62.0.50"
+    wait_until("the address answers", lambda: reaches(m1, "client", "[fd00:62::32]"))
+
+
+def test_stopped_container_is_connected_and_checked_against_host_ports(lab: Lab) -> None:
+    node = lab["w1"]
+    check = "--health-cmd 'test -e /ready' --health-interval 200ms --health-retries 1"
+    node.docker(f"run -d --name box -p 8085:80 --stop-timeout 0 {check} nginx")
+    wait_until("it is unhealthy", lambda: field(node, "box", ".State.Health.Status") == "unhealthy")
+    node.docker("exec box touch /ready")
+    wait_until("it recovers", lambda: field(node, "box", ".State.Health.Status") == "healthy")
+    node.docker("stop box")
+    node.docker("network connect --ip 10.60.0.70 shop box")
+    node.docker("network disconnect bridge box")
+    node.docker("run -d --name squatter --network host alpine busybox httpd -f -p 8085")
+    wait_until("the port is taken", lambda: "8085" in node.run("ss -ltn"))
+    time.sleep(2 * POLL_INTERVAL_S)
+    assert "port 8085/tcp is already in use" in node.docker("start box", status=1)
+    node.docker("rm -f squatter")
+    wait_until("it starts", lambda: node.docker("start box"))
+    assert node.docker("exec box ls /ready") == "/ready"
+    assert field(node, "box", "len .NetworkSettings.Networks") == "1"
+    wait_until("the port is served", lambda: answers(node, 8085))
+
+
 def test_restart_policies_survive_outages(lab: Lab) -> None:
     m1, w1 = lab["m1"], lab["w1"]
     w1.docker("run -d --name failing --restart on-failure:2 alpine false")
@@ -207,6 +240,9 @@ def test_compose_manages_a_project(lab: Lab, tmp_path: Path) -> None:
     assert not answers(node, 8090)
     compose("start")
     check()
+    job = COMPOSE_FILE.replace("sleep 1000", "sh -c 'echo finished; exit 0'")
+    file.write_text(job.replace("restart: always", "restart: on-failure") % 2)
+    assert "finished" in compose("up", "client")
     compose("down")
     assert node.docker("ps -aq") == ""
     assert "shop_back" not in node.docker("network ls")
