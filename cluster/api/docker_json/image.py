@@ -57,6 +57,8 @@ def image_view(image: StoredImage) -> Json:
         "DockerVersion": "",
         "Author": description.author,
         "Config": _config_view(description.config),
+        # API 1.45 removed this field, but Compose 1 needs it to recreate a container.
+        "ContainerConfig": _config_view(description.config),
         "Architecture": description.architecture,
         "Os": description.os,
         "Size": image.size_bytes,
