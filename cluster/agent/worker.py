@@ -126,7 +126,9 @@ class Worker:
         now: Callable[[], float],
         proxy_ports: AbstractSet[ProxySocket] = frozenset(),
         on_yield: Callable[[], None] = lambda: None,
-        on_event: Callable[[Task, str, Mapping[str, str]], None] = lambda *_: None,
+        on_event: Callable[[Task, str, Mapping[str, str]], None] = lambda _task, _action, _more: (
+            None
+        ),
     ) -> None:
         """Create the agent and load its saved state. It starts nothing before `run`.
 

@@ -12,7 +12,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from cluster.agent.port_conflicts import POLL_INTERVAL_S
+from cluster.agent.port_conflicts import FREE_AFTER_S, POLL_INTERVAL_S
 from tests.applications.lab import Lab, Node, run, running_lab
 from tests.e2e.lab import wait_until
 from tests.prerequisites import program, requires
@@ -177,7 +177,8 @@ def test_stopped_container_is_connected_and_checked_against_host_ports(lab: Lab)
     time.sleep(2 * POLL_INTERVAL_S)
     assert "port 8085/tcp is already in use" in node.docker("start box", status=1)
     node.docker("rm -f squatter")
-    wait_until("it starts", lambda: node.docker("start box"))
+    time.sleep(FREE_AFTER_S + 2 * POLL_INTERVAL_S)
+    node.docker("start box")
     assert node.docker("exec box ls /ready") == "/ready"
     assert field(node, "box", "len .NetworkSettings.Networks") == "1"
     wait_until("the port is served", lambda: answers(node, 8085))

@@ -105,7 +105,11 @@ class ContainerRunner(TaskRunner):
             status = replace(status, state=TaskState.READY)
             if failure := context.network.port_conflict(local.task) or await self._reset():
                 status = replace(
-                    status, state=TaskState.FAILED, error=failure, exit_code=START_FAILED
+                    status,
+                    state=TaskState.FAILED,
+                    message="starting",
+                    error=failure,
+                    exit_code=START_FAILED,
                 )
         self._cancel_wait()
         self._is_exit_final = self._is_restart_requested = False

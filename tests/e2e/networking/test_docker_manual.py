@@ -165,7 +165,7 @@ def test_running_container_is_connected_and_disconnected(manager: Host, worker: 
     assert manager(f"exec {task} {FETCH} http://db") == worker("exec alpine2 hostname")
     assert "already exists" in worker("network connect wide alpine2", code=1)
     assert "not manually attachable" in worker("network connect nginx-net alpine2", code=1)
-    assert "--ip" in manager("network connect --ip 192.168.20.77 wide alpine1", code=1)
+    assert "reserved" in manager("network connect --ip 192.168.20.100 wide alpine1", code=1)
 
     (address,) = worker.members("test-net").values()
     worker("network disconnect test-net alpine2")

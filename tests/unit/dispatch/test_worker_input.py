@@ -64,7 +64,7 @@ from cluster.model.errors import ClusterError, InvalidArgumentError
 from cluster.model.guest import GuestKind, GuestSpec
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.logs import LogStream
-from cluster.model.network import Network, NetworkSpec
+from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import ListeningPort, NodeDescription, Role
 from cluster.model.service import (
     NetworkAttachmentSpec,
@@ -89,8 +89,9 @@ from tests.unit.api.caller import serving
 from tests.unit.dispatch.control_plane import World
 
 WORKER, SERVICE, NETWORK = NodeId("w" * 25), ServiceId("s" * 25), NetworkId("n" * 25)
-SPARE = NetworkId("p" * 25)
+SPARE, SUBNET = NetworkId("p" * 25), SubnetSpec("10.60.0.0/24")
 TASK, CONTAINER, NEW = TaskId("t" * 25), TaskId("c" * 25), TaskId("1" * 25)
+CREATED = TaskId("d" * 25)
 ESCAPE = "\x1b]0;x\x07\x9b\n"
 HOSTILE: dict[type, list[object]] = {
     str: ["", ESCAPE, "\0", "{{", "x" * 30_000, f"::1%{ESCAPE}", SERVICE],
@@ -135,11 +136,11 @@ SAMPLES: list[Any] = [
         make=CreateContainer(
             NEW,
             "new",
-            replace(SPEC, networks=(NetworkAttachmentSpec(SPARE, (), "10.0.0.9", "fd00::9"),)),
+            replace(SPEC, networks=(NetworkAttachmentSpec(SPARE, (), "10.60.0.9"),)),
             settings=ContainerSettings(ports=(PortRequest("tcp", 80, 81, 82, ("10.0.0.1/32",)),)),
         )
     ),
-    r.ContainerCall(run=RunContainer(CONTAINER, 0)),
+    r.ContainerCall(run=RunContainer(CREATED, 0)),
     r.ContainerCall(update=UpdateContainer(CONTAINER, "x", ContainerRestart(RestartMode.ALWAYS))),
     r.ContainerCall(remove=RemoveContainer(CONTAINER)),
     r.ContainerCall(connect=ConnectContainer(CONTAINER, NetworkAttachmentSpec(SPARE, ("db",)))),
@@ -211,10 +212,11 @@ def initial_state() -> Snapshot:
         c.PutCluster(WORLD.cluster),
         c.PutNode(make_node(WORKER, "w1", Role.WORKER)),
         c.PutNetwork(Network(NETWORK, NetworkSpec("shop", attachable=True))),
-        c.PutNetwork(Network(SPARE, NetworkSpec("spare", attachable=True))),
+        c.PutNetwork(Network(SPARE, NetworkSpec("spare", attachable=True, subnets=(SUBNET,)))),
         c.PutService(
             Service(SERVICE, ServiceSpec("web", ATTACHED, ports=(PortSpec("tcp", 80, 8080),)))
         ),
+        c.PutTask(replace(container(CREATED, name="new-box"), desired_state=TaskState.READY)),
         c.PutTask(Task(TASK, SERVICE, "web", ATTACHED, slot=1)),
         c.PutTask(container(CONTAINER)),
     )
@@ -290,9 +292,10 @@ def handle(message: object) -> list[c.Change]:
             return [c.PutNode(node)]
         case r.ContainerCall():
             other = message.connect or message.disconnect or message.attach
+            other = other or message.run or message.update
             request = message.make or message.start or message.remove or other
             assert request
-            if isinstance(request, CreateContainer | ConnectContainer):
+            if isinstance(request, CreateContainer | ConnectContainer | UpdateContainer):
                 validate_container(request)
             return guests.decide(BASE, WORKER, request, START)
         case VolumeRemoval():

@@ -314,7 +314,7 @@ async def test_ingress_lists_all_nodes_as_peers(api: Caller) -> None:
         ("shop/connect", {"Container": "web.1"}, 403, "--network-add"),
         ("shop/connect", {"EndpointConfig": {"Aliases": ["a b"]}}, 400, "alias"),
         ("shop/connect", {"EndpointConfig": {"Links": ["a:b"]}}, 501, "Links"),
-        ("shop/connect", {"EndpointConfig": {"IPAMConfig": {"IPv4Address": "1"}}}, 501, "--ip"),
+        ("shop/connect", {"EndpointConfig": {"IPAMConfig": {"IPv4Address": "1"}}}, 400, "IPv4Addr"),
         ("shop/disconnect", {}, 400, "is not connected to the network shop"),
     ],
 )
