@@ -73,8 +73,8 @@ def _read_field(mount: Spec, field: str) -> None:
     elif key in _MAPS:
         put(mount, _MAPS[key], JsonObject(mount).fields(_MAPS[key]) | key_values([value]))
     elif key != "bind-recursive":
-        known = ", ".join(sorted((*_FIELDS, *_MAPS, "bind-recursive")))
-        raise click.BadParameter(f"unknown key {key!r}; expected one of {known}")
+        known = ", ".join((*_FIELDS, *_MAPS, "bind-recursive"))
+        raise click.BadParameter(f"unknown key {key!r}; expected {known}")
     elif value in _RECURSION:
         put(mount, _RECURSION[value], value=True)
     elif value != "enabled":
