@@ -13,18 +13,23 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Protocol
 
+from cluster.aio.task_group import TaskGroup, causes
 from cluster.images.download import PROGRESS_S
 from cluster.images.image import Image, ImageError, OnProgress, Progress
+from cluster.images.layers import LayerSource
 from cluster.images.locks import locked
 from cluster.images.manifest import (
     MANIFEST_BYTES_MAX,
+    chains,
     read_blob_sizes_untrusted,
+    read_description_untrusted,
+    read_manifest_untrusted,
     read_platform_manifests_untrusted,
 )
 from cluster.images.peers.pace import Download, Pace, paced
 from cluster.images.reference import Reference
 from cluster.images.staging import Staging
-from cluster.images.store import PULLS_MAX, ImageStore
+from cluster.images.store import LOCK, PULLS_MAX, ImageStore
 from cluster.images.transfer.importer import NewImage, add_images
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId
@@ -128,11 +133,27 @@ class _ImageDownload:
         listed = read_platform_manifests_untrusted(await self._document(manifest), architecture)
         if listed is not None:
             manifest = await self._first_available(listed)
-        for blob, size_bytes in read_blob_sizes_untrusted(await self._document(manifest)).items():
-            await self._stage(blob, size_bytes)
+        await self._stage_blobs(await self._document(manifest))
         if listed is not None:  # so that this node can pass the image on
             self._staging.publish(self._image)
         return manifest
+
+    async def _stage_blobs(self, document: bytes) -> None:
+        """Stage the configuration and the layers of a manifest."""
+        manifest, sizes = read_manifest_untrusted(document), read_blob_sizes_untrusted(document)
+        diff_ids = read_description_untrusted(await self._document(manifest.config)).diff_ids
+        staged = asyncio.Semaphore(0)
+        try:
+            async with TaskGroup() as group:
+                if not manifest.has_zstd and len(diff_ids) == len(manifest.layers):
+                    paths = map(self._staging.path, manifest.layers)
+                    layers = list(map(LayerSource, manifest.layers, paths, diff_ids))
+                    group.create_task(_unpack_early(self._store, layers, staged))
+                for blob in manifest.layers:
+                    await self._stage(blob, sizes[blob])
+                    staged.release()
+        except ExceptionGroup as errors:
+            raise causes(errors)[0] from None
 
     async def _first_available(self, manifests: Sequence[str]) -> str:
         """Stage one of the manifests. Other nodes store only the one that they run."""
@@ -197,6 +218,20 @@ class _ImageDownload:
                 self._reported_at = clock()
                 self._on_progress(Progress("Fetching from other nodes", "", self.received_bytes))
             yield chunk
+
+
+async def _unpack_early(
+    store: ImageStore, layers: Sequence[LayerSource], staged: asyncio.Semaphore
+) -> None:
+    """Unpack each layer while the next one downloads. `add_images` then finds them verified.
+
+    `staged` is released once for each layer, lowest first.
+    """
+    names = chains(tuple(layer.diff_id for layer in layers))
+    async with locked(store.directory / LOCK, is_shared=True):  # no name protects the layers yet
+        for number, layer in enumerate(layers):
+            await staged.acquire()
+            await store.layers.add(names[number], names[:number][::-1], layer)
 
 
 def _digest_of(path: Path) -> str:

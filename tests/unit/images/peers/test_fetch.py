@@ -200,6 +200,7 @@ async def test_assigned_copy_cannot_be_removed_until_it_is_released(
         running = group.create_task(keeper.run())
         keeper.assign([str(replace(NAME, digest=entry.digest))])
         await wait_until(lambda: node.store.find(entry.name) is not None, timeout_s=60)
+        await node.fetcher.fetch(entry.reference, is_local=True)  # waits for the keeper's locks
         await node.store.tag(node.store.stored()[0], NAME)
 
         assert collector.prune(lambda _: True).names == ()
