@@ -16,6 +16,7 @@ from typing import Any
 
 _OCI = "application/vnd.oci.image."
 _DOCKER = "application/vnd.docker."
+_CREATED = "2024-01-01T00:00:00Z"
 _MEDIA_TYPES = {
     False: {
         "index": f"{_OCI}index.v1+json",
@@ -135,10 +136,13 @@ def pack(layers: Sequence[Layer], config: Mapping[str, object], *, is_docker: bo
         described = {
             "architecture": architecture,
             "os": "linux",
-            "created": "2024-01-01T00:00:00Z",
+            "created": _CREATED,
             "config": config,
             "rootfs": {"type": "layers", "diff_ids": [it.diff_id for it in layers]},
-            "history": [{"created_by": f"layer {number}"} for number, _ in enumerate(layers)],
+            # Without a time in the history, buildah's cache never matches in Docker's format.
+            "history": [
+                {"created": _CREATED, "created_by": f"layer {n}"} for n in range(len(layers))
+            ],
         }
         configs.append(_json(described, types["config"]))
         manifest = {
