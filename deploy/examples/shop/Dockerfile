@@ -1,4 +1,4 @@
-FROM busybox:1.37 AS server
+FROM docker.io/library/busybox:1.37 AS server
 USER nobody
 CMD ["httpd", "-f", "-v", "-p", "8080", "-h", "/www"]
 
