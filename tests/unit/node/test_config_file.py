@@ -8,6 +8,7 @@ import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import cast
 
 import pytest
 from click.testing import CliRunner, Result
@@ -60,7 +61,7 @@ def test_example_names_every_key_and_is_equivalent_to_flags(command: Daemon) -> 
     flags = [
         f"--{key}" if item is True else f"--{key}={item}"
         for key, value in settings.items()
-        for item in (value if key in {"label", "api-name", "share", "hide"} else [value])
+        for item in (cast("list[str]", value) if isinstance(value, list) else [value])
     ]
     assert command.run(text).exit_code == command.run("", *flags).exit_code == 0
     from_file, from_flags = command.started
