@@ -10,6 +10,8 @@ Modules:
     config_option: The `--config` option of `hivewire daemon`, which reads option defaults from a
         TOML file.
     guests: The client's side of attaching a VM or a WireGuard peer to a network.
+    image_source: Finds the configurations and layers in the output of the user's builder, without
+        skopeo.
     main: Entry point of `hivewire`, which imports each command on first use.
     provision: Installs hivewire on remote hosts over SSH.
     service_options: The options of `hivewire service create` and `update`, and their effect on a

@@ -9,43 +9,34 @@ from __future__ import annotations
 import base64
 import gzip
 import hashlib
-import io
-import sys
-import tarfile
 import tempfile
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import cast
 
+from cluster.cli.image_source import (
+    Files,
+    Slice,
+    SourceError,
+    SourceImage,
+    find_file,
+    open_source,
+    read_images,
+)
 from cluster.cli.terminal.output import Bar, DrawBars, echo, progress_display, short
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.images.image import ImageError
 from cluster.images.layer_archive import GZIP_MAGIC
-from cluster.images.manifest import MANIFEST_BYTES_MAX
-from cluster.images.transfer.archive import (
-    CHUNK_BYTES,
-    ZSTD_MAGIC,
-    ArchiveError,
-    check_named_digest,
-    read_files_untrusted,
-)
-from cluster.images.transfer.layout import (
-    ArchivedImage,
-    read_images_untrusted,
-    read_names_untrusted,
-)
+from cluster.images.transfer.layout import ZSTD_MAGIC, blob_name, read_names_untrusted
 from cluster.model.units import human_size
 
-STANDARD_INPUT = Path("-")
 GZIP_LEVEL = 1
 """The fastest level. The default takes three times as long, for layers that are 10% smaller."""
 REDRAW_S = 0.1
 _UPLOADS = "/hivewire/image-uploads"
-_TAR_MAGIC, _TAR_MAGIC_OFFSET = b"ustar", 257
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,27 +54,6 @@ class Uploaded:
     sent_bytes: int
 
 
-@dataclass(frozen=True, slots=True)
-class _Slice:
-    """A range of bytes in a file."""
-
-    path: Path
-    offset: int
-    size_bytes: int
-
-    def chunks(self) -> Iterator[bytes]:
-        with self.path.open("rb") as file:
-            file.seek(self.offset)
-            for done in range(0, self.size_bytes, CHUNK_BYTES):
-                yield file.read(min(CHUNK_BYTES, self.size_bytes - done))
-
-    def start(self, size_bytes: int) -> bytes:
-        return b"".join(replace(self, size_bytes=min(size_bytes, self.size_bytes)).chunks())
-
-
-_Files = Callable[[str], _Slice | None]
-
-
 def upload_images(
     daemon: Client, source: Path, names: Sequence[str] = (), *, quiet: bool = False
 ) -> list[Uploaded]:
@@ -91,7 +61,7 @@ def upload_images(
 
     Args:
         daemon: The node.
-        source: An OCI layout directory, a Docker or OCI archive, or `STANDARD_INPUT`.
+        source: An OCI layout directory, a Docker or OCI archive, or `-` for standard input.
         names: Tags that replace those in `source`, which must then contain one image.
         quiet: Show no progress.
 
@@ -100,10 +70,15 @@ def upload_images(
     """
     architecture = daemon.get("/version").text("Arch")
     try:
-        with _opened(source) as (files, scratch), progress_display(quiet=quiet) as draw:
+        with (
+            tempfile.TemporaryDirectory(prefix="hivewire-") as directory,
+            progress_display(quiet=quiet) as draw,
+        ):
+            scratch = Path(directory)
+            files = open_source(source, scratch)
             images = _read_images(files, architecture, names)
             return _Upload(daemon, files, scratch, _Display(draw, is_quiet=quiet)).run(images)
-    except ArchiveError as error:
+    except SourceError as error:
         raise CliError(f"invalid image archive: {error}") from None
     except ImageError as error:
         raise CliError(str(error)) from None
@@ -111,53 +86,13 @@ def upload_images(
         raise CliError(f"failed to upload {source}: {error}") from None
 
 
-def _read_images(files: _Files, architecture: str, names: Sequence[str]) -> list[ArchivedImage]:
-    def read(name: str) -> bytes | None:
-        file = files(name)
-        return None if file is None else file.start(MANIFEST_BYTES_MAX + 1)
-
-    images = read_images_untrusted(read, architecture)
+def _read_images(files: Files, architecture: str, names: Sequence[str]) -> list[SourceImage]:
+    images = read_images(files, architecture)
     if not names:
         return images
     if len(images) > 1:
         raise CliError(f"failed to name the image: expected one image, found {len(images)}")
     return [replace(images[0], names=read_names_untrusted(names))]
-
-
-@contextmanager
-def _opened(source: Path) -> Generator[tuple[_Files, Path]]:
-    """Yield the files of an archive or a layout, and a temporary directory."""
-    with ExitStack() as stack:
-        scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="hivewire-")))
-        if source == STANDARD_INPUT:
-            yield _spool(cast("io.BufferedIOBase", sys.stdin.buffer), scratch / "files"), scratch
-        elif source.is_dir():
-            yield lambda name: _whole(source / name) if (source / name).is_file() else None, scratch
-        else:
-            file = stack.enter_context(source.open("rb"))
-            if source.is_file() and file.peek()[_TAR_MAGIC_OFFSET:].startswith(_TAR_MAGIC):
-                found = read_files_untrusted(
-                    file, lambda member, _: _Slice(source, member.offset_data, member.size)
-                )
-                yield found.get, scratch
-            else:
-                yield _spool(file, scratch / "files"), scratch
-
-
-def _whole(path: Path) -> _Slice:
-    return _Slice(path, 0, path.stat().st_size)
-
-
-def _spool(archive: io.BufferedIOBase, path: Path) -> _Files:
-    """Copy the files of a compressed or piped archive, which cannot be read twice, to `path`."""
-    with path.open("wb") as spool:
-
-        def keep(member: tarfile.TarInfo, chunks: Iterator[bytes]) -> _Slice:
-            offset = spool.tell()
-            spool.writelines(chunks)
-            return _Slice(path, offset, member.size)
-
-        return read_files_untrusted(archive, keep).get
 
 
 class _Display:
@@ -181,7 +116,7 @@ class _Display:
         if not (self._draw or self._is_quiet):
             echo(f"{_label(layer)}: {status}")
 
-    def track(self, layer: str, status: str, file: _Slice) -> Iterator[bytes]:
+    def track(self, layer: str, status: str, file: Slice) -> Iterator[bytes]:
         """Yield the content of a file, and show how much of it was consumed."""
         done_bytes = 0
         for chunk in file.chunks():
@@ -198,11 +133,11 @@ def _label(diff_id: str) -> str:
 @dataclass(frozen=True, slots=True)
 class _Upload:
     daemon: Client
-    files: _Files
+    files: Files
     scratch: Path
     display: _Display
 
-    def run(self, images: Sequence[ArchivedImage]) -> list[Uploaded]:
+    def run(self, images: Sequence[SourceImage]) -> list[Uploaded]:
         configs = [base64.b64encode(image.config).decode() for image in images]
         started = self.daemon.post(_UPLOADS, body={"Configs": configs})
         path = f"{_UPLOADS}/{started.text('ID')}"
@@ -235,12 +170,11 @@ class _Upload:
 
     def _send(self, path: str, layer: str, name: str) -> tuple[str, int]:
         """Send one layer, compressed, and return the digest and the size of the blob."""
-        file = self.files(name)
-        if file is None:
-            raise ArchiveError(f"{name!r} is missing")
+        file = find_file(self.files, name)
         if file.start(len(ZSTD_MAGIC)).startswith((GZIP_MAGIC, ZSTD_MAGIC)):
             digest = _digest(self.display.track(layer, "Verifying", file))
-            check_named_digest(name, digest)
+            if name.startswith("blobs/sha256/") and name != blob_name(digest):
+                raise SourceError(f"{name} is corrupt: its content has digest {digest}")
         else:
             file = _compress(self.display.track(layer, "Compressing", file), self.scratch / "layer")
             digest = _digest(file.chunks())
@@ -254,12 +188,12 @@ class _Upload:
         return digest, file.size_bytes
 
 
-def _compress(chunks: Iterable[bytes], path: Path) -> _Slice:
+def _compress(chunks: Iterable[bytes], path: Path) -> Slice:
     # Without a name and a time in the header, the same layer always becomes the same blob.
     with path.open("wb") as file, gzip.GzipFile("", "wb", GZIP_LEVEL, file, mtime=0) as compressed:
         for chunk in chunks:
             compressed.write(chunk)
-    return _whole(path)
+    return Slice.whole(path)
 
 
 def _digest(chunks: Iterable[bytes]) -> str:

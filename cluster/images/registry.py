@@ -225,6 +225,22 @@ class Registry:
         call = SkopeoCall("copy", [*options, f"oci:{layout}", f"dir:{target}"])
         await self._perform(call, Reference("", ""), _ignore, None)
 
+    async def add_to_layout(self, directory: Path, layout: Path) -> None:
+        """Add an image, without a name, to an OCI layout. Blobs that the layout has are skipped.
+
+        Args:
+            directory: The image, with an OCI manifest, in skopeo's `dir:` format.
+            layout: The layout, which need not exist.
+
+        Raises:
+            ImageError: If skopeo fails.
+        """
+        options = ["--quiet", "--preserve-digests", "--dest-oci-accept-uncompressed-layers"]
+        call = SkopeoCall("copy", [*options, f"dir:{directory}", f"oci:{layout}"])
+        outcome = await self._run(call, _ignore, None)
+        if outcome.code != 0:
+            raise ImageError(f"failed to save image: {outcome.error}")
+
     async def _inspect(self, reference: Reference, auth: str, *options: str) -> bytes:
         options += ("--tls-verify=false",) if reference.is_local else ()
         arguments = [*options, f"docker://{reference.pinned}"]

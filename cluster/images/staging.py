@@ -191,7 +191,7 @@ class StagingArea:
             async with staging.in_use():
                 yield staging
         finally:
-            await asyncio.to_thread(staging.remove)
+            await asyncio.shield(asyncio.to_thread(staging.remove))
 
     def find(self, identifier: str) -> Staging | None:
         """Return the staging directory with an untrusted ID, or None if there is none."""

@@ -24,7 +24,7 @@ from cluster.linux import syscalls
 from cluster.linux.syscalls import CLONE_NEWNS, MS_BIND, MS_NODEV, MS_NOEXEC, MS_NOSUID, MS_REC
 
 MEMORY_BYTES_MAX = 1024**3
-"""Limit on the address space of a helper process."""
+"""Limit on the memory of a helper process."""
 ERROR_CHARS_MAX = 500
 FILE_CAPABILITIES = 0b11011
 """Bit mask of the capabilities for working with files: CHOWN, DAC_OVERRIDE, FOWNER and FSETID.
@@ -80,7 +80,12 @@ def task_root(pid: int, *, changes_mounts: bool = False) -> Root:
     return partial(_join_task if changes_mounts else _join_copy_of_task, pid)
 
 
-def confine(root: Root, capabilities: int, keep: Collection[int] = ()) -> None:
+def confine(
+    root: Root,
+    capabilities: int,
+    keep: Collection[int] = (),
+    memory_limit: int = resource.RLIMIT_AS,
+) -> None:
     """Permanently lock this process into an untrusted root directory and drop its privileges.
 
     The process must have a single thread. Afterward, an uncaught exception prints one line to
@@ -90,12 +95,13 @@ def confine(root: Root, capabilities: int, keep: Collection[int] = ()) -> None:
         root: The root to enter. It also becomes the working directory.
         capabilities: Capabilities to retain; bit n is capability n.
         keep: Descriptors to retain besides the standard streams.
+        memory_limit: The resource limit that is set to `MEMORY_BYTES_MAX`.
 
     Raises:
         OSError: If a step fails. The process must then exit.
     """
     disable_code_loading()
-    resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+    resource.setrlimit(memory_limit, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
     for descriptor in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208
         if descriptor not in (*_STANDARD_STREAMS, *keep):
             with contextlib.suppress(OSError):  # the descriptor of the listing is already closed

@@ -32,12 +32,12 @@ from cluster.images.catalog import Entry
 from cluster.images.image import ImageError, OnProgress, Progress
 from cluster.images.staging import Staging
 from cluster.images.transfer import export
+from cluster.images.transfer.archive import stage_archive
 from cluster.images.transfer.layout import IMAGES_MAX, read_names_untrusted
 from cluster.images.transfer.load import (
     StagedImage,
     load,
     own_architecture,
-    stage_archive,
     stage_stored_layers,
 )
 from cluster.linux.free_space import check_space
@@ -129,7 +129,7 @@ class ImageTransferRoutes:
         images = export.select(await asyncio.to_thread(store.stored), names)
         with _api_errors():
             async with store.staging.temporary() as staging:
-                files = await asyncio.to_thread(export.archive_files, store, staging, images)
+                files = await export.archive_files(store, staging, images)
                 for it in images:
                     emit_image_event(self._backend, "save", it.image.id)
                 chunks = abort_on_error(request, _with_api_errors(export.tar_stream(files)))
@@ -262,8 +262,8 @@ class ImageTransferRoutes:
                     yield staging
             is_kept = not is_last
         finally:
-            if not is_kept:
-                await asyncio.to_thread(staging.remove)
+            if not is_kept:  # a disconnect first fails the request, and then cancels it
+                await asyncio.shield(asyncio.to_thread(staging.remove))
 
 
 @contextmanager

@@ -174,7 +174,8 @@ def load(*, source: Path, tags: tuple[str, ...], quiet: bool) -> None:
     Sends only the layers that the node does not have. The archive may be compressed with gzip,
     bzip2 or xz.
     """
-    from cluster.cli.upload import STANDARD_INPUT, upload_images  # noqa: PLC0415  (slow to import)
+    from cluster.cli.image_source import STANDARD_INPUT  # noqa: PLC0415
+    from cluster.cli.upload import upload_images  # noqa: PLC0415  (slow to import)
 
     if source == STANDARD_INPUT and sys.stdin.isatty():
         raise click.UsageError("no archive to load: use --input or redirect standard input")

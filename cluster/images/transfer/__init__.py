@@ -1,13 +1,13 @@
 """Moves images into and out of the store without pulling them.
 
 Modules:
-    archive: Reads the outer tar archive of `docker save` and of OCI archives, which is untrusted
-        input.
+    archive: Stages the images of an untrusted Docker or OCI archive, which skopeo reads in a
+        sandbox.
     export: Sends stored images out: as an archive for `docker save`, or to a registry for `docker
         push`.
-    extractor: Helper process that stages the files of an image archive, each under its digest.
+    extractor: Helper process that does for an image archive what skopeo 1.9 cannot do.
     importer: Verifies staged images and adds them to the store: the only way in besides a pull.
-    layout: Finds the images in the files of a Docker archive or an OCI layout, which are untrusted
-        (pure).
+    layout: Parses the untrusted names and indexes of images in archives and OCI layouts (pure).
     load: Turns an archive or an upload into local images.
+    sandbox: Helper process that runs a program on untrusted input, without access to the node.
 """

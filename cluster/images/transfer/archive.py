@@ -1,211 +1,252 @@
-"""Reads the outer tar archive of `docker save` and of OCI archives, which is untrusted input.
+"""Stages the images of an untrusted Docker or OCI archive, which skopeo reads in a sandbox.
 
-The archive is never extracted. Its names are only keys of a table, and its links are resolved in
-that table, so that no name or link reaches the file system.
+    staging/ID/in/archive    the archive
+    staging/ID/in/           for an OCI archive, also the layout that `extractor` found in it
+    staging/ID/out/          the output and temporary files of the latest skopeo call
 
-This module imports only the standard library, because the confined `extractor` uses it.
+Invariant: skopeo's output is as untrusted as the archive. It is read only after the sandbox has
+ended, and each blob is verified as it is staged.
 """
 
 from __future__ import annotations
 
-import bz2
-import gzip
-import io
-import lzma
-import posixpath
+import asyncio
+import contextlib
+import os
 import re
-import tarfile
-import zlib
-from collections import deque
-from collections.abc import Callable, Iterator
-from typing import IO, TypeVar, cast
+import shutil
+import signal
+import stat
+from asyncio.subprocess import DEVNULL, PIPE
+from collections.abc import AsyncIterable, AsyncIterator, Sequence
+from typing import IO
 
-from cluster.images.layer_archive import (
-    GZIP_MAGIC,
-    HEADER_BYTES_MAX,
-    LAYER_BYTES_MAX,
-    TRAILER_BYTES_MAX,
-    StrictHeader,
+import msgspec
+
+from cluster.images import skopeo
+from cluster.images.image import ImageError
+from cluster.images.manifest import (
+    MANIFEST_BYTES_MAX,
+    read_description_untrusted,
+    read_manifest_untrusted,
 )
+from cluster.images.reference import Reference
+from cluster.images.staging import Staging
+from cluster.images.transfer import extractor, sandbox
+from cluster.images.transfer.layout import (
+    CHUNK_BYTES,
+    IMAGES_MAX,
+    OCI_INDEX,
+    ZSTD_MAGIC,
+    decode_untrusted,
+    read_index_untrusted,
+    read_names_untrusted,
+)
+from cluster.images.transfer.load import StagedImage, own_architecture
+from cluster.linux import syscalls
+from cluster.linux.confinement import ERROR_CHARS_MAX, helper_command
+from cluster.linux.file_tree import remove_tree
+from cluster.linux.free_space import check_space
 
-T = TypeVar("T")
-
-ENTRIES_MAX = 20_000
-NAME_CHARS_MAX = 255
 EXPANSION_MAX = 200
 """Limit on the ratio of an archive's size to its compressed size. Real images have less than 10."""
 EXPANSION_FREE_BYTES = 256 * 1024**2
 """Size up to which an archive may have any compression ratio."""
-CHUNK_BYTES = 1024 * 1024
-ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"
-_BZIP2_MAGIC = b"BZh"
-_XZ_MAGIC = b"\xfd7zXZ\0"
-_BLOB = re.compile(r"blobs/sha256/([0-9a-f]{64})")
-_TRUNCATED = "unexpected end of file: the archive is truncated"
+WATCH_S = 0.1
+"""Interval at which the free disk space is checked while a helper runs."""
+_DOCKER_ARCHIVE = f"docker-archive:/in/{extractor.ARCHIVE}"
+_FATAL = re.compile(r'level=fatal msg="(.*)"')
+_REASONS = {
+    "unexpected EOF": extractor.TRUNCATED,
+    "file too large": extractor.TOO_LARGE,
+    "Digest did not match": "a blob is corrupt, or a layer has an invalid diff ID",
+    "tarfiles are missing": "a layer is missing",
+    "no such file": "a blob is missing",
+    "no image found in": "it contains no image for this node's platform",
+    "component manifest.json: file does not exist": (
+        "zstd is supported only for Docker archives: pipe it through `zstd -dc`"
+    ),
+}
+"""Explanations for parts of skopeo's error messages."""
 
 
-class ArchiveError(ValueError):
-    """An image archive is malformed or exceeds a limit."""
+class _Tags(msgspec.Struct, rename="pascal"):
+    tags: list[str] | None = None
+    """The tags of all images, and `@NUMBER` for each image that has none."""
 
 
-def read_files_untrusted(
-    source: io.BufferedIOBase, keep: Callable[[tarfile.TarInfo, Iterator[bytes]], T]
-) -> dict[str, T]:
-    """Read a tar archive once, from start to end.
-
-    Args:
-        source: The archive: plain, or compressed with gzip, bzip2 or xz.
-        keep: Called for each regular file with its header and its content.
-
-    Returns:
-        The results of `keep` by normalized name. A link has the result of its target.
+async def stage_archive(
+    staging: Staging, chunks: AsyncIterable[bytes]
+) -> tuple[list[StagedImage], dict[str, str]]:
+    """Stage an untrusted archive, and return the arguments `images` and `layers` for `load`.
 
     Raises:
-        ArchiveError: If the archive is malformed, truncated or too large, has a name or link that
-            leads outside of it, or has an entry that is not a file, directory or link.
+        ImageError: If the archive is invalid or exceeds a limit, or skopeo is not installed.
+        OSError: If the disk is nearly full.
     """
-    files: dict[str, T] = {}
-    links: dict[str, str] = {}
+    program = shutil.which(skopeo.PROGRAM)
+    if program is None:
+        raise ImageError("skopeo is required to load images: install the package `skopeo`")
+    with staging.writer() as writer:
+        async for chunk in chunks:
+            await asyncio.to_thread(writer.write, chunk)
+    reader = _Reader(staging, program, EXPANSION_FREE_BYTES + EXPANSION_MAX * writer.size_bytes)
     try:
-        stream = _Expanded(source)
-        with tarfile.open(fileobj=stream, mode="r|", tarinfo=StrictHeader) as archive:
-            for number, member in enumerate(iter(archive.next, None)):
-                vars(archive)["members"].clear()  # tarfile would keep every header in memory
-                name = _checked_name(member, number)
-                if name in files or name in links:
-                    raise ArchiveError(f"duplicate entry {name!r}")
-                stream.allow(HEADER_BYTES_MAX + (member.size if member.isreg() else 0))
-                if member.issym() or member.islnk():
-                    links[name] = _target(member, name)
-                elif member.isreg():
-                    content = _content(archive, member)
-                    files[name] = keep(member, content)
-                    deque(content, maxlen=0)  # skip what `keep` has not read
-                    stream.allow(HEADER_BYTES_MAX)
-        stream.finish()
-    except (EOFError, tarfile.ReadError) as error:
-        is_cut = isinstance(error, EOFError) or "end of data" in str(error)
-        raise ArchiveError(_TRUNCATED if is_cut else f"not a tar archive: {error}") from None
-    except (ValueError, tarfile.TarError, zlib.error, lzma.LZMAError, RecursionError) as error:
-        raise ArchiveError(str(error)) from None
-    return files | {name: files[target] for name, target in links.items() if target in files}
+        async with asyncio.timeout(sandbox.TIMEOUT_S):
+            await reader.read(writer.digest)
+    except TimeoutError:
+        raise ImageError(
+            f"failed to read image archive: timed out after {sandbox.TIMEOUT_S} s"
+        ) from None
+    if not reader.names:
+        raise ImageError("invalid image archive: it contains no image for this node's platform")
+    images = [StagedImage(it, tuple(dict.fromkeys(names))) for it, names in reader.names.items()]
+    return images, reader.layers
 
 
-def check_named_digest(name: str, digest: str) -> None:
-    """Check that a file of an OCI layout has the digest in its name, if the name has one.
+class _Reader:
+    """Copies the images of one archive into a staging directory."""
 
-    Raises:
-        ArchiveError: If it does not.
-    """
-    named = _BLOB.fullmatch(name)
-    if named and digest != f"sha256:{named[1]}":
-        raise ArchiveError(f"{name} is corrupt: its content has digest {digest}")
+    def __init__(self, staging: Staging, program: str, size_bytes_max: int) -> None:
+        self._staging = staging
+        self._program = program
+        self._size_bytes_max = size_bytes_max
+        self._in, self._out = staging.directory / "in", staging.directory / "out"
+        self.names: dict[str, list[Reference]] = {}
+        """The names of each staged image, by image ID."""
+        self.layers: dict[str, str] = {}
+        """The digest of each staged layer, by diff ID."""
 
+    async def read(self, received: str) -> None:
+        """Stage all images of the staged archive with the digest `received`, and delete it."""
+        self._in.mkdir()
+        self._in.chmod(0o755)  # for the sandbox's user; the staging directory is private
+        archive = self._staging.path(received).rename(self._in / extractor.ARCHIVE)
+        archive.chmod(0o644)
+        with archive.open("rb") as file:
+            is_zstd = file.read(len(ZSTD_MAGIC)) == ZSTD_MAGIC  # which Python cannot decompress
+        extract = helper_command(extractor.__name__, str(self._in), str(self._size_bytes_max))
+        if is_zstd or (await self._run(extract)).strip() == extractor.DOCKER.encode():
+            await self._read_docker_archive()
+        else:
+            await asyncio.to_thread(archive.unlink)
+            await self._read_layout()
+        for directory in (self._in, self._out):
+            await asyncio.to_thread(remove_tree, directory)
 
-def normalized(name: str) -> str:
-    """Return a path in an archive without `.` and `..` components.
+    async def _read_docker_archive(self) -> None:
+        listed = await self._skopeo("list-tags", _DOCKER_ARCHIVE)
+        tags = decode_untrusted(listed, _Tags, "list of tags").tags or []
+        if len(tags) > IMAGES_MAX:
+            raise ImageError(f"invalid image archive: expected at most {IMAGES_MAX} images or tags")
+        for tag in tags:
+            names = () if re.fullmatch(r"@[0-9]{1,9}", tag) else read_names_untrusted([tag])
+            source, image = f"{_DOCKER_ARCHIVE}:{tag}", ""
+            if self.names:
+                manifest = await self._skopeo("inspect", "--raw", source)
+                image = read_manifest_untrusted(manifest).config
+            if image not in self.names:
+                # Without compression, skopeo fails on the layers that Docker stores as links.
+                image = await self._copy("--dest-compress", source)
+            self.names.setdefault(image, []).extend(names)
 
-    Raises:
-        ArchiveError: If it is too long, or leads outside of the archive.
-    """
-    path = posixpath.normpath(name)
-    if len(name) > NAME_CHARS_MAX or "\0" in name or path.split("/")[0] in ("", ".."):
-        raise ArchiveError(
-            f"invalid path {name[:NAME_CHARS_MAX]!r}: expected a short path inside the archive"
+    async def _read_layout(self) -> None:
+        index = self._in / OCI_INDEX
+        with index.open("rb") as file:
+            content = file.read(MANIFEST_BYTES_MAX + 1)
+        images: dict[str, str] = {}
+        for listed in read_index_untrusted(content, own_architecture()):
+            if listed.digest not in images:
+                # skopeo selects an image without a name only if the index lists no other.
+                index.write_bytes(msgspec.json.encode({"schemaVersion": 2, "manifests": [listed]}))
+                images[listed.digest] = await self._copy("oci:/in")
+            self.names.setdefault(images[listed.digest], []).extend(listed.names)
+
+    async def _copy(self, *source: str) -> str:
+        """Stage the blobs of one image, and return its ID."""
+        await self._skopeo("copy", "--quiet", *source, "dir:/out/image")
+        with self._open_output("manifest.json") as file:
+            manifest = read_manifest_untrusted(file.read(MANIFEST_BYTES_MAX + 1))
+        await self._stage(manifest.config, MANIFEST_BYTES_MAX)
+        config = self._staging.path(manifest.config)
+        with config.open("rb") as file:
+            diff_ids = read_description_untrusted(file.read(MANIFEST_BYTES_MAX + 1)).diff_ids
+        if len(diff_ids) != len(manifest.layers):
+            raise ImageError(
+                "invalid image archive: a manifest and its configuration list different numbers "
+                "of layers"
+            )
+        for diff_id, blob in zip(diff_ids, manifest.layers, strict=True):
+            await self._stage(blob, self._size_bytes_max)
+            self.layers[diff_id] = blob
+        return manifest.config
+
+    async def _stage(self, digest: str, size_bytes_max: int) -> None:
+        path = self._staging.path(digest)
+        if not path.exists():
+            with self._open_output(path.name) as file:
+                await self._staging.receive(digest, _chunks(file), size_bytes_max)
+
+    def _open_output(self, name: str) -> IO[bytes]:
+        flags = os.O_RDONLY | os.O_NONBLOCK
+        descriptor = syscalls.open_in_root(str(self._out), f"image/{name}", flags)
+        if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+            os.close(descriptor)
+            raise ImageError(f"invalid image archive: {name} is not a regular file")
+        return os.fdopen(descriptor, "rb")
+
+    async def _skopeo(self, *arguments: str) -> bytes:
+        await asyncio.to_thread(remove_tree, self._out)
+        self._out.mkdir()
+        self._out.chmod(0o777)
+        command = helper_command(
+            sandbox.__name__, str(self._staging.directory), str(self._size_bytes_max),
+            self._program, "--insecure-policy", "--tmpdir=/out", *arguments,
+        )  # fmt: skip
+        return await self._run((*sandbox.NAMESPACES, *command))
+
+    async def _run(self, command: Sequence[str]) -> bytes:
+        """Run a helper and return its output. Kill it if the disk runs low."""
+        process = await asyncio.create_subprocess_exec(
+            *command, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, env={}, start_new_session=True
         )
-    return path
+        ended = asyncio.gather(_drain(process.stdout), _drain(process.stderr), process.wait())
+        try:
+            while not ended.done():
+                check_space(self._staging.directory)
+                await asyncio.wait([ended], timeout=WATCH_S)
+        finally:
+            if process.returncode is None:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+            output, error, code = await ended  # the pipes close with the sandbox's last process
+        if code != 0:
+            raise ImageError(_explain(error.decode(errors="replace")))
+        return output
 
 
-def _checked_name(member: tarfile.TarInfo, number: int) -> str:
-    name = normalized(member.name)
-    if number >= ENTRIES_MAX:
-        raise ArchiveError(f"expected at most {ENTRIES_MAX} entries")
-    is_file = member.isreg() and not member.issparse()
-    if not (is_file or member.isdir() or member.issym() or member.islnk()):
-        raise ArchiveError(f"invalid entry {name!r}: expected a file, directory or link")
-    if not 0 <= member.size <= LAYER_BYTES_MAX:
-        raise ArchiveError(f"invalid size of {name!r}: expected at most {LAYER_BYTES_MAX} bytes")
-    return name
-
-
-def _target(link: tarfile.TarInfo, name: str) -> str:
-    """Return the target of a link. Docker links the layers that occur more than once."""
-    base = posixpath.dirname(name) if link.issym() else ""
-    return normalized(posixpath.join(base, link.linkname))
-
-
-def _content(archive: tarfile.TarFile, member: tarfile.TarInfo) -> Iterator[bytes]:
-    file = archive.extractfile(member)
-    while file is not None and (chunk := file.read(CHUNK_BYTES)):
+async def _chunks(file: IO[bytes]) -> AsyncIterator[bytes]:
+    while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
         yield chunk
 
 
-class _Counted(io.RawIOBase):
-    """Counts the bytes of a stream, and reads ahead far enough to recognize its format."""
-
-    def __init__(self, source: io.BufferedIOBase) -> None:
-        self._source = source
-        self.start = source.read(len(_XZ_MAGIC))
-        self._unread = io.BytesIO(self.start)
-        self.read_bytes = 0
-
-    def read(self, size: int = -1) -> bytes:
-        """Return up to `size` bytes."""
-        content = self._unread.read(size) or self._source.read(size)
-        self.read_bytes += len(content)
-        return content
+async def _drain(stream: asyncio.StreamReader | None) -> bytes:
+    """Read a pipe to its end, and return as much of its start as a manifest can need."""
+    content = bytearray()
+    while stream and (chunk := await stream.read(CHUNK_BYTES)):
+        if len(content) <= MANIFEST_BYTES_MAX:
+            content += chunk
+    return bytes(content)
 
 
-class _Expanded(io.RawIOBase):
-    """Decompresses an archive within the limits that the reader sets for each part of it."""
-
-    def __init__(self, source: io.BufferedIOBase) -> None:
-        self._source = _Counted(source)
-        self._stream = _decompressed(self._source)
-        self._read_bytes = 0
-        self._limit_bytes = HEADER_BYTES_MAX
-
-    def allow(self, size_bytes: int) -> None:
-        """Fail if more than `size_bytes` are read before the next call."""
-        self._limit_bytes = self._read_bytes + size_bytes
-
-    def read(self, size: int = -1) -> bytes:
-        """Return up to `size` uncompressed bytes."""
-        try:
-            content = self._stream.read(size)
-        except OSError as error:
-            if error.errno is not None:
-                raise
-            raise ArchiveError(f"failed to decompress: {error}") from None
-        self._read_bytes += len(content)
-        if self._read_bytes > self._limit_bytes:
-            raise ArchiveError("a tar header or the padding is too large")
-        if self._read_bytes > EXPANSION_FREE_BYTES + EXPANSION_MAX * self._source.read_bytes:
-            raise ArchiveError(
-                f"it expands to more than {EXPANSION_MAX} times its size: "
-                "if you trust it, decompress it first"
-            )
-        return content
-
-    def finish(self) -> None:
-        """Read the padding, which also verifies the checksum of a compressed archive."""
-        self.allow(TRAILER_BYTES_MAX)
-        while self.read(CHUNK_BYTES):
-            pass
-        if self._read_bytes % tarfile.BLOCKSIZE:
-            raise ArchiveError(_TRUNCATED)
-
-
-def _decompressed(source: _Counted) -> io.RawIOBase | io.BufferedIOBase:
-    # Not tarfile's r|*, which decompresses each block of input without a size limit.
-    if source.start.startswith(GZIP_MAGIC):
-        return gzip.GzipFile(fileobj=source, mode="rb")
-    if source.start.startswith(_BZIP2_MAGIC):
-        return bz2.BZ2File(source)
-    if source.start.startswith(_XZ_MAGIC):
-        return lzma.LZMAFile(cast("IO[bytes]", source))
-    if source.start.startswith(ZSTD_MAGIC):
-        raise ArchiveError(
-            "zstd is not supported for the whole archive: pipe it through `zstd -dc`"
-        )
-    return source
+def _explain(error: str) -> str:
+    """Return one printable line for the standard error of a helper or of skopeo."""
+    if fatal := _FATAL.search(error):
+        message = fatal[1].replace('\\"', '"')
+        reasons = [reason for part, reason in _REASONS.items() if part in message]
+        line = "invalid image archive: " + (f"{reasons[0]} ({message})" if reasons else message)
+    else:
+        line = error.strip().partition("\n")[0] or "killed"
+        if "image archive: " not in line:
+            line = f"failed to read image archive: {line}"
+    return "".join(it if it.isprintable() else "?" for it in line[:ERROR_CHARS_MAX])

@@ -9,12 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
-from asyncio.subprocess import PIPE
-from collections.abc import AsyncIterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import cast
 
 import msgspec
 
@@ -30,10 +27,8 @@ from cluster.images.manifest import (
 from cluster.images.reference import Reference
 from cluster.images.staging import Staging
 from cluster.images.store import ImageStore
-from cluster.images.transfer.archive import ZSTD_MAGIC
 from cluster.images.transfer.importer import NewImage, add_images
-from cluster.images.transfer.layout import read_images_untrusted
-from cluster.linux.confinement import helper_command
+from cluster.images.transfer.layout import ZSTD_MAGIC
 from cluster.model.node import go_architecture
 
 _CONFIG_TYPE = "application/vnd.oci.image.config.v1+json"
@@ -52,50 +47,6 @@ def own_architecture() -> str:
     """Return the architecture of the images that this host runs, such as `amd64`."""
     machine = os.uname().machine
     return "arm" if machine.startswith("armv") else go_architecture(machine)
-
-
-async def stage_archive(
-    staging: Staging, chunks: AsyncIterable[bytes]
-) -> tuple[list[StagedImage], dict[str, str]]:
-    """Stage an untrusted archive, and return the arguments `images` and `layers` for `load`.
-
-    Raises:
-        ImageError: If the archive is invalid or does not fit on the disk.
-    """
-    files = await _extract(staging, chunks)
-
-    def read(name: str) -> bytes | None:
-        return _read(staging, files[name]) if name in files else None
-
-    images = await asyncio.to_thread(read_images_untrusted, read, own_architecture())
-    layers = {diff_id: files[name] for it in images for diff_id, name in it.layers if name in files}
-    return [StagedImage(image.id, image.names) for image in images], layers
-
-
-async def _extract(staging: Staging, chunks: AsyncIterable[bytes]) -> dict[str, str]:
-    """Run `extractor`, and return the digests of the archive's files by name."""
-    command = helper_command("cluster.images.transfer.extractor", str(staging.directory))
-    process = await asyncio.create_subprocess_exec(
-        *command, stdin=PIPE, stdout=PIPE, stderr=PIPE, env={}
-    )
-    pipe = cast("asyncio.StreamWriter", process.stdin)
-    try:
-        async for chunk in chunks:
-            try:
-                pipe.write(chunk)
-                await pipe.drain()
-            except ConnectionError:  # the extractor has failed
-                break
-        pipe.close()
-        output, error = await process.communicate()
-    finally:
-        if process.returncode is None:
-            process.kill()
-            pipe.close()
-            await process.communicate()
-    if process.returncode != 0:
-        raise ImageError(error.decode(errors="replace").strip() or "failed to read image archive")
-    return cast("dict[str, str]", json.loads(output))
 
 
 def stage_stored_layers(

@@ -1,26 +1,38 @@
-"""The readers of image archives, with hostile and random input. They write no files."""
+"""Image archives that are valid, hostile or damaged, read by skopeo in its sandbox."""
 
 from __future__ import annotations
 
+import asyncio
 import bz2
 import contextlib
+import errno
 import gzip
-import io
+import json
 import lzma
+import os
+import shutil
+import subprocess
 import tarfile
-from collections.abc import Callable
+import tempfile
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.images.image import ImageError
-from cluster.images.manifest import MANIFEST_BYTES_MAX
+from cluster.images.manifest import IMAGE_TYPE, MANIFEST_BYTES_MAX
+from cluster.images.store import ImageStore
 from cluster.images.transfer import archive as reader
-from cluster.images.transfer.archive import ZSTD_MAGIC, ArchiveError, read_files_untrusted
-from cluster.images.transfer.layout import ArchivedImage, blob_name, read_images_untrusted
+from cluster.images.transfer import sandbox
+from cluster.images.transfer.layout import blob_name
+from cluster.linux.confinement import helper_command
 from deploy.demo.registry.packing import Blob, Entry, archive, symlink
-from tests.image_archives import docker_entries, json_entry, oci_entries, text_layer
+from tests.image_archives import config_of, docker_entries, json_entry, oci_entries, text_layer
+from tests.prerequisites import IMAGES, requires
+
+pytestmark = requires(IMAGES)
 
 LAYERS = [text_layer("base"), text_layer("top")]
 DOCKER = docker_entries((["web:1", "web:2"], LAYERS), ([], LAYERS[:1]))
@@ -28,9 +40,21 @@ OCI = oci_entries("example.com/web:1", LAYERS)
 FOREIGN = {"digest": LAYERS[0].diff_id, "urls": ["http://169.254.169.254/"]}
 
 
-def images_of(content: bytes, architecture: str = "amd64") -> list[ArchivedImage]:
-    files = read_files_untrusted(io.BytesIO(content), lambda _, chunks: b"".join(chunks))
-    return read_images_untrusted(files.get, architecture)
+async def once(content: bytes) -> AsyncIterator[bytes]:
+    yield content
+
+
+def images_of(content: bytes) -> dict[str, list[str]]:
+    """Stage an archive, and return the names of its images by ID."""
+    with tempfile.TemporaryDirectory() as directory:
+        staging = ImageStore(Path(directory)).staging.create()
+        images, _ = asyncio.run(reader.stage_archive(staging, once(content)))
+    return {image.id: [it.familiar() for it in image.names] for image in images}
+
+
+def zstd(content: bytes) -> bytes:
+    """Return a zstd frame of one raw block (RFC 8878), which holds up to 128 KiB."""
+    return b"\x28\xb5\x2f\xfd\x00\x38" + (len(content) << 3 | 1).to_bytes(3, "little") + content
 
 
 def docker_index(**fields: object) -> list[Entry]:
@@ -38,27 +62,38 @@ def docker_index(**fields: object) -> list[Entry]:
     return [DOCKER[0], json_entry("manifest.json", [image])]
 
 
-def oci_index(manifest: object) -> list[Entry]:
-    blob = Blob(json_entry("", manifest).content)
+def oci_index(manifest: object, media_type: str = IMAGE_TYPE) -> list[Entry]:
+    blob = Blob(json_entry("", manifest).content, media_type)
     index = json_entry("index.json", {"manifests": [blob.descriptor()]})
     return [Entry(blob_name(blob.digest), blob.content), index]
 
 
-@pytest.mark.parametrize("compress", [bytes, gzip.compress, bz2.compress, lzma.compress])
-def test_docker_archive_yields_all_images_and_tags(compress: Callable[[bytes], bytes]) -> None:
-    tagged, untagged = images_of(compress(archive(DOCKER)))
-    assert [it.familiar() for it in tagged.names] == ["web:1", "web:2"]
-    assert [diff_id for diff_id, _ in tagged.layers] == [it.diff_id for it in LAYERS]
-    assert untagged.names == ()
+@pytest.mark.parametrize("compress", [gzip.compress, bz2.compress, lzma.compress, zstd])
+def test_compressed_docker_archive_is_read(compress: Callable[[bytes], bytes]) -> None:
+    content = compress(archive(docker_entries((["web:1"], LAYERS))))
+    assert images_of(content) == {config_of(LAYERS).digest: ["web:1"]}
 
 
-def test_oci_archive_yields_image_of_requested_architecture() -> None:
-    (image,) = images_of(archive(OCI), "arm64")
-    assert b"arm64" in image.config
-    assert [str(it) for it in image.names] == ["example.com/web:1"]
-    assert images_of(archive(oci_entries("latest", LAYERS)))[0].names == ()
-    with pytest.raises(ImageError, match="no image for this node's platform"):
-        images_of(archive(OCI), "s390x")
+def test_oci_archive_yields_named_and_unnamed_images_of_own_platform() -> None:
+    other = oci_entries("latest", LAYERS[:1])
+    listed = [json.loads(it[-1].content)["manifests"][0] for it in (OCI, other)]
+    entries = [*OCI[:-1], *other[:-1], json_entry("index.json", {"manifests": listed})]
+    assert list(images_of(archive(entries)).values()) == [["example.com/web:1"], []]
+
+
+def test_sandbox_has_no_files_network_processes_or_privileges(canary: Path, tmp_path: Path) -> None:
+    for name in ("in", "out"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name).chmod(0o777)
+    busybox = shutil.which("busybox") or ""
+    attempts = [f"cat {canary}", "ls /etc", "ls /proc", "touch /in/x", "touch /x", "chroot /out"]
+    attempts += ["ip link set lo up", f"kill -0 {os.getpid()}", "truncate -s 1001 /out/big"]
+    script = "".join(f"{busybox} {it} && echo 'allowed: {it}'\n" for it in attempts)
+    script += f"{busybox} touch /out/x && {busybox} ip route show table all && ulimit -d"
+    command = helper_command(sandbox.__name__, str(tmp_path), "1000", busybox, "sh", "-c", script)
+    done = subprocess.run([*sandbox.NAMESPACES, *command], capture_output=True, check=False, env={})
+    assert done.stdout == b"1048576\n", done.stderr
+    assert (tmp_path / "out/x").stat().st_uid == 65534
 
 
 HOSTILE = {
@@ -67,49 +102,75 @@ HOSTILE = {
     "symlink": ([symlink("a/x", "../../etc/passwd")], "invalid path"),
     "hard link": ([Entry("x", kind=tarfile.LNKTYPE, link="/etc/passwd")], "invalid path"),
     "link loop": ([symlink("manifest.json", "manifest.json")], "has neither"),
-    "device": ([Entry("x", kind=tarfile.BLKTYPE)], "expected a file, directory or link"),
-    "fifo": ([Entry("x", kind=tarfile.FIFOTYPE)], "expected a file, directory or link"),
-    "duplicate": ([Entry("x"), Entry("./x")], "duplicate entry"),
-    "huge header": ([Entry("x", pax={"comment": "x" * 2**20})], "too large"),
-    "huge file": ([Entry("x", pax={"size": str(2**50)})], "invalid size"),
+    "device": ([Entry("index.json", kind=tarfile.BLKTYPE)], "has neither"),
+    "fifo": ([*OCI, Entry(OCI[0].name, kind=tarfile.FIFOTYPE)][1:], "is missing"),
+    "duplicate": ([*OCI, Entry(f"./{OCI[-2].name}", b"x")], "is corrupt"),
+    "huge header": ([Entry("x", pax={"comment": "x" * 2**20}), *DOCKER], "too long"),
+    "huge file": ([Entry("x", pax={"size": str(2**50)})], "no space left"),
     "huge index": ([Entry("index.json", bytes(MANIFEST_BYTES_MAX + 1))], "is larger than"),
-    "config outside": (docker_index(Config="/etc/passwd"), "invalid path"),
-    "layer outside": (docker_index(Layers=["a", "../../lock"]), "invalid path"),
-    "layer count": (docker_index(Layers=["a"]), "different numbers of layers"),
-    "digest as name": (docker_index(RepoTags=[f"web@{LAYERS[0].diff_id}"]), "expected a tag"),
-    "docker urls": (docker_index(LayerSources={"a": FOREIGN}), "external `urls`"),
-    "oci urls": (oci_index({"config": FOREIGN, "layers": [FOREIGN]}), "external `urls`"),
-    "oci digest": (oci_index({"manifests": [{"digest": "sha256:../x"}]}), "only sha256"),
-    "wrong digest": ([Entry(OCI[0].name, b"{}"), *OCI[1:]], "is corrupt"),
+    "config outside": (docker_index(Config="/etc/passwd"), "file does not exist"),
+    "layer outside": (docker_index(Layers=["a", "../../lock"]), "is missing"),
+    "layer count": (docker_index(Layers=["a"]), "Inconsistent layer count"),
+    "digest as name": (docker_index(RepoTags=[f"web:1@{LAYERS[0].diff_id}"]), "digest references"),
+    "docker urls": (docker_index(LayerSources={"a": FOREIGN}), "is missing"),
+    "oci urls": (
+        oci_index({"schemaVersion": 2, "config": FOREIGN, "layers": [FOREIGN]}),
+        "network is unreachable",
+    ),
+    "oci digest": (
+        [json_entry("index.json", {"manifests": [{"digest": "sha256:../x"}]})],
+        "only sha256",
+    ),
+    "wrong digest": ([Entry(OCI[0].name, b"{}"), *OCI[1:]], "no image for this node's platform"),
 }
 
 
+@pytest.mark.usefixtures("canary")
 @pytest.mark.parametrize("name", HOSTILE)
 def test_hostile_archive_is_rejected(name: str) -> None:
     entries, message = HOSTILE[name]
-    with pytest.raises((ArchiveError, ImageError), match=message):
+    with pytest.raises(ImageError, match=message):
         images_of(archive(entries))
 
 
-def test_compressed_archive_is_rejected_if_bomb_corrupt_or_zstd(
+def test_compressed_archive_is_rejected_if_bomb_corrupt_or_oci_in_zstd(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    with pytest.raises(ImageError, match="CRC check failed"):
+        images_of(gzip.compress(archive(DOCKER))[:-8] + bytes(8))
+    with pytest.raises(ImageError, match="zstd -dc"):
+        images_of(zstd(archive(OCI)))
     monkeypatch.setattr(reader, "EXPANSION_FREE_BYTES", 100_000)
-    with pytest.raises(ArchiveError, match="expands to more than"):
-        images_of(bz2.compress(archive([Entry("zeros", bytes(2**20))])))
-    with pytest.raises(ArchiveError, match="CRC check failed"):
-        images_of(gzip.compress(archive(OCI))[:-8] + bytes(8))
-    with pytest.raises(ArchiveError, match="zstd -dc"):
-        images_of(ZSTD_MAGIC + bytes(100))
+    for bomb in (archive([Entry("zeros", bytes(2**20))]), archive(DOCKER) + bytes(2**22)):
+        with pytest.raises(ImageError, match="expands to"):
+            images_of(bz2.compress(bomb))
+    run_of_zeros = (2**17 << 3 | 2).to_bytes(3, "little") + bytes(1)
+    with pytest.raises(ImageError, match="expands to"):
+        images_of(zstd(b"")[:6] + run_of_zeros * 100 + zstd(b"")[6:])
 
 
+def test_helper_is_stopped_when_time_or_disk_runs_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    def full(_: Path) -> None:
+        raise OSError(errno.ENOSPC, "no space left on device")
+
+    monkeypatch.setattr(sandbox, "TIMEOUT_S", 0)
+    with pytest.raises(ImageError, match="timed out"):
+        images_of(zstd(archive(DOCKER)))
+    monkeypatch.undo()
+    monkeypatch.setattr(reader, "check_space", full)
+    with pytest.raises(OSError, match="no space left"):
+        images_of(zstd(archive(DOCKER)))
+
+
+@settings(max_examples=8, deadline=None)
 @given(st.sampled_from([bytes, gzip.compress]), st.floats(0.01, 0.99))
 def test_truncated_archive_is_reported(compress: Callable[[bytes], bytes], part: float) -> None:
     content = compress(archive(DOCKER).rstrip(b"\0"))
-    with pytest.raises((ArchiveError, ImageError), match="truncated"):
+    with pytest.raises(ImageError, match="truncated"):
         images_of(content[: int(len(content) * part)])
 
 
+@settings(max_examples=8, deadline=None)
 @given(
     st.sampled_from([archive(DOCKER), archive(OCI), lzma.compress(archive(OCI), preset=0)]),
     st.lists(st.tuples(st.integers(0, 2**16), st.binary(min_size=1, max_size=4)), max_size=4),
@@ -121,5 +182,5 @@ def test_damaged_archive_raises_only_documented_errors(
     for position, change in changes:
         start = position % len(content)
         content[start : start + len(change)] = change
-    with contextlib.suppress(ArchiveError, ImageError):
+    with contextlib.suppress(ImageError):
         images_of(bytes(content))
