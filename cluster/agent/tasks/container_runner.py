@@ -154,6 +154,7 @@ class ContainerRunner(TaskRunner):
             is_opening=True,
         )
         self._context.changed(local.task.id)
+        self._emit_exit()
         await asyncio.sleep(0.0 if local.interruption else delay_s)
         self._is_restart_due = True
         self.wake()

@@ -98,6 +98,8 @@ class TaskRunner:
         self._is_restart_due = False
         self._is_exit_final = False
         """The task will not restart in place."""
+        self._exit_event: dict[str, str] = {}
+        """The attributes of a `die` event that has not been emitted yet."""
 
     def wake(self) -> None:
         """Make the runner reevaluate the task's next step."""
@@ -190,8 +192,13 @@ class TaskRunner:
         if end.message == OUT_OF_MEMORY:
             self._context.emit(local.task, "oom", {})
         duration_s = int(now - (history.started_at or now))
-        attributes = {"exitCode": str(end.code), "execDuration": str(duration_s)}
-        self._context.emit(local.task, "die", attributes)
+        self._exit_event = {"exitCode": str(end.code), "execDuration": str(duration_s)}
+
+    def _emit_exit(self) -> None:
+        """Report the last exit. Clients inspect the container then, so update its status first."""
+        if self._exit_event:
+            self._context.emit(self.local.task, "die", self._exit_event)
+            self._exit_event = {}
 
     def _lost(self, reason: str) -> None:
         local = self.local
@@ -304,6 +311,8 @@ class TaskRunner:
         )
         if step.state is TaskState.READY:
             self._context.emit(local.task, "create", {})
+        elif is_ended(step.state):
+            self._emit_exit()
         if local.status.is_opening:
             self._context.spawn(self._await_open_ports())
         level = logging.WARNING if step.error else logging.INFO
@@ -378,6 +387,7 @@ class TaskRunner:
         local.status = replace(local.status, pid=pid)
         now = max(self._context.now(), local.history.finished_at)  # the clock can be set back
         local.history = structs.replace(local.history, started_at=now, exit_code=0)
+        self._emit_exit()
         self._context.emit(local.task, "start", {})
         self._begin_checks(probe)
         self._context.spawn(self._watch())

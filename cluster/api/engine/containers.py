@@ -138,7 +138,10 @@ class ContainerRoutes:
             code = latest.status.exit_code
             if container_state(latest) is not ContainerState.EXITED:
                 try:
+                    started_at = local.containers.history(task.id).started_at
                     code = (await local.runtime.wait(task.id)).code
+                    if started_at and is_standalone(task):
+                        await self._wait_until_recorded(local, task.id, started_at)
                 except TaskRuntimeError as error:
                     seen = local_task(self._backend, task.id)
                     code = 0 if seen is None else seen.status.exit_code
@@ -151,6 +154,21 @@ class ContainerRoutes:
             yield msgspec.json.encode({"StatusCode": code})
 
         return await stream(request, "application/json", outcome())
+
+    async def _wait_until_recorded(
+        self, local: LocalTasks, task_id: TaskId, started_at: float
+    ) -> None:
+        """Wait until a container's status shows the exit of the process that began at `started_at`.
+
+        A client that starts or removes the container next must not find it running.
+        """
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(REMOVAL_TIMEOUT_S):
+                while (task := local_task(self._backend, task_id)) is not None:
+                    is_same = local.containers.history(task_id).started_at == started_at
+                    if not is_same or container_state(task) is not ContainerState.RUNNING:
+                        return
+                    await asyncio.sleep(POLL_S)
 
     async def stop(self, request: web.Request) -> web.Response:
         """Stop a container gracefully, by default with its stop signal and grace period."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -11,7 +11,8 @@ from cluster.agent.https_routes import HttpsRoutes
 from cluster.agent.tasks.files import Contents
 from cluster.agent.worker import Worker
 from cluster.model.ids import NodeId, TaskId
-from cluster.model.task import TaskState, TaskStatus
+from cluster.model.standalone import RESTARTING
+from cluster.model.task import Task, TaskState, TaskStatus, is_ended, is_standalone
 from dataplane.driver import ApplyResult, Driver, DriverError
 from dataplane.plan import NodePlan
 from tests.fakes.dataplane import MemoryDriver
@@ -95,6 +96,12 @@ class Bench:
         async def apply_routes(edges: HttpsRoutes, _: Contents) -> None:
             self.edges = edges
 
+        def on_event(task: Task, action: str, _: Mapping[str, str]) -> None:
+            self.events.append(action)
+            if action == "die" and is_standalone(task):  # Compose inspects the container now
+                status = worker.statuses()[task.id]
+                assert is_ended(status.state) or status.message == RESTARTING
+
         worker = Worker(
             node_id=self.node,
             architecture="x86_64",
@@ -108,7 +115,7 @@ class Bench:
             state_directory=self.directory / "worker",
             boot_id=self.boot_id,
             probe_host=self._probe_host,
-            on_event=lambda _task, action, _attributes: self.events.append(action),
+            on_event=on_event,
             now=lambda: self.started_at + asyncio.get_running_loop().time(),
         )
         async with asyncio.TaskGroup() as group:
