@@ -133,8 +133,12 @@ global
 """
 
 
+def _proxy_status(error: str) -> str:
+    return f'"hivewire; error={error}"'
+
+
 def _unavailable(error: str) -> str:
-    return f'status 503 hdr retry-after 5 hdr proxy-status "hivewire; error={error}"'
+    return f"status 503 hdr retry-after 5 hdr proxy-status {_proxy_status(error)}"
 
 
 def _session(field: SessionField) -> str:
@@ -174,8 +178,6 @@ _FRONTEND = rf"""frontend clients
   acl is_passed var(txn.is_passed) -m found
   http-request set-src var(sess.client) if is_passed
   http-request allow if is_passed
-  use_backend successor_h2 if is_passed {{ fc_http_major 2 }} !{{ req.hdr(upgrade) -m found }}
-  use_backend successor if is_passed
 
   http-request set-var(txn.path) path
   http-request set-var(txn.rule) var(sess.site),concat(,txn.path,/),{_LOOKUP}
@@ -207,6 +209,16 @@ _FRONTEND = rf"""frontend clients
 
   # With this source address, `usesrc` has no effect.
   http-request set-src ipv4(0.0.0.0) unless {{ var(sess.preserves) -m int 1 }}
+
+  # HAProxy does not tell why it failed to connect, but only timeouts take this long.
+  http-request set-var(txn.started_ms) date(0,ms)
+  acl has_failed res.fhdr(proxy-status) -m str {_proxy_status("connection_refused")}
+  acl is_late date(0,ms),sub(txn.started_ms) ge {(TRIES_MAX - 0.1) * CONNECT_S_MAX * 1000:.0f}
+  http-after-response set-header proxy-status {_proxy_status("connection_timeout")} \
+if {{ status 503 }} has_failed is_late
+
+  use_backend successor_h2 if is_passed {{ fc_http_major 2 }} !{{ req.hdr(upgrade) -m found }}
+  use_backend successor if is_passed
   use_backend {backend_name(f"%[{_SERVICE}]")}
   default_backend unrouted
 """.replace("\\\n", "")
@@ -221,8 +233,7 @@ _TO_SUCCESSOR = f"""\
   retries 0
   http-request set-log-level silent
   # There is no successor once the last site is removed. The client must connect again.
-  http-after-response set-status 421 if {{ status 503 }} \
-!{{ var(txn.is_answered) -m found }}
+  http-after-response set-status 421 if {{ status 500 503 }} !{{ var(txn.is_answered) -m found }}
   http-response set-var(txn.is_answered) bool(1)
   server successor sockpair@{Descriptor.HANDOVER} send-proxy-v2 \
 proxy-v2-options authority,unique-id"""

@@ -35,7 +35,7 @@ _SETUP_CAPABILITIES = _CAP_SETGID | _CAP_SETUID | _CAP_SETPCAP | _CAP_SYS_CHROOT
 _CAPABILITY_HEADER = struct.pack("Ii", 0x20080522, 0)
 """_LINUX_CAPABILITY_VERSION_3, for the calling thread."""
 _PR_SET_DUMPABLE, _PR_SET_KEEPCAPS, _PR_CAPBSET_DROP = 4, 8, 24
-_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE = 47, 2
+_PR_SET_NO_NEW_PRIVS, _PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE = 38, 47, 2
 _CLONE_THREAD = 0x10000
 _SOCK_TYPE_MASK = 0xF
 _PROC = Path("/proc/self")
@@ -233,6 +233,7 @@ def _rules(profile: Profile) -> Iterator[Rule]:
         yield Rule(("socketpair",), (_equals(0, socket.AF_UNIX), is_stream))
     if profile.has_threads:
         yield Rule(("clone",), ((0, Operator.MASKED_EQ, _CLONE_THREAD, _CLONE_THREAD),))
+        yield Rule(("prctl",), (_equals(0, _PR_SET_NO_NEW_PRIVS),))  # HAProxy warns otherwise
 
 
 def _socket_rules() -> Iterator[Rule]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import os
 import resource
@@ -31,6 +32,7 @@ def run(listening: socket.socket, arguments: Sequence[str]) -> None:
     fcntl.lockf(Descriptor.LOCK, fcntl.LOCK_EX | fcntl.LOCK_NB)
     limit = min(DESCRIPTORS_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+    executable = os.open(program, os.O_PATH)
     can_change_root = prepare_exec(HAPROXY)
     # The kernel checks the signal against the user that sets the owner, so this comes second.
     fcntl.fcntl(Descriptor.LIFELINE, fcntl.F_SETOWN, os.getpid())
@@ -38,7 +40,10 @@ def run(listening: socket.socket, arguments: Sequence[str]) -> None:
     fcntl.fcntl(Descriptor.LIFELINE, fcntl.F_SETFL, os.O_ASYNC | os.O_NONBLOCK)
     restrict_system_calls(HAPROXY)
     environment = {ROOT_VARIABLE: "1"} if can_change_root else {}
-    os.execve(program, [program, "-db", "-f", Descriptor.CONFIG.path], environment)  # noqa: S606
+    command = [program, "-db", "-f", Descriptor.CONFIG.path]
+    with contextlib.suppress(PermissionError):  # it is in a directory that only root may enter
+        os.execve(program, command, environment)  # noqa: S606
+    os.execve(f"/proc/self/fd/{executable}", command, environment)  # noqa: S606
 
 
 def _renumber(descriptors: Sequence[int]) -> None:

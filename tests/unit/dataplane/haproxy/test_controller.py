@@ -1,0 +1,275 @@
+"""Reloads, supervision and confinement of a real HAProxy."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable
+from dataclasses import replace
+from ipaddress import IPv4Address
+from pathlib import Path
+
+import pytest
+
+from dataplane.haproxy import controller
+from dataplane.haproxy.client import SOCKET, CollectorClient
+from dataplane.haproxy.controller import HaproxyController
+from dataplane.haproxy.sites import Hsts, Site, Upstream
+from dataplane.ingress.controller import ProxyController
+from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
+from dataplane.ingress.workers.scaling import ProcessLimits
+from dataplane.sidecar.spawn import kill, process_id
+from tests.prerequisites import (
+    HAPROXY,
+    NAMESPACES,
+    OTHER_USERS,
+    USER_NAMESPACES,
+    program,
+    requires,
+)
+from tests.previous_release import CHECKOUT
+from tests.unit.dataplane.haproxy.node import (
+    Node,
+    h2_request,
+    h2_response,
+    read_response,
+    request,
+    running_node,
+    site_of,
+)
+from tests.unit.dataplane.ingress.site import LOOPBACK, Streams, answering, replica
+
+pytestmark = requires(HAPROXY)
+
+KEY, ACCEPT = "dGhlIHNhbXBsZSBub25jZQ==", b"s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
+"""The example of RFC 6455, 1.3."""
+UPGRADE = [("Connection", "Upgrade"), ("Upgrade", "websocket"), ("Sec-WebSocket-Key", KEY)]
+CAP_NET_RAW, CAP_SYS_CHROOT = 1 << 13, 1 << 18
+ROOTLESS = """
+import asyncio, os, pathlib, sys
+from dataplane.haproxy.sites import Upstream
+from tests.unit.dataplane.haproxy.node import running_node, site_of
+async def main():
+    async with running_node(pathlib.Path(sys.argv[1])) as node:
+        await node.apply(site_of(Upstream("web")))
+        root = f"/proc/{node.generations()[0].process_id()}/root"
+        print((await node.http2()).status, os.listdir(root))
+asyncio.run(main())
+"""
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncGenerator[Node]:
+    async with running_node(tmp_path) as running:
+        yield running
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(20):
+        while not condition():
+            await asyncio.sleep(0.01)
+
+
+async def echoing(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    await reader.readuntil(b"\r\n\r\n")
+    writer.write(b"HTTP/1.1 101 OK\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n")
+    writer.write(b"Sec-WebSocket-Accept: %b\r\n\r\n" % ACCEPT)
+    while data := await reader.read(100):
+        writer.write(data)
+
+
+async def open_websocket(node: Node) -> Streams:
+    reader, writer = await node.front.connect()
+    writer.write(request(fields=UPGRADE))
+    assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 101")
+    return reader, writer
+
+
+async def is_open(websocket: Streams) -> bool:
+    websocket[1].write(b"x")
+    with contextlib.suppress(OSError):
+        return await websocket[0].read(1) == b"x"
+    return False
+
+
+class Replica:
+    """An HTTP server that stops as a task does: it finishes the requests that it has received."""
+
+    def __init__(self) -> None:
+        self._listener = socket.create_server((LOOPBACK, 0))
+        self.backend = ProxyBackend(IPv4Address(LOOPBACK), self._listener.getsockname()[1])
+        self._writers: set[asyncio.StreamWriter] = set()
+
+    async def run(self, drained: asyncio.Event) -> None:
+        """Serve until shortly after `drained` is set."""
+        async with await asyncio.start_server(self._serve, sock=self._listener):
+            await drained.wait()
+            await asyncio.sleep(0.5)  # for the requests that were routed just before
+            for writer in self._writers:
+                writer.close()
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._writers.add(writer)
+        with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
+            while await reader.readuntil(b"\r\n\r\nbody"):
+                await asyncio.sleep(0.005)
+                writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+        writer.close()
+
+
+@requires(program("curl"))
+@pytest.mark.parametrize("reload_every", [10, pytest.param(1, marks=pytest.mark.thorough)])
+async def test_no_request_fails_in_100_reconfigurations_under_load(
+    node: Node, tmp_path: Path, reload_every: int
+) -> None:
+    """Each step replaces the only replica. The requests are POSTs, which HAProxy never repeats."""
+    (tmp_path / "front").mkdir()
+    proxy = ProxyController(tmp_path / "front", limits=ProcessLimits(2, 2))
+    with socket.create_server((LOOPBACK, 0)) as free:
+        port = free.getsockname()[1]
+    route = ProxyRoute("app.test", (), ProtocolMode.ROUTED, "key")
+    results, is_done = Counter[str](), False
+
+    async def load(version: str) -> None:
+        while not is_done:
+            curl = await asyncio.create_subprocess_exec(
+                *("curl", "-skZ", "--no-progress-meter", "--parallel-max", "4", version),
+                *("-d", "body", "--noproxy", "*", "--resolve", f"app.test:{port}:{LOOPBACK}"),
+                *("-w", r"%{http_version} %{http_code} %{errormsg}\n"),
+                f"https://app.test:{port}/[1-400]",
+                stdout=subprocess.PIPE,
+            )
+            results.update((await curl.communicate())[0].decode().splitlines())
+
+    async with asyncio.TaskGroup() as group, contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(proxy.apply, (), {}, None)
+        drains: list[asyncio.Event] = []
+        loads: list[asyncio.Task[None]] = []
+        for step in range(101):
+            new = Replica()
+            drains.append(asyncio.Event())
+            group.create_task(new.run(drains[-1]))
+            site = site_of(Upstream("web", (new.backend,)))
+            await node.haproxy.apply([replace(site, hsts=Hsts(step // reload_every))])
+            if step:
+                drains[-2].set()
+            else:
+                ports, keys = [ProxyPort(port, (route,))], {"key": node.credential}
+                await proxy.apply(ports, keys, None, handover=node.haproxy.handover)
+                loads = [group.create_task(load(it)) for it in ("--http1.1", "--http2")]
+            await asyncio.sleep(0.01)
+        is_done = True
+        await asyncio.gather(*loads)
+        drains[-1].set()
+    assert results.keys() == {"1.1 200 ", "2 200 "}, results
+    assert node.haproxy.stats().reloads > 100 // reload_every
+
+
+async def test_idle_connections_never_use_a_replaced_configuration(node: Node) -> None:
+    async with replica(answering("old")) as old, replica(answering("new")) as new:
+        await node.apply(site_of(Upstream("old", (old,))))
+        one, other, two = [await it() for it in (*[node.front.connect] * 2, node.connect_http2)]
+        for reader, writer in (one, other):
+            writer.write(request())
+            assert (await read_response(reader)).body.startswith("old")
+        two[1].write(h2_request(1, "/"))
+        assert (await h2_response(two[0])).body.startswith("old")
+
+        await node.apply(site_of(Upstream("new", (new,))))
+        one[1].write(request())
+        two[1].write(h2_request(3, "/"))
+        for response in (await read_response(one[0]), await h2_response(two[0])):
+            assert response.body.startswith("new")
+            assert "x-forwarded-for: 127.0.0.1\r" in response.body
+
+        await node.haproxy.apply(())
+        other[1].write(request())
+        assert (await read_response(other[0])).status == 421
+        await node.front.close()
+        await until(lambda: not node.generations())
+
+
+async def test_websockets_survive_reloads_until_too_many_processes_remain(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(controller, "OLD_PROCESSES_MAX", 2)
+    async with replica(echoing) as backend:
+        site = site_of(Upstream("web", (backend,)))
+        websockets: list[list[Streams]] = []
+        for version, count in enumerate((9, 1, 1)):
+            await node.apply(replace(site, hsts=Hsts(version)))
+            websockets.append([await open_websocket(node) for _ in range(count)])
+        assert [await is_open(it[0]) for it in websockets] == [True, True, True]
+        await node.apply(site)
+        assert [await is_open(it[0]) for it in websockets] == [True, False, True]
+        assert (node.haproxy.stats().old_processes, node.haproxy.stats().evictions) == (2, 1)
+
+
+async def test_haproxy_outlives_the_daemon_and_is_restarted_when_it_dies(node: Node) -> None:
+    async with replica(answering("web")) as backend:
+        sites: list[Site] = [site_of(Upstream("web", (backend,)))]
+        await node.apply(*sites)
+        (first,) = node.generations()
+        node.haproxy.close()
+        assert (await node.http2()).status == 200
+        node.haproxy = HaproxyController(node.directory)
+        await node.haproxy.apply(sites)
+        assert node.generations() == [first]
+
+        async with asyncio.TaskGroup() as group:
+            supervising = group.create_task(node.haproxy.run())
+            collector = process_id(node.directory / SOCKET)
+            kill(node.directory / SOCKET)
+            assert (await node.http2()).status == 200
+            os.kill(first.process_id() or collector, signal.SIGKILL)
+            await until(lambda: first not in node.generations())
+            assert (await node.http2()).status == 200  # it waits in the channel
+            await until(lambda: node.haproxy.stats().reloads)
+            assert node.haproxy.stats().failures == 1
+            assert process_id(node.directory / SOCKET) != collector
+            supervising.cancel()
+        await node.front.close()
+        with CollectorClient(node.directory / SOCKET) as connection:
+            (node.directory / SOCKET).unlink()  # as when the run directory is removed
+            with contextlib.suppress(OSError):
+                connection.status()  # the collector would notice within seconds
+        await until(lambda: not node.generations())
+
+
+async def test_failed_reload_keeps_the_running_process_and_updates_the_proxy(
+    node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await node.apply(site_of(Upstream("web")))
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin/haproxy").write_text("#!/bin/sh\necho HAProxy version 9.9.9\n")
+    (tmp_path / "bin/haproxy").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"))
+    with pytest.raises(OSError, match="failed to start"):
+        await node.apply(site_of(Upstream("web")), site_of(Upstream("web"), "other.test"))
+    assert (await node.http2()).status == 503
+    assert (await node.http2(name="other.test")).status == 421
+
+
+@requires(NAMESPACES, OTHER_USERS)
+async def test_haproxy_runs_confined(node: Node) -> None:
+    await node.apply(site_of(Upstream("web")))
+    process = Path(f"/proc/{node.generations()[0].process_id()}")
+    lines = map(str.split, (process / "status").read_text().splitlines())
+    status = {key.rstrip(":"): values for key, *values in lines}
+    assert (status["NoNewPrivs"], status["Seccomp"], status["Groups"]) == (["1"], ["2"], [])
+    assert {*status["Uid"], *status["Gid"]} == {"65524"}
+    assert int(status["CapBnd"][0], 16) == CAP_NET_RAW | CAP_SYS_CHROOT
+    assert not list((process / "root").iterdir())
+
+
+@requires(USER_NAMESPACES, program("ip"))
+def test_haproxy_is_confined_with_a_single_user_id(tmp_path: Path) -> None:
+    shell = ["unshare", "-Urn", "sh", "-c", 'ip link set lo up && exec "$@"', "-"]
+    command = [*shell, sys.executable, "-c", ROOTLESS, str(tmp_path)]
+    assert subprocess.check_output(command, cwd=CHECKOUT, text=True) == "503 []\n"
