@@ -34,6 +34,12 @@ COMPRESSED_TYPES = (
     "application/json application/xml application/wasm image/svg+xml"
 )
 """Server-sent events are not listed, because compression could delay them."""
+POOLING = "pool-max-conn -1 pool-low-conn 1024 pool-purge-delay 5s"
+"""Keeps idle connections to a replica, and closes half of the unused ones every 5 seconds.
+
+A connection that has a client's source address serves only that client, so the default pool would
+be too small. Some versions give a server that is added at run time no pool by default.
+"""
 _REWRITE_BYTES = 2048
 """Space in each buffer for the headers that are added."""
 _ACL_VALUES_MAX = 32
@@ -111,9 +117,7 @@ def server_name(backend: ProxyBackend) -> str:
 
 def server_arguments(upstream: Upstream, backend: ProxyBackend) -> str:
     """Return the words after a server's name, for both a `server` line and `add server`."""
-    # Some versions keep no idle connections to a server that was added at run time, by default.
-    pooling = "pool-max-conn -1 pool-purge-delay 5s"
-    return f"{server_name(backend)} {pooling}{' proto h2' if upstream.is_h2 else ''}"
+    return f"{server_name(backend)} {POOLING}{' proto h2' if upstream.is_h2 else ''}"
 
 
 def _global(threads: int, description: str) -> str:

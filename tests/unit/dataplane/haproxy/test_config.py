@@ -96,7 +96,7 @@ def test_haproxy_accepts_every_configuration(
     text = config.text.replace(Descriptor.MAP.path, str(directory / "map"))
     (directory / "config").write_text(re.sub(r"(fd|sockpair)@\d+", r"\1@0", text))
     with socket.socket(socket.AF_UNIX) as stdin:
-        command = [program.path, "-c", "-f", directory / "config"]
+        command = [str(program.path), "-c", "-f", str(directory / "config")]
         done = subprocess.run(command, stdin=stdin.fileno(), capture_output=True, check=False)
     assert (done.returncode, b"WARNING" in done.stderr) == (0, False), done.stderr.decode()
 
