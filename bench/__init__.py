@@ -21,6 +21,8 @@ Modules:
     growth_reads: CPU time to restore a snapshot, list tasks and compute a plan in large simulated
         clusters.
     guest: Throughput of a guest, compared with a task.
+    http_routing: HTTP routing through the HTTPS proxy and HAProxy, compared with HAProxy alone with
+        TLS.
     https: Performance of the HTTPS proxy, compared with HAProxy in HTTP mode and the previous
         release.
     idle: Memory and CPU usage of an idle node.

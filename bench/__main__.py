@@ -36,6 +36,7 @@ NAMES = (
     "simulator",
     "wireguard",
     "https",
+    "http_routing",
     "ui",
 )
 LONG_NAMES = ("churn",)
