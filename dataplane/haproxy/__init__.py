@@ -1,7 +1,7 @@
 """Routes HTTP requests with the distribution's HAProxy, behind the HTTPS proxy.
 
 The HTTPS proxy (`dataplane.ingress`) terminates TLS, and hands the connections of some hostnames to
-HAProxy, which never has a private key.
+HAProxy, which never has a private key. See `docs/design/http-routing.md`.
 
 Modules:
     client: The daemon's connection to the collector, and the handover channel that it holds.

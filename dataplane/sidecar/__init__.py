@@ -1,9 +1,9 @@
 """Starts, confines and controls the sidecars: processes that keep running without the daemon.
 
-A node has up to three sidecars: DNS (`dataplane.dns.sidecar`), the HTTPS proxy
-(`dataplane.ingress`) and userspace WireGuard (`dataplane.wireguard`). They are separate processes
-because they need different privileges. Each defines its own messages and event loop, and uses this
-package for everything else:
+A node's sidecars are DNS (`dataplane.dns.sidecar`), the HTTPS proxy (`dataplane.ingress`), HAProxy
+and its collector (`dataplane.haproxy`), and userspace WireGuard (`dataplane.wireguard`). They are
+separate processes because they need different privileges. Each defines its own messages and event
+loop, and uses this package for everything else:
 
     daemon: controller ── client ──► Unix socket (ipc) ──► server ── the sidecar's event loop
 
