@@ -274,9 +274,6 @@ def _backend(upstream: Upstream, rules: Sequence[PathRule]) -> Iterator[str]:
     yield from _path_rules(rules)
     yield f"http-request return {_unavailable('destination_unavailable')} if {{ nbsrv 0 }}"
     yield f"http-error {_unavailable('connection_refused')}"
-    # A replica may close an idle connection just as a request is sent on it.
-    yield "retry-on conn-failure empty-response"
-    yield "http-request disable-l7-retry unless { method GET HEAD OPTIONS }"
     if upstream.compresses:
         yield "compression algo gzip"
         yield f"compression type {COMPRESSED_TYPES}"

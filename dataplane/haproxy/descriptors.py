@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-ROOT_VARIABLE = "HIVEWIRE_CHROOT"
+ROOT_VARIABLE = "CAN_CHROOT"
 """Environment variable that is set if HAProxy has the capability to change its root directory."""
 
 

@@ -128,7 +128,7 @@ class Replica:
 async def test_no_request_fails_in_100_reconfigurations_under_load(
     node: Node, tmp_path: Path, reload_every: int
 ) -> None:
-    """Each step replaces the only replica. The requests are POSTs, which HAProxy never repeats."""
+    """Each step replaces the only replica. The requests are POSTs, which are not idempotent."""
     (tmp_path / "front").mkdir()
     proxy = ProxyController(tmp_path / "front", limits=ProcessLimits(2, 2))
     with socket.create_server((LOOPBACK, 0)) as free:
