@@ -55,6 +55,7 @@ def _unchecked(keys: str) -> dict[str, KeyTree]:
 
 _DRIVER = KeyTree("Name", Options=ANY_KEYS)
 _HEALTH_CHECK = KeyTree("Test Interval Timeout Retries StartPeriod StartInterval")
+_PORT_BINDING = KeyTree("HostIp HostPort")
 _ULIMIT = KeyTree("Name Soft Hard")
 _FILE = KeyTree("Name UID GID Mode")
 _MOUNT = KeyTree(
@@ -191,7 +192,7 @@ CONTAINER_CREATE = KeyTree(
         "ReadonlyRootfs SecurityOpt",
         LogConfig=KeyTree("Type", Config=ANY_KEYS),
         Mounts=_MOUNT,
-        PortBindings=MapOf(KeyTree("HostIp HostPort")),
+        PortBindings=MapOf(_PORT_BINDING),
         RestartPolicy=KeyTree("Name MaximumRetryCount"),
         Sysctls=ANY_KEYS,
         Tmpfs=ANY_KEYS,

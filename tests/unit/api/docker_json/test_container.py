@@ -32,7 +32,7 @@ def listed(container: Container) -> dict[str, Any]:
 
 
 def inspected(container: Container) -> dict[str, Any]:
-    return container_view(container)
+    return container_view(container, pid=0)
 
 
 def published(*ports: PortSpec) -> Assignment:
