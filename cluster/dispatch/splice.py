@@ -25,8 +25,9 @@ from cluster.dispatch.messages import MalformedMessageError
 logger = logging.getLogger(__name__)
 
 DATA, END, CREDIT = b"d", b"e", b"c"
-DATA_BYTES_MAX = 64 * 1024
-MESSAGE_BYTES_MAX = 2 * DATA_BYTES_MAX
+DATA_BYTES_MAX = 127 * 1024
+MESSAGE_BYTES_MAX = 128 * 1024
+"""The limit of release 0.2. Larger messages reduce the CPU time of bulk transfers."""
 WINDOW = 8
 
 

@@ -18,7 +18,7 @@ from cluster.api.backend.remote_nodes import RemoteNodes
 from cluster.model.errors import InvalidArgumentError, UnavailableError
 from cluster.model.ids import NodeId
 
-READ_BYTES_MAX = 64 * 1024
+READ_BYTES_MAX = 256 * 1024
 HEAD_BYTES_MAX = 32 * 1024
 
 
@@ -126,7 +126,9 @@ async def open_node_call(backend: RemoteNodes, node: NodeId) -> AsyncGenerator[N
     Raises:
         ClusterError: If this node is not a manager, or no manager can reach the given node.
     """
-    reader, writer = await asyncio.open_unix_connection(sock=await backend.connect_node(node))
+    reader, writer = await asyncio.open_unix_connection(
+        sock=await backend.connect_node(node), limit=READ_BYTES_MAX
+    )
     try:
         yield NodeCall(node, reader, writer)
     finally:
