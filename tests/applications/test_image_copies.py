@@ -114,7 +114,7 @@ def test_image_comes_from_another_worker_while_registry_is_down(lab: Lab, verdic
 def test_malicious_worker_reads_only_assigned_images(lab: Lab) -> None:
     m1, w1, w2 = lab.nodes
     for name, node in (("secret", w1), ("own", w2)):
-        load(m1, name, text_layer(name))
+        load(m1, f"{name}:latest", text_layer(name))
         create(m1, name, name, node.name)
         wait_for_content(node, name, name)
     secret, own = digest_of(m1, "secret"), digest_of(m1, "own")
@@ -128,7 +128,7 @@ def test_malicious_worker_reads_only_assigned_images(lab: Lab) -> None:
 
 def test_volume_move_fetches_a_local_image_first(lab: Lab) -> None:
     m1 = lab["m1"]
-    load(m1, "db", text_layer("db"))
+    load(m1, "db:latest", text_layer("db"))
     with lab.scheduling_only_on("w1"):
         m1.docker(f"{CREATE} --name db --mount source=data,target=/data db sleep 1000")
         m1.wait_running("db", 1)
@@ -141,7 +141,7 @@ def test_volume_move_fetches_a_local_image_first(lab: Lab) -> None:
 def test_corrupt_copy_does_not_count_and_task_recovers_with_its_source(lab: Lab) -> None:
     m1, w1, w2 = lab.nodes
     layer = text_layer("precious")
-    load(m1, "app", layer)
+    load(m1, "app:latest", layer)
     create(m1, "app", "app", "w1")
     wait_for_content(w1, "app", "precious")
     wait_for_copies(m1, "app", "m1", "w1")
