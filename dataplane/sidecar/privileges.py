@@ -56,7 +56,7 @@ _COMMON_CALLS = """
 _PROGRAM_CALLS = """
     execve open openat access faccessat faccessat2 readlink readlinkat getdents64 getcwd uname
     arch_prctl set_tid_address set_robust_list rseq getrlimit setrlimit capget sched_getaffinity
-    pipe pipe2 eventfd2 timer_create timer_settime timer_delete bind chdir chroot
+    epoll_create pipe pipe2 eventfd2 timer_create timer_settime timer_delete bind chdir chroot
 """
 """The calls with which HAProxy is loaded and starts. None can create a process or a directory."""
 

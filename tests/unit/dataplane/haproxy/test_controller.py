@@ -266,6 +266,8 @@ async def test_haproxy_runs_confined(node: Node) -> None:
     assert {*status["Uid"], *status["Gid"]} == {"65524"}
     assert int(status["CapBnd"][0], 16) == CAP_NET_RAW | CAP_SYS_CHROOT
     assert not list((process / "root").iterdir())
+    # If the filter denied epoll, HAProxy would silently fall back to the much slower poll(2).
+    assert any("eventpoll" in os.path.realpath(it) for it in (process / "fd").iterdir())
 
 
 @requires(USER_NAMESPACES, program("ip"))
