@@ -124,13 +124,14 @@ class Replica:
 
 
 @requires(program("curl"))
-@pytest.mark.parametrize("reload_every", [10, pytest.param(1, marks=pytest.mark.thorough)])
-async def test_no_request_fails_in_100_reconfigurations_under_load(
-    node: Node, tmp_path: Path, reload_every: int
-) -> None:
-    """Each step replaces the only replica. The requests are POSTs, which are not idempotent."""
-    (tmp_path / "front").mkdir()
-    proxy = ProxyController(tmp_path / "front", limits=ProcessLimits(2, 2))
+async def test_no_request_fails_in_100_reconfigurations_under_load(node: Node) -> None:
+    await reconfigure_under_load(node, reload_every=10)
+
+
+async def reconfigure_under_load(node: Node, reload_every: int) -> None:
+    """Replace the only replica 100 times, and assert that all concurrent POST requests succeed."""
+    (node.directory / "front").mkdir()
+    proxy = ProxyController(node.directory / "front", limits=ProcessLimits(2, 2))
     with socket.create_server((LOOPBACK, 0)) as free:
         port = free.getsockname()[1]
     route = ProxyRoute("app.test", (), ProtocolMode.ROUTED, "key")
