@@ -60,8 +60,7 @@ HTTPS_PROXY: tuple[Metric[ProxyStats], ...] = (
     Metric(
         MetricKind.COUNTER,
         "hivewire_proxy_requests_total",
-        "HTTP/1.1 requests handled by the HTTPS proxy. "
-        "Other protocols, and hostnames that use HAProxy, are not counted.",
+        "HTTP/1.1 requests handled by the HTTPS proxy. Other protocols are not counted.",
         lambda s: _by_name(s, lambda route: route.requests),
         ("name",),
     ),

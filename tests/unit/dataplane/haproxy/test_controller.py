@@ -243,6 +243,24 @@ async def test_haproxy_outlives_the_daemon_and_is_restarted_when_it_dies(node: N
         await until(lambda: not node.generations())
 
 
+async def test_upgrade_replaces_both_processes_and_keeps_connections(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with replica(echoing) as backend:
+        site = site_of(Upstream("web", (backend,)))
+        await node.apply(site)
+        websocket, collector = await open_websocket(node), process_id(node.directory / SOCKET)
+        node.haproxy.close()
+        for module in ("client", "controller"):
+            monkeypatch.setattr(f"dataplane.haproxy.{module}.code_version", "next {}".format)
+        node.haproxy = HaproxyController(node.directory)
+        await node.haproxy.apply([site])  # the proxy keeps the channel that it has
+        assert process_id(node.directory / SOCKET) != collector
+        assert [it.is_accepting() for it in node.generations()] == [False, True]
+        assert await is_open(websocket)
+        assert await is_open(await open_websocket(node))
+
+
 async def test_failed_reload_keeps_the_running_process_and_updates_the_proxy(
     node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -268,7 +286,7 @@ async def test_haproxy_runs_confined(node: Node) -> None:
     assert int(status["CapBnd"][0], 16) == CAP_NET_RAW | CAP_SYS_CHROOT
     assert not list((process / "root").iterdir())
     # If the filter denied epoll, HAProxy would silently fall back to the much slower poll(2).
-    assert any("eventpoll" in os.path.realpath(it) for it in (process / "fd").iterdir())
+    assert any("eventpoll" in it.resolve().name for it in (process / "fd").iterdir())
 
 
 @requires(USER_NAMESPACES, program("ip"))
