@@ -62,7 +62,7 @@ from cluster.model.errors import (
 )
 from cluster.model.ids import ServiceId, is_same_name, new_id
 from cluster.model.meta import Meta
-from cluster.model.service import Service, ServiceSpec, UpdateState, UpdateStatus, with_sorted_maps
+from cluster.model.service import Service, ServiceSpec, UpdateState, UpdateStatus, with_order_of
 from cluster.state.changes import ABSENT, DeleteService, PutService
 from cluster.state.features import require_upgraded, service_features
 from cluster.state.snapshot import Snapshot
@@ -211,8 +211,7 @@ def update_change(
         spec = _previous(service)
     else:
         spec = with_local_image(_resolve(read_service_spec(body), snapshot), snapshot, images)
-        if with_sorted_maps(spec.task) == with_sorted_maps(service.spec.task):
-            spec = replace(spec, task=service.spec.task)  # another order must not replace the tasks
+        spec = replace(spec, task=with_order_of(service.spec.task, spec.task))
         spec = _with_auth(spec, auth or _kept_auth(service, auth_from, spec.task.image))
     _check_unchangeable(service.spec, spec)
     _check(spec, service.id, snapshot, now, is_dry_run=is_dry_run)

@@ -102,7 +102,7 @@ async def test_both_clients_store_the_same_spec(shell: Shell, created: str, upda
     assert first == second != ours
 
 
-async def test_scaling_with_a_client_that_sorts_maps_keeps_the_tasks(shell: Shell) -> None:
+async def test_scaling_with_a_client_that_sorts_the_spec_keeps_the_tasks(shell: Shell) -> None:
     mount = "src=data,dst=/d,volume-opt=type=tmpfs,volume-opt=device=tmpfs"
     mount += ",volume-label=b,volume-label=a"
     options = f"--no-resolve-image --sysctl net.b=1 --sysctl net.a=1 --mount {mount} nginx:1"
@@ -110,3 +110,17 @@ async def test_scaling_with_a_client_that_sorts_maps_keeps_the_tasks(shell: Shel
     (before,) = stored_specs(shell)
     await docker(shell, "service", "scale", "-d", "db=2")
     assert stored_specs(shell) == [replace(before, replicas=2)]
+
+
+async def test_update_with_a_client_that_sorts_lists_keeps_the_tasks(shell: Shell) -> None:
+    options = "--mount src=zz,dst=/z --mount src=aa,dst=/a --ulimit nproc=9 --ulimit core=1"
+    options += " -e Z=1 -e A=1 --group z --group a --constraint node.id!=z --constraint node.id!=a"
+    create = ["service", "create", "-d", "--name=db", "--no-resolve-image"]
+    await shell.run(*create, *options.split(), "nginx:1")
+    (before,) = stored_specs(shell)
+    update = "--label-add a=b --env-add Z=1 --group-add z"
+    await docker(shell, "service", "update", "-d", *update.split(), "db")
+    await shell.run("service", "update", "-d", "--constraint-add=node.id!=z", "db")
+    assert stored_specs(shell) == [replace(before, labels={"a": "b"})]
+    await docker(shell, "service", "update", "-d", "--mount-add=src=zz,dst=/z,ro", "db")
+    assert stored_specs(shell)[0].task != before.task
