@@ -14,7 +14,13 @@ from cluster.cli.terminal.access_log import print_access_log
 from cluster.cli.terminal.go_flags import GoFlagsCommand
 from cluster.cli.terminal.hostnames import format_hostnames
 from cluster.cli.terminal.logs import LogStyle, print_logs
-from cluster.cli.terminal.options import client, detach_options, format_option, list_options
+from cluster.cli.terminal.options import (
+    client,
+    detach_options,
+    format_option,
+    list_options,
+    time_option,
+)
 from cluster.cli.terminal.output import Table, echo, image_name, short, show, show_objects
 from cluster.cli.terminal.progress import wait_until_converged
 from cluster.cli.terminal.publish import format_port
@@ -292,7 +298,7 @@ def remove(*, names: tuple[str, ...]) -> None:
     metavar="N",
     help="Number of lines to show from the end of the logs.",
 )
-@click.option("--since", default="", help="Show logs since a timestamp (RFC 3339 or Unix seconds).")
+@time_option("--since", "Show logs since")
 @click.option("-t", "--timestamps", is_flag=True, help="Show timestamps.")
 @click.option("--details", is_flag=True, help="Show the node, service and task IDs of each line.")
 @click.option("--raw", is_flag=True, help="Do not prefix lines with the task and node name.")

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import click
 
 from cluster.cli.terminal import template
-from cluster.cli.terminal.options import client, format_option
+from cluster.cli.terminal.options import client, format_option, time_option
 from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.errors import DaemonUnreachableError
@@ -89,12 +89,8 @@ def _lines(engine: JsonObject) -> list[tuple[str, str]]:
 
 
 @click.command()
-@click.option(
-    "--since", default="", help="Show events since a timestamp (RFC 3339 or Unix seconds)."
-)
-@click.option(
-    "--until", default="", help="Stream events until a timestamp (RFC 3339 or Unix seconds)."
-)
+@time_option("--since", "Show events since")
+@time_option("--until", "Stream events until")
 @click.option(
     "-f",
     "--filter",

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import UTC, datetime
 from typing import Any, TypeVar
 
 import click
 
 from cluster.client.api import Client
 from cluster.client.endpoint import resolve_host
+from cluster.model.units import parse_duration_ns
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
@@ -48,6 +50,27 @@ def format_option(function: _Function) -> _Function:
         help="Format output as json, as a table, or with a Go template such as '{{.ID}} "
         "{{.Name}}'.",
     )(function)
+
+
+def time_option(flag: str, text: str) -> Callable[[_Function], _Function]:
+    """Return an option for a point in time, such as `--since`. `text` begins its help."""
+    return click.option(
+        flag,
+        default="",
+        type=_timestamp,
+        metavar="TIME",
+        help=f"{text} a timestamp (RFC 3339 or Unix seconds), or a time in the past such as 10m.",
+    )
+
+
+def _timestamp(text: str) -> str:
+    """Convert a duration before now to Unix seconds. The daemon parses any other text."""
+    try:
+        age_ns = parse_duration_ns(text)
+    except ValueError:
+        return text
+    seconds = max(1.0, datetime.now(UTC).timestamp() - age_ns / 1e9)  # 0 would mean no limit
+    return text if text == "0" else f"{seconds:.6f}"
 
 
 def detach_options(function: _Function) -> _Function:
