@@ -33,6 +33,10 @@ def digest_of(manager: Node, service: str) -> str:
     return str(spec["TaskTemplate"]["ContainerSpec"]["Image"]).partition("@")[2]
 
 
+def blob_path(node: Node, digest: str) -> Path:
+    return node.path(node.data_root / "images/blobs" / digest.replace(":", "/"))
+
+
 def wait_for_copies(manager: Node, service: str, *nodes: str) -> None:
     """Wait until exactly `nodes` are up and have verified copies of each of a service's images."""
 
@@ -140,13 +144,13 @@ def test_volume_move_fetches_a_local_image_first(lab: Lab) -> None:
 
 def test_corrupt_copy_does_not_count_and_task_recovers_with_its_source(lab: Lab) -> None:
     m1, w1, w2 = lab.nodes
-    layer = text_layer("precious")
-    load(m1, "app:latest", layer)
+    load(m1, "app:latest", text_layer("precious"))
     create(m1, "app", "app", "w1")
     wait_for_content(w1, "app", "precious")
     wait_for_copies(m1, "app", "m1", "w1")
 
-    w1.path(w1.data_root / "images/blobs" / layer.diff_id.replace(":", "/")).write_text("forged")
+    layer = json.loads(blob_path(w1, digest_of(m1, "app")).read_bytes())["layers"][-1]["digest"]
+    blob_path(w1, layer).write_text("forged")
     m1.stop_daemon()  # a new leader does not wait for the next periodic audit
     m1.start_daemon()
     wait_for_copies(m1, "app", "m1", "w2")
@@ -155,7 +159,7 @@ def test_corrupt_copy_does_not_count_and_task_recovers_with_its_source(lab: Lab)
     m1.docker("service scale --detach app=0")
     wait_until("w1 releases its copy", lambda: "app@" in w1.docker("image prune --all --force"))
     w2.stop_daemon()
-    m1.run(f"rm {m1.data_root}/images/blobs/{layer.diff_id.replace(':', '/')}")
+    blob_path(m1, layer).unlink()
     m1.docker("service scale --detach app=1")
     wait_until(
         "the task explains its failure",
