@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from cluster.api.docker_json.fields import Fields, Json, as_list
 from cluster.api.docker_json.ignored_settings import ignored_setting_warnings
 from cluster.api.docker_json.service_spec import read_service_spec
+from cluster.api.docker_json.socket_warnings import missing_socket_warnings
 from cluster.compose.plan import differences, without_empty_values
 from cluster.compose.project import load
 from cluster.compose.service import NODE_NETWORKS
@@ -127,7 +128,11 @@ def _cautions(spec: Fields) -> Iterator[str]:
                 f"constraint `{constraint}` must be updated because nodes get new IDs; use "
                 "node.hostname"
             )
-    for mount in task.fields("ContainerSpec").items("Mounts"):
+    if task.fields("Resources").fields("Reservations").items("GenericResources"):
+        yield "reserves generic resources: offer them with the daemon's --node-generic-resource"
+    mounts = task.fields("ContainerSpec").items("Mounts")
+    yield from missing_socket_warnings([it.text("Source") for it in mounts])
+    for mount in mounts:
         kind, path = mount.text("Type"), mount.text("Source")
         is_remote = mount.fields("VolumeOptions").fields("DriverConfig").text_map("Options")
         if path in ENGINE_SOCKETS:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from posixpath import dirname
 
 from cluster.model.container import ENGINE_SOCKETS, HOST_IMAGE, MountKind, is_engine_socket
@@ -15,14 +16,19 @@ def socket_warnings(task: TaskSpec) -> list[str]:
 
     Access to the API is equivalent to root, so neither case grants it implicitly.
     """
-    if any(map(is_engine_socket, task.mounts)):
-        if task.image == HOST_IMAGE and not task.user:
-            text = f"tasks of image {HOST_IMAGE} run as nobody, who cannot open the Docker socket"
-            return [f"{text}: add `--user root` (not needed on rootless nodes)"]
+    if task.image == HOST_IMAGE and not task.user and any(map(is_engine_socket, task.mounts)):
+        text = f"tasks of image {HOST_IMAGE} run as nobody, who cannot open the Docker socket"
+        return [f"{text}: add `--user root` (not needed on rootless nodes)"]
+    return missing_socket_warnings([it.source for it in task.mounts if it.kind is MountKind.BIND])
+
+
+def missing_socket_warnings(sources: Collection[str]) -> list[str]:
+    """Return a warning for each mount source that would contain the socket only in Docker."""
+    if any(socket in sources for socket in ENGINE_SOCKETS):
         return []
     return [
-        f"the mount of {mount.source} does not include the Docker socket: to give the task "
+        f"the mount of {source} does not include the Docker socket: to give the task "
         f"access to the API, also mount {ENGINE_SOCKETS[0]}"
-        for mount in task.mounts
-        if mount.kind is MountKind.BIND and mount.source in _PARENTS
+        for source in sources
+        if source in _PARENTS
     ]

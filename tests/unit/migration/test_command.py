@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+from copy import deepcopy
 from pathlib import Path
+from typing import Any
 
 from click.testing import CliRunner
 
@@ -59,3 +61,16 @@ def test_nothing_is_written_without_a_swarm(tmp_path: Path) -> None:
     with docker_api({**recorded(), "nodes": 1}) as host:
         assert "nodes must be a list" in run(host, tmp_path / "out", code=1)
     assert list(tmp_path.iterdir()) == []
+
+
+def test_import_notes_what_a_service_loses_on_the_new_nodes(tmp_path: Path) -> None:
+    swarm: Any = deepcopy(recorded())
+    (web,) = (it["Spec"] for it in swarm["services"] if it["Spec"]["Name"] == "web")
+    gpu = {"DiscreteResourceSpec": {"Kind": "gpu", "Value": 1}}
+    web["TaskTemplate"]["Resources"] = {"Reservations": {"GenericResources": [gpu]}}
+    run_mount = {"Type": "bind", "Source": "/var/run", "Target": "/var/run", "ReadOnly": True}
+    web["TaskTemplate"]["ContainerSpec"]["Mounts"] = [run_mount]
+    with docker_api(swarm) as host:
+        text = run(host, tmp_path)
+    assert "service web: reserves generic resources" in text
+    assert "service web: the mount of /var/run does not include the Docker socket" in text
