@@ -52,6 +52,7 @@ from cluster.model.errors import (
     ConflictError,
     FailedPreconditionError,
     ForbiddenError,
+    InvalidArgumentError,
     NotFoundError,
 )
 from cluster.model.ids import NetworkId, is_same_name, new_id
@@ -96,6 +97,10 @@ class NetworkRoutes:
         """Handle `GET /networks`: list the matching networks. A worker knows only its own."""
         filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
         filters.flag("dangling")
+        if unknown := set(filters.values("type")) - {"builtin", "custom"}:
+            raise InvalidArgumentError(
+                f"invalid filter 'type={min(unknown)}': expected builtin or custom"
+            )
         views = [
             node_network_view(network)
             for network in NodeNetwork

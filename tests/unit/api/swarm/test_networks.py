@@ -172,6 +172,7 @@ async def test_list_applies_filters(api: Caller) -> None:
     ):  # fmt: skip
         assert len(await api.get("/networks", filters=filters(**wanted))) == count, wanted
     await api.refused("GET", "/networks", 400, filters='{"dangling":["maybe"]}')
+    await api.refused("GET", "/networks", 400, filters='{"type":["overlay"]}')
 
 
 async def test_network_of_a_container_is_not_dangling(api: Caller) -> None:
