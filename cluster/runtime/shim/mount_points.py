@@ -131,7 +131,10 @@ class MountPoints:
         below = [path for path in self._bound if path.startswith(f"{directory}/")]
         opened = [syscalls.open_without_links(path) for path in below]
         if not mount_layered(directory, directory, f"{cover}/{len(self._own)}"):
-            text = "cannot hold a new mount point: failed to mount an overlay on it"
+            text = (
+                "cannot hold a new mount point: failed to mount an overlay on it. Choose a target "
+                "that exists, or one below another directory, such as /srv or /mnt"
+            )
             raise StartError(f"{directory.removeprefix(self._root) or '/'} {text}")
         self.add_own(directory)
         if self._launch.root == HOST_ROOT:
