@@ -85,6 +85,16 @@ def is_image_id(name: str) -> bool:
     return is_id_prefix(name) and len(name) >= _SHORT_ID_CHARS
 
 
+def check_new_tag(name: Reference) -> None:
+    """Check that a tag cannot be mistaken for an image ID, whose users would run its image.
+
+    Raises:
+        InvalidArgumentError: If it can.
+    """
+    if f"{name.familiar_name}:" == _ALGORITHM or is_image_id(name.familiar_name):
+        raise InvalidArgumentError("refusing to create an ambiguous tag that resembles an image ID")
+
+
 def find(images: Sequence[StoredImage], name: str) -> StoredImage:
     """Return the image that matches a reference, an ID or an ID prefix.
 

@@ -256,9 +256,8 @@ class ImageStore:
             ImageError: If the reference is invalid, or the image is not stored and cannot be
                 pulled.
         """
-        found = await self.restore(reference, on_progress)
         if is_image_id(reference):
-            if found is None:
+            if (found := await self.restore(reference, on_progress)) is None:
                 raise ImageError(f"No such image: {reference}")
             self.catalog.touch(parse_reference(found.references[0]))
             return found
@@ -266,6 +265,7 @@ class ImageStore:
             requested = parse_reference(reference)
         except InvalidArgumentError as error:
             raise ImageError(f"{reference!r}: {error}") from None
+        found = await self.restore(str(requested), on_progress)  # `db` is a name, not an ID prefix
         if self.local(requested):
             if found is None:
                 raise _damaged(requested)

@@ -8,6 +8,7 @@ kept until it is removed. `container_changes` starts it.
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 from aiohttp import web
 
@@ -30,6 +31,7 @@ from cluster.api.engine.unsupported import reject_builder
 from cluster.api.http.filters import read_filters_untrusted
 from cluster.api.http.request import Route, json_response, read_body_untrusted
 from cluster.control.standalone import CreateContainer
+from cluster.images.inventory import is_id_prefix, is_image_id
 from cluster.model.container import is_container_image
 from cluster.model.errors import (
     FailedPreconditionError,
@@ -75,6 +77,9 @@ class ContainerCreateRoutes:
         image = await self._backend.images.restore(spec.image) if is_stored else None
         if is_stored and image is None:
             raise NotFoundError(f"No such image: {spec.image}")
+        is_short_id = is_id_prefix(spec.image) and not is_image_id(spec.image)
+        if image and is_short_id and self._backend.images.find(spec.image) is None:
+            spec = replace(spec, image=image.id)  # the node would pull a short prefix as a name
         task_id = TaskId(new_id(self._backend.rng))
         name = request.query.get("name", "").removeprefix("/") or f"run-{task_id[:12]}"
         check_dns_name("--name", name)

@@ -23,7 +23,7 @@ from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.request import Route, json_response, query_flag
 from cluster.api.local_images.tags import publish_tags, sync_tags
 from cluster.images.gc import GarbageCollector, RemovalResult
-from cluster.images.inventory import StoredImage, find
+from cluster.images.inventory import StoredImage, check_new_tag, find
 from cluster.images.reference import Reference, parse_reference
 from cluster.images.store import ImageStore
 from cluster.model.errors import InvalidArgumentError
@@ -80,12 +80,13 @@ class ImageRoutes:
         """Add a tag to an image.
 
         Raises:
-            InvalidArgumentError: If the new name is invalid or contains a digest.
+            InvalidArgumentError: If the new name is invalid, has a digest or resembles an ID.
         """
         image = await self._find(request)
         name = image_reference(request.query.get("repo", ""), request.query.get("tag", ""))
         if name.digest:
             raise InvalidArgumentError("refusing to create a tag with a digest reference")
+        check_new_tag(name)
         await self._backend.images.tag(image, name)
         emit_image_event(self._backend, "tag", image.id, name.familiar())
         await publish_tags(self._backend, [name])

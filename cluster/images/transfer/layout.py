@@ -11,6 +11,7 @@ from typing import TypeVar
 import msgspec
 
 from cluster.images.image import ImageError
+from cluster.images.inventory import check_new_tag
 from cluster.images.manifest import MANIFEST_BYTES_MAX, is_digest
 from cluster.images.reference import Reference, parse_reference
 from cluster.model.errors import InvalidArgumentError
@@ -87,12 +88,13 @@ def read_names_untrusted(names: Iterable[str]) -> tuple[Reference, ...]:
     """Parse the tags that an image is to get.
 
     Raises:
-        ImageError: If a name is invalid or has a digest, or there are too many.
+        ImageError: If a name is invalid, has a digest or resembles an ID, or there are too many.
     """
     references: list[Reference] = []
     for name in names:
         try:
             references.append(parse_reference(name))
+            check_new_tag(references[-1])
         except InvalidArgumentError as error:
             raise ImageError(f"invalid image name {name[:300]!r}: {error}") from None
         if references[-1].digest:  # it would let any content pose as a pinned image

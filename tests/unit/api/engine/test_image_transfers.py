@@ -19,6 +19,7 @@ from cluster.api.engine.image_transfers import TRANSFERS_MAX, UPLOADS
 from cluster.api.http.access import ROLE_HEADER
 from cluster.images.image import ImageError
 from cluster.images.store import ImageStore
+from cluster.images.transfer.layout import read_names_untrusted
 from deploy.demo.registry.packing import Blob, Entry, Layer, archive, symlink
 from deploy.demo.registry.server import Registry
 from tests.fakes.backend import MemoryBackend
@@ -100,7 +101,15 @@ async def test_image_is_found_by_id_without_a_registry(
     assert await image_store.restore(image[7:10])
     with pytest.raises(ImageError, match="No such image: 0123456789ab"):
         await image_store.ensure("0123456789ab")
+    await outside.post("/swarm/init", {})
+    created = await outside.post("/containers/create", {"Image": image[7:10], "Cmd": ["x"]}, 201)
+    assert (await outside.get(f"/containers/{created['Id']}/json"))["Config"]["Image"] == image
     assert registry.requests == []
+    assert (await image_store.ensure(image[7:10], is_restart=True)).id != image
+    for name in (image, image[7:19]):
+        assert "ambiguous" in await outside.refused("POST", "/images/web:1/tag", 400, repo=name)
+        with pytest.raises(ImageError, match="ambiguous"):
+            read_names_untrusted([name])
 
 
 async def test_rejected_archive_leaves_nothing_behind(
