@@ -10,6 +10,7 @@ fetched them is in progress.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import shutil
 from collections.abc import Callable, Iterable, Sequence
@@ -56,6 +57,8 @@ class GarbageCollector:
 
     async def run(self, clock: Callable[[], float]) -> None:
         """Collect garbage periodically until canceled. `clock` returns the Unix time in seconds."""
+        with contextlib.suppress(OSError):  # the first collection reports it
+            await asyncio.to_thread(self._store.staging.remove_abandoned, clock())
         while True:
             await asyncio.sleep(PERIOD_S)
             try:

@@ -3,6 +3,7 @@
     staging/ID/HEX     a complete blob, named after its SHA-256 digest
     staging/ID/*.part  a blob that is being written
     staging/ID/lock    held shared while a request uses the directory
+    staging/ID/busy    exists during that time, so it remains only if the daemon is killed
 
 Invariant: a file that is named after a digest has that digest. Nothing in a staging directory is
 part of the store until `transfer.importer.add_images` has verified the whole image.
@@ -31,7 +32,7 @@ IDLE_S = 900.0
 """Time without a write after which a staging directory counts as abandoned."""
 _WRITE_BYTES = 1024 * 1024
 """Amount of data that is collected before a thread hashes and writes it."""
-_LOCK = "lock"
+_LOCK, _BUSY = "lock", "busy"
 _ID = re.compile(r"[0-9a-f]{32}")
 
 
@@ -158,9 +159,15 @@ class Staging:
         with contextlib.suppress(FileExistsError):
             os.link(path, self._blobs / path.name)
 
-    def in_use(self) -> contextlib.AbstractAsyncContextManager[int]:
-        """Return a context during which the directory does not count as abandoned."""
-        return locked(self.directory / _LOCK, is_shared=True)
+    @contextlib.asynccontextmanager
+    async def in_use(self) -> AsyncGenerator[None]:
+        """Keep the directory from counting as abandoned during the block."""
+        async with locked(self.directory / _LOCK, is_shared=True):
+            (self.directory / _BUSY).touch()
+            try:
+                yield
+            finally:
+                (self.directory / _BUSY).unlink(missing_ok=True)
 
     def remove(self) -> None:
         """Delete the directory, blocking."""
@@ -204,11 +211,12 @@ class StagingArea:
         return len(list(self._directory.glob("*")))
 
     def remove_abandoned(self, now: float) -> None:
-        """Delete the directories without a recent write. `now` is the Unix time in seconds."""
+        """Delete idle directories and those of killed daemons. `now` is Unix time in seconds."""
         for directory in self._directory.glob("*"):
             with contextlib.suppress(FileNotFoundError):  # it is changing, or already gone
                 written_at = max(it.lstat().st_mtime for it in (directory, *directory.iterdir()))
-                if written_at < now - IDLE_S:
+                is_idle, busy = written_at < now - IDLE_S, directory / _BUSY
+                if is_idle or busy.exists():
                     with try_locked(directory / _LOCK) as is_unused:
-                        if is_unused:
+                        if is_unused and (is_idle or busy.exists()):
                             remove_tree(directory, ignore_errors=True)

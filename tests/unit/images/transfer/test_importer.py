@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -103,6 +104,17 @@ async def test_staged_blob_must_match_digest_and_limit(tmp_path: Path) -> None:
     assert contents(store) == [staging.path(digest)]
     GarbageCollector(store).collect(now() + IDLE_S + 1)
     assert store.staging.count() == 0
+
+
+async def test_staging_of_a_killed_daemon_is_removed_at_once(tmp_path: Path) -> None:
+    area = ImageStore(tmp_path).staging
+    used, between_requests, killed = area.create(), area.create(), area.create()
+    async with between_requests.in_use():
+        pass
+    async with used.in_use():
+        shutil.copytree(used.directory, killed.directory, dirs_exist_ok=True)  # without the lock
+        area.remove_abandoned(now())
+    assert [it.directory.exists() for it in (used, between_requests, killed)] == [True, True, False]
 
 
 async def test_pull_does_not_replace_a_tag_that_was_loaded_meanwhile(
