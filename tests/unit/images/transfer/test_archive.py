@@ -10,6 +10,7 @@ import gzip
 import json
 import lzma
 import os
+import pwd
 import shutil
 import subprocess
 import tarfile
@@ -93,7 +94,20 @@ def test_sandbox_has_no_files_network_processes_or_privileges(canary: Path, tmp_
     command = helper_command(sandbox.__name__, str(tmp_path), "1000", busybox, "sh", "-c", script)
     done = subprocess.run([*sandbox.NAMESPACES, *command], capture_output=True, check=False, env={})
     assert done.stdout == b"1048576\n", done.stderr
-    assert (tmp_path / "out/x").stat().st_uid == 65534
+    assert (tmp_path / "out/x").stat().st_uid == sandbox.USER_ID != pwd.getpwnam("nobody").pw_uid
+
+
+def test_sandbox_ends_with_the_daemon(tmp_path: Path) -> None:
+    for name in ("in", "out"):
+        (tmp_path / name).mkdir()
+    busybox = shutil.which("busybox") or ""
+    script = f"echo started; {busybox} sleep 60"
+    command = helper_command(sandbox.__name__, str(tmp_path), "1000", busybox, "sh", "-c", script)
+    with subprocess.Popen([*sandbox.NAMESPACES, *command], stdout=subprocess.PIPE) as process:
+        assert process.stdout
+        assert process.stdout.readline() == b"started\n"
+        process.stdout.close()
+        assert process.wait(30) == 1
 
 
 HOSTILE = {
