@@ -119,6 +119,8 @@ BASE_REQUEST: Json = {
 DERIVED = {
     "docker": "holds the request body itself, so that clients read back what they sent",
     "task.is_image_local": "set by the manager, if the image was loaded",
+    "task.networks.address": "set only by `--ip` of a standalone container",
+    "task.networks.address6": "set only by `--ip6` of a standalone container",
 }
 """Fields that have no row, with the reason."""
 
