@@ -8,14 +8,11 @@ Source: Docker Image Specification 1.3, "Combined Image JSON + Filesystem Change
 from __future__ import annotations
 
 import hashlib
-import lzma
-import posixpath
 import shutil
 import sys
-import tarfile
-import zlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -28,9 +25,11 @@ from cluster.images.manifest import (
     read_manifest_untrusted,
 )
 from cluster.images.reference import Reference
+from cluster.images.transfer import tar_file
 from cluster.images.transfer.layout import (
     CHUNK_BYTES,
     DOCKER_INDEX,
+    IMAGES_MAX,
     OCI_INDEX,
     ZSTD_MAGIC,
     blob_name,
@@ -38,12 +37,9 @@ from cluster.images.transfer.layout import (
     read_index_untrusted,
     read_names_untrusted,
 )
+from cluster.images.transfer.tar_file import ArchiveError
 
 STANDARD_INPUT = Path("-")
-
-
-class SourceError(ValueError):
-    """An archive or a layout is malformed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,39 +96,45 @@ def open_source(source: Path, scratch: Path) -> Files:
     """Return the files of a layout or an archive. A piped or compressed one is copied to `scratch`.
 
     Raises:
-        SourceError: If `source` is neither a directory nor a complete tar archive.
+        ArchiveError: If `source` is neither a directory nor a valid tar archive.
+        OSError: If `scratch` is nearly full.
     """
     if source != STANDARD_INPUT and source.is_dir():
-        return lambda name: Slice.whole(source / name) if (source / name).is_file() else None
+        return partial(_layout_file, source.resolve())
     if source == STANDARD_INPUT or not source.is_file():
         with sys.stdin.buffer if source == STANDARD_INPUT else source.open("rb") as pipe:
             source = scratch / "piped"
             with source.open("wb") as file:
                 shutil.copyfileobj(pipe, file)
     if Slice.whole(source).start(len(ZSTD_MAGIC)) == ZSTD_MAGIC:
-        raise SourceError("zstd is not supported: pipe it through `zstd -dc`, or use `docker load`")
-    try:
-        return _tar_files(source, scratch / "plain").get
-    except (EOFError, tarfile.TarError, zlib.error, lzma.LZMAError):
-        raise SourceError("it is truncated, or not a tar archive") from None
+        raise ArchiveError("zstd is not supported: pipe it through `zstd -dc`")
+    return _tar_files(source, scratch / "plain").get
+
+
+def _layout_file(directory: Path, name: str) -> Slice | None:
+    path = directory / name
+    if not path.is_file():
+        return None
+    if not path.resolve().is_relative_to(directory):  # it would be sent to the node
+        raise ArchiveError(f"invalid link {name!r}: expected a file inside the layout")
+    return Slice.whole(path)
 
 
 def _tar_files(source: Path, plain: Path) -> dict[str, Slice]:
-    with source.open("rb") as raw, tarfile.open(fileobj=raw) as archive:
-        members = {posixpath.normpath(it.name): it for it in archive}
-        if archive.fileobj is not raw:
+    size_bytes_max = tar_file.expanded_bytes_max(source.stat().st_size)
+    with tar_file.open_untrusted(str(source)) as (archive, is_compressed):
+        if is_compressed:
+            tar_file.decompress(archive, str(plain), size_bytes_max)
             source = plain
-            archive.fileobj.seek(0)
-            with plain.open("wb") as file:
-                while chunk := archive.fileobj.read(CHUNK_BYTES):
-                    file.write(chunk)
+    with tar_file.open_untrusted(str(source)) as (archive, is_compressed):
+        if is_compressed:
+            raise ArchiveError("it is compressed twice")
+        members = dict(tar_file.members(archive, size_bytes_max))
     files = {
         name: Slice(source, it.offset_data, it.size) for name, it in members.items() if it.isreg()
     }
     for name, it in members.items():  # Docker links the layers that occur more than once
-        base = posixpath.dirname(name) if it.issym() else ""
-        target = files.get(posixpath.normpath(posixpath.join(base, it.linkname)))
-        if it.linkname and target:
+        if it.linkname and (target := files.get(tar_file.link_target(name, it))):
             files[name] = target
     return files
 
@@ -141,7 +143,7 @@ def read_images(files: Files, architecture: str) -> list[SourceImage]:
     """Return the images for one architecture, each once with all of its names.
 
     Raises:
-        SourceError: If there is no such image, or a file is missing.
+        ArchiveError: If there is no such image, or a file is missing.
         ImageError: If an index, manifest or configuration is invalid.
     """
     images: dict[str, SourceImage] = {}
@@ -154,7 +156,7 @@ def read_images(files: Files, architecture: str) -> list[SourceImage]:
         known = images.get(image.id, image)
         images[image.id] = replace(known, names=tuple(dict.fromkeys((*known.names, *names))))
     if not images:
-        raise SourceError("it contains no image for this node's platform")
+        raise ArchiveError("it contains no image for this node's platform")
     return list(images.values())
 
 
@@ -162,11 +164,11 @@ def find_file(files: Files, name: str) -> Slice:
     """Return a file that must exist.
 
     Raises:
-        SourceError: If it does not.
+        ArchiveError: If it does not.
     """
-    file = files(posixpath.normpath(name))
+    file = files(tar_file.inside(name))
     if file is None:
-        raise SourceError(f"{name!r} is missing")
+        raise ArchiveError(f"{name!r} is missing")
     return file
 
 
@@ -175,7 +177,10 @@ def _listed(
 ) -> Iterator[tuple[str, list[str], tuple[Reference, ...]]]:
     """Yield the file names of each image's configuration and layers, and its tags."""
     if index := files(DOCKER_INDEX):
-        for it in decode_untrusted(index.start(), list[_DockerImage], DOCKER_INDEX):
+        listed_images = decode_untrusted(index.start(), list[_DockerImage], DOCKER_INDEX)
+        if len(listed_images) > IMAGES_MAX:
+            raise ArchiveError(f"expected at most {IMAGES_MAX} images")
+        for it in listed_images:
             yield it.config, it.layers, read_names_untrusted(it.repo_tags or ())
     elif index := files(OCI_INDEX):
         for listed in read_index_untrusted(index.start(), architecture):
@@ -188,4 +193,4 @@ def _listed(
             manifest = read_manifest_untrusted(content)
             yield blob_name(manifest.config), list(map(blob_name, manifest.layers)), listed.names
     else:
-        raise SourceError(f"it is truncated: it has neither {DOCKER_INDEX} nor {OCI_INDEX}")
+        raise ArchiveError(f"it is truncated: it has neither {DOCKER_INDEX} nor {OCI_INDEX}")

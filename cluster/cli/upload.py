@@ -19,7 +19,6 @@ from pathlib import Path
 from cluster.cli.image_source import (
     Files,
     Slice,
-    SourceError,
     SourceImage,
     find_file,
     open_source,
@@ -31,6 +30,7 @@ from cluster.client.errors import CliError
 from cluster.images.image import ImageError
 from cluster.images.layer_archive import GZIP_MAGIC
 from cluster.images.transfer.layout import ZSTD_MAGIC, blob_name, read_names_untrusted
+from cluster.images.transfer.tar_file import ArchiveError
 from cluster.model.units import human_size
 
 GZIP_LEVEL = 1
@@ -78,7 +78,7 @@ def upload_images(
             files = open_source(source, scratch)
             images = _read_images(files, architecture, names)
             return _Upload(daemon, files, scratch, _Display(draw, is_quiet=quiet)).run(images)
-    except SourceError as error:
+    except ArchiveError as error:
         raise CliError(f"invalid image archive: {error}") from None
     except ImageError as error:
         raise CliError(str(error)) from None
@@ -174,7 +174,7 @@ class _Upload:
         if file.start(len(ZSTD_MAGIC)).startswith((GZIP_MAGIC, ZSTD_MAGIC)):
             digest = _digest(self.display.track(layer, "Verifying", file))
             if name.startswith("blobs/sha256/") and name != blob_name(digest):
-                raise SourceError(f"{name} is corrupt: its content has digest {digest}")
+                raise ArchiveError(f"{name} is corrupt: its content has digest {digest}")
         else:
             file = _compress(self.display.track(layer, "Compressing", file), self.scratch / "layer")
             digest = _digest(file.chunks())

@@ -27,7 +27,7 @@ REGISTRIES_CONF = "CONTAINERS_REGISTRIES_CONF"
 OUTPUT_BYTES_MAX = 8 * 1024 * 1024
 """Limit on skopeo's standard output, which is above the size of the largest manifest."""
 ERROR_CHARS_MAX = 4096
-MISSING = "skopeo is required to pull images: install the package `skopeo`"
+MISSING = "skopeo is required to transfer images: install the package `skopeo`"
 
 
 class SkopeoCall(msgspec.Struct):

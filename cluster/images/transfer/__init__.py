@@ -10,4 +10,6 @@ Modules:
     layout: Parses the untrusted names and indexes of images in archives and OCI layouts (pure).
     load: Turns an archive or an upload into local images.
     sandbox: Helper process that runs a program on untrusted input, without access to the node.
+    tar_file: Lists and decompresses an untrusted image archive within bounds, on the node and in
+        the client.
 """

@@ -32,7 +32,7 @@ from cluster.images.manifest import (
 )
 from cluster.images.reference import Reference
 from cluster.images.staging import Staging
-from cluster.images.transfer import extractor, sandbox
+from cluster.images.transfer import extractor, sandbox, tar_file
 from cluster.images.transfer.layout import (
     CHUNK_BYTES,
     IMAGES_MAX,
@@ -48,17 +48,13 @@ from cluster.linux.confinement import ERROR_CHARS_MAX, helper_command
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.free_space import check_space
 
-EXPANSION_MAX = 200
-"""Limit on the ratio of an archive's size to its compressed size. Real images have less than 10."""
-EXPANSION_FREE_BYTES = 256 * 1024**2
-"""Size up to which an archive may have any compression ratio."""
 WATCH_S = 0.1
 """Interval at which the free disk space is checked while a helper runs."""
 _DOCKER_ARCHIVE = f"docker-archive:/in/{extractor.ARCHIVE}"
 _FATAL = re.compile(r'level=fatal msg="(.*)"')
 _REASONS = {
-    "unexpected EOF": extractor.TRUNCATED,
-    "file too large": extractor.TOO_LARGE,
+    "unexpected EOF": tar_file.TRUNCATED,
+    "file too large": tar_file.TOO_LARGE,
     "Digest did not match": "a blob is corrupt, or a layer has an invalid diff ID",
     "tarfiles are missing": "a layer is missing",
     "no such file": "a blob is missing",
@@ -86,11 +82,11 @@ async def stage_archive(
     """
     program = shutil.which(skopeo.PROGRAM)
     if program is None:
-        raise ImageError("skopeo is required to load images: install the package `skopeo`")
+        raise ImageError(skopeo.MISSING)
     with staging.writer() as writer:
         async for chunk in chunks:
             await asyncio.to_thread(writer.write, chunk)
-    reader = _Reader(staging, program, EXPANSION_FREE_BYTES + EXPANSION_MAX * writer.size_bytes)
+    reader = _Reader(staging, program, tar_file.expanded_bytes_max(writer.size_bytes))
     try:
         async with asyncio.timeout(sandbox.TIMEOUT_S):
             await reader.read(writer.digest)
@@ -243,7 +239,8 @@ def _explain(error: str) -> str:
     """Return one printable line for the standard error of a helper or of skopeo."""
     if fatal := _FATAL.search(error):
         message = fatal[1].replace('\\"', '"')
-        reasons = [reason for part, reason in _REASONS.items() if part in message]
+        unquoted = message.replace('"', "")  # later versions of skopeo quote more
+        reasons = [reason for part, reason in _REASONS.items() if part in unquoted]
         line = "invalid image archive: " + (f"{reasons[0]} ({message})" if reasons else message)
     else:
         line = error.strip().partition("\n")[0] or "killed"

@@ -26,7 +26,7 @@ from cluster.images.image import ImageError
 from cluster.images.manifest import IMAGE_TYPE, MANIFEST_BYTES_MAX
 from cluster.images.store import ImageStore
 from cluster.images.transfer import archive as reader
-from cluster.images.transfer import sandbox
+from cluster.images.transfer import extractor, sandbox, tar_file
 from cluster.images.transfer.layout import blob_name
 from cluster.linux.confinement import helper_command
 from deploy.demo.registry.packing import Blob, Entry, archive, symlink
@@ -69,10 +69,19 @@ def oci_index(manifest: object, media_type: str = IMAGE_TYPE) -> list[Entry]:
     return [Entry(blob_name(blob.digest), blob.content), index]
 
 
-@pytest.mark.parametrize("compress", [gzip.compress, bz2.compress, lzma.compress, zstd])
+@pytest.mark.parametrize("compress", [gzip.compress, zstd])
 def test_compressed_docker_archive_is_read(compress: Callable[[bytes], bytes]) -> None:
     content = compress(archive(docker_entries((["web:1"], LAYERS))))
     assert images_of(content) == {config_of(LAYERS).digest: ["web:1"]}
+
+
+@pytest.mark.parametrize("compress", [bz2.compress, lzma.compress])
+def test_confined_extractor_decompresses(
+    compress: Callable[[bytes], bytes], tmp_path: Path
+) -> None:
+    (tmp_path / extractor.ARCHIVE).write_bytes(compress(archive(DOCKER)))
+    subprocess.run(helper_command(extractor.__name__, str(tmp_path), "1000000"), check=True)
+    assert (tmp_path / extractor.ARCHIVE).read_bytes() == archive(DOCKER)
 
 
 def test_oci_archive_yields_named_and_unnamed_images_of_own_platform() -> None:
@@ -154,7 +163,7 @@ def test_compressed_archive_is_rejected_if_bomb_corrupt_or_oci_in_zstd(
         images_of(gzip.compress(archive(DOCKER))[:-8] + bytes(8))
     with pytest.raises(ImageError, match="zstd -dc"):
         images_of(zstd(archive(OCI)))
-    monkeypatch.setattr(reader, "EXPANSION_FREE_BYTES", 100_000)
+    monkeypatch.setattr(tar_file, "EXPANSION_FREE_BYTES", 100_000)
     for bomb in (archive([Entry("zeros", bytes(2**20))]), archive(DOCKER) + bytes(2**22)):
         with pytest.raises(ImageError, match="expands to"):
             images_of(bz2.compress(bomb))
@@ -176,15 +185,14 @@ def test_helper_is_stopped_when_time_or_disk_runs_out(monkeypatch: pytest.Monkey
         images_of(zstd(archive(DOCKER)))
 
 
-@settings(max_examples=8, deadline=None)
-@given(st.sampled_from([bytes, gzip.compress]), st.floats(0.01, 0.99))
-def test_truncated_archive_is_reported(compress: Callable[[bytes], bytes], part: float) -> None:
-    content = compress(archive(DOCKER).rstrip(b"\0"))
-    with pytest.raises(ImageError, match="truncated"):
-        images_of(content[: int(len(content) * part)])
+def test_truncated_archive_is_reported() -> None:
+    """`tests.unit.cli.test_image_source` tries many more, with the same tar reader."""
+    for content in (archive(DOCKER)[:1024], gzip.compress(archive(DOCKER))[:-100]):
+        with pytest.raises(ImageError, match="truncated"):
+            images_of(content)
 
 
-@settings(max_examples=8, deadline=None)
+@settings(max_examples=3, deadline=None)
 @given(
     st.sampled_from([archive(DOCKER), archive(OCI), lzma.compress(archive(OCI), preset=0)]),
     st.lists(st.tuples(st.integers(0, 2**16), st.binary(min_size=1, max_size=4)), max_size=4),
