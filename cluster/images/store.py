@@ -25,6 +25,7 @@ import contextlib
 import hashlib
 import logging
 import os
+from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 
@@ -200,7 +201,19 @@ class ImageStore:
             pinned = replace(name, tag="", digest=source.digest)
             await self.save_name(msgspec.structs.replace(source, name=str(pinned)))
         await self.save_name(msgspec.structs.replace(source, name=str(name)))
-        self.catalog.remove(replace(UNNAMED, digest=source.digest))
+        await asyncio.to_thread(self.remove_placeholders)
+
+    def remove_placeholders(self, kept: Collection[Reference] = ()) -> None:
+        """Remove the name `UNNAMED` from images that have a real name, except `kept` and copies.
+
+        A service that was created with an image ID refers to its image by that name.
+        """
+        entries = [entry for entry, _ in self.catalog.entries()]
+        unnamed = [it for it in entries if it.reference.repository == UNNAMED.repository]
+        named = {it.config for it in entries if it not in unnamed}
+        for entry in unnamed:
+            if entry.config in named and entry.reference not in {*kept, *self.copies.current()}:
+                self.catalog.remove(entry.reference)
 
     async def save_name(self, entry: Entry) -> None:
         """Add a catalog entry, under a lock because other daemons may write the same one."""

@@ -65,7 +65,8 @@ async def add_images(
             for names in entries:
                 for entry in names:
                     await store.save_name(entry)
-            await asyncio.to_thread(_remove_placeholders, store)
+            requested = [name for image in images for name in image.names]
+            await asyncio.to_thread(store.remove_placeholders, requested)
     except BaseException as error:
         with contextlib.suppress(OSError):  # the next collection tries again
             await asyncio.to_thread(GarbageCollector(store).sweep)
@@ -73,16 +74,6 @@ async def add_images(
             raise ImageError(f"failed to store image: {error.strerror or error}") from error
         raise
     return [names[0] for names in entries]
-
-
-def _remove_placeholders(store: ImageStore) -> None:
-    """Remove the name `UNNAMED` from images that have a real name."""
-    entries = [entry for entry, _ in store.catalog.entries()]
-    unnamed = [it for it in entries if it.reference.repository == UNNAMED.repository]
-    named = {it.config for it in entries if it not in unnamed}
-    for entry in unnamed:
-        if entry.config in named:
-            store.catalog.remove(entry.reference)
 
 
 async def _unpack(

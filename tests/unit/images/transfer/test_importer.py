@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,7 @@ from cluster.images.catalog import Entry
 from cluster.images.gc import GarbageCollector
 from cluster.images.image import ImageError
 from cluster.images.inventory import KEEP_S
-from cluster.images.reference import Reference, parse_reference
+from cluster.images.reference import UNNAMED, Reference, parse_reference
 from cluster.images.staging import IDLE_S
 from cluster.images.store import ImageStore
 from cluster.images.transfer.importer import NewImage, add_images
@@ -66,6 +67,19 @@ async def test_local_name_stays_local_when_it_is_moved_to_a_pulled_image(
     await add(image_store, text_layer("mine"))
     await image_store.tag(pulled, NAME)
     assert (await image_store.ensure("shop-web")).id == pulled.id
+
+
+async def test_service_that_uses_an_image_id_keeps_its_name_for_the_image(
+    image_store: ImageStore, tmp_path: Path
+) -> None:
+    entry = await add(image_store, text_layer("mine"))
+    name = replace(UNNAMED, digest=entry.digest)
+    async with image_store.staging.temporary() as staging:  # as after a fetch from another node
+        await add_images(image_store, staging, [NewImage(entry.manifest, (name,))])
+    assert image_store.local(name)
+    image_store.copies.set("node", tmp_path / "copies.json", [str(name)])
+    await image_store.tag(image_store.stored()[0], parse_reference("other"))
+    assert image_store.local(name)
 
 
 async def test_local_image_expires_only_after_it_lost_its_tag(
