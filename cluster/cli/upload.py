@@ -45,7 +45,7 @@ class Uploaded:
 
     id: str
     digest: str
-    """Digest of the node's manifest, by which services pin the image."""
+    """The digest by which services pin the image under its first name."""
     names: tuple[str, ...]
     layers: tuple[str, ...]
     """Diff IDs of all layers, lowest first."""

@@ -24,6 +24,8 @@ class ImageTag:
     node: NodeId
     """The manager whose image store has the tag."""
     platform: Platform = Platform()
+    image_id: str = ""
+    """The image's ID, which, unlike its digest, is independent of the layers' compression."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,7 +28,6 @@ from cluster.api.http.request import Route, json_response, query_flag, read_body
 from cluster.api.http.streaming import abort_on_error, stream, while_connected
 from cluster.api.local_images.tags import publish_tags
 from cluster.api.swarm.registries import registry_auth
-from cluster.images.catalog import Entry
 from cluster.images.image import ImageError, OnProgress, Progress
 from cluster.images.staging import Staging
 from cluster.images.transfer import export
@@ -203,7 +202,7 @@ class ImageTransferRoutes:
         return web.Response(status=201)
 
     async def commit_upload(self, request: web.Request) -> web.Response:
-        """Verify and name the `Images` of an upload, and respond with their manifest digests.
+        """Verify and name the `Images` of an upload, and respond with the digests to deploy.
 
         Raises:
             NotFoundError: If there is no such upload.
@@ -212,8 +211,11 @@ class ImageTransferRoutes:
         async with self._using(self._find_upload(request)) as staging:
             commit = await _read(request, _Commit)
             images = [StagedImage(it.id, read_names_untrusted(it.names)) for it in commit.images]
-            entries = await while_connected(request, self._load(staging, images, commit.layers))
-        return json_response({"Images": [{"ID": it.config, "Digest": it.digest} for it in entries]})
+            digests = await while_connected(request, self._load(staging, images, commit.layers))
+        loaded = [
+            {"ID": it.id, "Digest": digest} for it, digest in zip(images, digests, strict=True)
+        ]
+        return json_response({"Images": loaded})
 
     async def cancel_upload(self, request: web.Request) -> web.Response:
         """Delete an upload.
@@ -230,12 +232,16 @@ class ImageTransferRoutes:
         images: Sequence[StagedImage],
         layers: Mapping[str, str],
         on_progress: OnProgress = lambda _: None,
-    ) -> list[Entry]:
+    ) -> list[str]:
+        """Store and name images, and return the digest to which the first name of each resolves."""
         entries = await load(self._backend.images, staging, images, layers, on_progress)
         for image in images:
             emit_image_event(self._backend, "load", image.id)
-        await publish_tags(self._backend, [name for image in images for name in image.names])
-        return entries
+        recorded = await publish_tags(self._backend, [name for it in images for name in it.names])
+        return [
+            recorded.get(str(image.names[0]), entry.digest) if image.names else entry.digest
+            for image, entry in zip(images, entries, strict=True)
+        ]
 
     def _create_staging(self) -> Staging:
         area = self._backend.images.staging

@@ -1,7 +1,8 @@
 """Records the tags of this manager's local images in the cluster state.
 
 Every manager then resolves a tag to the same image: the one that was loaded last on any of them.
-The tags of workers are never recorded.
+The tags of workers are never recorded. Loading an image that a service already uses keeps the
+recorded digest, so that no task restarts.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from cluster.model.local_image import ImageTag
 from cluster.model.service import Platform
 from cluster.state.changes import SetImageTag
 from cluster.state.features import is_upgraded
-from cluster.state.local_images import images_in_use
+from cluster.state.local_images import images_in_use, live_copies
 from cluster.state.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
@@ -30,32 +31,45 @@ SYNC_S = 15.0
 """Interval between comparisons of the store with the recorded tags."""
 
 
-async def publish_tags(backend: StoreAndLocal, names: Collection[Reference]) -> None:
+async def publish_tags(backend: StoreAndLocal, names: Collection[Reference]) -> dict[str, str]:
     """Make all managers resolve tags that were just loaded or set as this manager's store does.
 
     It does nothing on a worker, or while a node runs the previous release.
+
+    Returns:
+        The digest that was recorded for each name, which is fully qualified.
 
     Raises:
         UnavailableError: If the tags cannot be recorded.
     """
     node = _manager_id(backend)
     if node is None:
-        return
+        return {}
     tags = {str(it.tagged): stored_tag(backend.images, node, it.tagged) for it in names if it.tag}
-    recorded = backend.snapshot().image_tags
-    changes = [
-        SetImageTag(name, tag or ImageTag("", node))
+    snapshot = backend.snapshot()
+    published = {
+        name: _tag_to_record(snapshot, name, tag or ImageTag("", node))
         for name, tag in tags.items()
-        if tag is not None or name in recorded
-    ]
+        if tag is not None or name in snapshot.image_tags
+    }
     try:
-        if changes:
-            await backend.propose(changes)
+        if published:
+            await backend.propose([SetImageTag(name, tag) for name, tag in published.items()])
     except UnavailableError as error:
         raise UnavailableError(
             f"the image is stored on this node, but services may not see its tag: {error}. "
             "Repeat the command when the cluster has a leader"
         ) from error
+    return {name: tag.digest for name, tag in published.items()}
+
+
+def _tag_to_record(snapshot: Snapshot, name: str, tag: ImageTag) -> ImageTag:
+    """Return `tag`, or the recorded tag if nodes keep the same image under another digest."""
+    recorded = snapshot.image_tags.get(name)
+    if recorded is None or not tag.image_id or recorded.image_id != tag.image_id:
+        return tag
+    is_kept = recorded.digest != tag.digest and live_copies(snapshot, recorded.digest)
+    return recorded if is_kept else tag
 
 
 async def sync_tags(backend: StoreAndLocal) -> None:
@@ -94,7 +108,7 @@ def tag_changes(
             yield SetImageTag(name, tag, replaces="")
     used = images_in_use(snapshot)
     for name, recorded in snapshot.image_tags.items():
-        current = stored.get(name)
+        current = _tag_to_record(snapshot, name, stored[name]) if name in stored else None
         is_kept = current is None and recorded.digest in used  # a redeploy must still resolve it
         if recorded.node == node and current != recorded and not is_kept:
             yield SetImageTag(name, current, replaces=recorded.digest)
@@ -113,7 +127,8 @@ def _tag_of(store: ImageStore, node: NodeId, entry: Entry) -> ImageTag | None:
         description = store.describe(entry)
     except (ImageError, FileNotFoundError):
         return None
-    return ImageTag(entry.digest, node, Platform(description.os, description.architecture))
+    platform = Platform(description.os, description.architecture)
+    return ImageTag(entry.digest, node, platform, entry.config)
 
 
 def _stored_tags(store: ImageStore, node: NodeId) -> dict[str, ImageTag]:

@@ -6,13 +6,17 @@ import asyncio
 import gzip
 import subprocess
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from cluster.api.local_images.tags import sync_tags
 from cluster.cli.upload import Uploaded, upload_images
 from cluster.client.api import Client
 from cluster.images.store import ImageStore
+from cluster.model.local_image import ImageCopies
+from cluster.state.changes import SetImageCopies, SetImageTag
 from deploy.demo.registry.images import base
 from deploy.demo.registry.packing import Entry, archive
 from deploy.demo.registry.server import Registry
@@ -68,6 +72,25 @@ async def test_only_missing_layers_are_sent_however_they_are_compressed(
     image = await image_store.ensure(f"shop-web:latest@{second.digest}")
     assert (Path(image.layers[0]) / "file").read_text() == "changed"
     assert image_store.staging.count() == 0
+
+
+async def test_image_that_other_nodes_keep_is_not_given_a_new_digest(
+    outside: Shell, tmp_path: Path
+) -> None:
+    await outside.run("swarm", "init")
+    backend, source = outside.backend, tmp_path / "web.tar"
+    source.write_bytes(archive(docker_entries(([], [BASE]))))
+    own = (await upload(outside, source)).digest
+    ((name, tag),) = backend.snapshot().image_tags.items()
+    other = replace(tag, digest=BASE.diff_id)  # the same image, compressed differently
+    copies = ImageCopies(f"{name}@{other.digest}", (tag.node,), (tag.node,))
+    await backend.propose([SetImageTag(name, other), SetImageCopies(other.digest, copies)])
+    assert (await upload(outside, source)).digest == other.digest
+    await sync_tags(backend)
+    assert backend.snapshot().image_tags[name] == other
+
+    await backend.propose([SetImageCopies(other.digest, replace(copies, confirmed=()))])
+    assert (await upload(outside, source)).digest == own
 
 
 async def test_image_commands_load_save_tag_and_push(
