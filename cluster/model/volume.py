@@ -114,7 +114,7 @@ def volume_name(task: Task, mount: Mount) -> str:
     Placeholders that refer to the node, such as `{{.Node.Hostname}}`, are left as they are. The
     result is therefore the same before and after the task is assigned to a node.
     """
-    if not is_template(mount.source):
+    if is_standalone(task) or not is_template(mount.source):
         return mount.source
     values = values_of(task, "{{.Node.Hostname}}", "{{.Node.Platform.Architecture}}")
     return expand(mount.source, {**values, **_NODE_PLACEHOLDERS})
@@ -123,7 +123,7 @@ def volume_name(task: Task, mount: Mount) -> str:
 def mounted_volumes(task: Task) -> set[str]:
     """Return the names of all named volumes that a task mounts, whether or not they are local."""
     mounts = (it for it in task.spec.mounts if it.kind is MountKind.VOLUME and it.source)
-    return {it.source if is_standalone(task) else volume_name(task, it) for it in mounts}
+    return {volume_name(task, it) for it in mounts}
 
 
 def written_volumes(task: Task, labels: Mapping[str, str]) -> list[str]:

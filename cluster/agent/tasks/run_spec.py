@@ -50,7 +50,9 @@ def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
         InvalidArgumentError: If an older manager accepted an invalid template.
         UnimplementedError: If an older manager accepted an unsupported template.
     """
-    spec = _filled(task.spec, values_of(task, node.hostname, node.architecture))
+    spec = task.spec
+    if task.container is None:  # a container has templates only if release 0.2 could have run it
+        spec = _filled(spec, values_of(task, node.hostname, node.architecture))
     dns = spec.options.dns
     is_on_host = spec.options.network is NodeNetwork.HOST
     name = spec.hostname or (node.hostname if is_on_host else "") or hostname(task)

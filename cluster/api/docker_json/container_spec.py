@@ -28,8 +28,10 @@ from cluster.model.templates import HOSTNAME_TEMPLATE_LENGTH_MAX, check, is_temp
 _INVALID = "rpc error: code = InvalidArgument desc = "
 
 
-def read_container_spec(container: Fields) -> TaskSpec:
+def read_container_spec(container: Fields, *, has_templates: bool = True) -> TaskSpec:
     """Parse a ContainerSpec into a `TaskSpec` whose other fields have their defaults.
+
+    Only a service `has_templates`. In a standalone container, `{{` is ordinary text.
 
     Raises:
         InvalidArgumentError: If a value is malformed or out of range.
@@ -42,9 +44,9 @@ def read_container_spec(container: Fields) -> TaskSpec:
         image=image,
         entry_point=container.texts("Command"),
         command=_arguments(container, image),
-        environment=_environment(container),
+        environment=_environment(container, has_templates=has_templates),
         working_directory=_working_directory(container),
-        hostname=_hostname(container),
+        hostname=_hostname(container, has_templates=has_templates),
         user=container.text("User"),
         labels=labels,
         hosts=read_hosts(container),
@@ -57,7 +59,7 @@ def read_container_spec(container: Fields) -> TaskSpec:
             read_options(container, is_container=is_container_image(image)),
             dns=read_dns_options(container),
         ),
-        mounts=read_mounts(container),
+        mounts=read_mounts(container, has_templates=has_templates),
     )
 
 
@@ -98,13 +100,14 @@ def _stop_signal(container: Fields) -> str:
     return name and signal_name(name)
 
 
-def _environment(container: Fields) -> tuple[tuple[str, str], ...]:
+def _environment(container: Fields, *, has_templates: bool) -> tuple[tuple[str, str], ...]:
     variables: dict[str, str] = {}
     for line in container.texts("Env"):
         name, _, value = line.partition("=")
         if not name:
             raise InvalidArgumentError(f"{container.path('Env')}: {line!r} has no variable name")
-        check(container.path("Env"), value)
+        if has_templates:
+            check(container.path("Env"), value)
         variables[name] = value
     return tuple(variables.items())
 
@@ -116,14 +119,15 @@ def _working_directory(container: Fields) -> str:
     return directory
 
 
-def _hostname(container: Fields) -> str:
+def _hostname(container: Fields, *, has_templates: bool) -> str:
     name = container.text("Hostname")
     if len(name) > HOSTNAME_TEMPLATE_LENGTH_MAX:
         raise InvalidArgumentError(
             f"invalid {container.path('Hostname')}: expected at most "
             f"{HOSTNAME_TEMPLATE_LENGTH_MAX} characters"
         )
-    check(container.path("Hostname"), name)
-    if name and not is_template(name):
+    if has_templates and is_template(name):
+        check(container.path("Hostname"), name)
+    elif name:
         check_dns_name(container.path("Hostname"), name)
     return name

@@ -21,14 +21,14 @@ _PARTS = {
 }
 
 
-def read_mounts(container: Fields) -> tuple[Mount, ...]:
-    """Parse and validate the mounts of a ContainerSpec.
+def read_mounts(container: Fields, *, has_templates: bool = True) -> tuple[Mount, ...]:
+    """Parse and validate the mounts of a ContainerSpec. `{{` is text unless it `has_templates`.
 
     Raises:
         InvalidArgumentError: If a mount is malformed, or two mounts have the same target.
         UnimplementedError: If a mount type, volume driver or option is not supported.
     """
-    mounts = tuple(map(_mount, container.items("Mounts")))
+    mounts = tuple(_mount(it, has_templates=has_templates) for it in container.items("Mounts"))
     seen: set[str] = set()
     for mount in mounts:
         target = normpath(mount.target)
@@ -40,16 +40,16 @@ def read_mounts(container: Fields) -> tuple[Mount, ...]:
     return mounts
 
 
-def _mount(mount: Fields) -> Mount:
+def _mount(mount: Fields, *, has_templates: bool) -> Mount:
     kind = _kind(mount.text("Type"))
     source, target = mount.text("Source"), mount.text("Target")
-    for key, text in (("Source", source), ("Target", target)):
+    for key, text in (("Source", source), ("Target", target)) if has_templates else ():
         check(mount.path(key), text)
     if not target:
         raise InvalidArgumentError(
             f'invalid mount config for type "{kind}": field Target must not be empty'
         )
-    if not target.startswith("/") and not is_template(target):
+    if not target.startswith("/") and not (has_templates and is_template(target)):
         raise InvalidArgumentError(f"invalid mount target, must be an absolute path: {target}")
     if normpath(target) in ("/", "//"):
         raise InvalidArgumentError(
@@ -60,8 +60,10 @@ def _mount(mount: Fields) -> Mount:
             raise InvalidArgumentError(
                 f'invalid mount config for type "{kind}": field {part} must not be specified'
             )
-    read = {MountKind.BIND: _bind, MountKind.VOLUME: _volume, MountKind.TMPFS: _tmpfs}[kind]
-    return read(mount, source, target)
+    if kind is MountKind.TMPFS:
+        return _tmpfs(mount, source, target)
+    read = _bind if kind is MountKind.BIND else _volume
+    return read(mount, source, target, has_templates=has_templates)
 
 
 def _kind(name: str) -> MountKind:
@@ -74,8 +76,9 @@ def _kind(name: str) -> MountKind:
     return MountKind(name)
 
 
-def _bind(mount: Fields, source: str, target: str) -> Mount:
-    if not source.startswith("/") and not is_template(source):
+def _bind(mount: Fields, source: str, target: str, *, has_templates: bool) -> Mount:
+    is_expanded = has_templates and is_template(source)
+    if not source.startswith("/") and not is_expanded:
         raise InvalidArgumentError(f"invalid bind mount source, must be an absolute path: {source}")
     options = mount.fields("BindOptions")
     propagation = options.text("Propagation")
@@ -91,7 +94,7 @@ def _bind(mount: Fields, source: str, target: str) -> Mount:
     return Mount(
         MountKind.BIND,
         target,
-        source if is_template(source) else normpath(source),
+        source if is_expanded else normpath(source),
         is_read_only=mount.flag("ReadOnly"),
         propagation=propagation,
         creates_source=options.flag("CreateMountpoint"),
@@ -99,22 +102,24 @@ def _bind(mount: Fields, source: str, target: str) -> Mount:
     )
 
 
-def _volume(mount: Fields, source: str, target: str) -> Mount:
+def _volume(mount: Fields, source: str, target: str, *, has_templates: bool) -> Mount:
     if source.startswith("/"):
         raise InvalidArgumentError(
             f"invalid volume mount source, must not be an absolute path: {source}"
         )
-    if source and not is_template(source):
+    if source and not (has_templates and is_template(source)):
         check_name(source)
     options = mount.fields("VolumeOptions")
     driver = options.fields("DriverConfig")
     check_driver(driver.text("Name"))
     driver_options = driver.text_map("Options")
     labels = options.text_map("Labels")
-    for key, values in (("DriverConfig", driver_options), ("Labels", labels)):
+    for key, values in (
+        (("DriverConfig", driver_options), ("Labels", labels)) if has_templates else ()
+    ):
         for text in values.values():
             check(options.path(key), text)
-    if not any(map(is_template, driver_options.values())):
+    if not (has_templates and any(map(is_template, driver_options.values()))):
         backing(driver_options)
     if options.text("Subpath"):
         raise UnimplementedError(f"{options.path('Subpath')} is not supported yet")

@@ -152,7 +152,7 @@ def validate_container(request: CreateContainer | ConnectContainer | UpdateConta
 
 
 def _task_spec(container: Fields, config: Fields, host: Fields) -> TaskSpec:
-    spec = read_container_spec(container)
+    spec = read_container_spec(container, has_templates=False)
     requested = _networks(config, host)
     networks, own = split_networks(requested, ())
     if any(it.address or it.address6 for it in requested if it not in networks):

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from cluster.agent.tasks.run_spec import NodeFacts, build_run_spec
 from cluster.api.docker_json.request_keys import CONTAINER_CREATE, KeyTree, MapOf
 from cluster.images.image import Image
 from cluster.model.standalone import ContainerSettings
@@ -120,6 +121,18 @@ async def test_accepted_fields_take_effect_and_are_returned(
         effect, view = await create(request(path, value))
         assert shown(view, path) == value, path
         assert (effect != baseline) is (path in EFFECTIVE), path
+
+
+async def test_braces_are_not_templates(api: Caller, backend: MemoryBackend) -> None:
+    body = request("HostConfig.Binds", ["/{{app}}:/{{.Task.ID}}"])
+    await api.post("/containers/create", body | {"Env": ["A={{ a | b }}", "B={{.Task.ID}}"]}, 201)
+    (task,) = backend.snapshot().tasks.values()
+    made = build_run_spec(task, NodeFacts())
+    assert made.environment[-2:] == (("A", "{{ a | b }}"), ("B", "{{.Task.ID}}"))
+    assert (made.mounts[0].source, made.mounts[0].target) == ("/{{app}}", "/{{.Task.ID}}")
+    # An expanded volume name would escape the checks for volumes that are being moved.
+    for path, value in (("HostConfig.Binds", ["{{.Node.ID}}:/a"]), ("Hostname", "{{.Node.ID}}")):
+        await api.refused("POST", "/containers/create", 400, request(path, value))
 
 
 async def test_fields_without_effect_produce_a_warning(api: Caller) -> None:
