@@ -396,14 +396,22 @@ class SupervisedRuntime:
             await self._remove_cgroups(task_id)
             async with self._layer_lock:
                 self._reclaimed.discard(task_id)
-                if run_spec.is_durable:  # release 0.2 did not mark it
-                    await asyncio.to_thread(restart.mark_durable, directory)
                 await asyncio.to_thread(restart.clear, directory, keeps_layer=run_spec.keeps_layer)
             await self._prepare_mounts(run_spec, directory)
         except (ClusterError, OSError) as error:
             raise TaskRuntimeError(
                 f"failed to prepare task {task_id} for a restart: {error}"
             ) from error
+
+    async def keep(self, task_id: str) -> None:
+        """Make a prepared task durable. See `Runtime.keep`."""
+        directory = self._task_directory(task_id)
+        try:
+            await asyncio.to_thread(restart.mark_durable, directory)
+            if (directory / ENDED_IMAGE).exists():
+                await self._containers.hold_again(task_id, directory)
+        except (OSError, TaskRuntimeError) as error:
+            logger.warning("failed to protect container files: task=%s error=%s", task_id, error)
 
     async def retire(self, task_id: str) -> None:
         """Prevent a task from being restarted, until `reopen` is called.
