@@ -41,6 +41,8 @@ from cluster.state.volume_moves import locked_nodes
 
 CONTAINERS_MAX = 100
 """Limit on standalone containers per node, including exited ones, to bound the managers' memory."""
+NODE_PORTS_MAX = 2000
+"""Limit on the published ports of a node's containers, to bound the managers' work per start."""
 _SERVICE_ONLY_FIELDS = ("secrets", "configs", "placement", "restart", "force_update")
 """The `TaskSpec` fields that a standalone container must not set."""
 _NO_RESTART = ContainerRestart()
@@ -230,7 +232,16 @@ def _new_container(snapshot: Snapshot, node: NodeId, request: CreateContainer, n
         claims.check_address(snapshot, task, requested, is_needed_now=False)
     if request.settings.ports:
         _check_can_publish(snapshot, task.spec)
+        _check_port_count(_containers_of(snapshot, node), len(request.settings.ports))
     return replace(task, container=request.settings) if is_upgraded(snapshot) else task
+
+
+def _check_port_count(others: Iterable[Task], added: int) -> None:
+    if added + sum(len(it.container.ports) for it in others if it.container) > NODE_PORTS_MAX:
+        raise FailedPreconditionError(
+            f"the containers of a node can publish at most {NODE_PORTS_MAX} ports: remove stopped "
+            "containers with `docker container prune`, or use --network host"
+        )
 
 
 def _check_can_publish(snapshot: Snapshot, spec: TaskSpec) -> None:

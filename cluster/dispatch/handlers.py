@@ -27,6 +27,7 @@ from ipaddress import ip_address
 from typing import TypeVar
 from urllib.parse import quote
 
+import msgspec
 from aiohttp import web
 
 from cluster.ca.certificates import PeerIdentity
@@ -198,22 +199,12 @@ class Handlers:
         """Create, change or remove a standalone container on the calling node."""
         identity = self._identity(request)
         body = await _body(request, ContainerCall, REQUEST_BYTES_MAX)
-        operation = (
-            (
-                body.make
-                or body.start
-                or body.remove
-                or body.attach
-                or body.connect
-                or body.disconnect
-            )
-            or body.run
-            or body.update
-        )
-        if operation is None:
-            raise MalformedMessageError("invalid container request: no operation is set")
+        operation = body.operation
         budget = self.sessions.write_budget
-        await budget.spend(identity.node, len(encode_body(body)))
+        size_bytes = len(encode_body(body))
+        if start := body.start or body.run:  # a short request, which logs all ports and addresses
+            size_bytes += len(msgspec.msgpack.encode(self.replica.snapshot().tasks.get(start.id)))
+        await budget.spend(identity.node, size_bytes)
         # Concurrent requests would all pass the checks of limits and of names.
         is_addition = body.make or body.attach or body.connect or body.update
         async with budget.lock(identity.node) if is_addition else nullcontext():

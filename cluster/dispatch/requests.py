@@ -10,6 +10,7 @@ import msgspec
 from cluster.control.guests import AttachGuest
 from cluster.control.standalone import (
     ConnectContainer,
+    ContainerRequest,
     CreateContainer,
     DisconnectContainer,
     RemoveContainer,
@@ -186,6 +187,17 @@ class ContainerCall:
     disconnect: DisconnectContainer | None = None
     run: RunContainer | None = None
     update: UpdateContainer | None = None
+
+    @property
+    def operation(self) -> ContainerRequest | AttachGuest:
+        """The field that is set. Raises `MalformedMessageError` if there is none."""
+        for it in (
+            self.make, self.start, self.remove, self.attach, self.connect, self.disconnect,
+            self.run, self.update,
+        ):  # fmt: skip
+            if it is not None:
+                return it
+        raise MalformedMessageError("invalid container request: no operation is set")
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,8 +8,8 @@ from msgspec import Struct
 
 RESTARTING = "restarting"
 """Status message of a container whose process has exited and is about to be started again."""
-PORTS_MAX = 1024
-"""Maximum number of ports that one container publishes."""
+PORTS_MAX = 500
+"""Maximum number of ports that one container publishes. Many more would not fit in a request."""
 
 
 class RestartMode(StrEnum):

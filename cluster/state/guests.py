@@ -66,7 +66,9 @@ def standalone_port_error(
     `among` selects the tasks to consider.
     """
     requested = [port for port in ports if port.published_port]
-    for task, held in sorted(standalone_ports(snapshot), key=lambda it: it[0].id):
+    for task, held in sorted(
+        standalone_ports(snapshot) if requested else (), key=lambda it: it[0].id
+    ):
         is_clash = any(_clash(held, port, is_same_node=False) for port in requested)
         if is_clash and among(task) and is_binding(snapshot, task, held):
             return _in_use(snapshot, held, task)

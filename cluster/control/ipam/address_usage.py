@@ -84,8 +84,6 @@ def _usage_of(snapshot: Snapshot, service_id: ServiceId) -> dict[NetworkId, Addr
         for attachment in task.attachments:
             found[attachment.network].add(attachment.address, task.meta.created_at, is_held=is_held)
         for requested in task.spec.networks:
-            if (
-                requested.address
-            ):  # never allocated dynamically, even while its container is stopped
+            if requested.address:  # reserved even while its container is stopped
                 found[requested.target].held.add(address_to_int(requested.address))
     return found

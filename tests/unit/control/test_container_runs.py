@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from cluster.api.docker_json.run_spec import validate_container
 from cluster.control import reaper
 from cluster.control.standalone import (
+    NODE_PORTS_MAX,
     ContainerRequest,
     CreateContainer,
     RunContainer,
@@ -149,6 +150,14 @@ def test_invalid_port_from_worker_is_rejected(port: PortRequest) -> None:
 def test_port_of_the_cluster_is_rejected(snapshot: Snapshot) -> None:
     with pytest.raises(ConflictError, match="internal traffic"):
         ask(snapshot, create(A, ports=(PortRequest("udp", 1, 4789, 4789),)), RunContainer(A, 0))
+
+
+def test_ports_of_a_node_are_limited(snapshot: Snapshot) -> None:
+    many = (PortRequest("tcp", 80, 1, 65535),) * (NODE_PORTS_MAX // 2)
+    state = ask(snapshot, create(A, ports=many), create(B, ports=many))
+    with pytest.raises(ClusterError, match="at most 2000 ports"):
+        ask(state, create(C, ports=WEB))
+    ask(state, create(C, ports=WEB), node=OTHER)
 
 
 def test_rename_rejects_a_name_in_use(snapshot: Snapshot) -> None:

@@ -11,6 +11,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -18,7 +19,12 @@ from cluster.ca.certificates import new_request, read_identity_untrusted
 from cluster.ca.files import CertificateDirectory
 from cluster.ca.tls import pinning_context
 from cluster.control import standalone
-from cluster.control.standalone import CreateContainer, RemoveContainer, StartContainer
+from cluster.control.standalone import (
+    CreateContainer,
+    RemoveContainer,
+    RunContainer,
+    StartContainer,
+)
 from cluster.dispatch.channel import ChannelClosedError
 from cluster.dispatch.client import SessionClient
 from cluster.dispatch.connections import WORKER_CONNECTIONS_MAX, PortLimits
@@ -37,6 +43,7 @@ from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.logs import LogOptions
 from cluster.model.node import Role
 from cluster.model.service import TaskSpec
+from cluster.model.standalone import ContainerSettings, PortRequest
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state.changes import Change, DeleteNode, DeleteTask, PutNode, PutTask
 from tests.unit.dispatch.control_plane import (
@@ -431,6 +438,21 @@ async def test_container_limit_holds_for_concurrent_requests(
         calls = (peers.change_container([manager.at], container_request(i)) for i in range(4))
         await asyncio.gather(*calls, return_exceptions=True)
         assert len(world.snapshot().tasks) == 1
+
+
+async def test_start_is_charged_for_the_ports_that_it_allocates(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(write_budget.WriteBudget, "spend", spend := AsyncMock())
+    manager, worker = Manager(world), world.certify(Role.WORKER)
+    ports = tuple(PortRequest("tcp", it, it, it) for it in range(10000, 10500))
+    creation = replace(container_request(1), settings=ContainerSettings(ports=ports))
+    async with running(manager), worker.peers() as peers:
+        await world.add_node(worker, Role.WORKER)
+        await peers.change_container([manager.at], creation)
+        await peers.change_container([manager.at], RunContainer(creation.id, 9))
+    created, started = (call.args[1] for call in spend.await_args_list)
+    assert started >= created
 
 
 async def test_container_request_waits_for_the_write_budget_of_its_node_only(

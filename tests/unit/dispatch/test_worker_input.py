@@ -291,10 +291,7 @@ def handle(message: object) -> list[c.Change]:
             assert not node.description.tunnel_key  # it could be another node's
             return [c.PutNode(node)]
         case r.ContainerCall():
-            other = message.connect or message.disconnect or message.attach
-            other = other or message.run or message.update
-            request = message.make or message.start or message.remove or other
-            assert request
+            request = message.operation
             if isinstance(request, CreateContainer | ConnectContainer | UpdateContainer):
                 validate_container(request)
             return guests.decide(BASE, WORKER, request, START)
