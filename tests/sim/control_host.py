@@ -217,6 +217,8 @@ class Host:
                 self._retired.discard(task.id)
             case steps.Wait() | steps.AwaitFiles() | steps.AwaitSandbox():
                 pass
+            case steps.BeginRun():
+                raise AssertionError("the simulator has no standalone containers")
             case _:
                 assert_never(step)
         return False
