@@ -112,7 +112,7 @@ REGISTRATION = m.Registration(
 )  # fmt: skip
 SPEC = read_run({
     "Image": "alpine", "Cmd": ["sh"], "Entrypoint": ["env"], "Env": ["A"], "Labels": {"a": "b"},
-    "Hostname": "{{.Node.Hostname}}", "StopSignal": "15", "StopTimeout": 3,
+    "Hostname": "box", "StopSignal": "15", "StopTimeout": 3,
     "Healthcheck": {"Test": ["NONE"], "Interval": 1_100_000_001, "Retries": 1},
     "NetworkingConfig": {"EndpointsConfig": {"bridge": {}, "shop": {"Aliases": ["a"]}}},
     "HostConfig": {
