@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from urllib.parse import quote
+
+import msgspec
 
 from cluster.client.objects import Node, Port, Service, Swarm, Task
 from cluster.local.daemons import LocalCluster
@@ -21,7 +24,18 @@ JOINS_AT_ONCE = 8
 """Limit on concurrent joins. With more, joins time out on a host with few CPU cores."""
 PORTS_TIMEOUT_S = 2.0
 PORTS_PAUSE_S_MIN, PORTS_PAUSE_S_MAX = 0.25, 4.0
-_SERVICE_EVENTS = {"filters": {"type": ["service"]}}
+_SERVICE_EVENTS = {"type": ["service"]}
+_CONTAINER_EVENTS = {"type": ["container"], "event": ["start", "die"]}
+_CONTAINERS = "/containers/json?filters=" + quote('{"is-task":["false"]}')
+
+
+class _Binding(msgspec.Struct):
+    protocol: str = msgspec.field(name="Type")
+    published: int = msgspec.field(name="PublicPort", default=0)
+
+
+class _Container(msgspec.Struct):
+    ports: list[_Binding] = msgspec.field(name="Ports")
 
 
 async def form_cluster(cluster: LocalCluster) -> None:
@@ -99,27 +113,47 @@ async def watch_ports(cluster: LocalCluster) -> None:
         for node in cluster.layout.nodes:
             if node.is_manager and node.name in cluster.pids and cluster.ready:
                 with contextlib.suppress(ClusterError, OSError):
-                    await _follow_ports(cluster, node)
+                    await _follow(cluster, node, _SERVICE_EVENTS, _refresh_ports)
         await asyncio.sleep(PORTS_PAUSE_S_MIN)
 
 
-async def _follow_ports(cluster: LocalCluster, node: LocalNode) -> None:
-    """Refresh the ports after each service event, and with exponential backoff in between.
+async def watch_container_ports(cluster: LocalCluster, node: LocalNode) -> None:
+    """Keep a node's entry in `cluster.container_ports` up to date, until canceled."""
+    while True:
+        if node.name in cluster.pids and cluster.ready:
+            with contextlib.suppress(ClusterError, OSError):
+                await _follow(cluster, node, _CONTAINER_EVENTS, _refresh_container_ports)
+        await asyncio.sleep(PORTS_PAUSE_S_MIN)
 
-    Returns when the manager closes the event stream.
+
+async def _refresh_container_ports(cluster: LocalCluster, node: LocalNode) -> None:
+    containers = await cluster.get(node, _CONTAINERS, list[_Container], PORTS_TIMEOUT_S)
+    found = {(port.protocol, port.published) for it in containers for port in it.ports}
+    cluster.container_ports[node.name] = sorted(port for port in found if port[1])
+
+
+async def _follow(
+    cluster: LocalCluster,
+    node: LocalNode,
+    filters: Mapping[str, list[str]],
+    refresh: Callable[[LocalCluster, LocalNode], Awaitable[None]],
+) -> None:
+    """Call `refresh` after each event that matches, and with exponential backoff in between.
+
+    Returns when the node closes the event stream.
 
     Raises:
-        ClusterError: If a request to the manager fails.
+        ClusterError: If a request to the node fails.
         OSError: If the event stream fails.
     """
     pause_s = PORTS_PAUSE_S_MIN
     loop = asyncio.get_running_loop()
     with await cluster.call(
-        node, lambda api: api.subscribe("/events", _SERVICE_EVENTS), PORTS_TIMEOUT_S
+        node, lambda api: api.subscribe("/events", {"filters": filters}), PORTS_TIMEOUT_S
     ) as events:
         events.setblocking(False)
         while True:
-            await _refresh_ports(cluster, node)
+            await refresh(cluster, node)
             try:
                 async with asyncio.timeout(pause_s):
                     if not await loop.sock_recv(events, 65536):

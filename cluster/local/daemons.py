@@ -54,6 +54,10 @@ class LocalCluster:
     """Ingress ports, which are published on every node, as (protocol, port)."""
     host_ports: list[tuple[str, str, int]] = field(default_factory=list[tuple[str, str, int]])
     """Host-mode ports, as (node name, protocol, port)."""
+    container_ports: dict[str, list[tuple[str, int]]] = field(
+        default_factory=dict[str, list[tuple[str, int]]]
+    )
+    """The (protocol, port) pairs that each node's standalone containers publish, by node name."""
     listen_errors: list[str] = field(default_factory=list[str])
     """One error message for each published port that currently cannot be opened on the host."""
 

@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from cluster.aio.task_group import TaskGroup
-from cluster.local.bootstrap import form_cluster, watch_ports
+from cluster.local.bootstrap import form_cluster, watch_container_ports, watch_ports
 from cluster.local.control import ControlRequest, ControlResponse, NodeStatus
 from cluster.local.daemons import LocalCluster, create_underlay, kill, reap, start_daemon
 from cluster.local.layout import LocalNode, load
@@ -101,7 +101,10 @@ def _status(cluster: LocalCluster) -> ControlResponse:
         ready=cluster.ready,
         progress=cluster.progress,
         ports=cluster.ports,
-        host_ports=cluster.host_ports,
+        host_ports=[
+            *cluster.host_ports,
+            *((name, *port) for name, ports in cluster.container_ports.items() for port in ports),
+        ],
         listen_errors=cluster.listen_errors,
         nodes=[
             NodeStatus(
@@ -174,6 +177,7 @@ async def run(directory: Path) -> None:
         running = [
             group.create_task(serve(cluster, stop)),
             group.create_task(watch_ports(cluster)),
+            *(group.create_task(watch_container_ports(cluster, it)) for it in cluster.layout.nodes),
             group.create_task(form_cluster(cluster)),
         ]
         await stop.wait()

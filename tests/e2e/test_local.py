@@ -151,6 +151,24 @@ def test_host_mode_port_answers_at_its_nodes_address(layout: Layout) -> None:
     wait_until("the task is removed", lambda: _tasks_of(layout) == before)
 
 
+def test_container_port_answers_at_its_nodes_address(layout: Layout) -> None:
+    node = layout.node("w1")
+    api, command = Api(layout.socket(node)), [sys.executable, "-I", "-S", whoami.__file__, "80"]
+    host = {"PortBindings": {"80/tcp": [{"HostPort": "8098"}]}}
+    body = {"Image": "host", "Cmd": command, "HostConfig": host}
+    api.call("POST", "/containers/create?name=box", body)
+
+    def query_host() -> bool:
+        with socket.create_connection((node.host_address, 8098), 5) as connection:
+            return get(connection)["task"] == "box"
+
+    try:
+        api.call("POST", "/containers/box/start")
+        wait_until("the forwarder listens", query_host)
+    finally:
+        api.call("DELETE", "/containers/box?force=1")
+
+
 def test_service_stays_available_during_update(layout: Layout) -> None:
     """The replicas start to listen only after a delay."""
     api, port = Api(layout.socket(layout.nodes[0])), 8096
