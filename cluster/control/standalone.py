@@ -29,6 +29,7 @@ from cluster.model.errors import (
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId, is_id, is_same_name
 from cluster.model.meta import Meta
 from cluster.model.network import Network
+from cluster.model.node import Availability, node_name
 from cluster.model.service import NetworkAttachmentSpec, TaskSpec
 from cluster.model.standalone import ContainerRestart, ContainerSettings, RestartMode
 from cluster.model.task import Task, TaskState, TaskStatus, container_id, is_ended, is_standalone
@@ -228,12 +229,22 @@ def _new_container(snapshot: Snapshot, node: NodeId, request: CreateContainer, n
     require_upgraded(snapshot, [CONTAINER_OPTIONS] if request.needs_upgrade else [])
     _check_restart(request.settings.restart, is_removed_at_end=request.is_removed_at_end)
     task = new_task(snapshot, node, request, now)
+    _check_available(snapshot, node)
     for requested in task.spec.networks:
         claims.check_address(snapshot, task, requested, is_needed_now=False)
     if request.settings.ports:
         _check_can_publish(snapshot, task.spec)
         _check_port_count(_containers_of(snapshot, node), len(request.settings.ports))
     return replace(task, container=request.settings) if is_upgraded(snapshot) else task
+
+
+def _check_available(snapshot: Snapshot, node_id: NodeId) -> None:
+    node = snapshot.nodes.get(node_id)
+    if node is not None and node.spec.availability is not Availability.ACTIVE:
+        raise FailedPreconditionError(
+            "this node is paused or drained, so it accepts no new containers: run `docker node "
+            f"update --availability active {node_name(node)}` on a manager"
+        )
 
 
 def _check_port_count(others: Iterable[Task], added: int) -> None:

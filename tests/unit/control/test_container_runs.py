@@ -21,7 +21,7 @@ from cluster.control.standalone import (
 from cluster.model.errors import ClusterError, ConflictError, NotFoundError, UnavailableError
 from cluster.model.ids import NetworkId, NodeId, TaskId
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
-from cluster.model.node import NodeState
+from cluster.model.node import Availability, NodeState
 from cluster.model.service import NetworkAttachmentSpec, TaskSpec
 from cluster.model.standalone import ContainerRestart, ContainerSettings, PortRequest, RestartMode
 from cluster.model.task import TaskState, TaskStatus, is_ended
@@ -158,6 +158,16 @@ def test_ports_of_a_node_are_limited(snapshot: Snapshot) -> None:
     with pytest.raises(ClusterError, match="at most 2000 ports"):
         ask(state, create(C, ports=WEB))
     ask(state, create(C, ports=WEB), node=OTHER)
+
+
+def test_drained_node_starts_its_containers_but_creates_none(snapshot: Snapshot) -> None:
+    state = ask(snapshot, create(A))
+    node = state.nodes[ME]
+    drained = replace(node, spec=replace(node.spec, availability=Availability.DRAIN))
+    state = ask(after(state, PutNode(drained)), RunContainer(A, 0))
+    assert state.tasks[A].desired_state is TaskState.RUNNING
+    with pytest.raises(ClusterError, match="paused or drained"):
+        ask(state, create(B))
 
 
 def test_rename_rejects_a_name_in_use(snapshot: Snapshot) -> None:
