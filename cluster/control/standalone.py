@@ -180,7 +180,11 @@ def _start(snapshot: Snapshot, task: Task, request: StartContainer | RunContaine
     claims.check_volumes(snapshot, task)
     claims.choose_ports(snapshot, task)
     for requested in task.spec.networks:
-        _find_network(snapshot, requested.target)
+        if requested.target not in snapshot.networks:
+            raise NotFoundError(
+                f"network {requested.target} not found: to start the container without it, run "
+                f"`docker network disconnect {requested.target} {task.service_name}`"
+            )
         claims.check_address(snapshot, task, requested, is_needed_now=True)
     return [RequestRun(task.id, after)]
 

@@ -184,6 +184,20 @@ def test_stopped_container_is_connected_and_checked_against_host_ports(lab: Lab)
     wait_until("the port is served", lambda: answers(node, 8085))
 
 
+@pytest.mark.parametrize("name", ["m1", "w1"])
+def test_stopped_container_is_disconnected_from_a_deleted_network(lab: Lab, name: str) -> None:
+    node = lab[name]
+    lab["m1"].docker("network create -d overlay --attachable --label gone gone")
+    node.docker(f"run -d --name box --network gone {IDLE}")
+    node.docker("stop box")
+    wait_until(
+        "it is unused", lambda: "gone" in lab["m1"].docker("network prune -f --filter label=gone")
+    )
+    advice = node.docker("start box", status=1).split("`")[1]
+    node.docker(advice.removeprefix("docker "))
+    node.docker("start box")
+
+
 def test_restart_policies_survive_outages(lab: Lab) -> None:
     m1, w1 = lab["m1"], lab["w1"]
     w1.docker("run -d --name failing --restart on-failure:2 alpine false")

@@ -118,7 +118,8 @@ class ContainerNetworkRoutes:
                 f"network {network} cannot be connected or disconnected: choose it with `docker "
                 "run --network`"
             )
-        if network == BRIDGE:
+        # A stopped container can name a network that has been deleted.
+        if network == BRIDGE or any(it.target == network for it in task.spec.networks):
             return body, task, network
         if self._backend.membership().is_manager:
             return body, task, find_network(await fresh_snapshot(self._backend), network).id
