@@ -6,7 +6,7 @@ mode is published by nothing else. An attachment that is being removed holds nei
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import replace
 
 from cluster.model.errors import ConflictError, FailedPreconditionError, NotFoundError
@@ -81,6 +81,16 @@ def displaced_ports(snapshot: Snapshot, ports: Iterable[PortSpec]) -> Iterator[s
     for task, held in standalone_ports(snapshot):
         if any(_clash(held, port, is_same_node=False) for port in requested):
             yield f"{_in_use(snapshot, held, task)}, which loses it to this service"
+
+
+def occupied_ports(snapshot: Snapshot, numbers: Container[int]) -> Iterator[str]:
+    """Yield a message for each of these TCP ports that a standalone task has on its own node."""
+    for task, held in standalone_ports(snapshot):
+        if (held.protocol, held.mode) == (
+            "tcp",
+            PublishMode.HOST,
+        ) and held.published_port in numbers:
+            yield _in_use(snapshot, held, task)
 
 
 def merged_guest(snapshot: Snapshot, task: Task, index: int) -> Task:

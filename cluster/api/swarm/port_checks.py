@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from cluster.api.docker_json.fields import Json, as_object
 from cluster.control.constraints import meets
+from cluster.model import https
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.labels import HTTPS_LABEL
 from cluster.model.node import SCTP_NEEDS, Node, node_name
@@ -11,7 +12,7 @@ from cluster.model.port_access import loosened
 from cluster.model.port_labels import ADDRESS, FROM, split_port_label
 from cluster.model.service import ServiceSpec, publishes_sctp
 from cluster.state.features import is_upgraded
-from cluster.state.guests import displaced_ports
+from cluster.state.guests import displaced_ports, occupied_ports
 from cluster.state.snapshot import Snapshot
 from dataplane.access import IPV4, IPV6, Access, of_family
 
@@ -77,6 +78,11 @@ def port_warnings(spec: ServiceSpec, old: ServiceSpec | None, snapshot: Snapshot
         for subject in (() if old is None else loosened(old, spec))
     ]
     warnings += displaced_ports(snapshot, spec.ports)
+    if spec.https is not None:
+        warnings += (
+            f"{in_use}, which receives that node's requests for this service's hostnames"
+            for in_use in occupied_ports(snapshot, (https.PORT, https.REDIRECT_PORT))
+        )
     if not _serves_ipv6(snapshot):
         warnings += (
             f"{subject} is not served at its IPv6 addresses: {_ENABLE_IPV6}"

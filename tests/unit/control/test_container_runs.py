@@ -9,6 +9,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from cluster.api.docker_json.run_spec import validate_container
+from cluster.api.swarm.port_checks import port_warnings
 from cluster.control import reaper
 from cluster.control.standalone import (
     NODE_PORTS_MAX,
@@ -19,10 +20,11 @@ from cluster.control.standalone import (
     decide,
 )
 from cluster.model.errors import ClusterError, ConflictError, NotFoundError, UnavailableError
+from cluster.model.https import Https
 from cluster.model.ids import NetworkId, NodeId, TaskId
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import Availability, NodeState
-from cluster.model.service import NetworkAttachmentSpec, TaskSpec
+from cluster.model.service import NetworkAttachmentSpec, ServiceSpec, TaskSpec
 from cluster.model.standalone import ContainerRestart, ContainerSettings, PortRequest, RestartMode
 from cluster.model.task import TaskState, TaskStatus, is_ended
 from cluster.state.changes import PutNetwork, PutNode, ReportStatus, SetNodeState
@@ -168,6 +170,18 @@ def test_drained_node_starts_its_containers_but_creates_none(snapshot: Snapshot)
     assert state.tasks[A].desired_state is TaskState.RUNNING
     with pytest.raises(ClusterError, match="paused or drained"):
         ask(state, create(B))
+
+
+@pytest.mark.parametrize("port", [80, 443])
+def test_https_service_is_warned_about_a_container_on_its_port(
+    snapshot: Snapshot, port: int
+) -> None:
+    state = ask(
+        snapshot, create(A, ports=(PortRequest("tcp", 80, port, port),)), RunContainer(A, 0)
+    )
+    spec = ServiceSpec("web", TaskSpec("nginx"), https=Https(("app.example.com",)))
+    (warning,) = port_warnings(spec, None, state)
+    assert f"port '{port}' is already in use by container 'box1'" in warning
 
 
 def test_rename_rejects_a_name_in_use(snapshot: Snapshot) -> None:
