@@ -179,7 +179,7 @@ def test_https_service_is_warned_about_a_container_on_its_port(
     state = ask(
         snapshot, create(A, ports=(PortRequest("tcp", 80, port, port),)), RunContainer(A, 0)
     )
-    spec = ServiceSpec("web", TaskSpec("nginx"), https=Https(("app.example.com",)))
+    spec = ServiceSpec("web", TaskSpec("nginx"), https=Https(("app.example.com",), 80))
     (warning,) = port_warnings(spec, None, state)
     assert f"port '{port}' is already in use by container 'box1'" in warning
 
