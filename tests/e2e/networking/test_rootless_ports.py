@@ -66,21 +66,27 @@ def node() -> Generator[tuple[int, Path]]:
 def test_rootless_node_admits_only_the_listed_clients(node: tuple[int, Path]) -> None:
     host, socket = node
     hivewire_at(socket, "swarm", "init", "--advertise-addr", IPV4[0])
+    command = [str(Path(sys.executable).resolve()), "-c", Path(whoami.__file__).read_text(), "80"]
     hivewire_at(
         socket, "service", "create", "--detach", "--name=web",
         *publish("8080:80", "127.0.0.1:8081:80", "192.0.2.0/24:8082:80", "8083:80"),
         f"--label=hivewire.port.8083.from={IPV4[1]},{IPV6[1]}",
         # A host task sees neither the checkout nor a Python that is installed in a home directory.
         f"--mount=type=bind,src={sys.base_prefix},dst={sys.base_prefix},readonly",
-        "host", str(Path(sys.executable).resolve()), "-c", Path(whoami.__file__).read_text(), "80",
+        "host", *command,
     )  # fmt: skip
+    bindings = {f"80/{it}": [{"HostIp": "127.0.0.1", "HostPort": "8084"}] for it in ("tcp", "udp")}
+    host_config = {"PortBindings": bindings, "Binds": [f"{sys.base_prefix}:{sys.base_prefix}:ro"]}
+    container = {"Image": "host", "Cmd": command, "HostConfig": host_config}
+    Api(socket).call("POST", "/containers/create?name=box", container)
+    Api(socket).call("POST", "/containers/box/start")
     hivewire_at(socket, "network", "create", "--attachable", "shop")
     for kind in ("host", "tap"):
         body = {"Name": "guest", "Network": "shop", "Kind": kind}
         with pytest.raises(ClusterError, match=f"--{kind} requires root"):
             Api(socket).call("POST", "/hivewire/attachments", body)
     ends = (*product(IPV4, IPV4), *product(IPV6, IPV6), ("", "127.0.0.1"), ("", "::1"))
-    cases = product(PROTOCOLS, ends, range(8080, 8084))
+    cases = product(PROTOCOLS, ends, range(8080, 8085))
     expect(
         host,
         [(protocol, *pair, port) for protocol, pair, port in cases],
@@ -89,6 +95,7 @@ def test_rootless_node_admits_only_the_listed_clients(node: tuple[int, Path]) ->
             8081: destination == "127.0.0.1",
             8082: destination in IPV4,
             8083: source in (IPV4[1], IPV6[1]),
+            8084: destination == "127.0.0.1",
         }[port],
     )
 
