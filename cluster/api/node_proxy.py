@@ -23,7 +23,7 @@ from aiohttp import web
 
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.engine.archives import STAT_HEADER
-from cluster.api.engine.containers import find_container
+from cluster.api.engine.containers.routes import find_container
 from cluster.api.engine.execs import exec_id_prefix
 from cluster.api.engine.hijack import is_upgrade, pass_through
 from cluster.api.http.access import NODE_PATH, ROLE_HEADER, USER_HEADER, is_read_only

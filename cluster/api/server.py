@@ -42,10 +42,10 @@ from cluster.api.diagnose.routes import DiagnoseRoutes
 from cluster.api.engine.archives import ArchiveRoutes
 from cluster.api.engine.attach import AttachRoutes
 from cluster.api.engine.attachments import AttachmentRoutes
-from cluster.api.engine.container_changes import ContainerChangeRoutes
-from cluster.api.engine.container_create import ContainerCreateRoutes
-from cluster.api.engine.container_networks import ContainerNetworkRoutes
-from cluster.api.engine.containers import ContainerRoutes
+from cluster.api.engine.containers.changes import ContainerChangeRoutes
+from cluster.api.engine.containers.create import ContainerCreateRoutes
+from cluster.api.engine.containers.networks import ContainerNetworkRoutes
+from cluster.api.engine.containers.routes import ContainerRoutes
 from cluster.api.engine.disk_usage import DiskUsageRoutes
 from cluster.api.engine.events import EventRoutes
 from cluster.api.engine.execs import ExecRoutes

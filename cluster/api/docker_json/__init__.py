@@ -43,7 +43,6 @@ Modules:
     request_keys: The JSON keys that each Engine API request body may contain, as nested trees
         (pure).
     run: The settings of `docker run`, as clients send them and as `docker inspect` returns them.
-    run_spec: Parses the container create request of `docker run` into a `TaskSpec` (pure).
     secret_config: Converts secrets and configs to and from Docker's JSON (pure).
     service_defaults: Adds the defaults that Swarm stores in a service spec to its JSON (pure).
     service_spec: Parses Docker's ServiceSpec JSON into a `ServiceSpec` (pure).

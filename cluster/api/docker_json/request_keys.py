@@ -212,6 +212,6 @@ CONTAINER_CREATE = KeyTree(
 )
 """The JSON keys that Docker defines for a `POST /containers/create` request.
 
-The module `run_spec` rejects a request that sets an unsupported one to a non-default value.
+The module `run.spec` rejects a request that sets an unsupported one to a non-default value.
 """
 CONTAINER_UPDATE = CONTAINER_CREATE.children["hostconfig"][1]

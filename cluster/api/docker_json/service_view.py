@@ -37,8 +37,8 @@ from cluster.model.service import (
 )
 from cluster.model.task import TaskState, is_ended
 from cluster.state.https import acme_certificate
-from cluster.state.sites import serving_problem
 from cluster.state.local_images import copies_wanted, live_copies, local_specs
+from cluster.state.sites import serving_problem
 from cluster.state.snapshot import Snapshot
 from dataplane.access import shortened
 

@@ -6,13 +6,7 @@ Modules:
     attach: The `docker attach` routes, which connect a client to a container's standard streams.
     attachments: The routes of `hivewire network attach`, `detach` and `attachments`, on managers
         and workers.
-    container_changes: The routes that start, restart, rename and update this node's containers.
-    container_create: The `docker run` routes, which create and prune standalone containers.
-    container_events: Reports the events of this node's containers with Docker's attributes.
-    container_filters: Evaluates the filters of `docker ps` (pure).
-    container_networks: The routes of `network connect` and `disconnect`, for this node's standalone
-        containers.
-    containers: The `/containers` routes, which present this node's tasks as Docker containers.
+    containers: The routes of this node's containers: their lifecycle, networks, filters and events.
     disk_usage: The `/system/df` route, which reports the disk usage of this node's images and
         volumes.
     event_diff: Derives Docker's swarm events from two snapshots (pure).

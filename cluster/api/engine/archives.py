@@ -13,7 +13,7 @@ from typing import cast
 from aiohttp import web
 
 from cluster.api.backend.local_node import LocalNode
-from cluster.api.engine.containers import find_container
+from cluster.api.engine.containers.routes import find_container
 from cluster.api.engine.stats import first_pid
 from cluster.api.http.request import Route, query_flag
 from cluster.api.http.streaming import abort_on_error, read_chunks, stream, while_connected

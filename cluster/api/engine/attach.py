@@ -15,8 +15,8 @@ from aiohttp import web
 
 from cluster.api.backend.local_node import LocalNode, LocalTasks
 from cluster.api.docker_json.container import ContainerState, container_state
-from cluster.api.engine.container_events import emit
-from cluster.api.engine.containers import find_container, wait_for_start
+from cluster.api.engine.containers.events import emit
+from cluster.api.engine.containers.routes import find_container, wait_for_start
 from cluster.api.engine.execs import read_terminal_size
 from cluster.api.engine.hijack import attach_streams, is_upgrade
 from cluster.api.http.request import Route, query_flag

@@ -20,7 +20,7 @@ from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.local_guests import LocalGuests
 from cluster.api.docker_json.attachment import attachment_view, read_attachment, tunnel_view
 from cluster.api.docker_json.fields import Json
-from cluster.api.engine.containers import POLL_S, REMOVAL_TIMEOUT_S, remove_container
+from cluster.api.engine.containers.routes import POLL_S, REMOVAL_TIMEOUT_S, remove_container
 from cluster.api.http.request import Route, fresh_snapshot, json_response, read_body_untrusted
 from cluster.control.guests import AttachGuest
 from cluster.control.slots import stop

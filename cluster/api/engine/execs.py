@@ -26,8 +26,8 @@ from cluster.api.docker_json.exec_spec import (
 )
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.request_keys import EXEC_START
-from cluster.api.engine.container_events import emit
-from cluster.api.engine.containers import find_container
+from cluster.api.engine.containers.events import emit
+from cluster.api.engine.containers.routes import find_container
 from cluster.api.engine.hijack import attach_streams, send_error_output
 from cluster.api.http.request import Route, json_response, query_integer, read_body_untrusted
 from cluster.model.errors import (

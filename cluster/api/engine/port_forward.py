@@ -16,7 +16,7 @@ from pathlib import Path
 from aiohttp import web
 
 from cluster.api.backend.local_node import LocalNode
-from cluster.api.engine.containers import find_container
+from cluster.api.engine.containers.routes import find_container
 from cluster.api.engine.hijack import is_upgrade, pass_through
 from cluster.api.engine.stats import first_pid
 from cluster.api.http.request import DRY_RUN, Route, query_flag, query_integer

@@ -15,7 +15,7 @@ from cluster.api.backend.local_node import LocalNode, LocalTasks
 from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp
-from cluster.api.engine.containers import find_container
+from cluster.api.engine.containers.routes import find_container
 from cluster.api.http.request import Route, json_response, query_flag
 from cluster.api.http.streaming import stream
 from cluster.model.errors import ConflictError, InvalidArgumentError

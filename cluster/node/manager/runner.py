@@ -12,7 +12,7 @@ from random import Random
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.cluster_store import RaftView, Reachability
 from cluster.api.backend.interfaces import Backend
-from cluster.api.docker_json.run_spec import validate_container
+from cluster.api.docker_json.run.spec import validate_container
 from cluster.api.engine.events import EventRoutes
 from cluster.api.local_images.blobs import BlobRelay
 from cluster.api.local_images.tags import keep_tags_current

@@ -22,7 +22,7 @@ from cluster.api.backend.agent_view import AgentView
 from cluster.api.backend.local_guests import LocalGuests
 from cluster.api.backend.local_node import LocalGossip, LocalTasks, LocalTunnels
 from cluster.api.docker_json.container import container_of
-from cluster.api.engine.container_events import emit_container
+from cluster.api.engine.containers.events import emit_container
 from cluster.ca.tls import TlsContexts
 from cluster.dispatch.channel import Channel
 from cluster.dispatch.client import ClientStats, SessionClient

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from cluster.api.docker_json.run_spec import validate_container
+from cluster.api.docker_json.run.spec import validate_container
 from cluster.api.swarm.port_checks import port_warnings
 from cluster.control import reaper
 from cluster.control.standalone import (

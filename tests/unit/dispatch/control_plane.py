@@ -12,7 +12,7 @@ from random import Random
 import aiohttp
 from aiohttp import web
 
-from cluster.api.docker_json.run_spec import validate_container
+from cluster.api.docker_json.run.spec import validate_container
 from cluster.ca.authority import authority_of, new_join_tokens
 from cluster.ca.certificates import PeerIdentity, new_request, new_root_ca
 from cluster.ca.files import CertificateDirectory, Credentials

@@ -34,7 +34,7 @@ from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.dashboard import merge, reports
 from cluster.api.dashboard.state import ServiceRows, node_row
 from cluster.api.docker_json.fields import as_list, as_object
-from cluster.api.docker_json.run_spec import read_run, validate_container
+from cluster.api.docker_json.run.spec import read_run, validate_container
 from cluster.api.engine.event_diff import event_view, events_between
 from cluster.api.swarm.logs import frame
 from cluster.ca.authority import authority_of, node_id_of_request_untrusted

@@ -5,4 +5,5 @@ Modules:
         (pure).
     settings: Parses the options that only standalone containers have: ports and the restart policy
         (pure).
+    spec: Parses the container create request of `docker run` into a `TaskSpec` (pure).
 """

@@ -16,7 +16,7 @@ from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.fields import Fields
 from cluster.api.docker_json.request_keys import CONTAINER_CREATE
 from cluster.api.docker_json.run.settings import read_settings
-from cluster.api.docker_json.run_spec import read_run
+from cluster.api.docker_json.run.spec import read_run
 from cluster.control.standalone import ContainerRequest, decide
 from cluster.model.container import Mount, MountKind, NodeNetwork
 from cluster.model.errors import ClusterError

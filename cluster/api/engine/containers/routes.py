@@ -24,8 +24,8 @@ from cluster.api.docker_json.container import (
     is_active,
 )
 from cluster.api.docker_json.formats import read_time_ns_untrusted, signal_name
-from cluster.api.engine.container_events import emit
-from cluster.api.engine.container_filters import FILTERS, ContainerFilter
+from cluster.api.engine.containers.events import emit
+from cluster.api.engine.containers.filters import FILTERS, ContainerFilter
 from cluster.api.http.filters import read_filters_untrusted
 from cluster.api.http.request import Handler, Route, json_response, query_flag, query_integer
 from cluster.api.http.streaming import stream

@@ -14,9 +14,9 @@ from aiohttp import web
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.container import ContainerState, container_state, is_active
 from cluster.api.docker_json.formats import check_dns_name
-from cluster.api.docker_json.run_spec import read_update
-from cluster.api.engine.container_events import emit
-from cluster.api.engine.containers import (
+from cluster.api.docker_json.run.spec import read_update
+from cluster.api.engine.containers.events import emit
+from cluster.api.engine.containers.routes import (
     POLL_S,
     find_container,
     local_task,

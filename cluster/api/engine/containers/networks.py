@@ -17,9 +17,9 @@ from cluster.api.docker_json.container import container_of, endpoints_of, is_act
 from cluster.api.docker_json.fields import Fields
 from cluster.api.docker_json.node_network import find_node_network
 from cluster.api.docker_json.request_keys import NETWORK_CONNECT
-from cluster.api.docker_json.run_spec import read_endpoint
-from cluster.api.engine.container_events import emit_network
-from cluster.api.engine.containers import POLL_S, find_container
+from cluster.api.docker_json.run.spec import read_endpoint
+from cluster.api.engine.containers.events import emit_network
+from cluster.api.engine.containers.routes import POLL_S, find_container
 from cluster.api.http.lookup import find_network
 from cluster.api.http.request import Route, fresh_snapshot, read_body_untrusted
 from cluster.control.standalone import ConnectContainer, DisconnectContainer

@@ -2,7 +2,7 @@
 
 A standalone container is a task without a service. It is registered with the managers (see
 `control.standalone`), which give it addresses and DNS names in its networks. Its files and logs are
-kept until it is removed. `container_changes` starts it.
+kept until it is removed. The module `changes` starts it.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from cluster.api.docker_json.fields import Fields
 from cluster.api.docker_json.formats import check_dns_name, read_until_filter_untrusted
 from cluster.api.docker_json.request_keys import CONTAINER_CREATE
 from cluster.api.docker_json.run.settings import read_settings
-from cluster.api.docker_json.run_spec import read_run, run_warnings
+from cluster.api.docker_json.run.spec import read_run, run_warnings
 from cluster.api.docker_json.socket_warnings import socket_warnings
-from cluster.api.engine.containers import (
+from cluster.api.engine.containers.routes import (
     POLL_S,
     local_task,
     remove_container,
