@@ -87,9 +87,10 @@ def _file_options(function: _Function) -> _Function:
     "HIVEWIRE_BUILDER, then to the first one that is installed.",
 )
 @click.option(
-    "--no-build",
-    is_flag=True,
-    help="Do not build images. Use the last upload of each, or its registry.",
+    "--build/--no-build",
+    default=None,
+    help="--build lets a build replace an image that a service runs from a registry. --no-build "
+    "builds nothing, and uses the last upload of each image, or its registry.",
 )
 @click.option(
     "--resolve-image",
@@ -117,7 +118,7 @@ def deploy(
     prune: bool,
     dry_run: bool,
     builder: str,
-    no_build: bool,
+    build: bool | None,
     resolve_image: str,
     with_registry_auth: bool,
     detach: bool,
@@ -146,11 +147,13 @@ def deploy(
         )
     images = ImageResolver(client(), resolve_image, has_login=with_registry_auth)
     builds = None
-    if no_build:
+    if build is False:
         images.built = dict.fromkeys(images_to_keep(client(), desired), "")
     elif desired.builds:
-        builds = StackBuild(client(), desired, project.variables, builder)
-        images.built = {build.image: "" for build in desired.builds}
+        builds = StackBuild(
+            client(), desired, project.variables, builder, may_replace_pulled=bool(build)
+        )
+        images.built = {it.image: "" for it in desired.builds}
     deployment = Deployment(client(), desired, images, is_pruned=prune)
     deployment.plan()
     if dry_run:

@@ -7,4 +7,6 @@ Modules:
     hostnames: Checks that the services of one stack can share their HTTPS hostnames (pure).
     images: Resolves the image tags of services to digests, and reads registry credentials.
     progress: Waits for a stack's services to converge, and explains failures.
+    running_images: Compares the images that a stack builds with those that the cluster's services
+        run.
 """

@@ -12,9 +12,10 @@ from pathlib import Path
 
 from cluster.cli.stack.builders import find_builder
 from cluster.cli.stack.deploy import relative_location
+from cluster.cli.stack.running_images import ImageUse, image_uses, stable_digest
 from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.progress import POLL_PERIOD_S
-from cluster.cli.upload import upload_images
+from cluster.cli.upload import Uploaded, upload_images
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
@@ -35,7 +36,13 @@ class StackBuild:
     """The builds of one `stack deploy`."""
 
     def __init__(
-        self, daemon: Client, stack: Stack, variables: Mapping[str, str], builder: str
+        self,
+        daemon: Client,
+        stack: Stack,
+        variables: Mapping[str, str],
+        builder: str,
+        *,
+        may_replace_pulled: bool,
     ) -> None:
         """Select the builder and the platforms, and check the inputs of every build.
 
@@ -44,11 +51,13 @@ class StackBuild:
             stack: A stack with at least one build.
             variables: The project's variables.
             builder: Value of `--builder`.
+            may_replace_pulled: Allow a build to take the name of a registry's image that is in use.
 
         Raises:
             CliError: If there is no builder, or a build cannot start. It lists all problems.
         """
         self._daemon = daemon
+        self._stack = stack.name
         self._builds = stack.builds
         self._variables = variables
         nodes = {
@@ -60,14 +69,31 @@ class StackBuild:
         self._own = nodes[daemon.get("/info").text("Swarm.NodeID")]
         self._builder = find_builder(builder, daemon.host)
         self._platforms: dict[str, str] = {}
+        services = daemon.get("/services").items()
         problems = Problems()
         for build in self._builds:
             problems.add(*self._builder.problems(build, variables))
             with problems.collect():
                 _check_names(build)
+                for use in image_uses(services, build):
+                    self._check_use(build, use, may_replace_pulled=may_replace_pulled)
                 self._platforms[build.image] = choose_platform(build, self._available, self._own)
         if problems.found:
             raise CliError("\n".join(map(relative_location, problems.found)))
+
+    def _check_use(self, build: Build, use: ImageUse, *, may_replace_pulled: bool) -> None:
+        name = use.image.partition("@")[0]
+        if not (use.is_uploaded or may_replace_pulled):
+            raise build.definition.error(
+                f"service {use.service} runs {name} from a registry. Pass --no-build to keep using "
+                "the registry, or --build to replace that image with your build"
+            )
+        if use.stack != self._stack:
+            echo(
+                f"warning: service {use.service} also uses the name {name}, and may get this build "
+                "when it is deployed again: give each stack its own `image`",
+                err=True,
+            )
 
     def lines(self) -> list[str]:
         """Describe the builds for a dry run, in the format of the other planned changes."""
@@ -91,8 +117,13 @@ class StackBuild:
                     echo(f"Uploading {build.image}")
                 names = [build.image, *build.tags]
                 (uploaded,) = upload_images(self._daemon, archive, names, quiet=quiet)
-                digests[build.image] = uploaded.digest
+                digests[build.image] = self._digest(build, uploaded)
         return digests
+
+    def _digest(self, build: Build, uploaded: Uploaded) -> str:
+        uses = image_uses(self._daemon.get("/services").items(), build)
+        own = [use for use in uses if use.stack == self._stack]
+        return stable_digest(self._daemon, own, uploaded.id, uploaded.digest)
 
     def _build(self, build: Build, directory: Path, *, quiet: bool) -> Path:
         platform = self._platforms[build.image]
