@@ -75,7 +75,7 @@ def test_failed_build_changes_nothing(site: Site, tmp_path: Path) -> None:
 
 def test_crashing_service_is_reported_with_inert_log_lines(site: Site) -> None:
     script = r'seq 30; printf "\033[31mno database\033]0;title\007\n" >&2; exit 3'
-    options = "--name crash --restart-delay 100ms --constraint node.hostname==w1"
+    options = "--name crash --restart-condition none --constraint node.hostname==w1"
     output = site.run(
         f"hivewire -H {HOST} service create {options} busybox sh -c '{script}'", status=1
     )

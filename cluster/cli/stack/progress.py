@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from cluster.cli.terminal.output import DrawBars, echo, progress_display
 from cluster.cli.terminal.progress import (
+    DEPENDENCY_WAIT_S,
     FAILED,
     FAILURES_MAX,
     MONITOR_S,
     POLL_PERIOD_S,
     ServiceProgress,
+    has_crashed,
     is_completion_expected,
     outdated_tasks,
     status_of,
@@ -59,6 +62,8 @@ class _Watch:
     error: str = ""
     """Most recent error of the service's tasks."""
     failed: set[str] = field(default_factory=set[str])
+    crashing_since: float | None = None
+    """When a task first crashed or, if that is later, when another service was last starting."""
     stuck_since: float | None = None
     waits_for: str = "waiting for a node"
     """Status to display while none of the service's tasks is starting."""
@@ -138,6 +143,7 @@ def _wait(
             if changed := [line for line in lines if line not in shown]:
                 echo("\n".join(changed))
             shown = lines
+        _excuse_crashes(watches.values(), now)
         broken = [watch for watch in watches.values() if _is_broken(watch, now)]
         if broken:
             raise CliError("\n".join(_report(daemon, watch, past) for watch in broken))
@@ -170,7 +176,10 @@ def _observe(
         )
         if service.text("UpdateStatus.State") == "updating":
             watch.waits_for = "updating"
-        _note_failures(service, watch, [task for task in own if task.text("ID") not in past])
+        new = [task for task in own if task.text("ID") not in past]
+        _note_failures(service, watch, new)
+        if watch.crashing_since is None and len(services) > 1 and any(map(has_crashed, new)):
+            watch.crashing_since = now
         waiting = [t.text("Status.Err") for t in own if t.text("Status.State") == "pending"]
         if status.is_converged or not any(waiting):
             watch.stuck_since = None
@@ -212,11 +221,23 @@ def _note_failures(service: JsonObject, watch: _Watch, tasks: list[JsonObject]) 
     watch.error = watch.status.failure or watch.error
 
 
+def _excuse_crashes(watches: Collection[_Watch], now: float) -> None:
+    """Restart the clock of crashing services while another service, such as a database, starts."""
+    # A job does not count, because it may itself wait forever for the crashing service.
+    if any(not (it.status.is_converged or it.status.is_job or it.failed) for it in watches):
+        for watch in watches:
+            if watch.crashing_since is not None:
+                watch.crashing_since = now
+
+
 def _is_broken(watch: _Watch, now: float) -> bool:
     if watch.is_stopped or watch.status.failure:
         return True
     is_stuck = watch.stuck_since is not None and now - watch.stuck_since >= STUCK_S
-    return not watch.status.is_converged and (is_stuck or len(watch.failed) >= FAILURES_MAX)
+    since = watch.crashing_since
+    may_recover = since is not None and now - since < DEPENDENCY_WAIT_S
+    is_looping = len(watch.failed) >= FAILURES_MAX and not may_recover
+    return not watch.status.is_converged and (is_stuck or is_looping)
 
 
 def _report(daemon: Client, watch: _Watch, past: frozenset[str]) -> str:

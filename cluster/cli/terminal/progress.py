@@ -25,10 +25,11 @@ SLOTS_SHOWN_MAX = 20
 """Limit on individually displayed tasks. Larger services show only the overall progress."""
 
 FAILURES_MAX = 3
-"""Number of failed tasks after which the CLI reports a service as failed.
+"""Number of failed tasks after which the CLI reports a service as failed."""
+DEPENDENCY_WAIT_S = 60.0
+"""Time for which a service may crash before it is reported as failed.
 
-It is more than 1 because a first task may fail only because a service that it depends on, such as a
-database, is still starting.
+Many programs exit until their database accepts connections, and rely on being restarted.
 """
 
 PERIOD_S_MIN = 60.0
@@ -115,6 +116,11 @@ def status_of(
     }
     desired = _desired_count(service, {*newest, *left})
     return ServiceProgress(running, desired, slots, is_job(service), failure)
+
+
+def has_crashed(task: JsonObject) -> bool:
+    """Return whether a task failed after its node accepted it, so that a retry may succeed."""
+    return task.text("Status.State") == "failed"
 
 
 def is_job(service: JsonObject) -> bool:
@@ -218,6 +224,7 @@ def _wait(
     shown = ""
     past: set[str] | None = None
     failures: dict[str, str] = {}
+    crashing_since: float | None = None
     while True:
         service = daemon.get(f"/services/{segment(service_id)}")
         own = {"service": [service_id]}
@@ -233,7 +240,11 @@ def _wait(
         failed = {t.text("ID"): _slot(t) for t in tasks if t.text("Status.State") in FAILED}
         past = set(failed) if past is None else past
         failures |= {task: slot for task, slot in failed.items() if task not in past}
-        if reason := _failure(service, status, stopped, failures):
+        new = (task for task in tasks if task.text("ID") in failures)
+        if crashing_since is None and any(map(has_crashed, new)):
+            crashing_since = now
+        may_recover = crashing_since is not None and now - crashing_since < DEPENDENCY_WAIT_S
+        if reason := _failure(service, status, stopped, {} if may_recover else failures):
             raise CliError("\n".join([reason, *failure_lines(daemon, service, FAILED, ())]))
         monitor_s = (
             0.0 if status.is_job else service.number("Spec.UpdateConfig.Monitor") / 1e9 or MONITOR_S
@@ -262,7 +273,7 @@ def _failure(
     is_looping = max(Counter(failures.values()).values(), default=0) >= FAILURES_MAX
     # A job and a limited restart policy end by themselves, and may still succeed.
     if is_looping and not (status.is_converged or status.is_job or _failures_max(service)):
-        return f"a task failed {FAILURES_MAX} times; the cluster keeps restarting it"
+        return "a task fails repeatedly; the cluster keeps restarting it"
     return ""
 
 

@@ -1,0 +1,95 @@
+"""A service that crashes until its database is up is not reported as failed too early."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+
+import pytest
+
+from cluster.cli.stack.progress import wait_until_up
+from cluster.cli.terminal.progress import wait_until_converged
+from cluster.client.api import Client
+from cluster.client.errors import CliError
+from cluster.client.json_object import JsonObject
+
+RESTART_DELAY_S = 5
+
+
+class Cluster(Client):
+    """Fake client in virtual time. `web` fails until `web_at`, and `db` is pulled until `db_at`."""
+
+    def __init__(self, web_at: float, db_at: float, failure: str) -> None:
+        super().__init__("unix:///none")
+        self.now = 0.0
+        self._web_at, self._db_at, self._failure = web_at, db_at, failure
+
+    def sleep(self, _duration_s: float) -> None:
+        self.now += 1
+
+    def get(
+        self,
+        path: str,
+        query: Mapping[str, object] | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> JsonObject:
+        del headers
+        services = [
+            {"ID": name, "Spec": {"Name": name, "Mode": {"Replicated": {"Replicas": 1}}}}
+            for name in ("web", "db")
+        ]
+        states = [self._failure] * int(min(self.now, self._web_at) // RESTART_DELAY_S)
+        tasks = [("web", it) for it in (*states, "running" if self.now >= self._web_at else "new")]
+        if "label" in str(query):
+            tasks.append(("db", "running" if self.now >= self._db_at else "preparing"))
+        listed = [
+            {
+                "ID": f"{name}{n}",
+                "ServiceID": name,
+                "Slot": 1,
+                "DesiredState": "running",
+                "Status": {"State": state},
+            }
+            for n, (name, state) in enumerate(tasks)
+        ]
+        responses = {"/services": services, "/services/web": services[0], "/tasks": listed}
+        return JsonObject(responses.get(path))
+
+
+def for_service(daemon: Client) -> None:
+    wait_until_converged(daemon, "web", quiet=True)
+
+
+def for_stack(daemon: Client) -> None:
+    wait_until_up(daemon, "shop", frozenset(), quiet=True)
+
+
+@pytest.mark.parametrize(
+    ("wait", "web_at", "db_at", "failure", "gives_up_at"),
+    [
+        (for_service, 40, 0, "failed", None),
+        (for_service, 999, 0, "failed", 65),
+        (for_service, 999, 0, "rejected", 15),
+        (for_stack, 140, 100, "failed", None),
+        (for_stack, 999, 100, "failed", 159),
+        (for_stack, 999, 100, "rejected", 15),
+    ],
+)
+def test_crashes_are_tolerated_for_a_limited_time(
+    *,
+    wait: Callable[[Client], None],
+    web_at: float,
+    db_at: float,
+    failure: str,
+    gives_up_at: float | None,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = Cluster(web_at, db_at, failure)
+    monkeypatch.setattr(time, "monotonic", lambda: cluster.now)
+    monkeypatch.setattr(time, "sleep", cluster.sleep)
+    if gives_up_at is None:
+        wait(cluster)
+        return
+    with pytest.raises(CliError, match="fail"):
+        wait(cluster)
+    assert cluster.now == gives_up_at
