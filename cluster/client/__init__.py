@@ -10,4 +10,5 @@ Modules:
     ssh_address: Parses `ssh://[USER@]HOST[:PORT][/SOCKET]`, the address syntax of Docker's clients
         (pure).
     ssh_tunnel: Connects to a remote daemon's Unix socket through the user's own `ssh` program.
+    termination: Lets a command clean up when it is terminated, or when its terminal is closed.
 """

@@ -25,6 +25,7 @@ from typing import IO
 
 from cluster.client.errors import DaemonUnreachableError
 from cluster.client.ssh_address import SshAddress
+from cluster.client.termination import call_before_termination
 from cluster.linux.default_paths import SYSTEM_API_SOCKET
 
 PROBE_TIMEOUT_S = 30.0
@@ -46,6 +47,7 @@ def shared_tunnel(address: SshAddress) -> SshTunnel:
     """Return this process's tunnel to an address. It is closed when the process exits."""
     tunnel = SshTunnel(address)
     atexit.register(tunnel.close)
+    call_before_termination(tunnel.close)
     return tunnel
 
 
@@ -90,8 +92,9 @@ class SshTunnel:
                 subprocess.run(cancel, capture_output=True, check=False)
             self._ssh.stdin.close()
             if self._sharing:
-                self._ssh.kill()
-                self._ssh.wait()
+                self._ssh.terminate()  # at a password prompt, it first restores the terminal
+                with suppress(subprocess.TimeoutExpired):
+                    self._ssh.wait(_EXIT_TIMEOUT_S)
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def _command(self, *options: str) -> list[str]:

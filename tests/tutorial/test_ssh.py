@@ -30,13 +30,18 @@ def web(site: Site) -> None:
 
 @contextmanager
 def running(site: Site, command: str) -> Generator[IO[str]]:
-    """Yield a command's output. Then kill it, and check that no SSH session remains."""
+    """Yield a command's output. Then kill it, and check that no SSH session or file remains."""
     with subprocess.Popen(command.split(), env=site.env, stdout=subprocess.PIPE, text=True) as it:
         assert it.stdout
         try:
             yield it.stdout
+            children = Path(f"/proc/{it.pid}/task/{it.pid}/children").read_text().split()
+            arguments = " ".join(Path(f"/proc/{pid}/cmdline").read_text() for pid in children)
+            directory = Path(re.findall(r"-L(\S+)/api:", arguments)[0])
+            assert directory.stat().st_mode & 0o777 == 0o700
         finally:
             it.terminate()
+    assert not directory.exists()
     sessions = "ss -Htn state established src :22; ss -Htn state established src :2222"
     wait_until("ssh has exited", lambda: not site.lab["m1"].run(sessions))
 

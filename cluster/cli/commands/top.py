@@ -10,7 +10,6 @@ import json
 import os
 import select
 import shutil
-import signal
 import sys
 import termios
 import threading
@@ -27,6 +26,7 @@ from cluster.cli.terminal.options import client
 from cluster.cli.terminal.output import is_terminal
 from cluster.client.api import Client
 from cluster.client.errors import CliError, DaemonUnreachableError
+from cluster.client.termination import unwind_on_termination
 from cluster.model.text import printable
 from cluster.model.units import human_duration
 
@@ -253,7 +253,7 @@ def _single_keys() -> Generator[int]:
     """Put the terminal in cbreak mode and yield the file descriptor of standard input."""
     keys = sys.stdin.fileno()
     settings = termios.tcgetattr(keys)
-    signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
+    unwind_on_termination()
     try:
         tty.setcbreak(keys)
         yield keys

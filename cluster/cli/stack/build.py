@@ -19,6 +19,7 @@ from cluster.cli.upload import Uploaded, upload_images
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
+from cluster.client.termination import unwind_on_termination
 from cluster.compose.build import Build
 from cluster.compose.fields import IMAGE_LABEL, STACK_LABEL
 from cluster.compose.stack import Stack
@@ -106,6 +107,7 @@ class StackBuild:
         Raises:
             CliError: If a build or an upload fails. No service has been changed.
         """
+        unwind_on_termination()  # stops the builder, and deletes the archives
         with tempfile.TemporaryDirectory(prefix="hivewire-build-") as scratch:
             archives = [
                 self._build(build, Path(tempfile.mkdtemp(dir=scratch)), quiet=quiet)
