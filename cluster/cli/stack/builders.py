@@ -82,7 +82,7 @@ class Builder:
             "file": (dockerfile,),
             "target": (build.target,),
             "network": ("" if build.network == "default" else build.network,),
-            "build-arg": build.args,
+            "build-arg": tuple(map(self._build_argument, build.args)),
             "label": build.labels,
             "build-context": build.additional_contexts,
             "ssh": build.ssh,
@@ -102,6 +102,11 @@ class Builder:
         if build.pull:
             command.append("--pull" if is_docker else "--pull-always")
         return [*command, build.context]
+
+    def _build_argument(self, item: str) -> str:
+        """Omit a value that the builder finds in its environment, since arguments are public."""
+        name, _, value = item.partition("=")
+        return name if self.environment.get(name) == value else item
 
     def build(
         self,

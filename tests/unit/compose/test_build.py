@@ -72,6 +72,12 @@ def test_build_secret_reaches_neither_arguments_nor_cluster() -> None:
     assert "hunter2" not in command
 
 
+def test_build_argument_from_the_environment_stays_out_of_the_process_list() -> None:
+    build = build_of("{args: [TOKEN, SET=2]}")
+    command = Builder("buildah", VARIABLES).arguments(build, "linux/arm64", Path("/t"))
+    assert {"--build-arg=TOKEN", "--build-arg=SET=2"} < set(command)
+
+
 def test_override_file_merges_short_and_list_forms() -> None:
     files = ("app", "{args: [A=1, B=1]}", "{args: {B: 2}}")
     (build,) = stack_of(*(f"services: {{web: {{build: {it}}}}}" for it in files)).builds
