@@ -10,8 +10,6 @@ from dataplane.ingress.connections import Connection
 from dataplane.ingress.routes import ProtocolMode
 
 FIRST_REQUEST_S_MAX = 30.0
-BYPASS_IDLE_S_MAX = 2.0
-"""Idle timeout after a response, for a connection that predates the routing of its hostname."""
 BODY_STALL_S_MAX = 50.0
 HTTP_IDLE_S_MAX = 3600.0
 STREAM_IDLE_S_MAX = 24 * 3600.0
@@ -34,23 +32,6 @@ def deadline(client: Connection, replica: Connection) -> float:
     if client.rewriter.is_in_body and replica.held is None:  # otherwise the replica is the slow one
         return active_at + BODY_STALL_S_MAX
     return active_at + HTTP_IDLE_S_MAX
-
-
-def bypasses_routing(client: Connection, replica: Connection, now: float) -> bool:
-    """Return whether an idle connection leads to one replica although HAProxy now has its hostname.
-
-    It must be closed, because its next request may belong to another service.
-    """
-    if client.target.route.mode is not ProtocolMode.HTTP or client.rewriter is None:
-        return False
-    current = client.table.find(client.server_name)
-    return (
-        current is not None
-        and current.route.mode is ProtocolMode.ROUTED
-        and not client.rewriter.is_upgraded
-        and client.held is None
-        and client.active_at <= replica.active_at <= now - BYPASS_IDLE_S_MAX
-    )
 
 
 def _has_started(client: Connection, replica: Connection) -> bool:

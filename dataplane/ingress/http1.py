@@ -2,7 +2,7 @@
 
 The proxy sets `X-Forwarded-For`, `-Proto`, `-Host`, `-Port` and `Forwarded`, and removes any that
 the client sent, including in trailers. Bodies and all other fields pass through unchanged. A
-request is rejected if its host belongs to a different service than the connection (RFC 9110, 7.4).
+request is rejected if its host differs from the connection's server name (RFC 9110, 7.4).
 
 Invariants: every request is rewritten before it reaches the replica. The output does not depend on
 how the input is fragmented. Requests with ambiguous framing are rejected, to prevent request
@@ -64,7 +64,7 @@ class MalformedRequestError(Exception):
 
 
 class MisdirectedRequestError(Exception):
-    """An HTTP request's host belongs to a different service than the one that TLS SNI selected."""
+    """An HTTP request's host differs from the connection's TLS server name (SNI)."""
 
 
 class _Stage(Enum):
@@ -84,7 +84,7 @@ class RequestRewriter:
 
     __slots__ = (
         "_empty_lines", "_fields", "_held", "_host", "_is_first", "_left", "_owns", "_stage",
-        "_status", "has_backlog", "needs_connection", "requests",
+        "_status", "has_backlog", "needs_connection", "outdated_at", "requests",
     )  # fmt: skip
 
     def __init__(self, client: str, port: int, owns: Callable[[str], bool]) -> None:
@@ -93,7 +93,7 @@ class RequestRewriter:
         Args:
             client: The client's IP address.
             port: The port that the client connected to.
-            owns: Returns whether a hostname (lowercase, without port) belongs to the service.
+            owns: Returns whether a hostname (lowercase, without port) may be requested.
         """
         self._owns = owns
         self._host = b""
@@ -116,6 +116,11 @@ class RequestRewriter:
         """The start of the response to an upgrade request, or None if none is expected."""
         self.needs_connection = False
         """Whether the next request needs a new replica connection; see `reconnected`."""
+        self.outdated_at: float | None = None
+        """Set it to make the next request need a new connection.
+
+        The value is for the caller: the monotonic time of the client's last input until then.
+        """
         self.requests = 0
 
     @property
@@ -153,8 +158,8 @@ class RequestRewriter:
 
         Raises:
             MalformedRequestError: If a request is invalid. The caller responds with 400 and closes.
-            MisdirectedRequestError: If a request is for another service's host. The caller responds
-                with 421 and closes.
+            MisdirectedRequestError: If a request is for another host. The caller responds with 421
+                and closes.
         """
         if self._held:
             data, self._held = self._held + data, b""
@@ -178,7 +183,7 @@ class RequestRewriter:
         A protocol upgrade request must be the first request on its replica connection, so it is
         held back until this is called.
         """
-        self.needs_connection, self._is_first = False, True
+        self.needs_connection, self._is_first, self.outdated_at = False, True, None
 
     def read_response(self, data: bytes) -> None:
         """Check the first bytes of a response for whether the replica accepted the upgrade."""
@@ -227,10 +232,10 @@ class RequestRewriter:
             self._host = host
         if found.lastindex:  # servers prefer the host of an absolute target (RFC 9112, 3.2.2)
             self._check_host(found["authority"])
+        if self.outdated_at is not None or (b"upgrade" in fields and not self._is_first):
+            self.needs_connection = True
+            return 0
         if b"upgrade" in fields:
-            if not self._is_first:
-                self.needs_connection = True
-                return 0
             self._status = b""
         self._expect_body(fields)
         self._is_first, self._empty_lines = False, 0

@@ -52,7 +52,7 @@ class Failure(StrEnum):
     """One client address had too many concurrent handshakes."""
     MALFORMED_REQUEST = "malformed_request"
     MISDIRECTED_REQUEST = "misdirected_request"
-    """The request's host does not belong to the service that SNI selected."""
+    """The request's host differs from the connection's server name (SNI)."""
     PASSED_OVER = "passed_over"
     """A replica refused the connection or timed out, so the next one was tried."""
     NO_REPLICA = "no_replica"

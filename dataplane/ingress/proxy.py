@@ -18,13 +18,13 @@ from dataplane.ingress.acceptor import Acceptor
 from dataplane.ingress.connections import EVENTS_MAX, IN, Connection, Connections, State
 from dataplane.ingress.connector import Connector
 from dataplane.ingress.datagrams import UdpRelay
-from dataplane.ingress.deadlines import bypasses_routing, deadline
+from dataplane.ingress.deadlines import deadline
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.relay import Relay
 from dataplane.ingress.responses import REQUEST_TIMEOUT
-from dataplane.ingress.routes import UDP, Credential, ProxyPort, TproxyConfig
+from dataplane.ingress.routes import UDP, Credential, ProtocolMode, ProxyPort, TproxyConfig
 from dataplane.ingress.scheduler import Scheduler
-from dataplane.ingress.table import RouteTable
+from dataplane.ingress.table import RouteTable, Target
 from dataplane.ingress.tls_contexts import TlsContexts
 
 ACCEPTS_MAX = 256
@@ -84,6 +84,8 @@ class Proxy:
         """Name and credential digest of each route."""
         self._restrictions: set[tuple[int, str, Access]] = set()
         """Port, name and access of each restricted route."""
+        self._routed: set[str] = set()
+        """Names of the routes that HAProxy serves."""
 
     @property
     def ports(self) -> frozenset[int]:
@@ -186,6 +188,10 @@ class Proxy:
         if not keeps_hostnames and route_credentials != self._route_credentials:
             self._route_credentials = route_credentials
             self._acceptor.close_unverified()
+        routed = {it.name for _, it in routes if it.mode is ProtocolMode.ROUTED}
+        if not keeps_hostnames and routed != self._routed:
+            self._routed = routed
+            self._move_to_haproxy()
 
     def set_handover(self, channel: socket.socket | None) -> None:
         """Take ownership of the channel to HAProxy, and close the previous one."""
@@ -247,13 +253,13 @@ class Proxy:
         """Close inactive connections and UDP flows. Call it every few seconds."""
         now, connections = monotonic(), self._connections
         self._datagrams.close_idle(now)
+        if self._routed:  # for clients that were still connecting during `apply`
+            self._move_to_haproxy()
         for client in list(connections.clients):
             if client.state is not State.OPEN or client.peer is None:
                 continue
             if deadline(client, client.peer) <= now:
                 client.target.failures[Failure.TOO_SLOW] += 1
-                connections.close(client)
-            elif bypasses_routing(client, client.peer, now):
                 connections.close(client)
         connections.release()
 
@@ -332,7 +338,18 @@ class Proxy:
         else:
             self._connections.close(connection)
 
+    def _move_to_haproxy(self) -> None:
+        """Send the next request of each earlier connection to HAProxy, if that has its hostname.
+
+        A client could otherwise evade the hostname's paths and rate limits indefinitely.
+        """
+        for client in self._connections.clients:
+            rewriter = client.rewriter
+            if rewriter is not None and rewriter.outdated_at is None and _routed_target(client):
+                rewriter.outdated_at = client.active_at
+
     def _reconnect(self, client: Connection) -> None:
+        client.target = _routed_target(client) or client.target
         if client.table.find(client.server_name) is client.target:
             self._connector.connect(client)
         else:  # the addresses of an obsolete route may belong to other tasks by now
@@ -357,6 +374,16 @@ class Proxy:
             del self._tables[port], self._ports[listener.fileno()]
             self._connections.epoll.unregister(listener.fileno())
             listener.close()
+
+
+def _routed_target(client: Connection) -> Target | None:
+    """Return the route through HAProxy that replaces a client's HTTP route and admits it."""
+    if client.target.route.mode is not ProtocolMode.HTTP:
+        return None
+    found = client.table.find(client.server_name)
+    if found is None or found.route.mode is not ProtocolMode.ROUTED:
+        return None
+    return found if client.is_admitted_by(found.route.access) else None
 
 
 def _is_wanted(listener: socket.socket, port: ProxyPort | None) -> bool:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import operator
 import socket
 import ssl
 import sys
@@ -77,9 +76,9 @@ class Relay:
             if client.tls is not None and client.tls.is_h2:
                 client.guard = TrailerGuard()
             else:
-                _add_rewriter(client, partial(operator.eq, client.server_name))
+                _add_rewriter(client)
         elif client.target.route.mode is ProtocolMode.HTTP and client.has_tls:
-            _add_rewriter(client, partial(client.table.is_same_service, client.server_name))
+            _add_rewriter(client)
         self._watch(replica, client)
         self._watch(client, replica)
         if client.rewriter is not None and client.rewriter.is_partial:
@@ -206,6 +205,9 @@ class Relay:
         if rewriter is not None and rewriter.has_backlog:
             self._scheduler.add(connection, IN)
         elif rewriter is not None and rewriter.needs_connection:
+            if rewriter.outdated_at is not None and (data or peer.active_at < rewriter.outdated_at):
+                self._connections.close(connection)  # it pipelines, and would miss a response
+                return
             self._connections.close_peer(connection)
             self._connect(connection)
         elif peer.rewriter is not None and peer.rewriter.awaits_response:
@@ -261,8 +263,9 @@ class Relay:
         )
 
 
-def _add_rewriter(client: Connection, owns: Callable[[str], bool]) -> None:
+def _add_rewriter(client: Connection) -> None:
     ends = client.ends
+    owns = partial(client.table.admits_host, client.server_name)
     client.rewriter = RequestRewriter(ends.client, ends.server_port, owns)
 
 

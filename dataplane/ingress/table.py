@@ -130,23 +130,12 @@ class RouteTable:
         targets = self._targets
         return targets.get(name) or targets.get("*." + name.partition(".")[2]) or targets.get("")
 
-    def is_same_service(self, server_name: str, host: str) -> bool:
-        """Return whether a request's HTTP `host` leads to the same service as the TLS server name.
+    def admits_host(self, server_name: str, host: str) -> bool:
+        """Return whether a request's HTTP `host` may be used on a connection with this TLS name.
 
-        That is the case if both names match the same route, or routes with the same backends and
-        certificate.
+        The two must be equal. A client without SNI may use any host of the default route.
         """
-        if host == server_name:
-            return True
-        one, other = self.find(server_name), self.find(host)
-        if one is None or other is None:
-            return False
-        return one is other or (
-            bool(one.route.backends)
-            and one.route.mode is not ProtocolMode.FORWARD  # all such routes have the same backends
-            and one.route.backends == other.route.backends
-            and one.route.credential == other.route.credential
-        )
+        return host == server_name if server_name else self.find(host) is self.find("")
 
     def stats(self, port: int) -> Iterator[RouteStats]:
         """Yield the counters of each route. Clients without a route count under the empty name."""

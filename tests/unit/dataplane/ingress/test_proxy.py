@@ -296,13 +296,13 @@ async def test_malformed_request_gets_400(site: Site) -> None:
     assert site.failures("app.test") == {"malformed_request": 1}
 
 
-async def test_request_is_rejected_when_host_belongs_to_another_service(site: Site) -> None:
+async def test_request_is_rejected_when_host_differs_from_the_server_name(site: Site) -> None:
     async with replica(answering("one")) as one:
         other = web(CLOSED_PORT, name="other.app.test")
         site.apply(web(one), web(one, name="*.app.test"), other, credentials=(APP,))
         for request, status in (
             (get("APP.test.:8443"), 200),
-            (get("www.app.test"), 200),
+            (get("www.app.test"), 421),
             (get("app.test", "https://app.test/x"), 200),
             (get("evil.example"), 421),
             (get("other.app.test"), 421),
@@ -316,7 +316,7 @@ async def test_request_is_rejected_when_host_belongs_to_another_service(site: Si
             assert await ask(client)
             writer.write(request)
             assert (await reader.readline()).startswith(b"HTTP/1.1 %d " % status), request
-    assert site.failures("app.test") == {"misdirected_request": 3, "malformed_request": 4}
+    assert site.failures("app.test") == {"misdirected_request": 4, "malformed_request": 4}
 
 
 async def test_key_and_certificate_are_accepted_in_one_pem_file(site: Site) -> None:

@@ -68,3 +68,26 @@ def test_foreign_host_is_rejected_after_a_drain(rig: SteppedProxy) -> None:
     client.send(REQUEST.replace(b"app", b"other"))
     assert b" 421 " in rig.receive(client)
     assert sum(route.connections for route in rig.proxy.stats()) == 1
+
+
+@pytest.mark.parametrize("is_answered", [True, False], ids=["busy", "pipelining"])
+def test_connection_leaves_its_replica_when_haproxy_takes_the_hostname(
+    rig: SteppedProxy, is_answered: bool
+) -> None:
+    client, task = rig.connect()
+    rig.transfer(task, client, b"an earlier response")
+    rig.transfer(client, task, REQUEST)
+    if is_answered:
+        rig.transfer(task, client, b"HTTP/1.1 204 No Content\r\n\r\n")
+    haproxy, channel = socket.socketpair()
+    rig.stack.enter_context(haproxy).setblocking(False)
+    rig.proxy.set_handover(channel)
+    rig.serve(ProtocolMode.ROUTED)
+    client.send(REQUEST)
+    assert rig.receive(task) == b""
+    if is_answered:
+        (descriptor,) = socket.recv_fds(haproxy, 1, 1)[1]
+        with socket.socket(fileno=descriptor) as routed:
+            assert b"GET / HTTP/1.1" in rig.receive(routed)
+    else:
+        assert rig.receive(client) == b""
