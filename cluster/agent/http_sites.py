@@ -47,13 +47,13 @@ def plan_sites(
     A path whose service has no replicas or is withheld keeps its rule. Its requests therefore get
     status 503, instead of reaching the service of a shorter prefix.
     """
-    routed = [(each.names, each.routing) for each in https if each.routing is not None]
+    routed = [(each, each.routing) for each in https if each.routing is not None]
     paths = [path for _, routing in routed for path in routing.paths]
     withheld = {path.service for path in paths if path.is_withheld}
     served = {service: it for service, it in replicas.items() if service not in withheld}
     upstreams = {it.service: _upstream(it, served.get(it.service, Replicas())) for it in paths}
     sites: dict[str, Site] = {}
-    for names, routing in routed:
+    for each, routing in routed:
         rules = tuple(
             PathRule(
                 path.prefix or "/",
@@ -64,8 +64,9 @@ def plan_sites(
             for path in routing.paths
         )
         hsts = None if routing.hsts_s is None else Hsts(routing.hsts_s)
-        for name in names:
-            sites.setdefault(name, Site(name, rules, hsts))
+        admission = " ".join((each.client_ca or "", *each.sources)).strip()
+        for name in each.names:
+            sites.setdefault(name, Site(name, rules, hsts, admission))
     return tuple(sites[name] for name in sorted(sites))
 
 

@@ -29,7 +29,7 @@ from dataplane.haproxy.generations import (
     start_generation,
 )
 from dataplane.haproxy.program import INSTALL_COMMAND, Program, find_haproxy
-from dataplane.haproxy.sites import Site, Upstream, upstreams_of
+from dataplane.haproxy.sites import Site, Upstream, during_change, served_services, upstreams_of
 from dataplane.haproxy.traffic import AccessPage, ServiceTraffic
 from dataplane.sidecar.controller import SidecarController
 from dataplane.sidecar.spawn import code_version, connect
@@ -80,6 +80,8 @@ class HaproxyController(SidecarController):
         self._run_directory, self._directory = directory, directory / DIRECTORY
         self._in_namespace = in_namespace
         self._sites: tuple[Site, ...] = ()
+        self._admitted: dict[str, Site] = {}
+        """The sites of the last change that reached both HAProxy and the proxy, by hostname."""
         self._channel: Channel | None = None
         self._current: Generation | None = None
         self._program: Program | None = None
@@ -105,17 +107,30 @@ class HaproxyController(SidecarController):
     async def applying(self, sites: Sequence[Site]) -> AsyncGenerator[None]:
         """Like `apply`, around a block that updates the HTTPS proxy.
 
-        New sites are served before the block, and removed ones until after it. An error is raised
-        only after the block, so that it does not affect other hostnames.
+        New sites are served before the block, and removed ones until after it. A service is served
+        only while the proxy has the restrictions that it needs (see `during_change`).
+
+        Raises:
+            OSError: If HAProxy cannot be started. This is raised after the block, so that other
+                hostnames are updated, unless the block could expose a service that HAProxy still
+                serves.
         """
+        pairs = [(self._admitted.get(site.hostname, site), site) for site in sites]
         hostnames = {site.hostname for site in sites}
-        removed = [site for site in self._sites if site.hostname not in hostnames]
-        is_done = False
-        with contextlib.suppress(OSError):
-            await self.apply([*removed, *sites])
-            is_done = not removed
+        interim = [site for site in self._sites if site.hostname not in hostnames]
+        interim += (during_change(old, new) for old, new in pairs)
+        try:
+            await self.apply(interim)
+        except OSError:
+            changed = ((old, new) for old, new in pairs if old.admission != new.admission)
+            if any(served_services(old) - served_services(new) for old, new in changed):
+                raise
+            yield
+            await self.apply(sites)
+            return
         yield
-        if not is_done:
+        self._admitted = {site.hostname: site for site in sites}
+        if interim != list(sites):
             await self.apply(sites)
 
     async def run(self) -> None:

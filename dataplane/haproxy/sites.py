@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from ipaddress import IPv4Address
 
@@ -119,6 +119,8 @@ class Site:
     rules: tuple[PathRule, ...]
     """In any order. The longest matching prefix wins, and a request without one gets status 404."""
     hsts: Hsts | None = None
+    admission: str = ""
+    """Identifies the client CA and source ranges that the HTTPS proxy enforces. Never rendered."""
 
     def __post_init__(self) -> None:
         _check_hostname(self.hostname.removeprefix("*."), self.hostname)
@@ -139,6 +141,27 @@ def upstreams_of(sites: Iterable[Site]) -> list[Upstream]:
     """Return the upstream of each service that the sites refer to, sorted by service ID."""
     found = {rule.upstream.service: rule.upstream for site in sites for rule in site.rules}
     return [found[service] for service in sorted(found)]
+
+
+def served_services(site: Site) -> set[str]:
+    """Return the IDs of the services whose replicas get requests for a site."""
+    return {rule.upstream.service for rule in site.rules if rule.upstream.backends}
+
+
+def during_change(old: Site, new: Site) -> Site:
+    """Return the site to serve while the HTTPS proxy may enforce the admission of either.
+
+    If the admission changes, a service that was not served before gets status 503, because it may
+    depend on the new restrictions.
+    """
+    if old.admission == new.admission:
+        return new
+    added = served_services(new) - served_services(old)
+    rules = (
+        replace(rule, upstream=Upstream("withheld")) if rule.upstream.service in added else rule
+        for rule in new.rules
+    )
+    return replace(new, rules=tuple(rules))
 
 
 def _check_hostname(name: str, shown: str) -> None:
