@@ -29,6 +29,14 @@ OLD_PROCESS_S_MAX = 24 * 3600
 """Time after a reload at which the replaced process closes its remaining connections."""
 RATE_LIMITED_CLIENTS_MAX = 100_000
 """Number of clients that a service's rate limit tracks. The least recent ones are forgotten."""
+BUSY_REQUESTS = 2000
+"""Number of open requests to one service above which `CLIENT_REQUESTS_MAX` applies."""
+CLIENT_REQUESTS_MAX = 200
+"""Number of HTTP/2 requests that one client may add to a busy service.
+
+Each holds buffers and a connection to a replica, and costs the client only a few bytes. HTTP/1.1
+needs a connection per request, which the HTTPS proxy limits.
+"""
 COMPRESSED_TYPES = (
     "text/html text/plain text/css text/csv text/javascript text/xml application/javascript "
     "application/json application/xml application/wasm image/svg+xml"
@@ -45,6 +53,7 @@ _REWRITE_BYTES = 2048
 _ACL_VALUES_MAX = 32
 """A configuration line may have 64 words."""
 _NONE = "-"
+_CLIENT = "var(sess.client),ipmask(32,64)"
 _LOOKUP = f"map_beg({Descriptor.MAP.path})"
 _SERVICE, _STRIPPED, _REDIRECT, _HSTS = (f"var(txn.rule),field({n},|)" for n in (1, 2, 3, 4))
 """The fields of a value in the routing map."""
@@ -183,9 +192,12 @@ _FRONTEND = rf"""frontend clients
   http-request set-src var(sess.client) if is_passed
   http-request allow if is_passed
 
+  http-request set-var(txn.method) method,bytes(0,32)
+  http-request set-var(txn.version) req.ver
   http-request set-var(txn.path) path
   http-request set-var(txn.rule) var(sess.site),concat(,txn.path,/),{_LOOKUP}
   http-request return status 400 if METH_CONNECT || !{{ req.fhdr_cnt(host) 1 }}
+  http-request return status 400 if {{ fc_http_major 2 }} !{{ url -m beg https:// / * }}
   acl is_own_host req.fhdr(host),strcmp(sess.name) 0
   acl is_own_host 'req.fhdr(host),lower,regsub("[.]?(:[0-9]*)?$",),strcmp(sess.name)' 0
   http-request return status 421 if !is_own_host || !{{ var(txn.rule) -m found }}
@@ -251,6 +263,9 @@ backend successor_h2
 
 backend unrouted
   http-request return status 404
+
+backend open_requests
+  stick-table type ipv6 size {RATE_LIMITED_CLIENTS_MAX} expire 1s store conn_cur
 """
 
 
@@ -265,12 +280,18 @@ def _backend(upstream: Upstream, rules: Sequence[PathRule]) -> Iterator[str]:
             f"stick-table type ipv6 size {RATE_LIMITED_CLIENTS_MAX} expire {2 * limit.period_s}s "
             f"store gpc0_rate({limit.period_s}s)"
         )
-        yield "http-request track-sc0 var(sess.client),ipmask(32,64)"
+        yield f"http-request track-sc0 {_CLIENT}"
         yield (
             f"http-request return status 429 hdr retry-after {limit.period_s} "
             f"if {{ sc0_gpc0_rate ge {limit.requests} }}"
         )
         yield "http-request sc-inc-gpc0(0)"  # rejected requests do not count
+    is_busy = f"{{ be_conn gt {BUSY_REQUESTS} }}"
+    yield f"http-request track-sc1 {_CLIENT} table open_requests if {is_busy} {{ fc_http_major 2 }}"
+    yield (
+        "http-request return status 429 hdr retry-after 1 "
+        f"if {{ sc1_conn_cur gt {CLIENT_REQUESTS_MAX} }}"
+    )
     yield from _path_rules(rules)
     yield f"http-request return {_unavailable('destination_unavailable')} if {{ nbsrv 0 }}"
     yield f"http-error {_unavailable('connection_refused')}"

@@ -22,12 +22,14 @@ from dataplane.haproxy.traffic import (
 )
 
 LOG_FORMAT = (
-    "%[var(txn.rule),field(1,|)] %ST %ts %Ta %Td %Ts.%ms %[var(sess.client)] %HM %HV %B %s "
-    "%[var(sess.name)] %[var(txn.path),field(1,;),json(ascii)]"
+    "%[var(txn.rule),field(1,|)] %ST %ts %Ta %Td %Ts.%ms %[var(sess.client)] "
+    "%[var(txn.method)] HTTP/%[var(txn.version)] %B %s %[var(sess.name)] "
+    "%[var(txn.path),field(1,;),json(ascii)]"
 )
 """Service, status, termination state, total and transfer time, then the fields of `AccessEntry`.
 
 No header is logged. Queries and path parameters are omitted, because they often hold credentials.
+HAProxy's own %HM and %HV are wrong for a request line of more than 1 KiB.
 """
 LINE_BYTES_MAX = 1024
 """HAProxy truncates longer lines. This is below PIPE_BUF, so lines of processes do not mix."""

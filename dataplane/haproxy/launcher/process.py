@@ -17,6 +17,9 @@ from dataplane.sidecar.server import prepare_process
 LOG_BYTES_MAX = 1024 * 1024
 DESCRIPTORS_MAX = 204_800
 """HAProxy derives its connection limit from this: two for each of the HTTPS proxy's clients."""
+MEMORY_RATIO_MAX = 0.25
+"""Share of the host's memory that one process may allocate, so that clients cannot starve tasks."""
+MEMORY_BYTES_MIN = 256 * 1024 * 1024
 
 
 def run(listening: socket.socket, arguments: Sequence[str]) -> None:
@@ -32,6 +35,10 @@ def run(listening: socket.socket, arguments: Sequence[str]) -> None:
     fcntl.lockf(Descriptor.LOCK, fcntl.LOCK_EX | fcntl.LOCK_NB)
     limit = min(DESCRIPTORS_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+    host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    memory_bytes = max(MEMORY_BYTES_MIN, int(host_bytes * MEMORY_RATIO_MAX))
+    with contextlib.suppress(ValueError):  # the limit is already lower
+        resource.setrlimit(resource.RLIMIT_DATA, (memory_bytes, memory_bytes))
     executable = os.open(program, os.O_PATH)
     can_change_root = prepare_exec(HAPROXY)
     # The kernel checks the signal against the user that sets the owner, so this comes second.

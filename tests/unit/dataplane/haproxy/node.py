@@ -21,7 +21,7 @@ from tests.unit.dataplane.ingress.authority import authority
 HOSTNAMES = ("app.test", "other.test", "*.wild.test")
 DATA, HEADERS, RST_STREAM, SETTINGS, GOAWAY = 0, 1, 3, 4, 7
 END_STREAM, END_HEADERS = 1, 4
-_INDEXED_STATUSES = {0x88: 200, 0x8C: 400, 0x8D: 404}
+_INDEXED_STATUSES = {0x88: 200, 0x8C: 400, 0x8D: 404, 0x8E: 500}
 Fields = Sequence[tuple[str, str]]
 
 
@@ -79,9 +79,11 @@ class Node:
         writer.write(h2_request(1, path, fields, host or name))
         return await h2_response(reader)
 
-    async def connect_http2(self, name: str = "app.test") -> proxy.Streams:
+    async def connect_http2(
+        self, name: str = "app.test", source: str = proxy.LOOPBACK
+    ) -> proxy.Streams:
         """Open an HTTP/2 connection."""
-        reader, writer = await self.front.connect(name, proxy.client_context(alpn=("h2",)))
+        reader, writer = await self.front.connect(name, proxy.client_context(alpn=("h2",)), source)
         writer.write(PREFACE + frame(SETTINGS, 0, 0))
         return reader, writer
 

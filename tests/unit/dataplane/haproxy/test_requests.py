@@ -17,6 +17,7 @@ import pytest
 
 from dataplane.access import Access
 from dataplane.affinity import bucket_of, bucket_table
+from dataplane.haproxy import config, controller
 from dataplane.haproxy.program import find_haproxy
 from dataplane.haproxy.sites import Affinity, Hsts, PathRule, RateLimit, Site, Upstream
 from dataplane.ingress.proxy_protocol import AddressPair, write_proxy_header
@@ -113,6 +114,12 @@ async def test_requests_follow_the_rules_of_their_own_hostname(
         assert (await ask("/only", name="a.wild.test")).status == 200
         assert (await ask("/only", name="a.wild.test", host="b.wild.test")).status == 421
         assert (await ask("/", name="a.wild.test")).status == 404
+    for scheme in ("http", "gopher"):
+        reader, writer = await node.connect_http2()
+        fields = [(":method", "GET"), (":scheme", scheme), (":authority", "app.test")]
+        block = header_block([*fields, (":path", "/")])
+        writer.write(frame(HEADERS, END_HEADERS | END_STREAM, 1, block))
+        assert (await h2_response(reader)).status == 400
     assert (await node.http1("https://other.test/")).status == 421
     assert (await node.http1("https://app.test/api/x")).body.startswith("api")
     assert "other.test" not in (await node.http2(fields=[("host", "other.test")])).body
@@ -303,7 +310,7 @@ async def test_requests_are_counted_and_logged_without_secrets(
     logged = Upstream("logged", replicas[:1], has_access_log=True)
     await node.apply(site_of(logged), site_of(Upstream("quiet"), "other.test"))
     secrets = [("Cookie", "a=secret"), ("Authorization", "secret"), ("Referer", "/?secret")]
-    await node.http1('/a"%0a;id=secret?secret', secrets)
+    await node.http1('/a"%0a;id=secret?' + "secret" * 500, secrets)
     await node.http2("/b/..?secret", secrets)
     await node.http2(name="other.test")
     while sum(sum(it.latency_counts) for it in await node.haproxy.traffic()) < 3:
@@ -321,3 +328,52 @@ async def test_requests_are_counted_and_logged_without_secrets(
     }
     assert not (await node.haproxy.access_log("logged", page.cursor)).entries
     assert not (await node.haproxy.access_log("quiet")).entries
+
+
+async def test_client_with_many_open_requests_is_limited_while_its_service_is_busy(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(config, "BUSY_REQUESTS", 4)
+    monkeypatch.setattr(config, "CLIENT_REQUESTS_MAX", 2)
+    arrived = asyncio.Semaphore(0)
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if b"/slow" in await reader.readuntil(b"\r\n\r\n"):
+            arrived.release()
+            await reader.read()
+        writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n")
+
+    async with replica(serve) as backend:
+        await node.apply(site_of(Upstream("web", (backend,))))
+        _, writer = await node.connect_http2()
+        for stream in range(1, 13, 2):
+            writer.write(h2_request(stream, "/slow"))
+            await arrived.acquire()
+        assert (await node.http2()).status == 429
+        reader, other = await node.connect_http2(source="127.0.0.9")
+        other.write(h2_request(1, "/"))
+        assert (await h2_response(reader)).status == 200
+        writer.close()
+        while (await node.http2()).status == 429:
+            await asyncio.sleep(0.01)
+
+
+async def test_service_is_not_served_before_the_proxy_has_its_restrictions(
+    node: Node, replicas: tuple[ProxyBackend, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    web = PathRule("/", Upstream("web", replicas[:1]))
+    admin = PathRule("/admin", Upstream("admin", replicas[2:]))
+    public, private = Site("app.test", (web,)), Site("app.test", (web, admin), admission="staff")
+    await node.apply(public)
+    async with node.haproxy.applying([private]):
+        assert [(await node.http2(it)).status for it in ("/", "/admin")] == [200, 503]
+    assert (await node.http2("/admin")).status == 200
+
+    def fail(*_: object) -> None:
+        raise OSError("out of memory")
+
+    monkeypatch.setattr(controller, "start_generation", fail)
+    for _ in range(2):
+        with pytest.raises(OSError, match="out of memory"):
+            async with node.haproxy.applying([public]):
+                pytest.fail("the proxy would admit everyone while HAProxy still serves /admin")
