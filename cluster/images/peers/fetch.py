@@ -7,10 +7,8 @@ which gives the digest and the size of every further blob. Each blob may come fr
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
 from collections.abc import AsyncIterator, Sequence
-from pathlib import Path
 from typing import Protocol
 
 from cluster.aio.task_group import TaskGroup, causes
@@ -26,6 +24,7 @@ from cluster.images.manifest import (
     read_manifest_untrusted,
     read_platform_manifests_untrusted,
 )
+from cluster.images.peers.holdings import remove_if_corrupt
 from cluster.images.peers.pace import Download, Pace, paced
 from cluster.images.reference import Reference
 from cluster.images.staging import Staging
@@ -94,7 +93,7 @@ class PeerFetcher:
                     return found  # another task has fetched it
                 async with self._fetches, store.staging.temporary() as staging:
                     blobs = _ImageDownload(store, staging, self._peers, name.digest, on_progress)
-                    manifest = await blobs.stage_image(self._architecture)
+                    manifest = await blobs.stage_image(self._architecture, is_repair=is_repair)
                     if blobs.has_received or not (store.local(name) and store.find(str(name))):
                         image = NewImage(manifest, (name,), is_local)
                         await add_images(store, staging, [image], on_progress)
@@ -127,21 +126,24 @@ class _ImageDownload:
         self.has_received = False
         self.received_bytes = 0
 
-    async def stage_image(self, architecture: str) -> str:
+    async def stage_image(self, architecture: str, *, is_repair: bool) -> str:
         """Stage all blobs, and return the digest of the manifest for `architecture`."""
         manifest = self._image
         listed = read_platform_manifests_untrusted(await self._document(manifest), architecture)
         if listed is not None:
             manifest = await self._first_available(listed)
-        await self._stage_blobs(await self._document(manifest))
+        await self._stage_blobs(await self._document(manifest), is_repair=is_repair)
         if listed is not None:  # so that this node can pass the image on
             self._staging.publish(self._image)
         return manifest
 
-    async def _stage_blobs(self, document: bytes) -> None:
+    async def _stage_blobs(self, document: bytes, *, is_repair: bool) -> None:
         """Stage the configuration and the layers of a manifest."""
         manifest, sizes = read_manifest_untrusted(document), read_blob_sizes_untrusted(document)
         diff_ids = read_description_untrusted(await self._document(manifest.config)).diff_ids
+        # A task does not read the archives of unpacked layers, so it need not wait for their check.
+        pairs = () if is_repair else zip(chains(diff_ids), manifest.layers, strict=False)
+        unpacked = {blob for name, blob in pairs if self._store.layers.is_verified(name, blob)}
         staged = asyncio.Semaphore(0)
         try:
             async with TaskGroup() as group:
@@ -150,7 +152,8 @@ class _ImageDownload:
                     layers = list(map(LayerSource, manifest.layers, paths, diff_ids))
                     group.create_task(_unpack_early(self._store, layers, staged))
                 for blob in manifest.layers:
-                    await self._stage(blob, sizes[blob])
+                    if not (blob in unpacked and self._staging.reuse(blob)):
+                        await self._stage(blob, sizes[blob])
                     staged.release()
         except ExceptionGroup as errors:
             raise causes(errors)[0] from None
@@ -174,11 +177,9 @@ class _ImageDownload:
 
     async def _stage(self, blob: str, size_bytes_max: int) -> None:
         if self._staging.reuse(blob):
-            if await asyncio.to_thread(_digest_of, self._staging.path(blob)) == blob:
+            if not await asyncio.to_thread(remove_if_corrupt, self._store, blob):
                 return
-            logger.warning("stored blob is corrupt, fetching it again: blob=%s", blob)
             self._staging.path(blob).unlink()
-            self._store.blob(blob).unlink(missing_ok=True)
         attempts = await self._load_attempts()
         failed: set[NodeId] = set()
         reason = "no other node that may have it is ready"
@@ -232,8 +233,3 @@ async def _unpack_early(
         for number, layer in enumerate(layers):
             await staged.acquire()
             await store.layers.add(names[number], names[:number][::-1], layer)
-
-
-def _digest_of(path: Path) -> str:
-    with path.open("rb") as file:
-        return f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}"

@@ -12,22 +12,26 @@ import logging
 from collections.abc import Collection
 from pathlib import Path
 
+from cluster.aio.fault_barrier import FaultBarrier
 from cluster.aio.task_group import TaskGroup
 from cluster.images.image import ImageError
 from cluster.images.peers.fetch import PeerFetcher
-from cluster.images.peers.holdings import complete_images
+from cluster.images.peers.holdings import blobs_of_images, complete_images, remove_if_corrupt
 from cluster.images.reference import parse_reference
-from cluster.images.store import ImageStore
+from cluster.images.store import PULLS_MAX, ImageStore
 from cluster.model.ids import NodeId
+from cluster.model.local_image import digest_of
 
 logger = logging.getLogger(__name__)
 
 RETRY_S_MIN, RETRY_S_MAX = 1.0, 30.0
 """Bounds of the delay after a failed fetch, which doubles with each failure."""
 CHECK_S = 30.0
-"""Interval between checks that a copy's files exist."""
-VERIFY_S = 3600.0
-"""Interval between checks of a copy's content, which read all its blobs."""
+"""Interval between checks that the files of all copies exist."""
+FIRST_VERIFY_S, VERIFY_S = 600.0, 86400.0
+"""Time until the first check of the copies' content, which reads all blobs, and between checks."""
+FETCHES_MAX = PULLS_MAX - 1
+"""Maximum concurrent fetches of copies. One slot remains for tasks, which are more urgent."""
 
 
 class CopyKeeper:
@@ -40,7 +44,10 @@ class CopyKeeper:
         self._node = node
         self._record = record
         self._assigned: frozenset[str] | None = None
+        self._protected: frozenset[str] | None = None
         self._changed = asyncio.Event()
+        self._slots = asyncio.Semaphore(FETCHES_MAX)
+        self._barrier = FaultBarrier("image copies")
 
     def assign(self, images: Collection[str]) -> None:
         """Set the references of all images to keep."""
@@ -50,42 +57,66 @@ class CopyKeeper:
 
     async def run(self) -> None:
         """Keep the assigned copies until canceled."""
-        keeping: dict[str, asyncio.Task[None]] = {}
+        fetching: dict[str, asyncio.Task[None]] = {}
         async with TaskGroup() as group:
+            group.create_task(self._verify_periodically())
             while True:
-                await self._changed.wait()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(
+                        CHECK_S if self._assigned or self._protected else None
+                    ):
+                        await self._changed.wait()
                 self._changed.clear()
                 assigned = self._assigned or frozenset()
+                for image, task in list(fetching.items()):
+                    if task.done() or image not in assigned:
+                        fetching.pop(image).cancel()
+                with self._barrier("protection"):
+                    await asyncio.to_thread(self._protect, assigned)
+                with self._barrier("check"):
+                    for image in await asyncio.to_thread(self._missing, assigned - fetching.keys()):
+                        fetching[image] = group.create_task(self._fetch(image))
+
+    def _protect(self, images: frozenset[str]) -> None:
+        if images != self._protected:
+            self._store.copies.set(self._node, self._record, sorted(images))
+            self._protected = images
+
+    def _missing(self, images: Collection[str]) -> list[str]:
+        """Return the images that are incomplete, or not stored as local images under that name."""
+        store, complete = self._store, complete_images(self._store, set(map(digest_of, images)))
+        return [
+            it
+            for it in images
+            if not (
+                digest_of(it) in complete and store.local(parse_reference(it)) and store.find(it)
+            )
+        ]
+
+    async def _fetch(self, image: str) -> None:
+        retry_s = RETRY_S_MIN
+        while True:
+            with self._barrier(image):
                 try:
-                    await asyncio.to_thread(
-                        self._store.copies.set, self._node, self._record, sorted(assigned)
+                    async with self._slots:
+                        name = parse_reference(image)
+                        await self._fetcher.fetch(name, is_local=True, is_repair=True)
+                except ImageError as error:
+                    logger.warning(
+                        "failed to copy image, will retry: image=%s error=%s", image, error
                     )
-                except OSError as error:
-                    logger.warning("failed to protect image copies, will retry: error=%s", error)
-                    await asyncio.sleep(RETRY_S_MAX)
-                    self._changed.set()
-                for image in keeping.keys() - assigned:
-                    keeping.pop(image).cancel()
-                for image in assigned - keeping.keys():
-                    keeping[image] = group.create_task(self._keep(image))
+                else:
+                    return
+            await asyncio.sleep(retry_s)
+            retry_s = min(2 * retry_s, RETRY_S_MAX)
 
-    async def _keep(self, image: str) -> None:
-        name, retry_s = parse_reference(image), RETRY_S_MIN
+    async def _verify_periodically(self) -> None:
+        """Read one blob at a time, and delete corrupt ones, which `run` then fetches again."""
+        await asyncio.sleep(FIRST_VERIFY_S)
         while True:
-            try:
-                await self._fetcher.fetch(name, is_local=True, is_repair=True)
-            except ImageError as error:
-                logger.warning("failed to copy image, will retry: image=%s error=%s", image, error)
-                await asyncio.sleep(retry_s)
-                retry_s = min(2 * retry_s, RETRY_S_MAX)
-                continue
-            retry_s = RETRY_S_MIN
-            with contextlib.suppress(TimeoutError, OSError):
-                async with asyncio.timeout(VERIFY_S):
-                    await self._wait_until_incomplete(name.digest)
-
-    async def _wait_until_incomplete(self, digest: str) -> None:
-        while True:
-            await asyncio.sleep(CHECK_S)
-            if not await asyncio.to_thread(complete_images, self._store, (digest,)):
-                return
+            with self._barrier("verification"):
+                images = set(map(digest_of, self._assigned or ()))
+                for blob in await asyncio.to_thread(blobs_of_images, self._store, images):
+                    with self._barrier(blob):
+                        await asyncio.to_thread(remove_if_corrupt, self._store, blob)
+            await asyncio.sleep(VERIFY_S)

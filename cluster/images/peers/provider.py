@@ -85,7 +85,8 @@ class ClusterImages:
         except ImageError as error:
             raise ImageError(
                 f"failed to fetch image {name.tagged.familiar()}, which is in no registry: "
-                f"{error}. Start a node that has a copy, or load the image again on a manager"
+                f"{error}. Start a node that has a copy, or load the image again on a manager and "
+                "deploy it"
             ) from error
 
     async def _pull_or_fetch(self, name: Reference, auth: str, on_progress: OnProgress) -> _Outcome:

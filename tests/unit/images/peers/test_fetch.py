@@ -22,16 +22,16 @@ from cluster.images.manifest import (
     read_blob_sizes_untrusted,
     read_platform_manifests_untrusted,
 )
-from cluster.images.peers import fetch, provider
+from cluster.images.peers import fetch, keeper, provider
 from cluster.images.peers.fetch import PeerFetcher
 from cluster.images.peers.holdings import complete_images, open_blob
 from cluster.images.peers.keeper import CopyKeeper
 from cluster.images.peers.pace import Pace
 from cluster.images.peers.provider import ClusterImages
-from cluster.images.reference import parse_reference
+from cluster.images.reference import UNNAMED, parse_reference
 from cluster.images.registry import Registry as RegistryClient
 from cluster.images.skopeo import OnLine, SkopeoCall, SkopeoResult
-from cluster.images.store import ImageStore
+from cluster.images.store import PULLS_MAX, ImageStore
 from cluster.model.errors import ConflictError, NotFoundError
 from cluster.model.ids import NodeId
 from cluster.model.node import go_architecture
@@ -51,6 +51,8 @@ class Neighbors:
         self._store = store
         self._nodes = nodes or ("honest",)
         self.requests: list[tuple[str, str]] = []
+        self.stalled = set[str]()
+        self.errors: list[Exception] = []
 
     async def image_sources(self, image: str) -> Sequence[NodeId]:  # noqa: ARG002
         return list(map(NodeId, self._nodes))
@@ -60,7 +62,9 @@ class Neighbors:
         self, source: NodeId, image: str, blob: str
     ) -> AsyncGenerator[AsyncIterator[bytes]]:
         self.requests.append((source, blob))
-        if source == "silent":
+        if self.errors:
+            raise self.errors.pop()
+        if source == "silent" or blob in self.stalled:
             await asyncio.Event().wait()
         with open_blob(self._store, image, blob) as file:
             yield _chunks(source, file.read())
@@ -87,6 +91,16 @@ class Receiver:
     async def ensure(self, reference: str, *, is_local: bool = True) -> Image:
         images = ClusterImages(self.store, self.fetcher)
         return await images.ensure(reference, "", lambda _: None, is_local=is_local)
+
+    @asynccontextmanager
+    async def keeping(self, *images: str) -> AsyncGenerator[CopyKeeper]:
+        record = self.store.directory.with_name("copies.json")
+        copies = CopyKeeper(self.store, self.fetcher, NodeId("n1"), record)
+        copies.assign(images)
+        async with asyncio.TaskGroup() as group:
+            running = group.create_task(copies.run())
+            yield copies
+            running.cancel()
 
     async def _skopeo(self, call: SkopeoCall, on_line: OnLine, lock: int | None) -> SkopeoResult:
         del call, on_line, lock
@@ -194,11 +208,8 @@ async def test_assigned_copy_cannot_be_removed_until_it_is_released(
 ) -> None:
     entry = await add(image_store, text_layer("mine"))
     node = Receiver(tmp_path, Neighbors(image_store))
-    keeper = CopyKeeper(node.store, node.fetcher, NodeId("n1"), tmp_path / "copies.json")
     collector = GarbageCollector(node.store)
-    async with asyncio.TaskGroup() as group:
-        running = group.create_task(keeper.run())
-        keeper.assign([str(replace(NAME, digest=entry.digest))])
+    async with node.keeping(str(replace(NAME, digest=entry.digest))) as copies:
         await wait_until(lambda: node.store.find(entry.name) is not None, timeout_s=60)
         await node.fetcher.fetch(entry.reference, is_local=True)  # waits for the keeper's locks
         await node.store.tag(node.store.stored()[0], NAME)
@@ -212,10 +223,55 @@ async def test_assigned_copy_cannot_be_removed_until_it_is_released(
             collector.remove(entry.config, is_forced=True)
         assert complete_images(node.store, [entry.digest])
 
-        keeper.assign([])
+        copies.assign([])
         await wait_until(lambda: not node.store.copies.current())
-        running.cancel()
     assert collector.prune(lambda _: True).ids == (entry.config,)
+
+
+async def test_task_does_not_wait_behind_spare_copies(
+    image_store: ImageStore, tmp_path: Path
+) -> None:
+    entry = await add(image_store, text_layer("mine"))
+    peers = Neighbors(image_store)
+    node = Receiver(tmp_path, peers)
+    peers.stalled = {f"sha256:{number:064}" for number in range(PULLS_MAX)}
+    async with node.keeping(*(f"spare@{it}" for it in peers.stalled)):
+        await wait_until(lambda: bool(peers.requests))
+        await node.ensure(entry.name)
+        assert len([it for _, it in peers.requests if it in peers.stalled]) == PULLS_MAX - 1
+
+
+async def test_keeper_repairs_a_corrupt_copy_and_survives_any_error(
+    image_store: ImageStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("RETRY_S_MIN", "CHECK_S", "FIRST_VERIFY_S"):
+        monkeypatch.setattr(keeper, name, 0.01)
+    entry = await add(image_store, text_layer("mine"))
+    peers = Neighbors(image_store)
+    node = Receiver(tmp_path, peers)
+    await node.ensure(entry.name)
+    (blob,) = map(node.store.blob, image_store.manifest(entry.manifest).layers)
+    content = blob.read_bytes()
+    blob.write_bytes(b"rot")
+    peers.errors = [RuntimeError("unexpected")]
+    async with node.keeping(entry.name):
+        await wait_until(lambda: blob.exists() and blob.read_bytes() == content, timeout_s=60)
+
+
+async def test_image_of_a_service_by_id_stays_usable_when_it_gets_a_name(
+    image_store: ImageStore, tmp_path: Path
+) -> None:
+    entry = await add(image_store, text_layer("mine"))
+    by_id = str(replace(UNNAMED, digest=entry.digest))
+    node = Receiver(tmp_path, Neighbors(image_store))
+    await node.ensure(entry.name)
+    assert (await node.ensure(by_id)).id == entry.config
+
+    node.store.copies.set("n1", tmp_path / "copies.json", [by_id])
+    await add(node.store, text_layer("mine"))
+    await node.store.tag(node.store.stored()[0], parse_reference("other"))
+    GarbageCollector(node.store).remove(entry.config, is_forced=True)
+    assert complete_images(node.store, [entry.digest])
 
 
 _KEYS = st.sampled_from(["manifests", "platform", "os", "digest", "size", "config", "layers"])
