@@ -47,7 +47,8 @@ def decide(
             changes.append(SetImageCopies(digest, copies))
     for name, tag in snapshot.image_tags.items():
         owner = snapshot.nodes.get(tag.node)
-        if tag.digest not in used and (owner is None or owner.spec.role is not Role.MANAGER):
+        is_orphan = owner is None or owner.spec.role is not Role.MANAGER
+        if is_orphan and tag.digest and tag.digest not in used:
             changes.append(SetImageTag(name, None, replaces=tag.digest))
     return changes
 

@@ -12,7 +12,7 @@ from cluster.api.engine.images import emit_image_event, image_reference
 from cluster.api.engine.progress import Report, layer_message, stream_progress
 from cluster.api.http.request import Route
 from cluster.api.local_images.pinning import check_pullable
-from cluster.api.local_images.tags import sync_tags
+from cluster.api.local_images.tags import publish_pull
 from cluster.api.swarm.registries import api_error_for, registry_auth
 from cluster.images.image import ImageError, ImageNotFoundError, Progress
 from cluster.images.reference import Reference
@@ -72,7 +72,7 @@ class PullRoutes:
         except ImageError as failure:
             raise api_error_for(failure) from failure
         emit_image_event(self._backend, "pull", name.familiar(), name.familiar_name)
-        await sync_tags(self._backend)
+        await publish_pull(self._backend, name)
         is_new = before is None or before.digest != image.digest
         status = "Downloaded newer image" if is_new else "Image is up to date"
         report({"status": f"Digest: {image.digest}"})

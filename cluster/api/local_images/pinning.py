@@ -62,7 +62,7 @@ def check_pullable(backend: StoreAndLocal, name: Reference) -> None:
         raise ConflictError(
             f"image {name.familiar()} is in no registry: it was loaded on node "
             f"{node_name(owner) if owner else tag.node}. Use it in a service, or load it on this "
-            "node too. To replace it with a registry's image, pull it on that node"
+            "node too. To replace it with a registry's image, pull it on a manager that has the tag"
         )
 
 

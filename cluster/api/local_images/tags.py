@@ -72,6 +72,17 @@ def _tag_to_record(snapshot: Snapshot, name: str, tag: ImageTag) -> ImageTag:
     return recorded if is_kept else tag
 
 
+async def publish_pull(backend: StoreAndLocal, name: Reference) -> None:
+    """Make a loaded tag refer to its registry again, after it was pulled on this manager.
+
+    Raises:
+        UnavailableError: If the tag cannot be recorded.
+    """
+    recorded = backend.snapshot().image_tags.get(str(name))
+    if recorded is not None and recorded.digest:
+        await publish_tags(backend, [name])
+
+
 async def sync_tags(backend: StoreAndLocal) -> None:
     """Record new tags, and update those that this manager recorded. Failures are only logged."""
     node = _manager_id(backend)
@@ -109,7 +120,9 @@ def tag_changes(
     used = images_in_use(snapshot)
     for name, recorded in snapshot.image_tags.items():
         current = _tag_to_record(snapshot, name, stored[name]) if name in stored else None
-        is_kept = current is None and recorded.digest in used  # a redeploy must still resolve it
+        # A redeploy must still resolve a used tag. Without the record of a pulled tag, another
+        # manager would record an image that it loaded under that tag earlier.
+        is_kept = current is None and (recorded.digest in used or not recorded.digest)
         if recorded.node == node and current != recorded and not is_kept:
             yield SetImageTag(name, current, replaces=recorded.digest)
 

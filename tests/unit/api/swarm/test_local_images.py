@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from cluster.api.local_images.tags import tag_changes
+from cluster.control.image_copies import decide
 from cluster.model.ids import NodeId
 from cluster.model.local_image import ImageTag
 from cluster.model.service import Platform
@@ -77,6 +78,16 @@ async def test_older_tag_of_another_manager_does_not_replace_the_recorded_one(
     await backend.propose([SetImageTag(NAME, tag(NEW)), *stale])
     assert list(tag_changes(backend.snapshot(), other, {NAME: ImageTag(OLD, other)})) == []
     assert image_of(await deploy(api, "web:1")) == f"web:1@{NEW}"
+
+
+async def test_stale_tag_does_not_return_after_the_name_was_pulled(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    await backend.propose([SetImageTag(NAME, tag(""))])
+    # The pulled image has expired on its manager, which has also left the cluster.
+    assert list(tag_changes(backend.snapshot(), LOADER, {})) == []
+    assert decide(backend.snapshot(), {}, ()) == []
+    assert image_of(await deploy(api, "web:1")) == "web:1"
 
 
 async def test_local_image_is_rejected_during_an_upgrade(
