@@ -20,7 +20,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
 from ipaddress import ip_address
@@ -79,6 +79,7 @@ from cluster.dispatch.requests import (
 )
 from cluster.dispatch.reverse_tunnel import TunnelBroker
 from cluster.dispatch.sessions.server import SessionServer
+from cluster.dispatch.sessions.write_budget import WriteBudget
 from cluster.dispatch.splice import MESSAGE_BYTES_MAX, splice
 from cluster.images.manifest import is_digest
 from cluster.model.container import is_engine_socket
@@ -146,6 +147,8 @@ class Handlers:
     """The parts of the Engine API that workers may read."""
     serve_blob: Callable[[web.Request, NodeId], Awaitable[web.StreamResponse]]
     """Responds to a node's request for `IMAGE_BLOB_PATH`, after it has been authorized."""
+    image_budget: WriteBudget = field(default_factory=WriteBudget)
+    """Limits each node's rate of image requests, which cost a Raft read or a scan of a store."""
 
     def application(self) -> web.Application:
         """Return the aiohttp application that serves the control port."""
@@ -305,6 +308,7 @@ class Handlers:
     async def _image_assignee(self, request: web.Request) -> NodeId:
         """Return the calling node, or raise ForbiddenError unless it may fetch the image."""
         node, image = self.admission.member(self._identity(request)).id, request.match_info["image"]
+        await self.image_budget.spend(node, 0)
         if not self.has_caught_up() or not image_copies.is_assigned(
             self.replica.snapshot(), node, image
         ):
