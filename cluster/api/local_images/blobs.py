@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from typing import BinaryIO
 
 import msgspec
@@ -117,9 +117,11 @@ class BlobRelay:
 
     @asynccontextmanager
     async def read_blob(
-        self, source: NodeId, image: str, blob: str
+        self, source: NodeId, image: str, blob: str, *, is_audit: bool = False
     ) -> AsyncGenerator[AsyncIterator[bytes]]:
         """Yield the unverified chunks of a blob of the image `image` on the node `source`.
+
+        The leader's audit does not wait for other downloads, which could otherwise make it fail.
 
         Raises:
             ClusterError: If the source is unreachable or does not have the blob. The error may be
@@ -133,8 +135,9 @@ class BlobRelay:
         if source not in nodes:
             raise NotFoundError(f"node {source} not found")
         self._relays = {node: it for node, it in self._relays.items() if node in nodes}
+        slots = self._relays.setdefault(source, asyncio.Semaphore(RELAYS_PER_SOURCE_MAX))
         async with (
-            self._relays.setdefault(source, asyncio.Semaphore(RELAYS_PER_SOURCE_MAX)),
+            nullcontext() if is_audit else slots,
             NodeApi(self._backend, nodes[source]).request(
                 "GET", BLOB_PATH.format(image=image, blob=blob)
             ) as chunks,

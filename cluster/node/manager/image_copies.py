@@ -1,7 +1,8 @@
 """Checks the copies of local images, and has them replaced, while this manager is the leader.
 
 A manager's statement that it has an image is trusted. A worker's copy counts only after the leader
-has read it and verified its digests (an audit), which is repeated every `AUDIT_S`.
+has read it and verified its digests (an audit), which is repeated every `AUDIT_S`. Each check of
+a node repeats only one audit, so that new copies do not wait until all others have been read.
 
 The results are not replicated, apart from `ImageCopies.confirmed`. A new leader checks again.
 """
@@ -14,6 +15,7 @@ import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from cluster.aio.fault_barrier import FaultBarrier
 from cluster.aio.reconcile import reconcile
 from cluster.aio.task_group import TaskGroup, causes
 from cluster.api.backend.interfaces import StoreLocalAndRemote
@@ -42,12 +44,14 @@ CHECK_S = 10.0
 UNANSWERED_S = 60.0
 """Time after which the copies of a node that is up, but fails all checks, no longer count."""
 ARRIVAL_S = 300.0
-"""Time after which a copy that has not arrived is assigned to a further node."""
+"""Time after which missing copies are assigned to a further node, unless others keep arriving."""
 AVOID_S = 3600.0
 """Time for which other nodes are preferred after a copy was late or failed an audit."""
-AUDIT_S, AUDIT_RETRY_S = 3600.0, 30.0
+AUDIT_S, AUDIT_RETRY_S = 86400.0, 30.0
 """Time until a worker's blob is read again after an audit has passed, or has failed."""
 AUDIT_PACE = Pace(1 << 20, 15.0)
+CLAIM_BYTES_MAX = 1024
+"""Size limit of a node's response to a check, per image."""
 
 
 @dataclass(slots=True)
@@ -56,6 +60,8 @@ class _Progress:
 
     missing_since: float | None
     answered_at: float
+    has_arrived: bool
+    """Whether the copy was ever confirmed."""
     check_at: float = 0.0
     audit_not_before: float = 0.0
     is_stored: bool | None = None
@@ -74,6 +80,7 @@ class ImageCopyMonitor:
         self._audited_until: dict[tuple[str, NodeId], float] = {}
         """The time until which an audit is valid, by (blob, node). Images share most blobs."""
         self._checking: dict[NodeId, asyncio.Task[None]] = {}
+        self._barrier = FaultBarrier("image copies")
         self._settled: object = None
         """The inputs of the latest decision, if it needed no changes."""
 
@@ -113,7 +120,8 @@ class ImageCopyMonitor:
         """Update the records, and return the nodes to check now, each with all its images."""
         now = self._clock()
         self._copies = {
-            (digest, node): self._copies.get((digest, node)) or _Progress(now, now)
+            (digest, node): self._copies.get((digest, node))
+            or _Progress(None if node in copies.confirmed else now, now, node in copies.confirmed)
             for digest, copies in snapshot.image_copies.items()
             for node in copies.assigned
         }
@@ -133,25 +141,45 @@ class ImageCopyMonitor:
         }
 
     async def _check(self, node: Node, images: list[str]) -> None:
-        claimed = await self._claimed(node, images)
+        with self._barrier(node.id):
+            await self._check_claims(node, images, await self._claimed(node, images))
+
+    async def _check_claims(self, node: Node, images: list[str], claimed: set[str] | None) -> None:
+        may_repeat = True
         for digest in images:
             progress = self._copies.get((digest, node.id))
             if progress is None:
                 continue
             if claimed is not None:
                 progress.answered_at = self._clock()
-                progress.is_stored = digest in claimed and (
-                    node.spec.role is Role.MANAGER or await self._audit(node.id, digest, progress)
+                is_stored, is_new = digest in claimed, progress.missing_since is not None
+                is_trusted = (
+                    node.spec.role is Role.MANAGER or (digest, node.id) in self._audited_until
                 )
+                if is_stored and not is_trusted and (is_new or may_repeat):
+                    may_repeat &= is_new
+                    is_stored = await self._audit(node.id, digest, progress)
+                progress.is_stored = is_stored
             elif self._clock() > progress.answered_at + UNANSWERED_S:
                 progress.is_stored = False
             now = self._clock()
-            since = None if progress.is_stored else progress.missing_since or now
+            if progress.is_stored and not progress.has_arrived:
+                progress.has_arrived = True
+                self._extend_deadlines(node.id)
+            since = progress.missing_since
+            if progress.is_stored is not None:
+                since = None if progress.is_stored else since or now
             progress.missing_since = since
             # A new copy is checked often, so that a deployment does not wait longer than needed.
             progress.check_at = now + (
                 CHECK_S if since is None else min(CHECK_S, (now - since) / 5)
             )
+
+    def _extend_deadlines(self, node: NodeId) -> None:
+        """Give a node more time for its missing copies, which it fetches one after another."""
+        for (_, holder), progress in self._copies.items():
+            if holder == node and progress.missing_since is not None:
+                progress.missing_since = self._clock()
 
     async def _claimed(self, node: Node, images: list[str]) -> set[str] | None:
         """Return the images that a node claims to have, or None if it does not respond."""
@@ -161,7 +189,7 @@ class ImageCopyMonitor:
                 if node.id == self._backend.membership().node:
                     claimed = await asyncio.to_thread(complete_images, self._backend.images, images)
                 else:
-                    api = NodeApi(self._backend, node)
+                    api = NodeApi(self._backend, node, CLAIM_BYTES_MAX * len(images))
                     claimed = set((await api.call(CHECK_PATH, CopyCheck(images), CopyCheck)).images)
         except* (ClusterError, OSError) as errors:
             logger.debug("image check failed: node=%s error=%r", node.id, causes(errors)[0])
@@ -173,13 +201,12 @@ class ImageCopyMonitor:
             return False
         is_passed = False
         try:
-            if (image, node) not in self._audited_until:
-                manifest = await self._read(node, image, image, MANIFEST_BYTES_MAX)
-                for blob, size_bytes in read_blob_sizes_untrusted(manifest).items():
-                    if (blob, node) not in self._audited_until:
-                        await self._read(node, image, blob, size_bytes)
-                        self._audited_until[blob, node] = self._clock() + AUDIT_S
-                self._audited_until[image, node] = self._clock() + AUDIT_S
+            manifest = await self._read(node, image, image, MANIFEST_BYTES_MAX)
+            for blob, size_bytes in read_blob_sizes_untrusted(manifest).items():
+                if (blob, node) not in self._audited_until:
+                    await self._read(node, image, blob, size_bytes)
+                    self._audited_until[blob, node] = self._clock() + AUDIT_S
+            self._audited_until[image, node] = self._clock() + AUDIT_S
             is_passed = True
         except* (ClusterError, ImageError, OSError) as errors:
             logger.warning(
@@ -193,7 +220,9 @@ class ImageCopyMonitor:
     async def _read(self, node: NodeId, image: str, blob: str, size_bytes_max: int) -> bytes:
         """Verify a blob on a node, and return its content if it is the image's manifest."""
         content, digest, size_bytes = bytearray(), hashlib.sha256(), 0
-        async with paced(self._blobs.read_blob(node, image, blob), AUDIT_PACE) as chunks:
+        async with paced(
+            self._blobs.read_blob(node, image, blob, is_audit=True), AUDIT_PACE
+        ) as chunks:
             async for chunk in chunks:
                 size_bytes += len(chunk)
                 if size_bytes > size_bytes_max:
