@@ -21,6 +21,7 @@ import pytest
 from bench.orchestration import time_service
 from bench.reporting.output import print_line, ratio, value
 from bench.support.processes import pss
+from cluster.images.image import Image, OnProgress
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.images.store import ImageStore
 from cluster.local.lifecycle import start, stop
@@ -49,8 +50,25 @@ def main() -> None:
         _measure_replicas()
 
 
+class _PulledImages(ImageStore):
+    """The images of a runtime that has no other nodes."""
+
+    async def ensure(
+        self,
+        reference: str,
+        auth: str = "",
+        on_progress: OnProgress = lambda _: None,
+        *,
+        is_restart: bool = False,
+        is_local: bool = False,
+    ) -> Image:
+        """Return an image from the store or its registry."""
+        del is_local
+        return await super().ensure(reference, auth, on_progress, is_restart=is_restart)
+
+
 async def _measure_runtime(directory: Path) -> None:
-    images = ImageStore(directory / "images")
+    images = _PulledImages(directory / "images")
     runtime = SupervisedRuntime(directory / "tasks", images=images)
     image = f"{IMAGE}@{(await images.ensure(IMAGE)).digest}"  # pinned by digest, as managers do
     started: dict[str, list[float]] = {image: [], "host": []}
