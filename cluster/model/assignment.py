@@ -270,6 +270,8 @@ class ClusterInfo:
     ingress: Network | None = None
     """The ingress network. None if there is none, or if the manager runs release 0.2."""
     floating: tuple[FloatingInfo, ...] = ()
+    is_upgrading: bool = False
+    """Whether a node runs release 0.2. `NodeInfo.has_haproxy` may then be false despite HAProxy."""
 
     @property
     def ingress_mtu(self) -> int | None:

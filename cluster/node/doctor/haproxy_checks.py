@@ -27,7 +27,10 @@ def diagnose_haproxy(info: ClusterInfo) -> Iterator[Finding]:
         verdict, effect = Severity.WARNING, f"connections for {name} are forwarded to other nodes"
     else:
         verdict, effect = Severity.ERROR, f"{name} is not served"
+    if info.is_upgrading:
+        text = f"HAProxy is not in use yet, so {effect}: finish the upgrade"
+    else:
+        text = f"HAProxy is missing, so {effect}: run {INSTALL_COMMAND} on that node"
     for node in nodes:
         if not node.has_haproxy:
-            text = f"HAProxy is missing, so {effect}: run {INSTALL_COMMAND} on that node"
             yield Finding(node.hostname, CHECK, verdict, text)

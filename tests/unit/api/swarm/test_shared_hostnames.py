@@ -17,8 +17,10 @@ from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import FileId
 from cluster.model.service import UpdateState, UpdateStatus
 from cluster.node.doctor.haproxy_checks import diagnose_haproxy
+from cluster.node.member.http_routing import routing_stats
 from cluster.state.changes import PutNode, PutService, RollBackService
 from cluster.state.snapshot import Snapshot
+from dataplane.haproxy.controller import HaproxyStats
 from dataplane.ingress.routes import ProxyBackend
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, service_spec
@@ -215,6 +217,19 @@ async def test_deprecated_h2_label_is_served_without_haproxy(
     assert (found.speech, found.routing and found.routing.is_optional) == ("h2", True)
     (finding,) = diagnose_haproxy(cluster_info(backend.snapshot()))
     assert "relayed unchanged" in finding.text
+
+
+@pytest.mark.parametrize(("release", "is_missing"), [("0.2.0", False), ("0.3.0", True)])
+async def test_haproxy_is_not_reported_missing_during_an_upgrade(
+    api: Caller, backend: MemoryBackend, release: str, *, is_missing: bool
+) -> None:
+    await describe(backend, has_haproxy=False, engine_version=release)
+    await api.post("/services/create", web(speaks="h2"), 201)
+    info = cluster_info(backend.snapshot())
+    (finding,) = diagnose_haproxy(info)
+    assert ("apt install" in finding.text) is is_missing
+    assert ("finish the upgrade" in finding.text) is not is_missing
+    assert routing_stats(info, info.nodes[0].id, (), HaproxyStats()).lacks_haproxy is is_missing
 
 
 async def test_routing_is_rejected_during_an_upgrade(api: Caller, backend: MemoryBackend) -> None:
