@@ -59,8 +59,9 @@ from cluster.dispatch.requests import (
     decode_untrusted,
 )
 from cluster.dispatch.splice import MESSAGE_BYTES_MAX, splice
-from cluster.model.errors import UnavailableError
+from cluster.model.errors import FailedPreconditionError, InvalidArgumentError, UnavailableError
 from cluster.model.ids import NodeId
+from cluster.state.features import PREVIOUS_RELEASE
 
 _Response = TypeVar("_Response", bound=Body)
 LIVENESS_TIMEOUT_S = 2.0
@@ -71,6 +72,9 @@ A new TLS handshake for every report would account for most of an idle manager's
 """
 RAFT_JOIN_S = 30.0
 """Timeout for joining the Raft group, which includes replicating the log to the new manager."""
+
+_UNKNOWN_OPERATION = "malformed request: a call about no container"
+"""The response of a 0.2.0 manager to a `ContainerCall` whose field it does not know."""
 
 
 class ManagerClient:
@@ -192,26 +196,15 @@ class ManagerClient:
         Raises:
             ClusterError: If no manager responds, or the request is rejected.
         """
-        match request:
-            case CreateContainer():
-                body = ContainerCall(make=request)
-            case StartContainer():
-                body = ContainerCall(start=request)
-            case RemoveContainer():
-                body = ContainerCall(remove=request)
-            case AttachGuest():
-                body = ContainerCall(attach=request)
-            case ConnectContainer():
-                body = ContainerCall(connect=request)
-            case DisconnectContainer():
-                body = ContainerCall(disconnect=request)
-            case RunContainer():
-                body = ContainerCall(run=request)
-            case UpdateContainer():
-                body = ContainerCall(update=request)
-            case _:
-                assert_never(request)
-        await self._call_any(managers, CONTAINERS_PATH, body)
+        try:
+            await self._call_any(managers, CONTAINERS_PATH, _container_call(request))
+        except InvalidArgumentError as error:
+            if str(error) != _UNKNOWN_OPERATION:
+                raise
+            raise FailedPreconditionError(
+                f"a manager runs release {PREVIOUS_RELEASE}, which does not support this "
+                "operation: finish the upgrade first"
+            ) from None
 
     async def request_removal(
         self, managers: Sequence[ManagerAddress], removal: VolumeRemoval
@@ -314,3 +307,26 @@ def _decoded(manager: ManagerAddress, answer: bytes, kind: type[_Response]) -> _
         return decode_untrusted(answer, kind)
     except MalformedMessageError as error:
         raise UnavailableError(f"invalid response from manager {manager.node}") from error
+
+
+def _container_call(request: StandaloneRequest) -> ContainerCall:
+    match request:
+        case CreateContainer():
+            body = ContainerCall(make=request)
+        case StartContainer():
+            body = ContainerCall(start=request)
+        case RemoveContainer():
+            body = ContainerCall(remove=request)
+        case AttachGuest():
+            body = ContainerCall(attach=request)
+        case ConnectContainer():
+            body = ContainerCall(connect=request)
+        case DisconnectContainer():
+            body = ContainerCall(disconnect=request)
+        case RunContainer():
+            body = ContainerCall(run=request)
+        case UpdateContainer():
+            body = ContainerCall(update=request)
+        case _:
+            assert_never(request)
+    return body
