@@ -28,6 +28,7 @@ from cluster.model.network import NetworkSpec
 from cluster.model.node import NodeDescription, Role, node_name, runs_release
 from cluster.model.port_labels import FROM, split_port_label
 from cluster.model.service import Service, ServiceSpec, publishes_sctp
+from cluster.model.task import Task
 from cluster.state.snapshot import Snapshot
 
 PREVIOUS_RELEASE = "0.2"
@@ -68,7 +69,7 @@ def _label_features(spec: ServiceSpec) -> Iterator[str]:
 def _routing_features(spec: ServiceSpec) -> Iterator[str]:
     labels = (f"{HTTPS_LABEL}.{option}" for option in OPTIONS)
     yield from (f"label {label}" for label in labels if label in spec.labels)
-    if spec.https is not None and any(location.prefix for location in spec.https.locations):
+    if "/" in spec.labels.get(HTTPS_LABEL, ""):  # also the root path, which 0.2 cannot parse
         yield f"paths in label {HTTPS_LABEL}"
 
 
@@ -120,11 +121,16 @@ def features_in_use(snapshot: Snapshot) -> Iterator[str]:
         yield from network_features(network.spec)
         if network.has_anti_spoofing:
             yield f"anti-spoofing, which network {network.spec.name} has"
-    if any(task.guest is not None for task in snapshot.tasks.values()):
+    for task in snapshot.tasks.values():
+        yield from _task_features(task)
+
+
+def _task_features(task: Task) -> Iterator[str]:
+    if task.guest is not None:
         yield "network attachments"
-    if any(task.interfaces for task in snapshot.tasks.values()):
+    if task.interfaces:
         yield NETWORK_CONNECT
-    if any(it.container or it.status.run or it.is_run_requested for it in snapshot.tasks.values()):
+    if task.container or task.status.run or task.is_run_requested:
         yield CONTAINER_OPTIONS
 
 
