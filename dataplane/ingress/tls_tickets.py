@@ -3,7 +3,7 @@
 OpenSSL encrypts tickets with random keys that belong to one `SSL_CTX`, so a client could resume its
 session only in the process that created it. The `ssl` module cannot set these keys, so this module
 calls OpenSSL through ctypes. That depends on the layout of CPython's `SSLContext` object. On an
-interpreter whose layout is not known, every process keeps its random keys.
+interpreter whose layout or TLS library is not known, every process keeps its random keys.
 
 Source: SSL_CTX_set_tlsext_ticket_keys in OpenSSL's tls1.h; PySSLContext in CPython's `_ssl.c`.
 """
@@ -21,6 +21,8 @@ SECRET_BYTES = 32
 _KEYS_BYTES = 80
 """Size of the key's name, the HMAC key and the AES key together."""
 _SSL_CTRL_SET_TLSEXT_TICKET_KEYS = 59
+_OPENSSL_VERSION = 0
+"""Selects the text that `ssl.OPENSSL_VERSION` also has."""
 _PYTHON_MAX = (3, 14)
 """The last version known to store the `SSL_CTX` pointer directly after the object header."""
 
@@ -30,8 +32,15 @@ def _find_control() -> Callable[[int | None, int, int, bytes], int] | None:
     if sys.implementation.name != "cpython" or sys.version_info[:2] > _PYTHON_MAX:
         return None
     try:
-        control = ctypes.CDLL(getattr(_ssl, "__file__", None)).SSL_CTX_ctrl
+        library = ctypes.CDLL(getattr(_ssl, "__file__", None))
+        control, version = library.SSL_CTX_ctrl, library.OpenSSL_version
     except (OSError, AttributeError):  # OpenSSL is linked statically
+        return None
+    version.argtypes, version.restype = (ctypes.c_int,), ctypes.c_char_p
+    # With a static OpenSSL, the symbols may belong to another copy, whose SSL_CTX differs. Forks
+    # such as LibreSSL expect keys of another size.
+    found: bytes = version(_OPENSSL_VERSION)
+    if found != ssl.OPENSSL_VERSION.encode() or not found.startswith(b"OpenSSL "):
         return None
     control.argtypes = ctypes.c_void_p, ctypes.c_int, ctypes.c_long, ctypes.c_char_p
     control.restype = ctypes.c_long
