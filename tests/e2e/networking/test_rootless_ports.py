@@ -50,7 +50,7 @@ def node() -> Generator[tuple[int, Path]]:
     environment = {k: v for k, v in os.environ.items() if not k.startswith("XDG_")}
     isolate = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
     isolate += ["--map-root-user"] if os.geteuid() else []
-    daemon = [sys.executable, "-m", "cluster.cli.main", "daemon"]
+    daemon = [sys.executable, "-m", "cluster.cli.main", "daemon", "--proxy-processes-min=2"]
     host = subprocess.Popen(
         [*isolate, "sh", "-ec", _HOST, "sh", *daemon], env={**environment, "HOME": str(home)}
     )
@@ -126,4 +126,6 @@ def test_rootless_node_routes_paths(node: tuple[int, Path], tmp_path: Path) -> N
         return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
     lab.wait_until("the path is served", lambda: status("/api/x") == "2 200")
-    assert status("/other") == "2 404"
+    assert list(socket.parent.rglob("edge-1.sock")), "no worker process runs"
+    # Consecutive connections go to different processes.
+    assert [status(it) for it in ("/api", "/api", "/x", "/x")] == ["2 200"] * 2 + ["2 404"] * 2
