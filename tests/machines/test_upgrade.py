@@ -1,33 +1,30 @@
 """A cluster of the previous release is upgraded node by node under load, and no request fails.
 
-Three kinds of clients run throughout, with a new connection per request. They use every node's
-published port, an HTTPS hostname, and the service name from a task on every node. All networks are
-encrypted.
+Clients run throughout, with a new connection per request. From outside, they use every node's
+published port, an HTTPS hostname and an HTTP/2 hostname. A task on every node calls a service and a
+standalone container by name. All networks are encrypted.
 """
 
 from __future__ import annotations
 
 import base64
 import compileall
-import http.client
 import itertools
 import json
 import logging
 import os
+import shlex
 import signal
-import ssl
+import subprocess
 import sys
 import sysconfig
-import threading
 import venv
-from collections import Counter
-from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
+from click.testing import CliRunner, Result
 
 from cluster.cli.main import main
 from cluster.dispatch.legacy_logs import NOTICE
@@ -38,34 +35,61 @@ from cluster.model.errors import ClusterError
 from cluster.model.network import MTU_OPTION
 from cluster.model.version import VERSION
 from deploy.demo.api import Api
-from deploy.demo.traffic import HTTPS_HOSTNAME, PORT, fetch
+from deploy.demo.registry.packing import archive
+from deploy.demo.traffic import HTTPS_HOSTNAME, PORT
 from tests import previous_release
 from tests.e2e import lab
 from tests.e2e.networking.test_encryption import encrypted_ingress
-from tests.prerequisites import LOCAL_CLUSTER, TUN, requires
+from tests.image_archives import docker_entries, text_layer
+from tests.machines.upgrade_load import (
+    CALLER,
+    H2_HOSTNAME,
+    H2_SERVER,
+    Client,
+    clients,
+    load,
+    path_client,
+)
+from tests.prerequisites import LOCAL_CLUSTER, TUN, program, requires
 from tests.unit.dataplane.ingress.authority import authority
 
 logger = logging.getLogger(__name__)
-pytestmark = [requires(LOCAL_CLUSTER, TUN), pytest.mark.timeout(600)]
-PAUSE_S = 0.01
+pytestmark = [
+    requires(LOCAL_CLUSTER, TUN, program("haproxy"), program("skopeo")),
+    pytest.mark.timeout(600),
+]
 OLD_MTU = 1300
 """The MTU option as the previous release reads it: the MTU of the tasks."""
 PYTHON = (sys.executable, "-I", "-S")
 """The command with which tasks run Python."""
-CALLER = """
-import socket, time
-def call():
-    with socket.create_connection(("web", 80), 5) as connection:
-        connection.sendall(b"GET / HTTP/1.0\\r\\n\\r\\n")
-        assert b" 200 " in connection.recv(1000)
-while True:
-    try:
-        call()
-        print("<ok>", flush=True)
-    except Exception as error:
-        print("<failed>", repr(error), flush=True)
-    time.sleep(0.04)
+WHOAMI = (*PYTHON, whoami.__file__, "80")
+WEB_LABELS = {
+    "hivewire.https": HTTPS_HOSTNAME,
+    "hivewire.https.port": "80",
+    "hivewire.https.tls": "site",
+}
+STACK = """
+services:
+  idle:
+    image: host
+    command: sleep 600
+    environment: {B: "1", A: "2"}
+    labels: {team: shop}
+    hostname: idle
+    extra_hosts: ["b:192.0.2.2", "a:192.0.2.1"]
+    stop_grace_period: 3s
+    healthcheck: {test: "true", interval: 1h, start_period: 1m, start_interval: 1s}
+    volumes: ["data:/tmp/b", {type: tmpfs, target: /tmp/a}]
+    secrets: [site]
+    networks: [safe]
+    deploy:
+      restart_policy: {delay: 1s}
+      placement: {constraints: [node.role == manager, node.hostname != m1]}
+volumes: {data: {}}
+secrets: {site: {external: true}}
+networks: {safe: {external: true}}
 """
+UNSUPPORTED = "finish the upgrade first"
 
 
 @pytest.fixture
@@ -102,9 +126,13 @@ def test_rolling_upgrade_fails_no_request(installed: Path) -> None:
                 if name == "m2":
                     check_features_stay_available(lab.api_of(layout, name))
                     check_new_features_are_rejected(lab.api_of(layout, name))
+                if name in ("m2", "w1"):
+                    check_container_options_are_rejected(lab.api_of(layout, name))
+            redeploy(api)
+            add_path_service(layout, api)
         calls = api.call("GET", "/services/caller/logs?stdout=1").decode(errors="replace")
         logger.info("from outside: %s; from tasks: %d", dict(outcomes), calls.count("<ok>"))
-        assert outcomes.keys() == {"port", "https"}, outcomes
+        assert outcomes.keys() == {"port", "https", "h2"}, outcomes
         assert "<ok>" in calls
         assert [line for line in calls.splitlines() if "<failed>" in line] == []
         logs = "".join(layout.log(node).read_text() for node in layout.nodes)
@@ -113,13 +141,31 @@ def test_rolling_upgrade_fails_no_request(installed: Path) -> None:
         kept = {task for task, node in before.items() if f"node={node} state=DEAD" not in logs}
         logger.info("tasks of nodes that were back in time: %d of %d", len(kept), len(before))
         assert kept <= tasks(api).keys()
+        check_container_was_not_restarted(lab.api_of(layout, "w1"))
         assert json.loads(api.call("GET", "/swarm"))["Spec"]["IPv6Clients"] is False
         assert json.loads(api.call("GET", "/networks/safe"))["TaskMTU"] == OLD_MTU
 
 
 def tasks(api: Api) -> dict[str, str]:
     """Return the node of each running task."""
-    return {task.id: task.node for name in ("web", "caller") for task in api.running(name)}
+    names = ("web", "h2", "caller", "shop_idle")
+    return {task.id: task.node for name in names for task in api.running(name)}
+
+
+def check_container_was_not_restarted(api: Api) -> None:
+    assert json.loads(api.call("GET", "/containers/box/json"))["State"]["Running"]
+    assert api.call("GET", "/containers/box/logs?stdout=1").count(b"started") == 1
+
+
+def hivewire(api: Api, arguments: str) -> Result:
+    return CliRunner().invoke(main, ["-H", api.address, *arguments.split()])
+
+
+def deploy_stack(api: Api) -> None:
+    """Deploy a stack with the installed release's client."""
+    Path("stack.yml").write_text(STACK)
+    client = [sys.executable, "-m", "cluster.cli.main", "-H", api.address]
+    subprocess.run([*client, "stack", "deploy", "--detach", "-c", "stack.yml", "shop"], check=True)
 
 
 def versions(api: Api) -> dict[str, str]:
@@ -127,7 +173,7 @@ def versions(api: Api) -> dict[str, str]:
     return {each["Hostname"]: each["Engine"]["EngineVersion"] for each in described}
 
 
-def create(api: Api, name: str, command: list[str], **more: object) -> None:
+def create(api: Api, name: str, command: Sequence[str], **more: object) -> None:
     """Create a service with a task on every node."""
     task = {
         "ContainerSpec": {"Image": "host", "Command": command},
@@ -141,61 +187,31 @@ def create(api: Api, name: str, command: list[str], **more: object) -> None:
 def deploy(layout: Layout, api: Api) -> None:
     encrypted_ingress(api)
     options = {"encrypted": "", MTU_OPTION: str(OLD_MTU)}
-    network = {"Name": "safe", "Driver": "overlay", "Options": options}
-    api.call("POST", "/networks/create", network)
-    pair = authority().issue(HTTPS_HOSTNAME)
-    secret = {"Name": "site", "Data": base64.b64encode(pair.chain + pair.key).decode()}
-    api.call("POST", "/secrets/create", secret)
-    labels = {
-        "hivewire.https": HTTPS_HOSTNAME,
-        "hivewire.https.port": "80",
-        "hivewire.https.tls": "site",
-    }
+    network = {"Name": "safe", "Driver": "overlay", "Attachable": True, "Options": options}
+    subnets = {"Config": [{"Subnet": "10.77.0.0/24"}]}
+    api.call("POST", "/networks/create", {**network, "IPAM": subnets})
+    for name, hostname in (("site", HTTPS_HOSTNAME), ("h2", H2_HOSTNAME)):
+        pair = authority().issue(hostname)
+        secret = {"Name": name, "Data": base64.b64encode(pair.chain + pair.key).decode()}
+        api.call("POST", "/secrets/create", secret)
+    deploy_stack(api)
+    worker = lab.api_of(layout, "w1")
+    command = ["sh", "-c", f"echo started; exec {shlex.join(WHOAMI)}"]
+    box = {"Image": "host", "Cmd": command, "HostConfig": {"NetworkMode": "safe"}}
+    worker.call("POST", "/containers/create?name=box", box)
+    worker.call("POST", "/containers/box/start")
     ports = {"Ports": [{"TargetPort": 80, "PublishedPort": PORT}]}
-    create(api, "web", [*PYTHON, whoami.__file__, "80"], Labels=labels, EndpointSpec=ports)
+    create(api, "web", WHOAMI, Labels=WEB_LABELS, EndpointSpec=ports)
+    h2 = {"hivewire.https": H2_HOSTNAME, "hivewire.https.tls": "h2", "hivewire.https.speaks": "h2"}
+    create(api, "h2", [*PYTHON, "-c", H2_SERVER], Labels=WEB_LABELS | h2)
 
-    def reaches_all(client: Callable[[LocalNode], bytes], node: LocalNode) -> bool:
+    def reaches_all(client: Client, node: LocalNode) -> bool:
         return len({client(node) for _ in layout.nodes}) == len(layout.nodes)
 
     for client, node in itertools.product(clients(layout).values(), layout.nodes):
         lab.wait_until("every replica answers", partial(reaches_all, client, node))
     create(api, "caller", [*PYTHON, "-c", CALLER])
-
-
-def clients(layout: Layout) -> dict[str, Callable[[LocalNode], bytes]]:
-    tls = ssl.create_default_context(cadata=authority().pem.decode())
-    return {
-        "port": lambda node: fetch(layout, node, "", PORT),
-        "https": lambda node: fetch(layout, node, "", 443, tls),
-    }
-
-
-@contextmanager
-def load(layout: Layout) -> Generator[Counter[str]]:
-    """Send requests during the block; count successes by client and failures by message."""
-    stop_event, outcomes = threading.Event(), Counter[str]()
-
-    def send_requests(kind: str, client: Callable[[LocalNode], bytes]) -> None:
-        for node in itertools.cycle(layout.nodes):
-            if stop_event.wait(PAUSE_S):
-                return
-            try:
-                answer = client(node)
-            except (OSError, ClusterError, http.client.HTTPException) as error:
-                answer = repr(error).encode()
-            outcomes[kind if b'"task"' in answer else f"{kind} at {node.name}: {answer!r}"] += 1
-
-    threads = [
-        threading.Thread(target=send_requests, args=each) for each in clients(layout).items()
-    ]
-    for thread in threads:
-        thread.start()
-    try:
-        yield outcomes
-    finally:
-        stop_event.set()
-        for thread in threads:
-            thread.join()
+    lab.wait_until("the stack runs", lambda: api.running("shop_idle"))
 
 
 def upgrade(layout: Layout, name: str) -> None:
@@ -236,12 +252,15 @@ def check_logs(layout: Layout) -> None:
 def check_features_stay_available(api: Api) -> None:
     """Check that the previous release's features work while the managers' releases differ."""
     for arguments in ("swarm update --cert-renewal-grace 1h", "user add ann --role admin"):
-        result = CliRunner().invoke(main, ["-H", api.address, *arguments.split()])
+        result = hivewire(api, arguments)
         assert result.exit_code == 0, result.output
 
 
 def check_new_features_are_rejected(api: Api) -> None:
     """Check that an upgraded manager stores nothing that the previous release would misread."""
+    Path("image.tar").write_bytes(archive(docker_entries((["loaded:1"], [text_layer("a")]))))
+    loaded = hivewire(api, "image load --input image.tar")
+    assert loaded.exit_code == 0, loaded.output
     for arguments in (
         "network create --ipv6 new",
         "network create --subnet 10.8.0.0/24 --subnet 10.9.0.0/24 new",
@@ -252,6 +271,54 @@ def check_new_features_are_rejected(api: Api) -> None:
         "service update --detach --publish-add 81:81/sctp web",
         "swarm update --ipv6-clients",
         "address add 192.0.2.99",
+        f"service update --detach --label-add hivewire.https={HTTPS_HOSTNAME}/api web",
+        f"service update --detach --label-add hivewire.https={HTTPS_HOSTNAME}/ web",
+        "service update --detach --label-add hivewire.https.http2=true web",
+        "service update --detach --generic-resource-add gpu=1 web",
+        "service create --detach --name new loaded:1",
     ):
-        result = CliRunner().invoke(main, ["-H", api.address, *arguments.split()])
-        assert "finish the upgrade first" in result.output, arguments
+        assert UNSUPPORTED in hivewire(api, arguments).output, arguments
+
+
+def check_container_options_are_rejected(api: Api) -> None:
+    """Check the new options of containers. A worker may send its requests to either release."""
+    static = {"safe": {"IPAMConfig": {"IPv4Address": "10.77.0.200"}}}
+    for options in (
+        {"HostConfig": {"RestartPolicy": {"Name": "always"}}},
+        {"HostConfig": {"PortBindings": {"80/tcp": [{"HostPort": "8099"}]}}},
+        {"HostConfig": {"NetworkMode": "safe"}, "NetworkingConfig": {"EndpointsConfig": static}},
+    ):
+        with pytest.raises(ClusterError, match=UNSUPPORTED):
+            api.call("POST", "/containers/create", {"Image": "host", "Cmd": ["true"], **options})
+    api.call("POST", "/containers/create?name=once", {"Image": "host", "Cmd": ["true"]})
+    api.call("POST", "/containers/once/start")
+    api.call("POST", "/containers/once/wait")
+    for action in ("rename?name=other", "start"):
+        with pytest.raises(ClusterError, match=UNSUPPORTED):
+            api.call("POST", f"/containers/once/{action}")
+    api.call("DELETE", "/containers/once")
+
+
+def redeploy(api: Api) -> None:
+    """Send every spec again, unchanged, with the new release's client."""
+    deploy_stack(api)
+    for name in ("web", "h2", "caller"):
+        result = hivewire(api, f"service update --detach {name}")
+        assert result.exit_code == 0, result.output
+
+
+def add_path_service(layout: Layout, api: Api) -> None:
+    """Move a path of the live hostname to a new service, which hands the hostname to HAProxy."""
+
+    def all_have_haproxy() -> bool:  # they report it with their next heartbeat
+        return api.call("GET", "/nodes").count(b'"HAProxy":true') == len(layout.nodes)
+
+    lab.wait_until("all nodes report HAProxy", all_have_haproxy)
+    create(api, "api", WHOAMI, Labels=WEB_LABELS | {"hivewire.https": f"{HTTPS_HOSTNAME}/api"})
+
+    def is_served(path: str, service: bytes, node: LocalNode) -> bool:
+        return service in path_client(layout, path)(node)
+
+    for node in layout.nodes:
+        lab.wait_until("the path is routed", partial(is_served, "/api/x", b'"api.', node))
+        assert is_served("/other", b'"web.', node)
