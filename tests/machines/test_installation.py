@@ -24,6 +24,7 @@ from tests.unit.dataplane.ingress.authority import authority
 pytestmark = pytest.mark.timeout(600)
 PASSWORD = "it's a $ecret"  # noqa: S105
 WEB = "host python3 -m http.server 8000"
+DOCKER_PATHS = "/usr/lib/hivewire/docker-paths"
 FILE_SERVER = """
 import http.server, ssl
 server = http.server.HTTPServer(("127.0.0.1", 443), http.server.SimpleHTTPRequestHandler)
@@ -110,6 +111,7 @@ def test_machine_is_added_runs_tasks_and_is_removed(site: Site, manager: Host) -
         assert "already" in again
         assert "joined" not in again
 
+        new.run(f"rm -f /usr/bin/docker /usr/local/bin/docker; {DOCKER_PATHS} add-command")
         manager.run(f"hivewire machine rm deployer@{new.address}")
         assert "new" not in nodes(manager)
         assert manager.run("hivewire service ls --format {{.Replicas}}") == "2/2"
@@ -127,6 +129,7 @@ def test_docker_paths_are_provided_and_yield_to_docker(manager: Host) -> None:
     restart = "systemctl restart hivewire-docker"
     manager.run(f"rm -f /usr/bin/docker* /usr/sbin/dockerd /usr/local/*bin/docker*; {restart}")
     assert manager.run(ping) == "OK"
+    manager.run(f"test ! -e /usr/bin/docker; {DOCKER_PATHS} add-command; {restart}")
     # Like a real client, keep the input open until the response has arrived.
     request = r'<(exec 2>&-; printf "GET /_ping HTTP/1.0\r\n\r\n"; sleep 600)'
     assert "200 OK" in manager.run(f"bash -c 'ssh localhost docker system dial-stdio < {request}'")
@@ -139,7 +142,8 @@ def test_docker_paths_are_provided_and_yield_to_docker(manager: Host) -> None:
         stdin="Package: docker-test\nVersion: 1\nArchitecture: all\nDescription: x\n",
     )
     check = "test -S /run/docker.sock; test ! -L /run/docker.sock; grep -q real /usr/bin/docker"
-    manager.run(f"{check}; {restart}; {check}; hivewire node ls")
+    manager.run(f"{check}; {restart}; {DOCKER_PATHS} add-command; {DOCKER_PATHS} remove; {check}")
+    manager.run("hivewire node ls")
 
     manager.run("systemctl stop docker.socket; rm -f /run/docker.sock; dpkg -r docker-test")
     manager.run(f"{restart}; {ping}; systemctl stop hivewire-docker")
