@@ -15,6 +15,7 @@ import shlex
 import shutil
 import socket
 import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -110,7 +111,10 @@ class SshTunnel:
         self._is_forwarded = None
         self._sharing = [] if self._has_own_sharing() else ["-S", str(control)]
         master = ["-oControlMaster=yes", "-oControlPersist=no"] if self._sharing else []
-        command = [*self._command(*master, "-E", str(log), self._forward), "cat"]
+        # Ctrl-C also ends ssh. A request that cleans up afterward must not ask for a password.
+        is_exiting = isinstance(sys.exception(), KeyboardInterrupt | SystemExit)
+        batch = ["-oBatchMode=yes"] if is_exiting else []
+        command = [*self._command(*master, *batch, "-E", str(log), self._forward), "cat"]
         self._ssh = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
         while self._ssh.poll() is None:
             with suppress(OSError), self._connect_forwarded():
