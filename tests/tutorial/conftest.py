@@ -20,8 +20,11 @@ from tests.tutorial.site import Site, running_site
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Generator[Site]:
+def site(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Generator[Site]:
+    """Return a cluster with one worker, unless the test is parametrized with another number."""
     require(KERNEL_NETWORKING, LOOP_DEVICES, CGROUPS, CONTAINERS, IMAGES, DOCKER)
     require(*map(program, ("ssh", "sshd", "buildah")))
-    with running_site(tmp_path_factory.mktemp("workstation")) as made:
+    with running_site(tmp_path_factory.mktemp("workstation"), getattr(request, "param", 1)) as made:
         yield made

@@ -72,9 +72,9 @@ class Site:
 
 
 @contextmanager
-def running_site(directory: Path) -> Generator[Site]:
-    """Run a manager and two workers during the block. `directory` belongs to the workstation."""
-    with running_lab() as lab:
+def running_site(directory: Path, workers: int) -> Generator[Site]:
+    """Run a manager and its workers during the block. `directory` belongs to the workstation."""
+    with running_lab(workers=workers) as lab:
         manager = lab["m1"]
         run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", directory / "key")
         _install(manager, directory / "key")

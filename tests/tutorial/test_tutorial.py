@@ -8,6 +8,7 @@ import re
 import socket
 import ssl
 
+import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
@@ -37,6 +38,7 @@ def browse(site: Site, address: str) -> str:
     )
 
 
+@pytest.mark.parametrize("site", [2], indirect=True)
 def test_tutorial_works_from_source_code_to_https(site: Site) -> None:
     manager, entry = site.lab["m1"], site.lab["w2"].address
     with (
