@@ -46,6 +46,7 @@ _OPTIONS = (
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
 )
 """Socket options for listeners. Accepted sockets inherit them."""
+_REQUEST_MODES = frozenset({ProtocolMode.HTTP, ProtocolMode.ROUTED})
 
 
 class Proxy:
@@ -191,7 +192,7 @@ class Proxy:
         routed = {it.name for _, it in routes if it.mode is ProtocolMode.ROUTED}
         if not keeps_hostnames and routed != self._routed:
             self._routed = routed
-            self._move_to_haproxy()
+            self._move_connections()
 
     def set_handover(self, channel: socket.socket | None) -> None:
         """Take ownership of the channel to HAProxy, and close the previous one."""
@@ -254,7 +255,7 @@ class Proxy:
         now, connections = monotonic(), self._connections
         self._datagrams.close_idle(now)
         if self._routed:  # for clients that were still connecting during `apply`
-            self._move_to_haproxy()
+            self._move_connections()
         for client in list(connections.clients):
             if client.state is not State.OPEN or client.peer is None:
                 continue
@@ -338,18 +339,18 @@ class Proxy:
         else:
             self._connections.close(connection)
 
-    def _move_to_haproxy(self) -> None:
-        """Send the next request of each earlier connection to HAProxy, if that has its hostname.
+    def _move_connections(self) -> None:
+        """Make HTTP/1.1 connections follow their hostname to or from HAProxy, at the next request.
 
-        A client could otherwise evade the hostname's paths and rate limits indefinitely.
+        A client could otherwise evade the hostname's new paths and rate limits indefinitely.
         """
         for client in self._connections.clients:
             rewriter = client.rewriter
-            if rewriter is not None and rewriter.outdated_at is None and _routed_target(client):
+            if rewriter is not None and rewriter.outdated_at is None and _moved_target(client):
                 rewriter.outdated_at = client.active_at
 
     def _reconnect(self, client: Connection) -> None:
-        client.target = _routed_target(client) or client.target
+        client.target = _moved_target(client) or client.target
         if client.table.find(client.server_name) is client.target:
             self._connector.connect(client)
         else:  # the addresses of an obsolete route may belong to other tasks by now
@@ -376,14 +377,13 @@ class Proxy:
             listener.close()
 
 
-def _routed_target(client: Connection) -> Target | None:
-    """Return the route through HAProxy that replaces a client's HTTP route and admits it."""
-    if client.target.route.mode is not ProtocolMode.HTTP:
-        return None
+def _moved_target(client: Connection) -> Target | None:
+    """Return a client's new route, if its hostname has moved to or from HAProxy and admits it."""
     found = client.table.find(client.server_name)
-    if found is None or found.route.mode is not ProtocolMode.ROUTED:
+    if found is None or found is client.target:
         return None
-    return found if client.is_admitted_by(found.route.access) else None
+    has_moved = {found.route.mode, client.target.route.mode} == _REQUEST_MODES
+    return found if has_moved and client.is_admitted_by(found.route.access) else None
 
 
 def _is_wanted(listener: socket.socket, port: ProxyPort | None) -> bool:

@@ -71,7 +71,7 @@ def test_foreign_host_is_rejected_after_a_drain(rig: SteppedProxy) -> None:
 
 
 @pytest.mark.parametrize("is_answered", [True, False], ids=["busy", "pipelining"])
-def test_connection_leaves_its_replica_when_haproxy_takes_the_hostname(
+def test_connection_follows_its_hostname_to_haproxy_and_back(
     rig: SteppedProxy, is_answered: bool
 ) -> None:
     client, task = rig.connect()
@@ -89,5 +89,9 @@ def test_connection_leaves_its_replica_when_haproxy_takes_the_hostname(
         (descriptor,) = socket.recv_fds(haproxy, 1, 1)[1]
         with socket.socket(fileno=descriptor) as routed:
             assert b"GET / HTTP/1.1" in rig.receive(routed)
+            rig.transfer(routed, client, b"HTTP/1.1 204 No Content\r\n\r\n")
+            rig.serve(ProtocolMode.HTTP)
+            client.send(REQUEST)
+            assert b"GET / HTTP/1.1" in rig.receive(rig.accept())
     else:
         assert rig.receive(client) == b""
