@@ -140,6 +140,7 @@ global
   tune.bufsize {HEAD_BYTES_MAX + 2 * _REWRITE_BYTES}
   tune.maxrewrite {_REWRITE_BYTES}
   tune.http.maxhdr 256
+  h2-workaround-bogus-websocket-clients
 .if defined({ROOT_VARIABLE})
   chroot {Descriptor.ROOT.path}
 .endif
@@ -184,6 +185,9 @@ _FRONTEND = rf"""frontend clients
   tcp-request session set-var(sess.preserves) {_session(SessionField.PRESERVES_SOURCE)},add(0)
   tcp-request session set-var(sess.bucket) {_session(SessionField.BUCKET)},add(0)
   tcp-request session set-var(sess.for) {_session(SessionField.FORWARDED_FOR)}
+
+  # WebSockets over HTTP/2 are not offered: Chromium does not retry them after status 421.
+  http-request return status 400 if {{ fc_http_major 2 }} {{ req.hdr(upgrade) -m found }}
 
   # A replaced process passes new requests to its successor, so that no outdated rule is used.
   unique-id-format %[fc_pp_unique_id]
@@ -233,7 +237,7 @@ _FRONTEND = rf"""frontend clients
   http-after-response set-header proxy-status {_proxy_status("connection_timeout")} \
 if {{ status 503 }} has_failed is_late
 
-  use_backend successor_h2 if is_passed {{ fc_http_major 2 }} !{{ req.hdr(upgrade) -m found }}
+  use_backend successor_h2 if is_passed {{ fc_http_major 2 }}
   use_backend successor if is_passed
   use_backend {backend_name(f"%[{_SERVICE}]")}
   default_backend unrouted

@@ -28,6 +28,7 @@ from tests.unit.dataplane.haproxy.node import (
     END_HEADERS,
     END_STREAM,
     HEADERS,
+    SETTINGS,
     Node,
     frame,
     h2_request,
@@ -377,3 +378,16 @@ async def test_service_is_not_served_before_the_proxy_has_its_restrictions(
         with pytest.raises(OSError, match="out of memory"):
             async with node.haproxy.applying([public]):
                 pytest.fail("the proxy would admit everyone while HAProxy still serves /admin")
+
+
+async def test_websockets_over_http2_are_neither_offered_nor_accepted(node: Node) -> None:
+    await node.apply(site_of(Upstream("web")))
+    reader, writer = await node.connect_http2()
+    head = await reader.readexactly(9)
+    assert head[3] == SETTINGS
+    identifiers = (await reader.readexactly(head[2]))[1::6]
+    assert 8 not in identifiers  # SETTINGS_ENABLE_CONNECT_PROTOCOL
+    fields = [(":method", "CONNECT"), (":protocol", "websocket"), (":scheme", "https")]
+    block = header_block([*fields, (":authority", "app.test"), (":path", "/")])
+    writer.write(frame(HEADERS, END_HEADERS, 1, block))
+    assert (await h2_response(reader)).status == 400
