@@ -57,7 +57,7 @@ class GarbageCollector:
 
     async def run(self, clock: Callable[[], float]) -> None:
         """Collect garbage periodically until canceled. `clock` returns the Unix time in seconds."""
-        with contextlib.suppress(OSError):  # the first collection reports it
+        with contextlib.suppress(Exception):  # the first collection repeats it, and logs errors
             await asyncio.to_thread(self._store.staging.remove_abandoned, clock())
         while True:
             await asyncio.sleep(PERIOD_S)
