@@ -159,6 +159,6 @@ async def test_collector_continues_after_unexpected_error(
 
     async with TaskGroup() as group:
         running = group.create_task(GarbageCollector(image_store).run(failing_clock))
-        for _ in range(2):
+        for _ in range(3):  # the cleanup at the start, and two collections
             await rounds.acquire()
         running.cancel()
