@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
+import docker
 import pytest
 
 from deploy.demo.registry.images import base
@@ -128,6 +130,36 @@ def test_malicious_worker_reads_only_assigned_images(lab: Lab) -> None:
         assert "not assigned" in steal(w2, source, secret, secret)
         assert "NotFoundError" in steal(w2, source, own, secret)
     m1.docker("service rm secret own")
+
+
+def test_stack_by_tag_and_service_by_id_with_other_clients(lab: Lab) -> None:
+    m1, w1, w2 = lab.nodes
+    command = ["sh", "-c", "cat /file; echo; exec sleep 1000"]
+    placement = {"constraints": ["node.hostname==w2"]}
+    web = {"image": "acme/web:1", "command": command, "deploy": {"placement": placement}}
+    stack = json.dumps({"version": "3.8", "services": {"web": {**web, "stop_signal": "SIGKILL"}}})
+    lab.registry.requests.clear()
+    for version in ("one", "two"):
+        load(m1, "acme/web:1", text_layer(version))
+        m1.docker("stack deploy --detach --compose-file - shop", stdin=stack)
+        wait_for_content(w2, "shop_web", version)
+
+    with closing(docker.DockerClient(f"unix://{m1.socket}", version="auto")) as client:
+        layers = [base(), text_layer("nameless")]
+        (image,) = client.images.load(archive(docker_entries(([], layers))))
+        client.services.create(str(image.id), command, name="id", constraints=["node.hostname==w1"])
+    wait_for_content(w1, "id", "nameless")
+    m1.docker(f"tag {image.id} named")
+    m1.docker("service update --detach --force --stop-grace-period 0s id")
+    wait_for_copies(m1, "id", "m1", "w1")
+    assert lab.registry.requests == []
+
+    m1.docker("pull acme/web:1")
+    m1.docker("stack deploy --detach --compose-file - shop", stdin=stack)
+    copies = json.loads(m1.api.call("GET", "/services/shop_web"))["ImageCopies"]
+    assert len(copies) == 1
+    assert digest_of(m1, "shop_web") not in copies[0]["Image"]
+    m1.docker("service rm id shop_web")
 
 
 def test_volume_move_fetches_a_local_image_first(lab: Lab) -> None:
