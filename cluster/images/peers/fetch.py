@@ -30,7 +30,7 @@ from cluster.images.reference import Reference
 from cluster.images.staging import Staging
 from cluster.images.store import LOCK, PULLS_MAX, ImageStore
 from cluster.images.transfer.importer import NewImage, add_images
-from cluster.model.errors import ClusterError
+from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.text import loggable
 
@@ -191,6 +191,8 @@ class _ImageDownload:
                     await self._staging.receive(blob, self._counted(chunks), size_bytes_max)
             except TimeoutError:
                 reason = f"node {source} is too slow"
+            except UnavailableError as error:  # a lost connection is worth another attempt
+                reason = loggable(error)
             except (ClusterError, ImageError) as error:
                 reason = loggable(error)
                 failed.add(source)

@@ -32,7 +32,7 @@ from cluster.images.reference import UNNAMED, parse_reference
 from cluster.images.registry import Registry as RegistryClient
 from cluster.images.skopeo import OnLine, SkopeoCall, SkopeoResult
 from cluster.images.store import PULLS_MAX, ImageStore
-from cluster.model.errors import ConflictError, NotFoundError
+from cluster.model.errors import ConflictError, NotFoundError, UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.node import go_architecture
 from tests.image_archives import text_layer
@@ -143,6 +143,13 @@ async def test_dishonest_nodes_neither_block_a_fetch_nor_leave_files(
     peers = Neighbors(image_store, *liars, "honest")
     assert (await Receiver(tmp_path, peers).ensure(entry.name)).id == entry.config
     assert [source for source, _ in peers.requests] == [*liars, "honest", "honest", "honest"]
+
+
+async def test_interrupted_download_is_repeated(image_store: ImageStore, tmp_path: Path) -> None:
+    entry = await add(image_store, text_layer("mine"))
+    peers = Neighbors(image_store)
+    peers.errors = [UnavailableError("connection reset")]
+    assert (await Receiver(tmp_path, peers).ensure(entry.name)).id == entry.config
 
 
 async def test_blob_is_served_only_as_part_of_its_image(image_store: ImageStore) -> None:
