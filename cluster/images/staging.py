@@ -51,7 +51,7 @@ class BlobWriter:
         """The digest of the data written so far."""
         return f"sha256:{self._hash.hexdigest()}"
 
-    def write(self, data: bytes) -> None:
+    def write(self, data: bytes | bytearray) -> None:
         """Append data, blocking.
 
         Raises:
@@ -143,9 +143,9 @@ class Staging:
             async for chunk in chunks:
                 pending += chunk
                 if len(pending) >= min(_WRITE_BYTES, size_bytes_max + 1):
-                    await asyncio.to_thread(writer.write, bytes(pending))
-                    pending.clear()
-            await asyncio.to_thread(writer.write, bytes(pending))
+                    await asyncio.to_thread(writer.write, pending)
+                    pending = bytearray()
+            await asyncio.to_thread(writer.write, pending)
 
     def publish(self, digest: str) -> None:
         """Link a staged blob into the store, unless it is there. Hold the store's lock.
