@@ -19,7 +19,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
@@ -94,6 +94,8 @@ logger = logging.getLogger(__name__)
 
 BODY_S = 10.0
 """Timeout for reading a request body."""
+DELIVERY_S, DELIVERY_POLL_S = 120.0, 0.1
+"""Time that a node has to read the buffered end of a large response, and the polling interval."""
 _STATUS = {
     "Invalid": HTTPStatus.BAD_REQUEST,
     "NotFound": HTTPStatus.NOT_FOUND,
@@ -280,6 +282,7 @@ class Handlers:
                     f"Engine API access denied: no service task on node {node} mounts the "
                     "engine's socket"
                 )
+            return await _delivered(request, await handler(request))
         return await handler(request)
 
     def _has_engine_socket(self, node: NodeId) -> bool:
@@ -303,7 +306,8 @@ class Handlers:
         # The digest becomes part of a request to another node's API.
         if not is_digest(request.match_info["blob"]):
             raise MalformedMessageError("invalid blob: expected a sha256 digest")
-        return await self.serve_blob(request, await self._image_assignee(request))
+        node = await self._image_assignee(request)
+        return await _delivered(request, await self.serve_blob(request, node))
 
     async def _image_assignee(self, request: web.Request) -> NodeId:
         """Return the calling node, or raise ForbiddenError unless it may fetch the image."""
@@ -385,6 +389,21 @@ async def _upgrade(request: web.Request, message_bytes_max: int) -> web.WebSocke
     socket = web.WebSocketResponse(max_msg_size=message_bytes_max, compress=False, timeout=CLOSE_S)
     await socket.prepare(request)
     return socket
+
+
+async def _delivered(request: web.Request, response: web.StreamResponse) -> web.StreamResponse:
+    """Finish the last response of a connection, and wait until the client has closed it.
+
+    If the server closed it, asyncio would discard all unsent data after `listener.TLS_SHUTDOWN_S`.
+    """
+    if not request.keep_alive:
+        with suppress(ConnectionError, TimeoutError):
+            async with asyncio.timeout(DELIVERY_S):
+                await response.prepare(request)
+                await response.write_eof()
+                while request.transport and not request.transport.is_closing():  # noqa: ASYNC110
+                    await asyncio.sleep(DELIVERY_POLL_S)
+    return response
 
 
 async def _body(request: web.Request, kind: type[_B], bytes_max: int) -> _B:

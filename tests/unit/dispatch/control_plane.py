@@ -173,6 +173,7 @@ class Manager:
         self.committed_elsewhere: tuple[Change, ...] = ()
         """Changes that this manager applies only at its next read barrier."""
         self.barriers = 0
+        self.blob_repeats = 1
         self._handshake_s = handshake_s
         self._stranger_s = unauthenticated_timeout_s
         self._limits = limits
@@ -242,7 +243,7 @@ class Manager:
         return application
 
     async def _serve_blob(self, request: web.Request, _node: NodeId) -> web.Response:
-        return web.Response(body=request.match_info["blob"].encode())
+        return web.Response(body=request.match_info["blob"].encode() * self.blob_repeats)
 
     async def _forward(self, report: LivenessReport) -> None:
         self.forwarded.append(report)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
 from cluster.control.standalone import CreateContainer
+from cluster.dispatch import listener
 from cluster.dispatch.manager_client import ManagerClient
 from cluster.model.errors import ForbiddenError, InvalidArgumentError
 from cluster.model.ids import TaskId
@@ -46,3 +48,18 @@ async def test_worker_reads_only_assigned_images(tmp_path: Path) -> None:
         await world.propose(DeleteNode(worker.node))
         with pytest.raises(ForbiddenError):
             await read(client, manager, IMAGE)
+
+
+async def test_slow_receiver_gets_the_end_of_a_blob(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(listener, "TLS_SHUTDOWN_S", 0.02)
+    world = World(tmp_path, lambda: datetime.now(UTC).timestamp())
+    worker = world.certify(Role.WORKER)
+    async with running(Manager(world)) as manager, worker.peers() as client:
+        await world.add_node(worker, Role.WORKER)
+        await world.propose(SetImageCopies(IMAGE, ImageCopies(f"web@{IMAGE}", (worker.node,))))
+        manager.blob_repeats = 250_000  # more than the kernel buffers
+        async with client.read_blob([manager.at], manager.node, IMAGE, OTHER) as chunks:
+            await asyncio.sleep(0.2)
+            assert sum([len(it) async for it in chunks]) == len(OTHER) * manager.blob_repeats
