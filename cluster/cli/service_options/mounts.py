@@ -57,7 +57,7 @@ def read_mount(text: str) -> Spec:
     """
     mount: Spec = {"Type": "volume"}
     try:
-        for field in next(csv.reader([text], strict=True), []):
+        for field in next(csv.reader([text], strict=True)):
             _read_field(mount, field)
     except (csv.Error, click.BadParameter) as error:
         raise click.UsageError(f"invalid mount {text!r}: {error}") from None

@@ -22,8 +22,13 @@ from dataplane.haproxy.client import SOCKET, CollectorClient
 from dataplane.haproxy.controller import HaproxyController
 from dataplane.haproxy.sites import Hsts, Site, Upstream
 from dataplane.ingress.controller import ProxyController
-from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
-from dataplane.ingress.workers.scaling import ProcessLimits
+from dataplane.ingress.routes import (
+    ProcessLimits,
+    ProtocolMode,
+    ProxyBackend,
+    ProxyPort,
+    ProxyRoute,
+)
 from dataplane.sidecar.spawn import kill, process_id
 from tests.prerequisites import (
     HAPROXY,
@@ -175,7 +180,8 @@ async def reconfigure_under_load(node: Node, reload_every: int) -> None:
 async def test_idle_connections_never_use_a_replaced_configuration(node: Node) -> None:
     async with replica(answering("old")) as old, replica(answering("new")) as new:
         await node.apply(site_of(Upstream("old", (old,))))
-        one, other, two = [await it() for it in (*[node.front.connect] * 2, node.connect_http2)]
+        one, other = await node.front.connect(), await node.front.connect()
+        two = await node.connect_http2()
         for reader, writer in (one, other):
             writer.write(request())
             assert (await read_response(reader)).body.startswith("old")
