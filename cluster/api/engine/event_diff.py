@@ -93,6 +93,12 @@ def event_view(event: Event) -> Json:
     }
 
 
+def selects_cluster_events(filters: Filters) -> bool:
+    """Return whether the filters of a `GET /events` request can match an event of the cluster."""
+    kinds = filters.values("type")
+    return filters.exact("scope", "swarm") and not (kinds and set(kinds) <= set(_LOCAL_KINDS))
+
+
 def matches_filters(event: Event, filters: Filters) -> bool:
     """Return whether an event matches the filters of a `GET /events` request."""
     # Some actions have a detail after a colon, as in `health_status: healthy`.

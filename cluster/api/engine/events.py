@@ -28,12 +28,13 @@ from cluster.api.engine.event_diff import (
     event_view,
     events_between,
     matches_filters,
+    selects_cluster_events,
 )
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.forwarding import is_worker
 from cluster.api.http.request import Route
 from cluster.api.http.streaming import lines, stream
-from cluster.model.errors import ClusterError
+from cluster.model.errors import ClusterError, ForbiddenError
 
 logger = logging.getLogger(__name__)
 
@@ -50,6 +51,8 @@ UNTIL_CHECK_PERIOD_S = 0.5
 
 MANAGERS_RETRY_S = 1.0
 """The delay before a worker reconnects to a manager's event stream."""
+DENIED_RETRY_S = 15.0
+"""The delay instead if the managers deny access. Each attempt costs them a TLS handshake."""
 
 
 class EventRoutes:
@@ -67,7 +70,7 @@ class EventRoutes:
         """Set and replaced whenever events are added."""
         self._listeners = 0
         self._has_listeners = asyncio.Event()
-        """Set while at least one client is streaming events."""
+        """Set while at least one client is streaming cluster events."""
         self._has_no_listeners = asyncio.Event()
         backend.local_events.subscribe(self._add_local)
 
@@ -126,6 +129,9 @@ class EventRoutes:
                             event = msgspec.json.decode(line, type=Event)
                             since_ns = event.time_ns + 1
                             self._add([event])
+                except ForbiddenError:
+                    await asyncio.sleep(DENIED_RETRY_S)
+                    continue
                 except (ClusterError, msgspec.DecodeError) as error:
                     logger.debug("failed to receive events from a manager: error=%s", error)
             await asyncio.sleep(MANAGERS_RETRY_S)
@@ -147,7 +153,7 @@ class EventRoutes:
         until_ns = read_time_ns_untrusted(request.query.get("until", ""))
         matching = self._events(filters, since_ns, until_ns)
         views = (msgspec.json.encode(event_view(event)) + b"\n" async for event in matching)
-        with self._listening():
+        with self._listening() if selects_cluster_events(filters) else contextlib.nullcontext():
             return await stream(request, "application/json", views)
 
     async def stream_to_worker(self, request: web.Request) -> web.StreamResponse:

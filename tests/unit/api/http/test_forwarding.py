@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -15,6 +16,7 @@ from cluster.api.engine.events import EventRoutes
 from cluster.api.http.forwarding import FORWARDED_REQUESTS_MAX
 from cluster.api.server import make_worker_app
 from cluster.dispatch.connections import API_CONNECTIONS_MAX
+from cluster.model.errors import ForbiddenError
 from cluster.model.ids import NodeId
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, container, filters, service_spec, serving
@@ -101,6 +103,16 @@ async def test_worker_streams_cluster_events(api: Caller, worker: Caller) -> Non
         await api.post("/services/create", service_spec("web", Labels={"a": "b"}), 201)
         event = msgspec.json.decode(await response.content.readline())
     assert (event["Action"], event["Actor"]["Attributes"]) == ("create", {"name": "web"})
+
+
+@pytest.mark.parametrize("wanted", [{"type": ["container", "image"]}, {"scope": ["local"]}])
+async def test_worker_asks_no_manager_for_local_events(
+    worker: Caller, worker_backend: MemoryBackend, wanted: dict[str, list[str]]
+) -> None:
+    with patch.object(worker_backend, "ask_managers", side_effect=ForbiddenError("no")) as asked:
+        async with worker.client.get("/events", params={"filters": filters(**wanted)}):
+            await worker.get("/networks/bridge")
+    assert [it for it in asked.call_args_list if "/events" in it.args[0]] == []
 
 
 def test_forwarded_requests_stay_below_connection_limit() -> None:
