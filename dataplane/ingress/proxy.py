@@ -382,7 +382,7 @@ def _moved_target(client: Connection) -> Target | None:
     found = client.table.find(client.server_name)
     if found is None or found is client.target:
         return None
-    has_moved = {found.route.mode, client.target.route.mode} == _REQUEST_MODES
+    has_moved = frozenset((found.route.mode, client.target.route.mode)) == _REQUEST_MODES
     return found if has_moved and client.is_admitted_by(found.route.access) else None
 
 
