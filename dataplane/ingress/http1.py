@@ -34,15 +34,17 @@ STATUS_BYTES = len(b"HTTP/1.1 101")
 """Number of response bytes needed to recognize a 101 (Switching Protocols) status."""
 
 _TOKEN = rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]++"
-_QUOTED = rb'"(?:[\t !#-\[\]-~\x80-\xff]|\\[\t -~\x80-\xff])*+"'
+# Groups must not have possessive quantifiers. Before Python 3.11.5, such a group can match part of
+# a repetition (https://github.com/python/cpython/issues/106052), and Debian 12 has 3.11.2.
+_QUOTED = rb'"(?:[\t !#-\[\]-~\x80-\xff]|\\[\t -~\x80-\xff])*"'
 _FIELD = _TOKEN + rb":[\t -~\x80-\xff]*+\r\n"
 _HEAD = re.compile(
     rb"(?!CONNECT )[!-~]++ (?:(?=/|\* )|(?i:https?)://(?P<authority>[^/? ]++))"
-    rb"[!-~\x80-\xff]*+ HTTP/1\.[01]\r\n(?:" + _FIELD + rb")*+\r\n"
+    rb"[!-~\x80-\xff]*+ HTTP/1\.[01]\r\n(?:" + _FIELD + rb")*\r\n"
 )
 """A valid request head. CONNECT is excluded, because it would open a tunnel for unchecked data."""
 _TRAILER = re.compile(rb"(?:" + _FIELD + rb"|\r\n)")
-_CHUNK = re.compile(rb"([0-9a-fA-F]{1,15})(?:;%b(?:=(?:%b|%b))?)*+\r\n" % (_TOKEN, _TOKEN, _QUOTED))
+_CHUNK = re.compile(rb"([0-9a-fA-F]{1,15})(?:;%b(?:=(?:%b|%b))?)*\r\n" % (_TOKEN, _TOKEN, _QUOTED))
 """A valid chunk size line. After an unclosed quote, a replica might read on past the line's end."""
 _UPGRADE = re.compile(rb"\nupgrade:[^\r]*\r", re.IGNORECASE)
 _REMOVED = re.compile(
