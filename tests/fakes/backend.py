@@ -7,11 +7,16 @@ endpoint and every desired task is running on one of the nodes.
 from __future__ import annotations
 
 import asyncio
+import atexit
+import shutil
 import socket
+import tempfile
+import uuid
 from collections import deque
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AbstractContextManager, aclosing, asynccontextmanager
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -69,6 +74,18 @@ from tests.fakes.runtime import MemoryRuntime
 START = 1_700_000_000.0
 
 
+@cache
+def _temporary_root() -> Path:
+    root = tempfile.mkdtemp(prefix="hivewire-fake-")
+    atexit.register(shutil.rmtree, root, ignore_errors=True)
+    return Path(root)
+
+
+def _unused_directory() -> Path:
+    """Return a path that does not exist yet, and that is deleted when the process exits."""
+    return _temporary_root() / uuid.uuid4().hex
+
+
 class _RuntimeWithSampleLogs(MemoryRuntime):
     """Provides two log lines for each task that runs only in the cluster state."""
 
@@ -117,7 +134,7 @@ class MemoryBackend:
     def __init__(self, hostname: str = "n1") -> None:
         self.replica = Replica()
         self.local_events = LocalEvents()
-        self.images = ImageStore(Path("/nowhere"))
+        self.images = ImageStore(_unused_directory())
         self.has_leader = True
         self.concurrent_changes: Sequence[Change] = ()
         """Changes committed once, just before the next proposal, to simulate another client."""
