@@ -15,6 +15,8 @@ from dataplane.ingress.client import ProxyClient
 from dataplane.ingress.routes import Credential, ProxyBackend, ProxyPort, ProxyRoute
 from tests.unit.dataplane.ingress.authority import authority
 
+_ACCEPT_ITERATIONS = 4
+"""Event loop iterations between accept(2) and the start of a connection's handler."""
 LOOPBACK = "127.0.0.1"
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
@@ -107,6 +109,10 @@ async def replica(
 
     async with await asyncio.start_server(accept, host, ssl=context) as server:
         yield ProxyBackend(IPv4Address(host), server.sockets[0].getsockname()[1])
+        # Stop accepting, and let connections that were just accepted reach `accept`.
+        asyncio.get_running_loop().remove_reader(server.sockets[0].fileno())
+        for _ in range(_ACCEPT_ITERATIONS):
+            await asyncio.sleep(0)
         await _close(writers)
 
 
