@@ -24,6 +24,7 @@ from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 
 pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.timeout(180)]
 FETCH = "timeout 5 wget -qO-"
+FIRST_SUBNET = '[{"Subnet":"192.168.10.0/25"'
 
 
 class Host:
@@ -111,12 +112,17 @@ def test_ingress_network_is_customized(manager: Host, worker: Host) -> None:
 
 def test_service_moves_to_a_network_with_several_subnets(manager: Host, worker: Host) -> None:
     # The IP range leaves two addresses in the first subnet: for the VIP, and for one task.
-    manager(
+    create = (
         "network create -d overlay --attachable --subnet=192.168.10.0/25 --subnet=192.168.20.0/24 "
         "--gateway=192.168.10.100 --gateway=192.168.20.100 --ip-range=192.168.10.4/30 "
         "--aux-address=my-router=192.168.10.5 --aux-address=my-switch=192.168.10.6 "
         "--aux-address=my-printer=192.168.20.1 --aux-address=my-nas=192.168.20.2 wide"
     )
+    manager(create)
+    # The Docker CLI sends the subnets in the random order of a Go map.
+    while not manager("network inspect -f '{{json .IPAM.Config}}' wide").startswith(FIRST_SUBNET):
+        manager("network rm wide")
+        manager(create)
     manager(
         "service update --detach --update-parallelism 0 --network-add wide --network-rm nginx-net "
         "my-nginx"
