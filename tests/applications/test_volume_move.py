@@ -153,6 +153,8 @@ def test_move_is_undone_when_the_target_disk_fills(database: Database) -> None:
         in_volumes(target, "fallocate -l $(($(stat -fc '%a*%S' .) - 200000000)) ../filler")
     database.assert_move_was_undone()
     in_volumes(target, "rm ../filler; sync -f .")
+    inspect = database.lab["m1"].docker
+    wait_until("w2 has space again", lambda: "DiskPressure" not in inspect("node inspect w2"))
 
 
 @pytest.mark.parametrize("victim", ["w1", "w2"])
