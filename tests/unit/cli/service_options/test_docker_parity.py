@@ -19,13 +19,13 @@ from tests.unit.cli.conftest import Shell
 pytestmark = requires(DOCKER)
 
 HEALTH = (
-    "--health-cmd 'test -e /a' --health-interval 2s --health-retries 2 --health-start-interval 1s"
+    "--health-cmd 'test -e /a' --health-interval 2s --health-retries 2"
 )
 HOSTS = "--host a:192.0.2.1 --host a:192.0.2.2 --host b:192.0.2.1"
 NFS = 'src=nn,dst=/n,volume-opt=device=:/x,"volume-opt=o=addr=192.0.2.1,ro",volume-opt=type=nfs'
 CASES = [
     ("--entrypoint \"sh -c 'a b'\" --init --read-only -t", "--read-only=false --tty=false"),
-    ("--entrypoint env --oom-score-adj 5", "--entrypoint '' --args 'a \"b c\"' --init"),
+    ("--entrypoint env", "--entrypoint '' --args 'a \"b c\"' --init"),
     (HEALTH, "--health-timeout 3s --health-start-period 1m"),
     (HEALTH, "--no-healthcheck"),
     (HEALTH, "--health-cmd ''"),
@@ -44,7 +44,7 @@ CASES = [
     ("--log-driver local --log-opt max-size=1m", "--log-driver json-file"),
     (
         "--mount src=aa,dst=/a --mount type=tmpfs,dst=/b,tmpfs-mode=1770,tmpfs-size=1m",
-        "--mount-rm /a --mount-add type=bind,src=/srv,dst=/b,ro,bind-recursive=disabled",
+        "--mount-rm /a --mount-add type=bind,src=/srv,dst=/b,ro,bind-propagation=rslave",
     ),
     (f"--mount '{NFS},volume-label=a=b,volume-nocopy'", "--replicas 2"),
     (
@@ -60,7 +60,10 @@ CASES = [
     ("--generic-resource b=1 --generic-resource a=2", "--generic-resource-rm a"),
     ("-e A=1 -e B=2 -l a=1 -l b=2", "--env-rm A --env-add B=3 --label-rm a --label-add b=3"),
 ]
-"""Options of `service create`, and of a `service update` that follows it."""
+"""Options of `service create`, and of a `service update` that follows it.
+
+Debian 12 has Docker 20.10, so newer flags are tested only in `test_service_fields.py`.
+"""
 
 
 async def docker(shell: Shell, *arguments: str) -> None:
