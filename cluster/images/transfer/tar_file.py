@@ -13,7 +13,7 @@ import lzma  # tarfile would import all three on demand
 import posixpath
 import tarfile
 import zlib
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 
 from cluster.linux.free_space import check_space
 
@@ -36,13 +36,20 @@ class ArchiveError(ValueError):
 
 
 class _BoundedHeader(tarfile.TarInfo):
-    @classmethod
-    def frombuf(cls, buf: bytes | bytearray, encoding: str, errors: str) -> _BoundedHeader:
-        """Parse one header block."""
-        header = super().frombuf(buf, encoding, errors)
-        if header.type in _HEADER_TYPES and not 0 <= header.size <= HEADER_BYTES_MAX:
+    def _proc_member(self, archive: tarfile.TarFile) -> tarfile.TarInfo:
+        """Check a header before tarfile reads what follows it.
+
+        This is tarfile's hook for subclasses. Recent versions no longer call `frombuf`.
+        """
+        if self.type in _HEADER_TYPES and not 0 <= self.size <= HEADER_BYTES_MAX:
             raise ArchiveError("a tar header is too long")
-        return header
+        return _process_member(self, archive)
+
+
+_process_member: Callable[[tarfile.TarInfo, tarfile.TarFile], tarfile.TarInfo] = vars(
+    tarfile.TarInfo
+)["_proc_member"]
+"""The default hook, which the type stubs omit."""
 
 
 def expanded_bytes_max(size_bytes: int) -> int:
