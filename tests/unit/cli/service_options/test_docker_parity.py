@@ -18,9 +18,7 @@ from tests.unit.cli.conftest import Shell
 
 pytestmark = requires(DOCKER)
 
-HEALTH = (
-    "--health-cmd 'test -e /a' --health-interval 2s --health-retries 2"
-)
+HEALTH = "--health-cmd 'test -e /a' --health-interval 2s --health-retries 2"
 HOSTS = "--host a:192.0.2.1 --host a:192.0.2.2 --host b:192.0.2.1"
 NFS = 'src=nn,dst=/n,volume-opt=device=:/x,"volume-opt=o=addr=192.0.2.1,ro",volume-opt=type=nfs'
 CASES = [
