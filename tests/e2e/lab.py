@@ -280,8 +280,16 @@ def process_of(matches: Callable[[bytes], bool], environment: bytes = b"") -> in
         for entry in Path("/proc").glob("[0-9]*/cmdline")
         if matches(_read(entry)) and environment in _read(entry.with_name("environ"))
     ]
-    assert len(found) == 1
+    if len(found) > 1:  # a child has its parent's command line until it calls execve(2)
+        found = [pid for pid in found if _has_no_parent_among(pid, found)]
+    assert len(found) == 1, found
     return found[0]
+
+
+def _has_no_parent_among(pid: int, others: Sequence[int]) -> bool:
+    """Return whether a process still exists, and its parent is none of `others`."""
+    fields = _read(Path(f"/proc/{pid}/stat")).rpartition(b")")[2].split()
+    return bool(fields) and int(fields[1]) not in others
 
 
 def _read(path: Path) -> bytes:
