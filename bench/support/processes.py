@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cluster.model.errors import ClusterError
+from tests.e2e.lab import parent_pid
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +82,7 @@ def daemon_pid(data_root: Path) -> int:
     """
     mark = f"\0--data-root\0{data_root}\0".encode()
     found = {pid for pid in _all_pids() if mark in _read(pid, "cmdline")}
-    own = [pid for pid in found if _parent_pid(pid) not in found]
+    own = [pid for pid in found if parent_pid(pid) not in found]
     if len(own) != 1:
         raise ClusterError(f"expected one daemon with --data-root {data_root}, found {len(own)}")
     return own[0]
@@ -90,7 +91,7 @@ def daemon_pid(data_root: Path) -> int:
 def node_pids(data_root: Path) -> set[int]:
     """Return the PIDs of a local node's daemon, zygote, sidecars, shims and tasks."""
     daemon = daemon_pid(data_root)
-    parents = {pid: _parent_pid(pid) for pid in _all_pids()}
+    parents = {pid: parent_pid(pid) for pid in _all_pids()}
     found = {daemon}
     # The local cluster's init process, which started the daemon, adopts detached processes.
     for pid in (pid for pid, parent in parents.items() if parent == parents[daemon]):
@@ -111,12 +112,6 @@ def process_name(pid: int) -> str:
 
 def _all_pids() -> list[int]:
     return [int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit()]
-
-
-def _parent_pid(pid: int) -> int:
-    """Return the parent of a process, or 0 if the process has exited."""
-    fields = _read(pid, "stat").rpartition(b")")[2].split()
-    return int(fields[1]) if fields else 0
 
 
 def _read(pid: int, name: str) -> bytes:

@@ -281,15 +281,15 @@ def process_of(matches: Callable[[bytes], bool], environment: bytes = b"") -> in
         if matches(_read(entry)) and environment in _read(entry.with_name("environ"))
     ]
     if len(found) > 1:  # a child has its parent's command line until it calls execve(2)
-        found = [pid for pid in found if _has_no_parent_among(pid, found)]
+        found = [pid for pid in found if parent_pid(pid) not in (0, *found)]
     assert len(found) == 1, found
     return found[0]
 
 
-def _has_no_parent_among(pid: int, others: Sequence[int]) -> bool:
-    """Return whether a process still exists, and its parent is none of `others`."""
+def parent_pid(pid: int) -> int:
+    """Return the parent of a process, or 0 if the process has exited."""
     fields = _read(Path(f"/proc/{pid}/stat")).rpartition(b")")[2].split()
-    return bool(fields) and int(fields[1]) not in others
+    return int(fields[1]) if fields else 0
 
 
 def _read(path: Path) -> bytes:
