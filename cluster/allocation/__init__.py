@@ -5,11 +5,4 @@ networks, and one for its published ports. It signs the record for the one node 
 and sends the record and the signature to that node. The node adds only whether the task is
 starting, serving or draining, and gossips the result. All other nodes verify the signature before
 they use the record.
-
-Modules:
-    build: Builds the endpoint records that a node may publish for a task, one per gossip scope
-        (pure).
-    issue: Signs the endpoint records of tasks on a manager, and caches the results (pure).
-    records: Encodes and decodes the endpoint records that nodes publish in gossip (pure).
-    tokens: Allocation tokens: the managers' Ed25519 signatures of endpoint records (pure).
 """

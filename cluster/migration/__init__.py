@@ -8,14 +8,4 @@ specs. It also checks the result with the validation code of hivewire's API. No 
 differences is involved, so fields that future Docker releases add are reported too.
 
     source -> stack_file (service) -> review -> bundle (script, guide)
-
-Modules:
-    bundle: Assembles all the files that `hivewire import` generates from a Docker Swarm (pure).
-    guide: Generates an import's README, with the differences and the migration steps (pure).
-    review: Finds the settings that an import changes and the settings that hivewire rejects (pure).
-    script: Generates the shell script that creates a Swarm's objects in a hivewire cluster (pure).
-    service: Converts a service spec into Compose keys; the inverse of `cluster.compose.service`
-        (pure).
-    source: Parses the API responses of the Swarm that is being imported (pure).
-    stack_file: Generates a stack's Compose file, for both the Docker CLI and hivewire (pure).
 """

@@ -3,9 +3,4 @@
 A plugin only translates its runtime's protocol into calls of the local daemon's API. The daemon
 configures the container's network namespace. A plugin is a new process for every container, so it
 imports little more than the API client.
-
-Modules:
-    cni: The CNI plugin, for containerd, Nomad and podman.
-    containers: Creates, finds and removes the attachment of a container's network interface.
-    netavark: The netavark plugin, for podman 4.5 and later.
 """

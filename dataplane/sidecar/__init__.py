@@ -10,16 +10,4 @@ loop, and uses this package for everything else:
 The daemon opens every socket and device that requires privileges and passes it to the sidecar. A
 sidecar survives a restart or a crash of the daemon, and the next daemon finds it by its control
 socket in the run directory.
-
-Modules:
-    client: Base class of the daemon's connections to its sidecars.
-    controller: Base class of the controllers that keep a sidecar (a helper process) running and
-        configured.
-    ipc: Transfers messages and file descriptors over a Unix socket of type SOCK_SEQPACKET.
-    privileges: Confines the sidecars: the helper processes for DNS, HTTPS, HTTP routing and
-        WireGuard.
-    replies: Validates the values in a sidecar's JSON reply (pure).
-    server: The part that all sidecar processes share: process limits, the control server and the
-        log.
-    spawn: Starts a sidecar process, and finds or kills it by its control socket.
 """

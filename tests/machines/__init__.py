@@ -1,5 +1,1 @@
-"""Installation tests on containers that act as hosts, with real systemd, sshd, sudo and apt.
-
-Modules:
-    hosts: the test hosts and their network
-"""
+"""Installation tests on containers that act as hosts, with real systemd, sshd, sudo and apt."""

@@ -19,13 +19,4 @@ Invariants:
   reservations do not exceed the node's resources.
 
 Source: SwarmKit manager/scheduler (filter.go, nodeinfo.go, scheduler.go).
-
-Modules:
-    assign: The scheduler's control loop: assigns each pending task or reports why it cannot run
-        (pure).
-    candidates: Tracks the resources, host ports and gateway addresses in use on each node (pure).
-    dry_run: Checks whether tasks would fit on a node, without assigning them (pure).
-    filters: The conditions that a node must meet to receive a task (pure).
-    host_ports: Chooses the numbers of a task's host-mode ports that its service leaves open (pure).
-    ranking: Ranks the nodes for a task and selects the best one that passes the filters (pure).
 """

@@ -11,11 +11,4 @@ the same time for a moment, so each version has its own control socket.
 Invariants: the process imports only the standard library and a few modules of `dataplane`, to keep
 its memory use low on every node. It keeps its log file, `companion.log` in the run directory, open.
 `hivewire local kill --tasks` finds the process by that open file.
-
-Modules:
-    client: The daemon's connection to a DNS sidecar.
-    controller: Keeps the node's DNS sidecar process running, with the installed code and up-to-date
-        records.
-    messages: JSON requests and replies between the daemon and the DNS sidecar (pure).
-    process: Main loop of the DNS sidecar: serves queries and the daemon's requests.
 """

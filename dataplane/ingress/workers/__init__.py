@@ -9,11 +9,4 @@ configuration as the main process.
 
 Invariants: exactly one process reads from a client's socket. A worker gets no connection before it
 has the current configuration, and none after the main process has stopped listening.
-
-Modules:
-    launcher: Starts, configures and stops the workers. This runs in the daemon.
-    link: Messages between the main process and a worker, over a Unix socket pair.
-    member: A worker's end of its link: adopts connections, and reports its load and counters.
-    pool: The main process's end of the links: distributes connections and releases idle workers.
-    scaling: Decides how many processes should accept connections (pure).
 """

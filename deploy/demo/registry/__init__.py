@@ -4,9 +4,4 @@
 redirects docker.io and other well-known registries to it. The demo and the tests use
 `running_registry`. The images are runnable: they are built on demand from the host's static
 busybox.
-
-Modules:
-    images: Contents of the test registry's images, selected by image name.
-    packing: Builds the layers, configuration, manifests and index of an image.
-    server: HTTP server that implements the pull endpoints of OCI distribution-spec 1.0.
 """
