@@ -107,15 +107,6 @@ class Proxy:
         return len(self._connections.clients)
 
     @property
-    def ticket_secret(self) -> bytes:
-        """The secret for TLS session tickets. Replace it only before the first connection."""
-        return self._contexts.ticket_secret
-
-    @ticket_secret.setter
-    def ticket_secret(self, secret: bytes) -> None:
-        self._contexts.ticket_secret = secret
-
-    @property
     def has_work(self) -> bool:
         """Whether `handle_events` must be called even if `fileno` is not readable."""
         return self._scheduler.has_work

@@ -2,6 +2,10 @@
 
 Contexts are created lazily because each costs about 3 ms and 20 KiB. Python loads certificates only
 from files, so they are passed as in-memory files that are closed right afterward.
+
+Invariant: a TLS session resumes only in the context that created it, because OpenSSL gives each
+context its own random ticket keys. A resumed session skips the verification of the client's
+certificate, so a context must never be reused for another client CA.
 """
 
 from __future__ import annotations
@@ -12,7 +16,6 @@ from collections.abc import Sequence
 from typing import BinaryIO
 
 from dataplane.ingress.routes import Credential, ProtocolMode
-from dataplane.ingress.tls_tickets import SECRET_BYTES, share_tickets
 from dataplane.memfd import memfd_create
 from dataplane.sidecar.privileges import descriptor_path
 
@@ -33,8 +36,6 @@ class TlsContexts:
     def __init__(self) -> None:
         self._credentials: dict[str, Credential] = {}
         self._made: dict[tuple[str, ProtocolMode], ssl.SSLContext | None] = {}
-        self.ticket_secret = os.urandom(SECRET_BYTES)
-        """Processes with the same secret accept each other's session tickets."""
 
     def set_credentials(self, credentials: Sequence[Credential]) -> None:
         """Replace the set of credentials. Established connections keep their contexts."""
@@ -54,13 +55,9 @@ class TlsContexts:
             if credential is None:
                 return None
             try:
-                context = self._made[key] = server_context(credential, mode)
+                self._made[key] = server_context(credential, mode)
             except (OSError, ValueError):  # SSLError is an OSError
                 self._made[key] = None
-            else:
-                # Once the private key is gone, the secret alone cannot decrypt old tickets.
-                scope = f"{digest} {mode} ".encode() + credential.key
-                share_tickets(context, self.ticket_secret, scope)
         return self._made[key]
 
 

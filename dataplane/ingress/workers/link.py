@@ -1,8 +1,8 @@
 """Messages between the main process and a worker, over a Unix socket pair.
 
-The main process first sends the secret for session tickets, and then one `Handover` per client,
-with the client's socket attached. The worker sends `Report` messages. Both ends always run the same
-code, so the format may change between releases.
+The main process sends one `Handover` per client, with the client's socket attached. The worker
+sends `Report` messages. Both ends always run the same code, so the format may change between
+releases.
 
 The main process keeps its copy of a socket until a report confirms it, and the worker does not read
 from the socket before it has sent that report. If the worker exits, the main process can therefore
@@ -67,14 +67,6 @@ class Link:
     def close(self) -> None:
         """Close this end. The other end still receives all messages that were sent."""
         self._sock.close()
-
-    def send_secret(self, secret: bytes) -> None:
-        """Send the first message of the link."""
-        ipc.send(self._sock, secret, inline=True)
-
-    def receive_secret(self) -> bytes:
-        """Receive the first message of the link."""
-        return self._receive()[0]
 
     def send_handover(self, handover: Handover) -> None:
         """Send a copy of a client's socket to the worker."""

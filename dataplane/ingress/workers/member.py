@@ -24,7 +24,6 @@ class Member:
         proxy.descriptors_reserved = UNCONFIRMED_MAX
         self._epoll = select.epoll()
         self._epoll.register(self._link.fileno(), select.EPOLLIN)
-        self._has_secret = False
         self._received: list[Handover] = []
         """Connections that are not confirmed yet."""
         self._load = 0.0
@@ -58,9 +57,6 @@ class Member:
     def _receive(self) -> bool:
         """Read the waiting messages, and return whether the link is still open."""
         try:
-            if not self._has_secret:
-                self._proxy.ticket_secret = self._link.receive_secret()
-                self._has_secret = True
             while len(self._received) <= UNCONFIRMED_MAX:
                 self._received.append(self._link.receive_handover())
         except BlockingIOError:

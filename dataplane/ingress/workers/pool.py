@@ -88,11 +88,6 @@ class Pool:
     def add(self, sock: socket.socket) -> None:
         """Take ownership of the link to a new worker, which must already be configured."""
         link = Link(sock)
-        try:
-            link.send_secret(self._proxy.ticket_secret)
-        except OSError:  # it has exited
-            link.close()
-            return
         self._workers.append(_Worker(link))
         self._epoll.register(link.fileno(), select.EPOLLIN)
         self._proxy.descriptors_reserved += UNCONFIRMED_MAX

@@ -176,25 +176,50 @@ async def test_no_worker_is_started_without_credentials(node: Node) -> None:
     await node.connect_to_both()
 
 
-@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-async def test_session_resumes_in_every_process_but_only_with_its_credential(
-    node: Node, version: ssl.TLSVersion
-) -> None:
-    context = client_context()
-    context.maximum_version = version
+class ResumingClient:
+    """A TLS client with a certificate from the CA of `MUTUAL`, which can offer earlier sessions."""
 
-    def connect(session: ssl.SSLSession | None) -> tuple[ssl.SSLSession | None, bool | None]:
-        raw = socket.create_connection((LOOPBACK, node.port), 10)
-        with context.wrap_socket(raw, server_hostname="app.test", session=session) as secure:
+    def __init__(self, node: Node, version: ssl.TLSVersion) -> None:
+        self._port, self._context = node.port, client_context()
+        self._context.maximum_version = version
+        identity, path = authority("clients").issue("alice"), node.directory / "alice.pem"
+        path.write_bytes(identity.chain + identity.key)
+        self._context.load_cert_chain(path)
+
+    async def connect(self, session: ssl.SSLSession | None = None) -> tuple[ssl.SSLSession, bool]:
+        """Exchange a line with the replica. Return the session, and whether it was resumed."""
+        return await asyncio.to_thread(self._connect, session)
+
+    def _connect(self, session: ssl.SSLSession | None) -> tuple[ssl.SSLSession, bool]:
+        raw = socket.create_connection((LOOPBACK, self._port), 10)
+        with self._context.wrap_socket(raw, server_hostname="app.test", session=session) as secure:
             secure.sendall(b"ping\n")
             if not secure.recv(5):
                 raise ConnectionResetError
-            return secure.session, secure.session_reused
+            assert secure.session is not None
+            return secure.session, bool(secure.session_reused)
 
-    session, _ = await asyncio.to_thread(connect, None)
-    for _ in range(2):
-        assert (await asyncio.to_thread(connect, session))[1]
-    await node.apply(MUTUAL)
-    for _ in range(2):
+
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+async def test_session_resumes_in_its_process_and_gets_a_full_handshake_in_another(
+    node: Node, version: ssl.TLSVersion
+) -> None:
+    alice = ResumingClient(node, version)
+    session, _ = await alice.connect()
+    assert sorted([(await alice.connect(session))[1] for _ in range(2)]) == [False, True]
+
+
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+@pytest.mark.parametrize("before", [APP, MUTUAL], ids=["added", "replaced"])
+async def test_resumption_does_not_bypass_a_new_client_ca(
+    node: Node, version: ssl.TLSVersion, before: Credential
+) -> None:
+    await node.apply(before)
+    alice = ResumingClient(node, version)
+    session, _ = await alice.connect()
+    assert any([(await alice.connect(session))[1] for _ in range(2)])
+
+    await node.apply(replace(APP, client_ca=authority("successor").pem))
+    for _ in range(2):  # once in each process
         with pytest.raises((ssl.SSLError, ConnectionError)):
-            await asyncio.to_thread(connect, session)
+            await alice.connect(session)
