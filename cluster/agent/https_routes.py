@@ -67,12 +67,12 @@ def plan_https_routes(
         plain: Additional ports to serve, from `plain_ports`.
         statuses: The traffic status of every node, or None if all are active.
     """
-    if not (info.https or info.web_proofs or plain):
+    if not (info.https or info.key_authorizations or plain):
         return HttpsRoutes()
     nodes = frozenset(IPv4Address(a) for a in info.node_addresses if ":" not in a)
     pool = IPv4Network(info.gateway_pool)
     shown = TproxyConfig(nodes, pool, None if own.is_rootless else ingress_address(own.index, pool))
-    balancers = networks(info.web_balancers)
+    balancers = networks(info.https_balancers)
     forward = None if own.terminates_tls else _forwarding_route(info, own, balancers, statuses)
     detour, sites = None, tuple[Site, ...]()
     if own.terminates_tls and own.has_haproxy:
@@ -81,7 +81,13 @@ def plan_https_routes(
         routers = replace(info, nodes=tuple(it for it in info.nodes if it.has_haproxy))
         detour = _forwarding_route(routers, own, balancers, statuses)
     ports = plan_proxy_ports(
-        info.https, endpoints, taken, balancers, info.web_proofs, forward=forward, detour=detour
+        info.https,
+        endpoints,
+        taken,
+        balancers,
+        info.key_authorizations,
+        forward=forward,
+        detour=detour,
     )
     if info.serves_ipv6:
         ports += tuple(replace(port, port=port.port + V6) for port in ports)
@@ -190,7 +196,7 @@ def plan_proxy_ports(
     endpoints: Iterable[Endpoint],
     taken: Collection[int],
     balancers: tuple[IpNetwork, ...] = (),
-    proofs: tuple[str, ...] = (),
+    key_authorizations: tuple[str, ...] = (),
     *,
     forward: ProxyRoute | None = None,
     detour: ProxyRoute | None = None,
@@ -204,11 +210,11 @@ def plan_proxy_ports(
         endpoints: The endpoints of the ingress scope.
         taken: The TCP ports that services publish. The redirect port is omitted if it is one.
         balancers: The networks of trusted load balancers (see `ProxyPort`).
-        proofs: The key authorizations for ACME HTTP-01 challenges.
+        key_authorizations: The responses to ACME HTTP-01 challenges.
         forward: Replaces the routes that need a private key, if this node does not terminate TLS.
         detour: Replaces the routes that need HAProxy, if this node cannot serve them.
     """
-    if not https and not proofs:
+    if not https and not key_authorizations:
         return ()
     replicas = replicas_by_service(endpoints)
     routes: dict[str, ProxyRoute] = {}
@@ -220,7 +226,10 @@ def plan_proxy_ports(
     if REDIRECT_PORT not in taken:
         ports.append(
             ProxyPort(
-                REDIRECT_PORT, (ProxyRoute("", (), ProtocolMode.REDIRECT),), balancers, proofs
+                REDIRECT_PORT,
+                (ProxyRoute("", (), ProtocolMode.REDIRECT),),
+                balancers,
+                key_authorizations,
             )
         )
     return tuple(ports)
@@ -236,7 +245,7 @@ def _route(
             return detour
     if forward is not None and https.needs_site_key:
         return forward
-    mode, credential = ProtocolMode(https.speech), credential_of(https)
+    mode, credential = ProtocolMode(https.backend_protocol), credential_of(https)
     return ProxyRoute(
         "", replicas.backends, mode, credential, https.proxy_protocol, replicas.is_sticky
     )

@@ -323,10 +323,10 @@ def cluster_info(snapshot: Snapshot) -> ClusterInfo:
         is_ingress_encrypted=any(spec.ingress for spec in encrypted),
         ingress=next((n for n in snapshot.networks.values() if n.spec.ingress), None),
         https=(https := https_info.routes(snapshot)),
-        web_balancers=balancers_of(it.spec.https for it in snapshot.services.values()),
-        web_proofs=(proofs := https_info.proofs(snapshot)),
+        https_balancers=balancers_of(it.spec.https for it in snapshot.services.values()),
+        key_authorizations=(key_authorizations := https_info.key_authorizations(snapshot)),
         node_addresses=_node_addresses(snapshot)
-        if https or proofs or any(node.is_rootless for node in nodes)
+        if https or key_authorizations or any(node.is_rootless for node in nodes)
         else (),
         floating=floating_info(snapshot),
         gateway_pool=cluster.gateway_pool,

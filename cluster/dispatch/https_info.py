@@ -38,7 +38,7 @@ def routes(snapshot: Snapshot) -> tuple[HttpsInfo, ...]:
         route = HttpsInfo(
             primary.service.id,
             (),
-            https.speech,
+            https.backend_protocol,
             secret,
             secrets[https.client_ca] if https.client_ca else None,
             https.proxy_protocol,
@@ -51,7 +51,7 @@ def routes(snapshot: Snapshot) -> tuple[HttpsInfo, ...]:
     return (*served, *_blocked(found, served), *map(_challenge, by_tls))
 
 
-def proofs(snapshot: Snapshot) -> tuple[str, ...]:
+def key_authorizations(snapshot: Snapshot) -> tuple[str, ...]:
     """Return the HTTP-01 key authorizations, provided that any service has an HTTPS hostname."""
     if all(service.spec.https is None for service in snapshot.services.values()):
         return ()
@@ -89,7 +89,7 @@ def _path(prefix: str, member: SiteMember) -> PathInfo:
         member.service.id,
         member.service.spec.name,
         https.routing.options if https.routing else RequestOptions(),
-        is_h2=https.speech == "h2",
+        is_h2=https.backend_protocol == "h2",
         is_withheld=member.problem is not None,
     )
 

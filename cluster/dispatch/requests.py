@@ -43,7 +43,7 @@ JOIN_PATH = "/v1/join"
 RENEW_PATH = "/v1/renew"
 RAFT_JOIN_PATH = "/v1/raft/join"
 SESSION_PATH = "/v1/session"
-LIVENESS_PATH = "/v1/sightings"
+LIVENESS_PATH = "/v1/liveness"
 LOGS_PATH = "/v1/logs"
 CONTAINERS_PATH = "/v1/containers"
 VOLUME_REMOVAL_PATH = "/v1/volume-removal"
@@ -157,7 +157,7 @@ class LivenessEntry:
 class LivenessReport(msgspec.Struct, frozen=True):
     """A manager's report to the leader on the nodes that have or recently had a session with it."""
 
-    entries: tuple[LivenessEntry, ...] = msgspec.field(name="sightings")
+    entries: tuple[LivenessEntry, ...]
 
 
 @dataclass(frozen=True, slots=True)

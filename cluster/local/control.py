@@ -24,14 +24,14 @@ STOP_TIMEOUT_S = 5.0
 class ControlRequest(msgspec.Struct, omit_defaults=True):
     """A command for the supervisor of a local cluster."""
 
-    do: str
+    command: str
     """Command name: `status`, `stop`, `kill`, `start`, `connect` or `ports`."""
     node: str = ""
     tasks: bool = False
     """Whether a `kill` request also kills the node's tasks, in addition to its daemon."""
     protocol: str = "tcp"
     port: int = 0
-    listen_errors: list[str] = msgspec.field(name="unheard", default_factory=list[str])
+    listen_errors: list[str] = []
     """One error message for each published port that could not be opened on the host.
 
     The port forwarding process sends them with a `ports` request, for `hivewire local status` to
@@ -69,7 +69,7 @@ class ControlResponse(msgspec.Struct, omit_defaults=True):
     """Ingress ports, which are published on every node, as (protocol, port)."""
     host_ports: list[tuple[str, str, int]] = []
     """Host-mode ports, as (node name, protocol, port)."""
-    listen_errors: list[str] = msgspec.field(name="unheard", default_factory=list[str])
+    listen_errors: list[str] = []
     """One error message for each published port that currently cannot be opened on the host."""
 
 
@@ -107,7 +107,7 @@ def send_request_with_socket(
         ClusterError: If the supervisor reports an error.
     """
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
-        connection.settimeout(STOP_TIMEOUT_S if request.do == "stop" else TIMEOUT_S)
+        connection.settimeout(STOP_TIMEOUT_S if request.command == "stop" else TIMEOUT_S)
         try:
             connection.connect(str(path))
             connection.sendall(msgspec.json.encode(request) + b"\n")

@@ -74,7 +74,7 @@ class Forwarder:
         """Open and close listeners to match the published ports, until the supervisor exits."""
         async with TaskGroup() as group:
             while True:
-                request = ControlRequest(do="ports", listen_errors=self._listen_errors())
+                request = ControlRequest(command="ports", listen_errors=self._listen_errors())
                 try:
                     response = await asyncio.to_thread(send_request, self._control, request)
                 except UnavailableError:
@@ -121,7 +121,7 @@ class Forwarder:
 
     async def _connect(self, key: Listener) -> socket.socket:
         name, protocol, port = key
-        request = ControlRequest(do="connect", node=name, protocol=protocol, port=port)
+        request = ControlRequest(command="connect", node=name, protocol=protocol, port=port)
         _, inside = await asyncio.to_thread(send_request_with_socket, self._control, request)
         if inside is None:
             raise UnavailableError(

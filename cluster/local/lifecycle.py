@@ -154,7 +154,7 @@ def stop(layout: Layout, *, keep_logs: bool = False) -> None:
     the log files are preserved.
     """
     with contextlib.suppress(ClusterError):
-        send_request(layout.control_socket, ControlRequest(do="stop"))
+        send_request(layout.control_socket, ControlRequest(command="stop"))
     kill_supervisor(layout)
     _remove_groups(layout)
     wait_until_free(layout.host_network)
@@ -235,7 +235,7 @@ def _hold_lock(layout: Layout) -> TextIO:
 
 def _is_running(layout: Layout) -> bool:
     try:
-        send_request(layout.control_socket, ControlRequest(do="status"))
+        send_request(layout.control_socket, ControlRequest(command="status"))
     except UnavailableError:
         return False
     except ClusterError:
@@ -303,7 +303,7 @@ def _wait_until_ready(layout: Layout, supervisor: int, progress: Callable[[str],
             lines = layout.supervisor_log.read_text(errors="replace").splitlines()
             raise ClusterError("\n  ".join(["the supervisor exited:", *lines[-LAST_LINES:]]))
         with contextlib.suppress(UnavailableError):
-            response = send_request(layout.control_socket, ControlRequest(do="status"))
+            response = send_request(layout.control_socket, ControlRequest(command="status"))
             for line in response.progress[shown:]:
                 progress(line)
             shown = len(response.progress)

@@ -64,7 +64,7 @@ async def handle_request(
         ClusterError: If the request is invalid in the current state.
         OSError: If a connection or process cannot be created.
     """
-    match request.do:
+    match request.command:
         case "status":
             return _status(cluster), None
         case "ports":
@@ -90,7 +90,7 @@ async def handle_request(
             return ControlResponse(), await asyncio.to_thread(connect_inside, node, request)
         case _:
             raise InvalidArgumentError(
-                f"invalid control request {request.do!r}: expected status, stop, kill, start, "
+                f"invalid control request {request.command!r}: expected status, stop, kill, start, "
                 "connect or ports"
             )
 

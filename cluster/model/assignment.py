@@ -201,7 +201,7 @@ class HttpsInfo:
 
     service: ServiceId
     names: tuple[str, ...]
-    speech: str
+    backend_protocol: str
     """The protocol that the HTTPS proxy uses toward the tasks: `http`, `h2` or `bytes` (raw TCP).
 
     For a route that answers an ACME challenge, the value is `ACME_PROTOCOL`.
@@ -227,7 +227,7 @@ class HttpsInfo:
 
         False for TLS passthrough, and for ACME challenges, which use a temporary key.
         """
-        return self.secret is not None and self.speech != ACME_PROTOCOL
+        return self.secret is not None and self.backend_protocol != ACME_PROTOCOL
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,9 +248,9 @@ class ClusterInfo:
     is_ingress_encrypted: bool = False
     https: tuple[HttpsInfo, ...] = ()
     """The HTTPS routes. If several routes list the same hostname, the first one applies."""
-    web_balancers: tuple[str, ...] = ()
+    https_balancers: tuple[str, ...] = ()
     """CIDRs of external load balancers, whose HTTPS connections must start with a PROXY header."""
-    web_proofs: tuple[str, ...] = ()
+    key_authorizations: tuple[str, ...] = ()
     """The responses that nodes serve on port 80 for ACME http-01 challenges (RFC 8555, 8.3)."""
     node_addresses: tuple[str, ...] = ()
     """Sorted IP addresses of all nodes' hosts. Empty if no node runs an HTTPS proxy."""

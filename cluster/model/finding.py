@@ -12,7 +12,7 @@ class Severity(StrEnum):
     OK = "ok"
     WARNING = "warning"
     """The node works, but with reduced functionality or performance."""
-    ERROR = "trouble"
+    ERROR = "error"
     """The check failed, and an operator must fix the problem."""
 
 
@@ -23,6 +23,6 @@ class Finding:
     node: str
     """Hostname of the local node or, for a connectivity check, of the remote node."""
     check: str
-    verdict: Severity
+    severity: Severity
     text: str
     """A description of the result, including the remedy if there is a problem."""

@@ -51,7 +51,7 @@ class Https:
     """
     client_ca: str = ""
     """Name of the secret with the CAs for client certificates. If empty, none is required."""
-    speech: str = BACKEND_PROTOCOLS[0]
+    backend_protocol: str = BACKEND_PROTOCOLS[0]
     """The protocol between the proxy and the tasks: one of `BACKEND_PROTOCOLS`."""
     is_automatic: bool = False
     """Whether the cluster obtains and renews the certificate through ACME."""
@@ -81,12 +81,12 @@ class Https:
     @property
     def may_relay_h2(self) -> bool:
         """Whether a node without HAProxy relays HTTP/2 unchanged, for the alias `speaks=h2`."""
-        return self.speech == "h2" and not self.needs_haproxy
+        return self.backend_protocol == "h2" and not self.needs_haproxy
 
     @property
     def needs_whole_connections(self) -> bool:
         """Whether each client connection must reach a task as it is, which rules out HAProxy."""
-        return self.speech == "bytes" or self.proxy_protocol != 0
+        return self.backend_protocol == "bytes" or self.proxy_protocol != 0
 
     @property
     def locations(self) -> tuple[Location, ...]:
@@ -96,7 +96,7 @@ class Https:
     @property
     def offers_http2(self) -> bool | None:
         """Whether clients may use HTTP/2, or None if the service has no preference."""
-        if self.needs_haproxy or self.speech == "h2":
+        if self.needs_haproxy or self.backend_protocol == "h2":
             return True
         return self.routing.offers_http2 if self.routing else None
 
@@ -166,7 +166,7 @@ def read_https(labels: Mapping[str, str], ports: tuple[int, ...]) -> Https | Non
         port=_port(options.get("port", ""), ports),
         secret="" if is_passthrough else tls,
         client_ca=options.get("client-ca", ""),
-        speech="bytes" if is_passthrough else protocol,
+        backend_protocol="bytes" if is_passthrough else protocol,
         is_automatic=not tls,
         proxy_protocol=int(version),
         balancers=_balancers(options.get("balancers", "")),

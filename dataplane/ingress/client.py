@@ -19,7 +19,7 @@ from dataplane.sidecar.client import SidecarClient
 from dataplane.sidecar.ipc import DESCRIPTORS_MAX
 from dataplane.sidecar.spawn import code_version
 
-SOCKET, LOG = "edge.sock", "edge.log"
+SOCKET, LOG = "proxy.sock", "proxy.log"
 """File names of the control socket and the log in the run directory."""
 
 

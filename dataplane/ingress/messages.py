@@ -146,7 +146,7 @@ def encode_request(request: ProxyRequest) -> bytes:
     tproxy = request.transparency
     return json.dumps(
         {
-            "do": request.command,
+            "command": request.command,
             "ports": list(map(_plain_port, request.ports)),
             "credentials": [
                 # Binary data in one secret must not keep the previous routes in effect.
@@ -171,7 +171,7 @@ def decode_request(document: bytes) -> ProxyRequest:
     try:
         read = json.loads(document)
         return ProxyRequest(
-            Command(read["do"]),
+            Command(read["command"]),
             tuple(map(_port, read["ports"])),
             tuple(
                 Credential(chain.encode(), key.encode(), client_ca.encode())
@@ -244,7 +244,7 @@ def _plain_port(port: ProxyPort) -> dict[str, object]:
         "port": port.port,
         "routes": list(map(_plain, port.routes)),
         "balancers": list(map(str, port.balancers)),
-        "proofs": port.key_authorizations,
+        "key_authorizations": port.key_authorizations,
         "address": port.address,
         "is_listening": port.is_listening,
     }
@@ -254,7 +254,7 @@ def _plain(route: ProxyRoute) -> dict[str, object]:
     return {
         "name": route.name,
         "backends": [[str(backend.address), backend.port] for backend in route.backends],
-        "speech": route.mode,
+        "mode": route.mode,
         "credential": route.credential,
         "proxy_protocol": route.proxy_protocol,
         "sticky": route.is_sticky,
@@ -275,7 +275,7 @@ def _port(plain: Any) -> ProxyPort:  # noqa: ANN401  (JSON from `_plain_port`)
         plain["port"],
         tuple(map(_route, plain["routes"])),
         tuple(map(ip_network, plain["balancers"])),
-        tuple(plain["proofs"]),
+        tuple(plain["key_authorizations"]),
         plain.get("address", ""),
         plain.get("is_listening", True),
     )
@@ -286,7 +286,7 @@ def _route(plain: Any) -> ProxyRoute:  # noqa: ANN401  (JSON from `_plain`)
     return ProxyRoute(
         plain["name"],
         backends,
-        ProtocolMode(plain["speech"]),
+        ProtocolMode(plain["mode"]),
         plain["credential"],
         plain["proxy_protocol"],
         is_sticky=plain.get("sticky", False),

@@ -93,7 +93,7 @@ def has_wireguard() -> bool:
 
 def _check_in_new_namespace(check: Callable[[], bool]) -> bool:
     """Run `check` in a temporary network namespace. Return False if none can be created."""
-    with tempfile.TemporaryDirectory(prefix="hivewire-seal-") as directory:
+    with tempfile.TemporaryDirectory(prefix="hivewire-wireguard-") as directory:
         path = Path(directory, "namespace")
         try:
             create_namespace(path)

@@ -111,7 +111,7 @@ def network_path(directory: Path, network: str) -> Path:
 
 def wireguard_path(directory: Path) -> Path:
     """Return the bind mount path of the network namespace that holds the WireGuard device."""
-    return directory / "sealed"
+    return directory / "wireguard"
 
 
 def sandbox_path(directory: Path, sandbox: str) -> Path:

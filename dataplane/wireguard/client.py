@@ -18,7 +18,7 @@ from dataplane.wireguard.messages import (
     encode_request,
 )
 
-SOCKET, LOG = "speaker.sock", "speaker.log"
+SOCKET, LOG = "wireguard.sock", "wireguard.log"
 """File names of the control socket and the log in the run directory."""
 
 

@@ -80,7 +80,7 @@ def encode_request(request: WireGuardRequest) -> bytes:
         [peer.key.hex(), str(peer.inside), _plain(peer.endpoint), peer.keepalive_s]
         for peer in request.peers
     ]
-    return json.dumps({"do": request.command, "peers": peers}).encode()
+    return json.dumps({"command": request.command, "peers": peers}).encode()
 
 
 def decode_request(document: bytes) -> WireGuardRequest:
@@ -95,7 +95,7 @@ def decode_request(document: bytes) -> WireGuardRequest:
             WireGuardPeer(bytes.fromhex(key), IPv4Address(inside), _endpoint(endpoint), keepalive_s)
             for key, inside, endpoint, keepalive_s in read["peers"]
         )
-        return WireGuardRequest(Command(read["do"]), peers)
+        return WireGuardRequest(Command(read["command"]), peers)
     except replies.DECODE_ERRORS as error:
         raise ValueError(f"invalid request to the WireGuard sidecar: {error!r}") from error
 

@@ -200,7 +200,7 @@ f"is healthy after {time.monotonic() - started:.2f} s")  # fmt: skip
         leader = next(n for n, v in self._api.nodes().items() if v.manager and v.manager.leader)
         others = [n for n in self._layout.nodes if n.is_manager and n.name != leader]
         started = time.monotonic()
-        send_request(self._layout.control_socket, ControlRequest(do="kill", node=leader))
+        send_request(self._layout.control_socket, ControlRequest(command="kill", node=leader))
         self._api = Api(self._layout.socket(others[0]))
         attempts = itertools.count()
 
@@ -269,7 +269,7 @@ f"after {took:.2f} s (fast `local` timers)")  # fmt: skip
 
     def _kill(self, node: LocalNode) -> None:
         send_request(
-            self._layout.control_socket, ControlRequest(do="kill", node=node.name, tasks=True)
+            self._layout.control_socket, ControlRequest(command="kill", node=node.name, tasks=True)
         )
 
     @contextmanager

@@ -80,7 +80,7 @@ def fetch(
         ClusterError: If the supervisor fails to open the connection.
         OSError: If the request fails.
     """
-    request = ControlRequest(do="connect", node=node.name, port=port, source=source)
+    request = ControlRequest(command="connect", node=node.name, port=port, source=source)
     _, inside = send_request_with_socket(layout.control_socket, request)
     if inside is None:
         raise OSError("the supervisor returned no socket")

@@ -30,7 +30,7 @@ def lab() -> Iterator[Lab]:
 
 def problems(node: Node) -> list[str]:
     findings = json.loads(node.api.call("GET", "/hivewire/doctor"))
-    return [it["Text"] for it in findings if it["Verdict"] == "trouble"]
+    return [it["Text"] for it in findings if it["Severity"] == "error"]
 
 
 @requires(program("iptables"), program("curl"))

@@ -207,10 +207,12 @@ class Faults:
             case Killed():
                 send_request(
                     layout.control_socket,
-                    ControlRequest(do="kill", node=fault.node, tasks=fault.tasks),
+                    ControlRequest(command="kill", node=fault.node, tasks=fault.tasks),
                 )
                 undo.callback(
-                    send_request, layout.control_socket, ControlRequest(do="start", node=fault.node)
+                    send_request,
+                    layout.control_socket,
+                    ControlRequest(command="start", node=fault.node),
                 )
             case Frozen():
                 daemon = daemon_of(layout, layout.node(fault.node))

@@ -220,7 +220,7 @@ def compromised_node(
     daemon = daemon_of(layout, node)
     kinds = ("net",) if os.geteuid() == 0 else ("user", "net")
     namespaces = {k: os.open(f"/proc/{daemon}/ns/{k}", os.O_RDONLY) for k in kinds}
-    send_request(layout.control_socket, ControlRequest(do="kill", node=name))
+    send_request(layout.control_socket, ControlRequest(command="kill", node=name))
     enter = [f"--{kind}=/proc/self/fd/{number}" for kind, number in namespaces.items()]
     program = [sys.executable, "-m", module, str(layout.data_root(node)), network]
     process = subprocess.Popen(
@@ -234,7 +234,7 @@ def compromised_node(
         process.wait()
         for number in namespaces.values():
             os.close(number)
-        send_request(layout.control_socket, ControlRequest(do="start", node=name))
+        send_request(layout.control_socket, ControlRequest(command="start", node=name))
 
 
 def namespaces() -> list[str]:

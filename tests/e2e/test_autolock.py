@@ -48,7 +48,7 @@ def unlock(docker: Docker, key: str) -> str:
 
 def restart(layout: Layout, name: str) -> None:
     for verb in ("kill", "start"):
-        send_request(layout.control_socket, ControlRequest(do=verb, node=name))
+        send_request(layout.control_socket, ControlRequest(command=verb, node=name))
     wait_until("the API responds", lambda: api_of(layout, name).call("GET", "/_ping"))
 
 
@@ -56,8 +56,8 @@ def has_encrypted_keys(layout: Layout, name: str) -> bool:
     root = layout.data_root(layout.node(name))
     return (
         b"ENCRYPTED" in (root / "certificates/node.key").read_bytes()
-        and (root / "raft.key").read_bytes().startswith(b"HWSEALED")
-        and (root / "gossip.secret").read_bytes().startswith(b"HWSEALED")
+        and (root / "raft.key").read_bytes().startswith(b"HWSECRET")
+        and (root / "gossip.secret").read_bytes().startswith(b"HWSECRET")
     )
 
 

@@ -56,7 +56,7 @@ def test_only_manager_is_restored_on_another_host(tmp_path: Path) -> None:
         key.write_text(hivewire("m1", "backup", str(file)))
         restore = ("restore", str(file), "--key-file", str(key))
         assert "already part of a swarm" in hivewire("w1", *restore)
-        send_request(layout.control_socket, ControlRequest(do="kill", node="m1", tasks=True))
+        send_request(layout.control_socket, ControlRequest(command="kill", node="m1", tasks=True))
         assert "is its only manager" in hivewire("w2", *restore)
         api = api_of(layout, "w2")
         assert {**preserved_state(api), "tasks": None} == {**before, "tasks": None}

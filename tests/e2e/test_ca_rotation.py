@@ -57,14 +57,14 @@ def test_ca_rotation_reissues_all_node_certificates(tmp_path: Path) -> None:
             for name, content in (("ca.crt", root.certificate), ("ca.key", root.key)):
                 (tmp_path / name).write_bytes(content)
             own = ("--ca-cert", str(tmp_path / "ca.crt"), "--ca-key", str(tmp_path / "ca.key"))
-            send_request(layout.control_socket, ControlRequest(do="kill", node="w1"))
+            send_request(layout.control_socket, ControlRequest(command="kill", node="w1"))
             docker("swarm", "ca", "--rotate", "--detach", *own)
             text = docker("swarm", "ca", "--rotate", "--detach", code=1)
             assert "a node that is down is blocking it" in text
             for name in ("m2", "m3"):  # any new leader must resume the rotation
-                send_request(layout.control_socket, ControlRequest(do="kill", node=name))
-                send_request(layout.control_socket, ControlRequest(do="start", node=name))
-            send_request(layout.control_socket, ControlRequest(do="start", node="w1"))
+                send_request(layout.control_socket, ControlRequest(command="kill", node=name))
+                send_request(layout.control_socket, ControlRequest(command="start", node=name))
+            send_request(layout.control_socket, ControlRequest(command="start", node="w1"))
             expected = root.certificate.decode().strip()
             # Poll the API, because `docker` would fail while m2 and m3 restart and no leader
             # exists.

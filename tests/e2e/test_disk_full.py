@@ -75,8 +75,8 @@ def test_manager_stops_and_recovers_when_disk_reserve_is_exhausted(layout: Layou
     check_node_keeps_running(layout, m2, before)
 
     # The daemon also starts on a full disk. Its manager waits for free space.
-    send_request(layout.control_socket, ControlRequest(do="kill", node="m1"))
-    send_request(layout.control_socket, ControlRequest(do="start", node="m1"))
+    send_request(layout.control_socket, ControlRequest(command="kill", node="m1"))
+    send_request(layout.control_socket, ControlRequest(command="start", node="m1"))
     assert "No space left on device" in lab.wait_until("m1 reports the cause", swarm_error)
     write(m2, "while-it-is-full")
 
@@ -136,8 +136,8 @@ def test_manager_keeps_working_while_a_task_fills_a_volume(single_manager: Layou
         api.call("DELETE", "/configs/large")
         snapshots.update(root.glob("raft/snapshot-*[0-9]"))
     assert len(snapshots) > 2
-    send_request(single_manager.control_socket, ControlRequest(do="kill", node="m1"))
-    send_request(single_manager.control_socket, ControlRequest(do="start", node="m1"))
+    send_request(single_manager.control_socket, ControlRequest(command="kill", node="m1"))
+    send_request(single_manager.control_socket, ControlRequest(command="start", node="m1"))
     (task,) = lab.wait_until("the manager is back", lambda: api.running("filler"))
     api.call("DELETE", "/services/filler")
     lab.wait_until("the task is removed", lambda: not (root / "tasks" / task.id).exists())

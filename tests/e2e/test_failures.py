@@ -141,7 +141,7 @@ def test_node_detects_removal_that_happened_while_it_was_down(layout: Layout) ->
     api.scale("web", 2 * REPLICAS)  # ensures that w1 gets tasks
     wait_until("w1 has tasks", lambda: list(layout.tasks(layout.node("w1")).iterdir()))
     # The node's tasks keep running.
-    send_request(layout.control_socket, ControlRequest(do="kill", node="w1"))
+    send_request(layout.control_socket, ControlRequest(command="kill", node="w1"))
     wait_until("the node is down", lambda: ("w1", "ready") not in states(api))
     nodes = json.loads(api.call("GET", "/nodes"))
     for node in nodes:
@@ -149,7 +149,7 @@ def test_node_detects_removal_that_happened_while_it_was_down(layout: Layout) ->
             api.call("DELETE", f"/nodes/{node['ID']}?force=1")
     assert list(layout.tasks(layout.node("w1")).iterdir())
 
-    send_request(layout.control_socket, ControlRequest(do="start", node="w1"))
+    send_request(layout.control_socket, ControlRequest(command="start", node="w1"))
     check_removal_is_detected(layout, worker)
     shown = subprocess.run(
         [sys.executable, "-m", "cluster.cli.main", "info"],
@@ -185,19 +185,21 @@ def test_manager_that_leaves_is_down_and_removed_from_raft(layout: Layout) -> No
 def test_write_fails_without_quorum(layout: Layout) -> None:
     api = api_of(layout, "m1")
     for name in ("m2", "m3"):
-        send_request(layout.control_socket, ControlRequest(do="kill", node=name))
+        send_request(layout.control_socket, ControlRequest(command="kill", node=name))
     with pytest.raises(ClusterError):
         api.call("POST", "/networks/create", {"Name": "late", "Driver": "overlay"})
     for name in ("m2", "m3"):
-        send_request(layout.control_socket, ControlRequest(do="start", node=name))
+        send_request(layout.control_socket, ControlRequest(command="start", node=name))
     wait_until("all tasks run", lambda: all_run(api))
 
 
 def test_cluster_recovers_when_all_daemons_and_tasks_are_killed(layout: Layout) -> None:
     for node in layout.nodes:
-        send_request(layout.control_socket, ControlRequest(do="kill", node=node.name, tasks=True))
+        send_request(
+            layout.control_socket, ControlRequest(command="kill", node=node.name, tasks=True)
+        )
     for node in layout.nodes:
-        send_request(layout.control_socket, ControlRequest(do="start", node=node.name))
+        send_request(layout.control_socket, ControlRequest(command="start", node=node.name))
     api = api_of(layout, "m1")
     wait_until("all tasks run again", lambda: all_run(api), seconds=60.0)
     logs = "".join(layout.log(node).read_text() for node in layout.nodes)

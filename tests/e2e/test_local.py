@@ -51,7 +51,7 @@ def layout() -> Generator[Layout]:
 
 
 def connect(layout: Layout, node: LocalNode, port: int, protocol: str = "tcp") -> socket.socket:
-    request = ControlRequest(do="connect", node=node.name, port=port, protocol=protocol)
+    request = ControlRequest(command="connect", node=node.name, port=port, protocol=protocol)
     _, made = send_request_with_socket(layout.control_socket, request)
     assert made is not None
     made.settimeout(5.0)
@@ -221,10 +221,10 @@ def test_tasks_and_connections_survive_the_daemon(layout: Layout, name: str) -> 
     api = Api(layout.socket(layout.nodes[0]))
     before = {t.id for t in api.running("web")}
     with connect(layout, node, PORT) as held:
-        send_request(layout.control_socket, ControlRequest(do="kill", node=name))
+        send_request(layout.control_socket, ControlRequest(command="kill", node=name))
         for _ in range(8):  # the kernel keeps forwarding
             assert fetch(layout, node)["task"].startswith("web.")
-        send_request(layout.control_socket, ControlRequest(do="start", node=name))
+        send_request(layout.control_socket, ControlRequest(command="start", node=name))
         wait_until("the API answers", lambda: api.running("web"))
         assert get(held)["task"].startswith("web.")
 
@@ -237,7 +237,7 @@ def test_node_keeps_forwarding_without_its_daemon(layout: Layout) -> None:
     """Forwarding continues even after the node is marked down and its tasks are rescheduled."""
     api, node = Api(layout.socket(layout.nodes[0])), layout.node("w1")
     wait_until("all replicas answer", lambda: has_all(layout, node))
-    send_request(layout.control_socket, ControlRequest(do="kill", node="w1"))
+    send_request(layout.control_socket, ControlRequest(command="kill", node="w1"))
     wait_until("w1 is down", lambda: not _all_ready(api))
     try:
         seen = {fetch(layout, node)["task"] for _ in range(8)}
@@ -245,7 +245,7 @@ def test_node_keeps_forwarding_without_its_daemon(layout: Layout) -> None:
         assert len(resolve(layout, node, "web")) == 1, "DNS must keep working"
         assert len(resolve(layout, node, "tasks.web")) == 4
     finally:
-        send_request(layout.control_socket, ControlRequest(do="start", node="w1"))
+        send_request(layout.control_socket, ControlRequest(command="start", node="w1"))
     wait_until("all nodes are ready", lambda: _all_ready(api))
     wait_until("four tasks run", lambda: len(api.running("web")) == 4)
     wait_until("all replicas answer", lambda: has_all(layout, node))
@@ -317,7 +317,7 @@ def test_interrupted_up_is_reported() -> None:
     socket_path = directory / "supervisor.sock"
     wait_until(
         "the supervisor answers",
-        lambda: send_request(socket_path, ControlRequest(do="status")).nodes,
+        lambda: send_request(socket_path, ControlRequest(command="status")).nodes,
     )
     up.kill()
     up.wait()

@@ -62,7 +62,7 @@ def test_force_new_cluster_recovers_from_lost_quorum(layout: Layout, tmp_path: P
     assert "this node is not a manager" in Docker(layout, 3, tmp_path)(*FORCE, code=1)
 
     for name in ("m2", "m3"):
-        send_request(layout.control_socket, ControlRequest(do="kill", node=name))
+        send_request(layout.control_socket, ControlRequest(command="kill", node=name))
     assert "does not have a leader" in docker("node", "ls", code=1)
     with assert_no_outage(layout, "w1"):
         docker(*FORCE)
@@ -77,9 +77,9 @@ def test_force_new_cluster_recovers_from_lost_quorum(layout: Layout, tmp_path: P
     assert managers(api) == {"m1"}
 
     for name in ("m2", "m3"):  # their Raft state still lists them as a majority
-        send_request(layout.control_socket, ControlRequest(do="start", node=name))
+        send_request(layout.control_socket, ControlRequest(command="start", node=name))
     wait_until(
         "all managers have rejoined", lambda: managers(api_of(layout, "m2")) == {"m1", "m2", "m3"}
     )
-    send_request(layout.control_socket, ControlRequest(do="kill", node="m1"))
+    send_request(layout.control_socket, ControlRequest(command="kill", node="m1"))
     wait_until("m3 has the cluster state", lambda: preserved_state(api_of(layout, "m3"))["secrets"])

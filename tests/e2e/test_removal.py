@@ -66,7 +66,7 @@ def refused(layout: Layout) -> int:
     """Return the number of gossip packets from unknown nodes that m1 has dropped."""
     text = api_of(layout, "m1").call("GET", "/metrics").decode()
     line = next(
-        x for x in text.splitlines() if "gossip_packets_bad_total{" in x and "stranger" in x
+        x for x in text.splitlines() if "gossip_packets_bad_total{" in x and "unknown_sender" in x
     )
     return int(float(line.split()[-1]))
 
@@ -117,9 +117,9 @@ def test_removed_node_stays_excluded_until_it_rejoins(layout: Layout) -> None:
         wait_until("packets from w1 are dropped", lambda: refused(layout) > 2)
 
         for name in MANAGERS:
-            send_request(layout.control_socket, ControlRequest(do="kill", node=name))
+            send_request(layout.control_socket, ControlRequest(command="kill", node=name))
         for name in MANAGERS:
-            send_request(layout.control_socket, ControlRequest(do="start", node=name))
+            send_request(layout.control_socket, ControlRequest(command="start", node=name))
         for name in MANAGERS:
             wait_until("gossip has started", lambda name=name: members(layout, name))  # type: ignore[misc]
         wait_until("the managers serve all replicas", lambda: serves(layout))

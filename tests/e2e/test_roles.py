@@ -71,10 +71,10 @@ def test_node_applies_role_change_made_while_it_was_down(layout: Layout) -> None
         give_role(name, "manager")
     wait_until("all nodes are managers", lambda: len(managers(api)) == 3)
     for roles in (("worker",), ("manager",), ("worker", "manager")):
-        send_request(layout.control_socket, ControlRequest(do="kill", node="w2"))
+        send_request(layout.control_socket, ControlRequest(command="kill", node="w2"))
         for role in roles:
             give_role("w2", role)
-        send_request(layout.control_socket, ControlRequest(do="start", node="w2"))
+        send_request(layout.control_socket, ControlRequest(command="start", node="w2"))
         expected = (roles[-1] == "manager",) * 2
         wait_until(f"w2 is a {roles[-1]}", partial(is_as, expected))
     wait_until("w2 has caught up", lambda: len(managers(api_of(layout, "w2"))) == 3)
@@ -85,13 +85,13 @@ def test_dead_manager_is_removed(layout: Layout, tmp_path: Path) -> None:
     """When the removed manager restarts, it deletes its Raft state and key."""
     docker, api = Docker(layout, 1, tmp_path), api_of(layout, "w1")
     assert "must be demoted to worker" in docker("node", "rm", "--force", "m1", code=1)
-    send_request(layout.control_socket, ControlRequest(do="kill", node="m1"))
+    send_request(layout.control_socket, ControlRequest(command="kill", node="m1"))
     wait_until("m1 is down", lambda: states(api)["m1"] == "down")
     assert "must be demoted to worker" in docker("node", "rm", "m1", code=1)
     assert "loss of quorum" in docker("node", "demote", "w2", code=1)
     docker("node", "rm", "--force", "m1")
     wait_until("two managers remain", lambda: managers(api) == {"w1", "w2"})
-    send_request(layout.control_socket, ControlRequest(do="start", node="m1"))
+    send_request(layout.control_socket, ControlRequest(command="start", node="m1"))
     wait_until("m1 has deleted its Raft state", lambda: not has_secrets(layout, "m1"))
     text = Docker(layout, 0, tmp_path)("info", "--format", "{{.Swarm.Error}}")
     assert "was removed from the swarm" in text

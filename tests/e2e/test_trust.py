@@ -257,7 +257,7 @@ async def test_requests_are_rejected_without_certificate(manager: Manager) -> No
         for path in ("/v1/session", "/v1/logs"):
             with pytest.raises(ForbiddenError, match="certificate of this cluster is required"):
                 await call(session, manager.address, path, context=pinning_context())
-        for path in ("/v1/renew", "/v1/raft/join", "/v1/sightings"):
+        for path in ("/v1/renew", "/v1/raft/join", "/v1/liveness"):
             with pytest.raises(ForbiddenError, match="certificate of this cluster is required"):
                 await call(
                     session,

@@ -219,7 +219,7 @@ def upgrade(layout: Layout, name: str) -> None:
     os.kill(lab.daemon_of(layout, layout.node(name)), signal.SIGTERM)
     lab.wait_until(
         "the daemon starts",
-        lambda: send_request(layout.control_socket, ControlRequest(do="start", node=name)),
+        lambda: send_request(layout.control_socket, ControlRequest(command="start", node=name)),
     )
     lab.wait_until(
         "the node reports the new version",

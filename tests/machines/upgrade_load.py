@@ -119,7 +119,7 @@ def _exchange(
     layout: Layout, tls: ssl.SSLContext, name: str, call: bytes, node: LocalNode
 ) -> bytes:
     """Send `call` over TLS, and return the task's name from the response, or else all of it."""
-    connect = ControlRequest(do="connect", node=node.name, port=443)
+    connect = ControlRequest(command="connect", node=node.name, port=443)
     _, raw = send_request_with_socket(layout.control_socket, connect)
     assert raw is not None
     raw.settimeout(5.0)

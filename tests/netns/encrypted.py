@@ -44,7 +44,7 @@ class WireGuardNode:
 
     @property
     def inner(self) -> Path:
-        return self.directory / "sealed"
+        return self.directory / "wireguard"
 
     @property
     def address(self) -> IPv4Address:

@@ -14,7 +14,7 @@ from cluster.node.storage.state_file import FILE_NAME
 
 def test_doctor_reports_error_when_joined_host_has_no_daemon(tmp_path: Path) -> None:
     def findings() -> dict[str, Severity]:
-        return {finding.check: finding.verdict for finding in check_without_daemon(tmp_path)}
+        return {finding.check: finding.severity for finding in check_without_daemon(tmp_path)}
 
     before = findings()
     assert before["kernel"] is not Severity.ERROR
@@ -26,4 +26,4 @@ def test_doctor_reports_error_when_joined_host_has_no_daemon(tmp_path: Path) -> 
 def test_doctor_command_runs_without_daemon(tmp_path: Path) -> None:
     asked = CliRunner().invoke(main, ["-H", f"unix://{tmp_path}/none", "doctor"])
     assert "all required features are available" in asked.output
-    assert asked.exit_code == int("\ntrouble" in asked.output)
+    assert asked.exit_code == int("\nerror" in asked.output)

@@ -147,7 +147,7 @@ def test_sidecar_exits_when_tun_device_is_deleted(nodes: Nodes) -> None:
         poll_for(sidecar, seconds=5)
     sidecar.close()
     assert WireGuardClient.find(one.directory) is None
-    assert "failed to read from the TUN device" in (one.directory / "speaker.log").read_text()
+    assert "failed to read from the TUN device" in (one.directory / "wireguard.log").read_text()
 
 
 def test_sidecar_exits_when_control_socket_is_deleted(nodes: Nodes) -> None:

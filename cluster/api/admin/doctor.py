@@ -28,7 +28,7 @@ class DoctorRoutes:
         found = await self._backend.run_diagnostics()
         return json_response(
             [
-                {"Node": f.node, "Check": f.check, "Verdict": f.verdict, "Text": f.text}
+                {"Node": f.node, "Check": f.check, "Severity": f.severity, "Text": f.text}
                 for f in found
             ]
         )

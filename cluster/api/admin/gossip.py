@@ -94,7 +94,7 @@ def _member(view: MemberView, local: LocalGossip) -> Json:
         "SuspicionEnds": None if ends_at is None else timestamp(local.peer.unix_s(ends_at)),
         "Address": host_port(view.address, view.port),
         "DataAddress": view.data_address,
-        "Life": f"{view.incarnation:016x}",
+        "Incarnation": f"{view.incarnation:016x}",
         "RoundTripSeconds": view.round_trip_s,
         "RelayOnly": view.is_relay_only,
     }
@@ -106,7 +106,7 @@ def _log(view: LogView, local: LocalGossip) -> Json:
         "ScopeName": local.names.get(view.scope, view.scope),
         "Owner": view.owner,
         "OwnerName": local.names.get(view.owner, ""),
-        "Life": f"{view.incarnation:016x}",
+        "Incarnation": f"{view.incarnation:016x}",
         "Attachment": view.attachment,
         "Version": view.version,
         "CollectedVersion": view.gc,

@@ -75,7 +75,7 @@ def doctor_error(case: Case, task: Task, evidence: Evidence, checks: Sequence[st
     hostnames = {node.description.hostname for node in nodes if node is not None}
     for check in checks:
         for it in evidence.findings:
-            if it.check == check and it.verdict == Severity.ERROR and it.node in hostnames:
+            if it.check == check and it.severity == Severity.ERROR and it.node in hostnames:
                 reporter = case.node_name(case.source)
                 return f"Node {reporter} reports for {loggable(it.node)}: {loggable(it.text)}."
     return ""

@@ -73,7 +73,7 @@ class DoctorFinding(Struct, frozen=True, rename="pascal"):
 
     node: str
     check: str
-    verdict: str
+    severity: str
     text: str
 
 

@@ -13,8 +13,8 @@ from cluster.cli.terminal.output import Table, echo, show
 from cluster.client.errors import EXIT_ERROR, DaemonUnreachableError
 from cluster.linux.default_paths import default_data_root
 
-_HEADERS = {"Verdict": "VERDICT", "Node": "NODE", "Check": "CHECK", "Text": "FINDING"}
-_FAILED = "trouble"
+_HEADERS = {"Severity": "SEVERITY", "Node": "NODE", "Check": "CHECK", "Text": "FINDING"}
+_FAILED = "error"
 _ORDER = ("ok", "warning", _FAILED)
 """Sort order of findings. The most severe are printed last, next to the prompt."""
 
@@ -34,9 +34,9 @@ def doctor(style: str) -> None:
         rows = _check_here()
     else:
         rows = [{name: item.text(name) for name in _HEADERS} for item in response]
-    rows.sort(key=lambda row: _ORDER.index(row["Verdict"]))
+    rows.sort(key=lambda row: _ORDER.index(row["Severity"]))
     show(Table(_HEADERS, rows), style)
-    if any(row["Verdict"] == _FAILED for row in rows):
+    if any(row["Severity"] == _FAILED for row in rows):
         raise SystemExit(EXIT_ERROR)
 
 
@@ -46,6 +46,6 @@ def _check_here() -> list[dict[str, str]]:
 
     found = check_without_daemon(default_data_root())
     return [
-        {"Verdict": f.verdict.value, "Node": f.node, "Check": f.check, "Text": f.text}
+        {"Severity": f.severity.value, "Node": f.node, "Check": f.check, "Text": f.text}
         for f in found
     ]

@@ -99,8 +99,8 @@ def _member(item: JsonObject) -> dict[str, str]:
         "Address": item.text("Address"),
         "DataAddress": item.text("DataAddress"),
         "RoundTrip": _round_trip(item),
-        "Incarnation": item.text("Life"),
-        "Life": item.text("Life"),  # deprecated alias
+        "Incarnation": item.text("Incarnation"),
+        "Life": item.text("Incarnation"),  # deprecated alias
         "Self": str(item.flag("Self")).lower(),
         "RelayOnly": str(item.flag("RelayOnly")).lower(),
     }
@@ -136,8 +136,8 @@ def _log(item: JsonObject) -> dict[str, str]:
         "Size": f"{item.number('SizeBytes')}B",
         "Visible": "Yes" if item.flag("Visible") else "No",
         **time_fields("Written", item.text("Written") if item.number("Records") else ""),
-        "Incarnation": item.text("Life"),
-        "Life": item.text("Life"),  # deprecated alias
+        "Incarnation": item.text("Incarnation"),
+        "Life": item.text("Incarnation"),  # deprecated alias
         "Attachment": str(item.number("Attachment")),
     }
 

@@ -127,7 +127,7 @@ def status(directory: Path, style: str) -> None:
     """List the local cluster's nodes, addresses and published ports."""
     try:
         layout = load(directory)
-        response = send_request(layout.control_socket, ControlRequest(do="status"))
+        response = send_request(layout.control_socket, ControlRequest(command="status"))
     except ClusterError as error:
         raise click.ClickException(str(error)) from error
     rows = [
@@ -185,7 +185,7 @@ def _node_error(layout: Layout, node: LocalNode) -> str:
 @directory_option
 def kill(node: str, tasks: bool, directory: Path) -> None:
     """Kill a node's daemon with SIGKILL, to simulate a failure."""
-    _command(directory, ControlRequest(do="kill", node=node, tasks=tasks))
+    _command(directory, ControlRequest(command="kill", node=node, tasks=tasks))
     echo(node)
 
 
@@ -194,7 +194,7 @@ def kill(node: str, tasks: bool, directory: Path) -> None:
 @directory_option
 def start_node(node: str, directory: Path) -> None:
     """Restart a killed node's daemon and wait until it responds."""
-    layout = _command(directory, ControlRequest(do="start", node=node))
+    layout = _command(directory, ControlRequest(command="start", node=node))
     daemon = Client(f"unix://{layout.socket(layout.node(node))}", timeout_s=RESPONSE_TIMEOUT_S)
     deadline = time.monotonic() + START_S_MAX
     while True:

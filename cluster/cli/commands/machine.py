@@ -370,7 +370,7 @@ def has_path_mtu(findings: Sequence[JsonObject]) -> bool:
 
 
 def _has_failed_check(findings: Sequence[JsonObject]) -> bool:
-    return any(finding.text("Verdict") == "trouble" for finding in findings)
+    return any(finding.text("Severity") == "error" for finding in findings)
 
 
 def _report(
@@ -378,8 +378,8 @@ def _report(
 ) -> None:
     """Print findings. Unless `force` is true, raise `CliError` with `outcome` if a check failed."""
     for finding in findings:
-        verdict, check, node, text = map(finding.text, ("Verdict", "Check", "Node", "Text"))
-        print_step(remote, f"  {verdict:7} {node}, {check}: {text}")
+        severity, check, node, text = map(finding.text, ("Severity", "Check", "Node", "Text"))
+        print_step(remote, f"  {severity:7} {node}, {check}: {text}")
     if _has_failed_check(findings) and not force:
         raise remote.failure(
             f"{outcome}. Fix the problems above and run this command again, or add --force"

@@ -303,7 +303,7 @@ def _warn(daemon: Client) -> None:
     except ApiError:  # the node has joined, so a failed diagnosis is not an error
         return
     for finding in findings:
-        if finding.text("Node") == hostname and finding.text("Verdict") != "ok":
+        if finding.text("Node") == hostname and finding.text("Severity") != "ok":
             echo(f"WARNING: {finding.text('Check')}: {finding.text('Text')}", err=True)
 
 

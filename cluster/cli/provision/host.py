@@ -108,7 +108,7 @@ def membership(remote: RemoteShell) -> JsonObject:
 def run_doctor(remote: RemoteShell) -> list[JsonObject]:
     """Run `hivewire doctor` on the remote host and return its findings.
 
-    Each finding has the fields `Verdict`, `Node`, `Check` and `Text`.
+    Each finding has the fields `Severity`, `Node`, `Check` and `Text`.
 
     Raises:
         CliError: If the command prints no findings or invalid JSON.

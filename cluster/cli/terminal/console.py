@@ -27,12 +27,13 @@ _WRAPPED_FIELDS = ("Error", "Ports", "Text")
 """Fields with free text, which may wrap. Other columns are never wrapped or truncated."""
 _WRAPPED_WIDTH_MIN = 20
 _BAR_WIDTH_MAX = 30
-_STATE_FIELDS = ("Availability", "CurrentState", "ManagerStatus", "State", "Status", "Verdict")
+_STATE_FIELDS = ("Availability", "CurrentState", "ManagerStatus", "Severity", "State", "Status")
 _STATE_STYLES = {
     **dict.fromkeys(("alive", "leader", "ok", "reachable", "ready", "running"), "green"),
     **dict.fromkeys(("drain", "pause", "pending", "stale", "suspect", "warning"), "yellow"),
-    **dict.fromkeys(("dead", "down", "failed", "rejected", "stopped", "unreachable"), "red"),
-    "trouble": "red",
+    **dict.fromkeys(
+        ("dead", "down", "error", "failed", "rejected", "stopped", "unreachable"), "red"
+    ),
 }
 """Color of a state, keyed by its first word."""
 _REPLICAS = re.compile(r"(\d+)/(\d+)(?: \(max .*)?")

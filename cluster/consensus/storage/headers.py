@@ -27,7 +27,7 @@ class FileKind(Enum):
     LOG = b"HWRAFT-L"
     SNAPSHOT = b"HWRAFT-S"
     BACKUP = b"HWBACKUP"
-    SECRET = b"HWSEALED"
+    SECRET = b"HWSECRET"
 
 
 def encode_header(kind: FileKind, salt: bytes) -> bytes:

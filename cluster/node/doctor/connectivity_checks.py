@@ -112,7 +112,7 @@ def summarize(hostname: str, results: Iterable[CheckResult]) -> list[Finding]:
     """
     results = list(results)
     found = [Finding(hostname, *each) for each in results if each[1] is not Severity.OK]
-    passed = "; ".join(text for _, verdict, text in results if verdict is Severity.OK)
+    passed = "; ".join(text for _, severity, text in results if severity is Severity.OK)
     return [Finding(hostname, "link", Severity.OK, passed), *found] if passed else found
 
 
@@ -130,13 +130,13 @@ def diagnose_clock(ahead_s: float) -> CheckResult:
     """Return the check result for a manager's clock that is `ahead_s` seconds ahead."""
     if abs(ahead_s) < CLOCK_SKEW_WARNING_S:
         return "clock", Severity.OK, "clocks are in sync"
-    verdict = Severity.WARNING if abs(ahead_s) < CLOCK_SKEW_S_MAX else Severity.ERROR
+    severity = Severity.WARNING if abs(ahead_s) < CLOCK_SKEW_S_MAX else Severity.ERROR
     direction = "ahead of" if ahead_s > 0 else "behind"
     text = (
         f"its clock is {abs(ahead_s):.0f} s {direction} this node's. On the host with the "
         "wrong time, run `timedatectl set-ntp true` as root, or install chrony"
     )
-    return "clock", verdict, text
+    return "clock", severity, text
 
 
 def diagnose_member(node: NodeInfo, view: MemberView | None) -> CheckResult:

@@ -21,16 +21,16 @@ def diagnose_haproxy(info: ClusterInfo) -> Iterator[Finding]:
     nodes = [it for it in info.nodes if it.terminates_tls and it.state is not NodeState.DOWN]
     name = (required or routed)[0].names[0]
     if not required:
-        verdict = Severity.WARNING
+        severity = Severity.WARNING
         effect = f"HTTP/2 for {name} is relayed unchanged, and clients can forge forwarded headers"
     elif any(node.has_haproxy for node in nodes):
-        verdict, effect = Severity.WARNING, f"connections for {name} are forwarded to other nodes"
+        severity, effect = Severity.WARNING, f"connections for {name} are forwarded to other nodes"
     else:
-        verdict, effect = Severity.ERROR, f"{name} is not served"
+        severity, effect = Severity.ERROR, f"{name} is not served"
     if info.is_upgrading:
         text = f"HAProxy is not in use yet, so {effect}: finish the upgrade"
     else:
         text = f"HAProxy is missing, so {effect}: run {INSTALL_COMMAND} on that node"
     for node in nodes:
         if not node.has_haproxy:
-            yield Finding(node.hostname, CHECK, verdict, text)
+            yield Finding(node.hostname, CHECK, severity, text)

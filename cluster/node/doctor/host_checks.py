@@ -49,7 +49,7 @@ def check_host(hostname: str, node: Path | None = None) -> list[Finding]:
         node: The network namespace of a rootless node, or None.
     """
     found = run_in_namespace(node, lambda: list(_check_all(is_rootless=node is not None)))
-    return [Finding(hostname, check, verdict, text) for check, verdict, text in found]
+    return [Finding(hostname, check, severity, text) for check, severity, text in found]
 
 
 def check_without_daemon(data_root: Path) -> list[Finding]:

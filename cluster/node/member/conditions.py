@@ -123,16 +123,16 @@ def diagnose_samples(
         if not (usage := _usage(own, condition)):
             continue
         if any(sample.is_low for sample in own):
-            verdict = Severity.ERROR if condition is Condition.DISK_PRESSURE else Severity.WARNING
+            severity = Severity.ERROR if condition is Condition.DISK_PRESSURE else Severity.WARNING
             text = f"{condition}: {usage}. {_remedy(condition, own[0].limit)}"
         elif condition in reported:
-            verdict, text = (
+            severity, text = (
                 Severity.WARNING,
                 f"{condition} remains set until usage drops further: {usage}",
             )
         else:
-            verdict, text = Severity.OK, usage
-        yield Finding(hostname, check, verdict, text)
+            severity, text = Severity.OK, usage
+        yield Finding(hostname, check, severity, text)
 
 
 def diagnose_nodes(nodes: Iterable[Node]) -> Iterator[Finding]:

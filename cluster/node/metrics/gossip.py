@@ -20,7 +20,7 @@ def _bad_packets(stats: PeerStats) -> dict[str, float]:
     return {
         "malformed": c.malformed,
         "unauthentic": c.unauthentic,
-        "stranger": c.unknown_senders,
+        "unknown_sender": c.unknown_senders,
         "replayed": c.replayed,
     }
 
@@ -137,7 +137,7 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
         MetricKind.COUNTER,
         "hivewire_gossip_packets_bad_total",
         "Gossip packets dropped, by reason: `malformed`, `unauthentic` (authentication failed), "
-        "`stranger` (unknown sender or wrong recipient), `replayed`.",
+        "`unknown_sender` (unknown sender or wrong recipient), `replayed`.",
         _bad_packets,
         ("reason",),
     ),

@@ -9,6 +9,6 @@ serving them. The old one then stops reading, finishes its in-flight queries and
 the same time for a moment, so each version has its own control socket.
 
 Invariants: the process imports only the standard library and a few modules of `dataplane`, to keep
-its memory use low on every node. It keeps its log file, `companion.log` in the run directory, open.
+its memory use low on every node. It keeps its log file, `dns.log` in the run directory, open.
 `hivewire local kill --tasks` finds the process by that open file.
 """

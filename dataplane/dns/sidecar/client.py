@@ -28,7 +28,7 @@ def socket_path(directory: Path, version: str) -> Path:
 
     The name contains the version because two sidecars run side by side during an upgrade.
     """
-    return directory / f"companion-{version}.sock"
+    return directory / f"dns-{version}.sock"
 
 
 class DnsClient(SidecarClient[DnsStatus]):
@@ -36,7 +36,7 @@ class DnsClient(SidecarClient[DnsStatus]):
 
     name = "DNS sidecar"
     package = "dataplane.dns.sidecar"
-    log_name = "companion.log"
+    log_name = "dns.log"
     inline = True
     _resolv_conf = ResolvConf()
 

@@ -36,7 +36,7 @@ class Command(StrEnum):
     """Replace all DNS records, and stop answering the tasks that the request no longer lists."""
     SERVE = "serve"
     """Start answering one task's DNS queries on the UDP and TCP sockets attached to the request."""
-    SERVE_DHCP = "dhcp"
+    SERVE_DHCP = "serve_dhcp"
     """Start offering a lease to one sandbox's VM, on the UDP socket attached to the request."""
 
 
@@ -68,7 +68,9 @@ class DnsStatus:
 def encode_request(request: DnsRequest) -> bytes:
     """Encode a request as one line of JSON, followed by its DNS records if it has any."""
     optional = {"upstreams": request.upstreams} if request.upstreams else {}
-    header = json.dumps({"do": request.command, "sandbox": request.sandbox, **optional}).encode()
+    header = json.dumps(
+        {"command": request.command, "sandbox": request.sandbox, **optional}
+    ).encode()
     return header + b"\n" + request.names if request.names else header
 
 
@@ -82,7 +84,7 @@ def decode_request(packet: bytes) -> DnsRequest:
     try:
         read = json.loads(header)
         upstreams = tuple((host, port) for host, port in read.get("upstreams", ()))
-        return DnsRequest(Command(read["do"]), read["sandbox"], upstreams, names)
+        return DnsRequest(Command(read["command"]), read["sandbox"], upstreams, names)
     except replies.DECODE_ERRORS as error:
         raise ValueError(f"invalid request to the DNS sidecar: {error!r}") from error
 

@@ -24,7 +24,7 @@ Configure = Callable[[ProxyClient], object]
 """Sends a request to one process of the proxy."""
 InNamespace = Callable[[Callable[[], ProxyClient]], ProxyClient]
 """Calls a function that starts a process, in the network namespace that can reach the replicas."""
-_SOCKET = "edge-{}.sock"
+_SOCKET = "proxy-{}.sock"
 
 
 class Launcher:

@@ -58,10 +58,10 @@ def test_certificate_is_issued_when_leader_dies_during_order(tmp_path: Path) -> 
             wait_until(
                 "the order is in progress", lambda: "waiting for ACME validation" in log.read_text()
             )
-            send_request(layout.control_socket, ControlRequest(do="kill", node=first))
+            send_request(layout.control_socket, ControlRequest(command="kill", node=first))
             other = next(apis[name] for name in ("m1", "m2", "m3") if name != first)
             wait_until("the certificate is issued", lambda: certificate(other)["State"] == "issued")
-            send_request(layout.control_socket, ControlRequest(do="start", node=first))
+            send_request(layout.control_socket, ControlRequest(command="start", node=first))
 
             # The new leader resumed the order instead of placing another.
             assert pebble.log.read_text().count("POST /order-plz") == 1
@@ -120,7 +120,7 @@ def certificate(api: Api) -> dict[str, str]:
 def public_key(layout: Layout, node: LocalNode, trusted: ssl.SSLContext) -> object:
     """Return the public key of the certificate that a node presents."""
     _, plain = send_request_with_socket(
-        layout.control_socket, ControlRequest(do="connect", node=node.name, port=443)
+        layout.control_socket, ControlRequest(command="connect", node=node.name, port=443)
     )
     assert plain is not None
     plain.settimeout(5.0)
@@ -133,7 +133,7 @@ def public_key(layout: Layout, node: LocalNode, trusted: ssl.SSLContext) -> obje
 def get(layout: Layout, node: LocalNode, name: str, trusted: ssl.SSLContext) -> bytes:
     """Return the body of `GET /` for an HTTPS hostname, requested at the given node."""
     _, inside = send_request_with_socket(
-        layout.control_socket, ControlRequest(do="connect", node=node.name, port=443)
+        layout.control_socket, ControlRequest(command="connect", node=node.name, port=443)
     )
     if inside is None:
         raise OSError("no socket")

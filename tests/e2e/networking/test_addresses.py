@@ -43,12 +43,12 @@ def daemons_stopped(layout: Layout, nodes: Sequence[LocalNode]) -> Generator[dic
         options = [f"--{kind}=/proc/{os.getpid()}/fd/{number}" for kind, number in opened.items()]
         enter[node.name] = ["nsenter", "--preserve-credentials", *options]
     for node in nodes:
-        send_request(layout.control_socket, ControlRequest(do="kill", node=node.name))
+        send_request(layout.control_socket, ControlRequest(command="kill", node=node.name))
     try:
         yield enter
     finally:
         for node in nodes:
-            send_request(layout.control_socket, ControlRequest(do="start", node=node.name))
+            send_request(layout.control_socket, ControlRequest(command="start", node=node.name))
         for number in held:
             os.close(number)
 

@@ -79,7 +79,7 @@ def test_guest_keeps_its_address_through_restart_drift_and_new_namespace(layout:
     (vip,) = guest.resolve("web", GATEWAY)
     device = guest.run("ip -o link show eth0")
     for action in ("kill", "start"):
-        send_request(layout.control_socket, ControlRequest(do=action, node=WORKER))
+        send_request(layout.control_socket, ControlRequest(command=action, node=WORKER))
     worker = lab.api_of(layout, WORKER)
     path = "/hivewire/attachments/kept"
     sandbox = lab.wait_until("the daemon is back", lambda: json.loads(worker.call("GET", path)))
@@ -184,12 +184,12 @@ def test_policy_and_balancing_apply_to_guests(layout: Layout) -> None:
 
 def test_host_is_attached_again_after_a_power_cut(layout: Layout) -> None:
     address = attach(layout, WORKER, "shop", "rebooted", "--host")
-    send_request(layout.control_socket, ControlRequest(do="kill", node=WORKER, tasks=True))
+    send_request(layout.control_socket, ControlRequest(command="kill", node=WORKER, tasks=True))
     Place(layout, MANAGER).run(  # the nodes share their mounts
         f"for pin in {layout.data_root(layout.node(WORKER))}/run/netns/*; do "
         "nsenter --net=$pin ip link delete guest || true; umount $pin; rm $pin; done"
     )
-    send_request(layout.control_socket, ControlRequest(do="start", node=WORKER))
+    send_request(layout.control_socket, ControlRequest(command="start", node=WORKER))
     host = Place(layout, WORKER)
     lab.wait_until("the daemon is back", lambda: lab.api_of(layout, WORKER).call("GET", "/_ping"))
     (vip,) = sandbox_of(layout, MANAGER, "web").resolve("web")

@@ -73,7 +73,7 @@ class Host:
 
     def restart_daemon(self) -> None:
         for verb in ("kill", "start"):
-            request = ControlRequest(do=verb, node=self._node.name)
+            request = ControlRequest(command=verb, node=self._node.name)
             send_request(self._layout.control_socket, request)
 
 

@@ -67,4 +67,4 @@ def test_service_is_reachable_on_encrypted_network(layout: Layout) -> None:
         found = json.loads(Api(layout.socket(node)).call("GET", "/hivewire/doctor"))
         (link,) = [f["Text"] for f in found if f["Node"] == other.name]
         assert "; packets of 1500 bytes pass; WireGuard tunnel is up" in link
-        assert not [finding for finding in found if finding["Verdict"] == "trouble"]
+        assert not [finding for finding in found if finding["Severity"] == "error"]

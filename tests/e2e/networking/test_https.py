@@ -33,7 +33,9 @@ def layout() -> Generator[Layout]:
 
 
 def exchange(layout: Layout, node: LocalNode, context: ssl.SSLContext, name: str) -> bytes:
-    request = ControlRequest(do="connect", node=node.name, port=443, source=UNDERLAY_CLIENTS[0])
+    request = ControlRequest(
+        command="connect", node=node.name, port=443, source=UNDERLAY_CLIENTS[0]
+    )
     _, connection = send_request_with_socket(layout.control_socket, request)
     assert connection is not None
     connection.settimeout(5)
@@ -54,7 +56,7 @@ def get_whoami(layout: Layout, node: LocalNode, context: ssl.SSLContext) -> dict
 
 
 def redirected(layout: Layout, node: LocalNode) -> bytes:
-    request = ControlRequest(do="connect", node=node.name, port=80)
+    request = ControlRequest(command="connect", node=node.name, port=80)
     _, connection = send_request_with_socket(layout.control_socket, request)
     assert connection is not None
     with connection:
@@ -140,14 +142,16 @@ def test_wrong_backend_port_is_reported(layout: Layout) -> None:
 def test_daemon_starts_when_the_proxy_does_not_respond(layout: Layout) -> None:
     node = layout.nodes[1]
     path = layout.data_root(node) / "run" / ProxyClient.socket_name
-    control.send_request(layout.control_socket, ControlRequest(do="kill", node=node.name))
+    control.send_request(layout.control_socket, ControlRequest(command="kill", node=node.name))
     kill(path)
     path.unlink(missing_ok=True)
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as proxy:
         proxy.bind(str(path))
         proxy.listen(0)
         with connect(path):  # fills the backlog
-            control.send_request(layout.control_socket, ControlRequest(do="start", node=node.name))
+            control.send_request(
+                layout.control_socket, ControlRequest(command="start", node=node.name)
+            )
             lab.wait_until(
                 "the daemon logs the error", lambda: "Errno 11" in layout.log(node).read_text()
             )

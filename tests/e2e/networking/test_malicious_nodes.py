@@ -54,7 +54,7 @@ def fetch(layout: Layout, node: LocalNode, port: int = PORT) -> str:
     TIME_WAIT and send a challenge ACK (RFC 5961) when the same client port arrives through another
     node. The retransmitted SYN would then advance the round robin a second time.
     """
-    request = ControlRequest(do="connect", node=node.name, port=port)
+    request = ControlRequest(command="connect", node=node.name, port=port)
     _, made = send_request_with_socket(layout.control_socket, request)
     assert made is not None
     with made as connection:

@@ -96,7 +96,9 @@ def memory_mb(layout: Layout) -> float:
 def connect(layout: Layout, port: int, protocol: str = "tcp", client: int = 0) -> socket.socket:
     """Connect to the first manager from one of the client addresses."""
     source = UNDERLAY_CLIENTS[client]
-    request = ControlRequest(do="connect", node="m1", port=port, protocol=protocol, source=source)
+    request = ControlRequest(
+        command="connect", node="m1", port=port, protocol=protocol, source=source
+    )
     _, made = send_request_with_socket(layout.control_socket, request)
     assert made is not None
     made.settimeout(5.0)
@@ -107,8 +109,8 @@ def restart_worker(layout: Layout, api: Api) -> None:
     """Restart the worker's daemon, and wait until it has a new session and is ready."""
     log = layout.log(layout.nodes[0])
     begun = log.read_text().count("session opened")
-    send_request(layout.control_socket, ControlRequest(do="kill", node="w1"))
-    send_request(layout.control_socket, ControlRequest(do="start", node="w1"))
+    send_request(layout.control_socket, ControlRequest(command="kill", node="w1"))
+    send_request(layout.control_socket, ControlRequest(command="start", node="w1"))
     lab.wait_until(
         "the worker has a new session", lambda: log.read_text().count("session opened") > begun
     )

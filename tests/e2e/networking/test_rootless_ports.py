@@ -126,6 +126,6 @@ def test_rootless_node_routes_paths(node: tuple[int, Path], tmp_path: Path) -> N
         return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
     lab.wait_until("the path is served", lambda: status("/api/x") == "2 200")
-    assert list(socket.parent.rglob("edge-1.sock")), "no worker process runs"
+    assert list(socket.parent.rglob("proxy-1.sock")), "no worker process runs"
     # Consecutive connections go to different processes.
     assert [status(it) for it in ("/api", "/api", "/x", "/x")] == ["2 200"] * 2 + ["2 404"] * 2

@@ -59,7 +59,7 @@ def test_redirect_is_omitted_when_a_service_publishes_port_80() -> None:
 
 
 def test_acme_challenges_are_served_before_a_certificate_exists() -> None:
-    secure, clear = plan_proxy_ports((), (), taken=(), proofs=("token.print",))
+    secure, clear = plan_proxy_ports((), (), taken=(), key_authorizations=("token.print",))
     assert (secure.routes, secure.key_authorizations, clear.key_authorizations) == (
         (),
         (),
@@ -113,7 +113,7 @@ def test_rootless_tls_node_is_reached_at_its_advertised_address() -> None:
     info = ClusterInfo(ClusterId("c"), (KEYLESS, ROOTLESS), https=(SITE,))
     for balancers, version in (((), 0), (("192.0.2.0/24",), 2)):
         route = (
-            plan_https_routes(replace(info, web_balancers=balancers), KEYLESS, (), ())
+            plan_https_routes(replace(info, https_balancers=balancers), KEYLESS, (), ())
             .ports[0]
             .routes[0]
         )
@@ -165,7 +165,7 @@ def test_node_that_cannot_route_forwards_only_to_nodes_that_can() -> None:
 
 def test_h2_of_the_previous_release_is_relayed_only_without_haproxy() -> None:
     routing = RoutingInfo((PathInfo("", WEB, "web", is_h2=True),), is_optional=True)
-    https = (replace(SITE, speech="h2", routing=routing),)
+    https = (replace(SITE, backend_protocol="h2", routing=routing),)
     info = ClusterInfo(ClusterId("c"), (node(2), ROUTER), https=https)
     modes = [plan_https_routes(info, own, (), ()).ports[0].routes[0].mode for own in info.nodes]
     assert modes == [ProtocolMode.H2, ProtocolMode.ROUTED]

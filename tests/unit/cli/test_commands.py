@@ -289,10 +289,10 @@ async def test_doctor_sorts_findings_and_fails_on_error(outside: Shell) -> None:
     ]
     text = await outside.run("doctor", code=1)
     assert [line.split()[0] for line in text.splitlines()] == [
-        "VERDICT",
+        "SEVERITY",
         "ok",
         "warning",
-        "trouble",
+        "error",
     ]
     listed = await outside.run("doctor", "--format", "json", code=1)
     assert json.loads(listed.splitlines()[-1])["Text"] == "ufw drops everything"

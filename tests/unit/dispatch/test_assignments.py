@@ -191,9 +191,9 @@ def test_nodes_serve_acme_challenges_and_then_the_hostname() -> None:
     by_http = replace(challenge, credential=b"token.print", type=ChallengeType.HTTP)
     clear = replace(ordered, order=Order("url", "finalize", b"key", (by_http,)))
     view = view_of(replace(before.snapshot, certificates={clear.key: clear}), before)
-    assert (view.info.https, view.info.web_proofs) == ((), ("token.print",))
+    assert (view.info.https, view.info.key_authorizations) == ((), ("token.print",))
     gone = replace(view.snapshot, services={})
-    assert view_of(gone, view).info.web_proofs == ()
+    assert view_of(gone, view).info.key_authorizations == ()
 
     issued = replace(ordered, file=FileId("pair"), credential=b"pair", order=None)
     after = view_of(replace(before.snapshot, certificates={issued.key: issued}), during)

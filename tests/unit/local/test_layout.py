@@ -59,7 +59,7 @@ def test_suggested_commands_include_the_cluster_directory(tmp_path: Path) -> Non
         load(other)
     assert shlex.split(str(none.value).split("`")[-2])[-2:] == ["--dir", str(other)]
     with pytest.raises(UnavailableError, match=f"`hivewire local down --dir {tmp_path}` to clean"):
-        send_request(make_layout(tmp_path, 1, 0).control_socket, ControlRequest(do="status"))
+        send_request(make_layout(tmp_path, 1, 0).control_socket, ControlRequest(command="status"))
     assert command_for("down", default_directory()) == "`hivewire local down`"
 
 

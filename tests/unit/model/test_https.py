@@ -28,12 +28,12 @@ def test_labels_are_parsed_into_https_settings() -> None:
         Https(
             ("app.example.com",),
             80,
-            speech="bytes",
+            backend_protocol="bytes",
             proxy_protocol=2,
             balancers=("10.0.0.0/8", "192.0.2.7/32"),
         )
     )
-    assert read(80, tls="passthrough") == Https(("app.example.com",), 80, speech="bytes")
+    assert read(80, tls="passthrough") == Https(("app.example.com",), 80, backend_protocol="bytes")
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_unknown_label_is_rejected_with_a_suggestion(label: str, hint: str) -> N
 
 
 def test_backend_protocol_is_read_from_the_label_or_its_deprecated_alias() -> None:
-    expected = Https(("app.example.com",), 80, speech="h2", is_automatic=True)
+    expected = Https(("app.example.com",), 80, backend_protocol="h2", is_automatic=True)
     assert read(80, speaks="h2") == expected
     # Only the alias may be served without HAProxy.
     routed = replace(expected, routing=HttpRouting(expected.locations, offers_http2=True))

@@ -28,7 +28,7 @@ async def test_members_are_listed_with_their_state(worker: Caller) -> None:
         "ID": "a", "Name": "m1", "Self": True, "State": "alive",
         "Since": "2023-11-14T22:15:00.000000Z", "From": "a", "FromName": "m1",
         "SuspicionEnds": None, "Address": "10.9.0.1:7946", "DataAddress": "10.9.0.1",
-        "Life": "0000000000000007", "RoundTripSeconds": None, "RelayOnly": False,
+        "Incarnation": "0000000000000007", "RoundTripSeconds": None, "RelayOnly": False,
     }  # fmt: skip
     suspect = members[2]
     assert (suspect["State"], suspect["From"], suspect["FromName"]) == ("suspect", "b", "w1")
@@ -42,7 +42,7 @@ async def test_tables_list_one_log_per_owner_and_scope(worker: Caller) -> None:
     logs = await worker.get("/hivewire/gossip/tables")
     assert logs[1] == {
         "Scope": "net1", "ScopeName": "shop", "Owner": "b", "OwnerName": "w1",
-        "Life": "0000000000000008",
+        "Incarnation": "0000000000000008",
         "Attachment": 1, "Version": 4, "CollectedVersion": 2, "Records": 2, "Tombstones": 1,
         "SizeBytes": 321, "Visible": True, "Written": "2023-11-14T22:13:25.000000Z",
     }  # fmt: skip

@@ -123,7 +123,7 @@ RESULTS = st.builds(
     listening=st.sampled_from([(), ("80/tcp",)]),
 )
 FINDINGS = st.builds(
-    DoctorFinding, st.just("b"), st.sampled_from(["data", "gossip"]), st.just("trouble"), st.text()
+    DoctorFinding, st.just("b"), st.sampled_from(["data", "gossip"]), st.just("error"), st.text()
 )
 
 

@@ -145,7 +145,7 @@ async def test_h2_does_not_use_older_acme_certificate_of_other_service(
 ) -> None:
     await api.post("/services/create", web(tls="passthrough"), 201)
     await api.post("/services/create", other("b.test"), 201)
-    await store_unchecked(backend, Https(("a.test",), 80, speech="h2", is_automatic=True))
+    await store_unchecked(backend, Https(("a.test",), 80, backend_protocol="h2", is_automatic=True))
     older = AcmeCertificate(("a.test", "b.test"), file=FileId("pair"), credential=b"pair")
     state = replace(backend.snapshot(), certificates={older.key: older})
     assert [it.names for it in cluster_info(state).https] == [("b.test",)]

@@ -214,7 +214,7 @@ async def test_deprecated_h2_label_is_served_without_haproxy(
     created = await api.post("/services/create", web(speaks="h2"), 201)
     assert "relayed without HAProxy on n1" in created["Warnings"][0]
     found = route(backend.snapshot())
-    assert (found.speech, found.routing and found.routing.is_optional) == ("h2", True)
+    assert (found.backend_protocol, found.routing and found.routing.is_optional) == ("h2", True)
     (finding,) = diagnose_haproxy(cluster_info(backend.snapshot()))
     assert "relayed unchanged" in finding.text
 

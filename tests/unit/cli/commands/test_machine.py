@@ -43,7 +43,7 @@ async def claims(
             state = "active" if node else "inactive"
             output = json.dumps({"Swarm": {"NodeID": node, "LocalNodeState": state}})
         elif script.startswith("hivewire doctor"):
-            output = json.dumps({"Verdict": "ok", "Text": "1500 bytes pass"})
+            output = json.dumps({"Severity": "ok", "Text": "1500 bytes pass"})
         elif script.startswith("hivewire machine"):
             arguments = ["-H", f"unix://{tmp_path / OWN[0]}", *script.split()[1:]]
             output = CliRunner().invoke(main, arguments).output

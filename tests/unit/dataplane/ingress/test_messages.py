@@ -47,7 +47,13 @@ def test_request_and_status_round_trip() -> None:
 
 def test_malformed_request_is_rejected_without_quoting_keys() -> None:
     broken = encode_request(ProxyRequest(Command.APPLY, credentials=(CREDENTIAL,)))
-    for document in (broken[:-9], broken.replace(b'"do"', b'"Do"'), b"[]", b"3", b"\xffsecret"):
+    for document in (
+        broken[:-9],
+        broken.replace(b'"command"', b'"Command"'),
+        b"[]",
+        b"3",
+        b"\xffsecret",
+    ):
         with pytest.raises(ValueError, match="request") as caught:
             decode_request(document)
         assert "secret" not in repr(caught.value)

@@ -142,7 +142,7 @@ async def hostile_dns(
         raise FileNotFoundError(sandbox)
 
     controller = DnsController(directory, no_sockets, version="v")
-    with listen(directory / "companion-v.sock") as listener:
+    with listen(directory / "dns-v.sock") as listener:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(serve(listener)), group.create_task(controller.run())]
             await controller.apply(PLAN)

@@ -35,17 +35,17 @@ ALIVE = MemberView(
 def test_port_conflict_names_program_and_remedy() -> None:
     ports = {("tcp", 22): "sshd", ("tcp", 2377): "dockerd", ("udp", 4789): "", ("udp", 7947): "wg"}
     found = diagnose_ports(ports)
-    assert [verdict for verdict, _ in found] == [Severity.ERROR] * 2
+    assert [severity for severity, _ in found] == [Severity.ERROR] * 2
     assert found[0][1].startswith(
         "port 2377/tcp is in use by dockerd: stop that program, or pass --listen-addr"
     )
     assert "--encrypted-path-port" in found[1][1]
-    ((verdict, text),) = diagnose_ports({("udp", 4789): ""})
-    assert (verdict, "4789/udp" in text) == (Severity.OK, True)
+    ((severity, text),) = diagnose_ports({("udp", 4789): ""})
+    assert (severity, "4789/udp" in text) == (Severity.OK, True)
 
 
 @pytest.mark.parametrize(
-    ("view", "verdict", "words"),
+    ("view", "severity", "words"),
     [
         (ALIVE, Severity.OK, "responds in 0.4 ms"),
         (replace(ALIVE, round_trip_s=None), Severity.OK, "alive"),
@@ -56,10 +56,10 @@ def test_port_conflict_names_program_and_remedy() -> None:
     ],
 )
 def test_gossip_state_determines_severity_and_text(
-    view: MemberView | None, verdict: Severity, words: str
+    view: MemberView | None, severity: Severity, words: str
 ) -> None:
     found = diagnose_member(NODE, view)
-    assert found[:2] == ("gossip", verdict)
+    assert found[:2] == ("gossip", severity)
     assert words in found[2]
 
 
@@ -67,11 +67,11 @@ def test_missing_or_expired_handshake_is_reported() -> None:
     def judge(handshake_at: float | None) -> tuple[Severity, str]:
         tunnel = Tunnel(b"", handshake_at, 0, 0)
         tunnels = LocalTunnels(1000.0, True, {NODE.id: tunnel})
-        ((_, verdict, text),) = diagnose_tunnel(NODE, tunnels, 7947)
-        return verdict, text
+        ((_, severity, text),) = diagnose_tunnel(NODE, tunnels, 7947)
+        return severity, text
 
-    verdict, text = judge(None)
-    assert verdict is Severity.ERROR
+    severity, text = judge(None)
+    assert severity is Severity.ERROR
     assert text.startswith("WireGuard handshake with node web2 never succeeded")
     assert "--dport 7947" in text
     assert "has expired" in judge(100.0)[1]
@@ -84,22 +84,22 @@ def test_missing_or_expired_handshake_is_reported() -> None:
     [(1500, "1500 bytes pass"), (1420, "`ip link set eth1 mtu 1420`"), (0, "ufw allow 4789/udp")],
 )
 def test_reduced_path_mtu_is_reported_with_remedy(longest: int, words: str) -> None:
-    ((_, verdict, text),) = diagnose_path(NODE, PathMtus(1500, {2: longest}), 4789, "eth1")
-    assert verdict is (Severity.OK if longest == 1500 else Severity.ERROR)
+    ((_, severity, text),) = diagnose_path(NODE, PathMtus(1500, {2: longest}), 4789, "eth1")
+    assert severity is (Severity.OK if longest == 1500 else Severity.ERROR)
     assert words in text
     assert diagnose_path(NODE, PathMtus(1500), 4789, "eth1") == []
 
 
 def test_clock_skew_determines_severity() -> None:
     found = [diagnose_clock(ahead_s)[1:] for ahead_s in (0.4, 5.0, -3600.0)]
-    assert [verdict for verdict, _ in found] == [Severity.OK, Severity.WARNING, Severity.ERROR]
+    assert [severity for severity, _ in found] == [Severity.OK, Severity.WARNING, Severity.ERROR]
     assert "3600 s behind" in found[2][1]
 
 
 def test_missing_session_is_reported_with_last_error() -> None:
     session = ClientStats(None, 1, 3, "manager m1 at 10.0.0.1:2377 cannot be reached", 0)
-    _, verdict, text = diagnose_session(session)
-    assert verdict is Severity.ERROR
+    _, severity, text = diagnose_session(session)
+    assert severity is Severity.ERROR
     assert text.endswith("10.0.0.1:2377 cannot be reached")
     assert diagnose_session(replace(session, manager=NodeId("m1")))[1] is Severity.OK
 

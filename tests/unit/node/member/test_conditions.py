@@ -18,7 +18,7 @@ def test_disk_is_measured_before_the_data_root_exists(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("resource", "used", "verdict", "words"),
+    ("resource", "used", "severity", "words"),
     [
         (Resource.DISK_INODES, 950, Severity.ERROR, "50 of 1000 inodes free"),
         (Resource.DISK_INODES, 100, Severity.WARNING, "DiskPressure remains set"),
@@ -28,12 +28,12 @@ def test_disk_is_measured_before_the_data_root_exists(tmp_path: Path) -> None:
     ],
 )
 def test_doctor_names_usage_and_remedy(
-    resource: Resource, used: int, verdict: Severity, words: str
+    resource: Resource, used: int, severity: Severity, words: str
 ) -> None:
     (finding,) = diagnose_samples(
         "a", [ResourceSample(resource, used, 1000)], {Condition.DISK_PRESSURE}
     )
-    assert finding.verdict is verdict
+    assert finding.severity is severity
     assert words in finding.text
 
 
@@ -42,4 +42,4 @@ def test_doctor_names_other_nodes_unless_they_are_down() -> None:
     world.handle("node a\nnode b conditions=NeighborPressure")
     world.handle("node c conditions=DiskPressure state=down")
     (finding,) = diagnose_nodes(world.snapshot.nodes.values())
-    assert (finding.node, finding.verdict) == ("b", Severity.WARNING)
+    assert (finding.node, finding.severity) == ("b", Severity.WARNING)

@@ -32,7 +32,7 @@ def test_working_directory_is_root_when_deleted(
 
 def test_stale_sockets_and_namespace_mounts_are_removed(tmp_path: Path) -> None:
     (tmp_path / "netns").mkdir()
-    for name in ("edge.sock", "edge.log", "node", "netns/sealed", HOLDER_FILE):
+    for name in ("proxy.sock", "proxy.log", "node", "netns/wireguard", HOLDER_FILE):
         (tmp_path / name).touch()
     remove_stale_files(tmp_path)
-    assert {path.name for path in tmp_path.iterdir()} == {"edge.log", HOLDER_FILE}
+    assert {path.name for path in tmp_path.iterdir()} == {"proxy.log", HOLDER_FILE}

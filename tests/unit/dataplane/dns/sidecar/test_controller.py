@@ -192,7 +192,12 @@ async def test_malformed_request_closes_only_its_connection(node: Node) -> None:
         await apply(controller, PLAN)
     (path,) = node.directory.glob("*.sock")
     assert path.stat().st_mode & 0o777 == 0o600
-    for junk in (b"{", b"[]", b'{"do": "names", "sandbox": ""}', struct.pack("64B", *range(64))):
+    for junk in (
+        b"{",
+        b"[]",
+        b'{"command": "names", "sandbox": ""}',
+        struct.pack("64B", *range(64)),
+    ):
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as peer:
             peer.connect(str(path))
             peer.send(junk)

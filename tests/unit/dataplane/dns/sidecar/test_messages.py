@@ -27,7 +27,7 @@ def test_requests_and_status_round_trip() -> None:
     for command in Command:
         assert decode_request(encode_request(DnsRequest(command, "a"))) == DnsRequest(command, "a")
     with pytest.raises(ValueError, match="dance"):
-        decode_request(b'{"do": "dance", "sandbox": ""}')
+        decode_request(b'{"command": "dance", "sandbox": ""}')
 
 
 def test_unchanged_networks_are_not_sent_again() -> None:
@@ -42,7 +42,10 @@ def test_unchanged_networks_are_not_sent_again() -> None:
 
 
 def test_takeover_messages_keep_their_format() -> None:
-    assert encode_request(DnsRequest(Command.SOCKETS, "a")) == b'{"do": "sockets", "sandbox": "a"}'
-    assert encode_request(DnsRequest(Command.STATUS)) == b'{"do": "status", "sandbox": ""}'
-    assert encode_request(DnsRequest(Command.STOP)) == b'{"do": "stop", "sandbox": ""}'
+    assert (
+        encode_request(DnsRequest(Command.SOCKETS, "a"))
+        == b'{"command": "sockets", "sandbox": "a"}'
+    )
+    assert encode_request(DnsRequest(Command.STATUS)) == b'{"command": "status", "sandbox": ""}'
+    assert encode_request(DnsRequest(Command.STOP)) == b'{"command": "stop", "sandbox": ""}'
     assert decode_status(b'{"sandboxes": ["a"], "dns": {}}').sandboxes == {"a"}

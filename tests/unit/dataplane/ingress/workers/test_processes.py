@@ -39,7 +39,7 @@ class Node:
 
     def __init__(self, directory: Path, backend: ProxyBackend) -> None:
         self.directory, self.port = directory, free_port()
-        self.main, self.worker = directory / client.SOCKET, directory / "edge-1.sock"
+        self.main, self.worker = directory / client.SOCKET, directory / "proxy-1.sock"
         self.route = ProxyRoute("app.test", (backend,), ProtocolMode.BYTES, "own")
         self.controller = ProxyController(directory, limits=TWO)
         self._clients: list[Streams] = []
