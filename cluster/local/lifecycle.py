@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import shutil
 import signal
 import socket
 import stat
@@ -26,7 +27,6 @@ from cluster.linux.user_namespace import lowest_port, user_namespace
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.host_network import reserve_network, wait_until_free
 from cluster.local.layout import Layout, command_for, load, make_layout, save
-from cluster.local.preflight import NAMESPACE_OPTIONS, unmet_requirement
 from cluster.model.errors import (
     ClusterError,
     FailedPreconditionError,
@@ -34,6 +34,8 @@ from cluster.model.errors import (
     UnavailableError,
 )
 from cluster.runtime.cgroups import Cgroups
+from dataplane.kernel.preflight import user_namespace_error
+from dataplane.kernel.rules.nftables import find_nft
 
 NOT_FORWARDED = (
     "published ports are not forwarded to this host (`local up` was interrupted, or the "
@@ -50,6 +52,16 @@ STOP_TIMEOUT_S = 15.0
 LAST_LINES = 5
 """Number of log lines that are shown when a local cluster's main process exits unexpectedly."""
 _REMEDY = "specify a new directory"
+
+NAMESPACE_OPTIONS = ("--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child")
+"""Options of unshare(1) for the namespaces that contain a local cluster."""
+_PACKAGES = {"ip": "iproute2", "unshare": "util-linux"}
+_PRIVILEGES = (
+    "A local cluster needs CAP_SYS_ADMIN and CAP_NET_ADMIN, which a container lacks by "
+    "default. "
+    'Start the container with `docker run --privileged` (in devcontainer.json: "privileged": '
+    "true), or run hivewire on a Linux host or VM, where root is not required"
+)
 
 
 def start(
@@ -360,3 +372,21 @@ def _is_alive(pid: int) -> bool:
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
     except psutil.Error:
         return False
+
+
+def unmet_requirement() -> str:
+    """Return the first unmet host requirement and its remedy, or an empty string if none."""
+    for program, package in _PACKAGES.items():
+        if shutil.which(program) is None:
+            return f"{program} is not on PATH: install the package {package}"
+    if find_nft() is None:
+        return "nftables is missing: install the package nftables"
+    is_rootless = os.geteuid() != 0
+    command = ["unshare", *NAMESPACE_OPTIONS, *(["--map-root-user"] if is_rootless else [])]
+    command += ["ip", "link", "set", "lo", "up"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if not done.returncode:
+        return ""
+    if is_rootless and (problem := user_namespace_error()):
+        return problem
+    return f"failed to set up a network namespace ({done.stderr.strip()}). {_PRIVILEGES}"

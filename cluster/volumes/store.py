@@ -12,7 +12,9 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
+from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
@@ -27,7 +29,6 @@ from cluster.linux.confinement import helper_command
 from cluster.linux.file_tree import measure_tree, remove_tree
 from cluster.model.errors import FailedPreconditionError
 from cluster.volumes.catalog import Catalog, Volume, VolumeRequest
-from cluster.volumes.commands import run
 from cluster.volumes.driver import DRIVER, BoundDirectory, FileSystem, backing
 
 MOUNT_TIMEOUT_S = 60.0
@@ -314,3 +315,32 @@ async def _address(host: str) -> str:
             f"failed to resolve volume server {host!r}: {error}"
         ) from error
     return str(found[0][4][0])
+
+
+async def run(*arguments: str, timeout_s: float, environment: dict[str, str] | None = None) -> str:
+    """Run a command to completion, killing it on timeout or cancellation.
+
+    Args:
+        *arguments: The command line.
+        timeout_s: Maximum run time.
+        environment: Environment variables, or None to inherit the daemon's.
+
+    Returns:
+        An empty string on success. Otherwise an error message, normally the first line of stderr.
+    """
+    process = await asyncio.create_subprocess_exec(
+        *arguments, stdin=DEVNULL, stdout=DEVNULL, stderr=PIPE, env=environment
+    )
+    try:
+        async with asyncio.timeout(timeout_s):
+            _, stderr = await process.communicate()
+    except TimeoutError:
+        return f"{arguments[0]} timed out after {timeout_s:g} s"
+    finally:
+        if process.returncode is None:
+            with contextlib.suppress(ProcessLookupError):
+                process.kill()
+    if process.returncode == 0:
+        return ""
+    words = stderr.decode(errors="replace").strip()
+    return words.partition("\n")[0] or f"{arguments[0]} failed with exit code {process.returncode}"

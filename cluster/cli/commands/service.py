@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import time
+
 import click
 
-from cluster.cli.commands.rebalance import rebalance
 from cluster.cli.commands.task import show_tasks
 from cluster.cli.service_options.declarations import create_options, update_options
 from cluster.cli.service_options.document import Options, Spec, texts
@@ -22,7 +23,7 @@ from cluster.cli.terminal.options import (
     time_option,
 )
 from cluster.cli.terminal.output import Table, echo, image_name, short, show, show_objects
-from cluster.cli.terminal.progress import wait_until_converged
+from cluster.cli.terminal.progress import POLL_PERIOD_S, wait_until_converged
 from cluster.cli.terminal.publish import format_port
 from cluster.cli.terminal.target import find_task
 from cluster.cli.terminal.values import filters as parse_filters
@@ -43,7 +44,6 @@ def service() -> None:
 
 
 service.command_class = GoFlagsCommand
-service.add_command(rebalance)
 
 
 @service.command("ls")
@@ -352,3 +352,49 @@ def logs(
         if task is None:
             raise CliError(f"no such task or service: {name}") from None
         print_logs(daemon, f"/tasks/{task.text('ID')}/logs", query, style)
+
+
+@service.command()
+@click.argument(
+    "names", nargs=-1, required=True, metavar="SERVICE...", help="Service names or IDs."
+)
+@click.option("--dry-run", is_flag=True, help="Print the planned moves without starting them.")
+@detach_options
+def rebalance(*, names: tuple[str, ...], dry_run: bool, detach: bool, quiet: bool) -> None:
+    """Spread the replicas of one or more services evenly across the eligible nodes.
+
+    Replicas are moved only from nodes that run more than their share. The moves follow the
+    service's --update-order and --update-parallelism settings.
+    """
+    daemon = client()
+
+    def rebalance_one(name: str) -> None:
+        path = f"/hivewire/services/{segment(name)}/rebalance"
+        plan = daemon.post(path, {"dryRun": "1"} if dry_run else None)
+        moves = plan.at("Moves").items()
+        lines = [
+            f"{name}.{it.number('Slot')}: {it.text('From')} -> {it.text('To')}" for it in moves
+        ]
+        if not quiet:
+            echo("\n".join(lines) or f"{name}: nothing to move")
+        if moves and not dry_run and not detach:
+            _wait_for_moves(daemon, name, moves, plan.number("Timeout") / 1e9)
+
+    for_each(names, rebalance_one)
+
+
+def _wait_for_moves(daemon: Client, name: str, moves: list[JsonObject], timeout_s: float) -> None:
+    deadline = time.monotonic() + timeout_s
+    old, slots = {it.text("TaskID") for it in moves}, {it.number("Slot") for it in moves}
+    query = {"filters": {"service": [name], "desired-state": ["ready", "running"]}}
+    while any(
+        task.text("ID") in old or task.text("Status.State") != "running"
+        for task in daemon.get("/tasks", query).items()
+        if task.number("Slot") in slots
+    ):
+        if time.monotonic() > deadline:
+            raise CliError(
+                f"failed to rebalance service {name}: some tasks did not move within "
+                f"{timeout_s:g} s. See `hivewire service ps --no-trunc {name}`"
+            )
+        time.sleep(POLL_PERIOD_S)

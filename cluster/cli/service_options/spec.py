@@ -9,7 +9,6 @@ from collections.abc import Sequence
 
 import click
 
-from cluster.cli.service_options.capabilities import apply_capabilities
 from cluster.cli.service_options.document import CONTAINER, Options, Spec, put, texts
 from cluster.cli.service_options.repeated import apply_repeated_options
 from cluster.cli.service_options.single import apply_single_options
@@ -23,6 +22,9 @@ _NETWORKS = "TaskTemplate.Networks"
 _LOG_DRIVER = "TaskTemplate.LogDriver"
 _FILES = {"secret": f"{CONTAINER}.Secrets", "config": f"{CONTAINER}.Configs"}
 _PORTS = "EndpointSpec.Ports"
+
+_ADDED, _DROPPED = f"{CONTAINER}.CapabilityAdd", f"{CONTAINER}.CapabilityDrop"
+_ALL, _RESET = "ALL", "RESET"
 
 
 def new_spec(image: str, command: Sequence[str], options: Options) -> Spec:
@@ -105,7 +107,7 @@ def _apply_shared(spec: Spec, options: Options) -> None:
     """Apply the options that work the same way on a new spec and on an existing one."""
     apply_single_options(spec, options)
     apply_repeated_options(spec, options)
-    apply_capabilities(spec, options)
+    _apply_capabilities(spec, options)
     if options.get("log_driver") is not None:
         put(spec, _LOG_DRIVER, {"Name": options["log_driver"]})
     if settings := key_values(texts(options, "log_opt")):
@@ -202,3 +204,33 @@ def _env_files(paths: Sequence[str]) -> list[str]:
         stripped = (line.strip() for line in text.splitlines())
         lines += [line for line in stripped if line and not line.startswith("#")]
     return lines
+
+
+def _apply_capabilities(spec: Spec, options: Options) -> None:
+    """Change the spec's lists of added and dropped capabilities, with the Docker CLI's rules.
+
+    A capability is added, dropped or left at its default. Each option moves it by one step, so
+    dropping an added capability only restores the default. Adding wins if a command names a
+    capability in both options. The value `RESET` empties the option's list.
+    """
+    to_add, to_drop = (
+        _capability_names(texts(options, "cap_add")),
+        _capability_names(texts(options, "cap_drop")),
+    )
+    if not to_add and not to_drop:
+        return
+    added = set[str]() if _RESET in to_add else _capability_names(JsonObject(spec).texts(_ADDED))
+    dropped = (
+        set[str]() if _RESET in to_drop else _capability_names(JsonObject(spec).texts(_DROPPED))
+    )
+    to_add, to_drop = to_add - {_RESET}, to_drop - to_add - {_RESET}
+    for path, names in (
+        (_ADDED, (added - to_drop) | (to_add - dropped)),
+        (_DROPPED, (dropped - to_add) | (to_drop - added)),
+    ):
+        put(spec, path, [_ALL] if _ALL in names else sorted(names))
+
+
+def _capability_names(values: list[str]) -> set[str]:
+    names = (value.strip().upper() for value in values)
+    return {it if it in (_ALL, _RESET) else f"CAP_{it.removeprefix('CAP_')}" for it in names}

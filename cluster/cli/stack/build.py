@@ -12,7 +12,7 @@ from pathlib import Path
 
 from cluster.cli.stack.builders import find_builder
 from cluster.cli.stack.deploy import relative_location
-from cluster.cli.stack.running_images import ImageUse, image_uses, stable_digest
+from cluster.cli.stack.images import ImageUse, image_uses, stable_digest
 from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.progress import POLL_PERIOD_S
 from cluster.cli.upload import Uploaded, upload_images

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
 
-from cluster.cli.stack.hostnames import hostname_conflicts
 from cluster.cli.stack.images import ImageResolver
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
@@ -16,10 +16,15 @@ from cluster.compose.fields import STACK_LABEL, Json
 from cluster.compose.plan import StackAction, StackChange, differences, render
 from cluster.compose.service import NODE_NETWORKS
 from cluster.compose.stack import ExternalObject, Stack
+from cluster.model.errors import InvalidArgumentError
+from cluster.model.https import Https, read_https
+from cluster.model.sharing import claim_conflict, disagreement
 
 _NOT_FOUND = 404
 _DRY_RUN = {"dryRun": "true"}
 _FILE_KINDS = ("secret", "config")
+
+_ANY_PORT = (1,)
 
 
 @dataclass(frozen=True, slots=True)
@@ -316,3 +321,22 @@ def _port(port: JsonObject) -> tuple[int, str]:
 def relative_location(place: object) -> str:
     """Format a Compose file location or error with its path relative to the working directory."""
     return str(place).removeprefix(f"{Path.cwd()}/")
+
+
+def hostname_conflicts(services: Iterable[Json]) -> Iterator[tuple[str, str]]:
+    """Yield (service name, message) for each service that conflicts with an earlier one.
+
+    The daemon's dry runs compare each service's HTTPS hostnames only with those that already exist.
+    """
+    earlier: dict[str, Https] = {}
+    for service in map(JsonObject, services):
+        labels = {key: str(value) for key, value in service.fields("Labels").items()}
+        https = None
+        with suppress(InvalidArgumentError):  # the dry run reports it
+            https = read_https(labels, _ANY_PORT)
+        if https is None:
+            continue
+        for name, other in earlier.items():
+            if problem := claim_conflict(https, other, name) or disagreement(https, other, name):
+                yield service.text("Name"), problem
+        earlier[service.text("Name")] = https

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from cluster.control.admission import check_ports
-from cluster.control.scheduler.host_ports import HostPortChooser
+from cluster.control.scheduler.filters import HostPortChooser
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.service import PortSpec

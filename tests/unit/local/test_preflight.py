@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local.preflight import unmet_requirement
+from cluster.local.lifecycle import unmet_requirement
 from tests.prerequisites import LOCAL_CLUSTER, USER_NAMESPACES, requires
 
 

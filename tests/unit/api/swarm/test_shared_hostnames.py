@@ -8,7 +8,7 @@ from ipaddress import IPv4Address
 import pytest
 
 from cluster.agent.http_sites import Replicas, plan_sites
-from cluster.cli.stack.hostnames import hostname_conflicts
+from cluster.cli.stack.deploy import hostname_conflicts
 from cluster.control.certificates.acme_certificates import due
 from cluster.dispatch.assignments import cluster_info
 from cluster.model.acme_certificate import AcmeCertificate

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.cli.stack.running_images import ImageUse, stable_digest
+from cluster.cli.stack.images import ImageUse, stable_digest
 from cluster.client.api import Client
 from cluster.client.errors import ApiError
 from cluster.client.json_object import JsonObject
