@@ -144,13 +144,20 @@ def responding_task(layout: Layout, node: LocalNode) -> str:
     return fetch_whoami(layout, node, "").task.rpartition(".")[2]
 
 
-def wait_until(description: str, condition: Callable[[], T], *, seconds: float = WAIT_S) -> T:
+def wait_until(
+    description: str,
+    condition: Callable[[], T],
+    *,
+    seconds: float = WAIT_S,
+    interval_s: float = 0.05,
+) -> T:
     """Poll `condition` and return its first true result, retrying on cluster and OS errors.
 
     Args:
         description: The awaited state, for the failure message.
         condition: The function to poll.
         seconds: Timeout.
+        interval_s: Pause between attempts.
 
     Raises:
         AssertionError: If the timeout expires.
@@ -163,7 +170,7 @@ def wait_until(description: str, condition: Callable[[], T], *, seconds: float =
                 return result
         except (ClusterError, OSError) as error:
             last = error
-        time.sleep(0.05)
+        time.sleep(interval_s)
     raise AssertionError(
         f"timed out after {seconds} s waiting until {description} (last error: {last})"
     )

@@ -41,8 +41,8 @@ from tests.unit.dispatch.control_plane import (
     listening,
     running,
     running_managers,
-    wait_until,
 )
+from tests.unit.polling import wait_until
 
 
 def real_clock() -> float:

@@ -7,6 +7,8 @@ import socket
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager, suppress
 
+from tests.unit.polling import wait_until
+
 PARTIAL_CLIENT_HELLO = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(32)
 """The start of a 512-byte ClientHello, which makes the server wait for the rest."""
 REOPEN_S = 0.5
@@ -35,8 +37,7 @@ async def half_open_connections(
 
     async with asyncio.TaskGroup() as group:
         flood = [group.create_task(keep_open(h, n)) for h in hosts for n in range(per_host)]
-        while len(opened) < len(flood):
-            await asyncio.sleep(0.001)
+        await wait_until(lambda: len(opened) >= len(flood))
         try:
             yield
         finally:

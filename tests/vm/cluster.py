@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import shlex
 import sys
-import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
+from tests.e2e import lab
 from tests.vm.kernels import Kernel
 from tests.vm.machine import CHECKOUT, Machine
 
@@ -20,6 +21,7 @@ LOG = "/run/daemon.log"
 PORT = 8080
 WAIT_S = 300.0
 """Timeout for steps that take seconds on real hardware."""
+wait_until = partial(lab.wait_until, seconds=WAIT_S, interval_s=0.5)
 WHOAMI_SERVER = """\
 cd "$(mktemp -d)" && mkdir cgi-bin && cat >cgi-bin/who <<'END'
 #!/bin/busybox sh
@@ -95,13 +97,13 @@ class Cluster:
         """Wait until `condition` is true.
 
         Raises:
-            AssertionError: If `WAIT_S` expires. The message includes the daemons' logs.
+            AssertionError: If `WAIT_S` expires. A note has the daemons' logs.
         """
-        deadline = time.monotonic() + WAIT_S
-        while not condition():
-            if time.monotonic() > deadline:
-                raise AssertionError(f"timed out waiting until {description}\n{self._logs()}")
-            time.sleep(0.5)
+        try:
+            wait_until(description, condition)
+        except AssertionError as error:
+            error.add_note(self._logs())
+            raise
 
     def _logs(self) -> str:
         logs: list[str] = []

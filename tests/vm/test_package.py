@@ -7,15 +7,14 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
 
 import pytest
 
+from tests.vm.cluster import wait_until
 from tests.vm.machine import Machine
 
 logger = logging.getLogger(__name__)
 pytestmark = pytest.mark.timeout(1800)
-WAIT_S = 300.0
 PORT = 8080
 INSTALL = "DEBIAN_FRONTEND=noninteractive apt-get install -qq --reinstall /hivewire.deb"
 SERVICE = (
@@ -85,17 +84,3 @@ def pids(machine: Machine) -> tuple[str, str]:
     """Return the daemon's PID and the `ps` line of the service's task."""
     daemon = machine.run("systemctl show --property MainPID --value hivewire")
     return daemon, machine.run("busybox ps -o pid,args | grep '[n]c -ll'")
-
-
-def wait_until(description: str, condition: Callable[[], bool]) -> None:
-    """Wait until `condition` is true.
-
-    Raises:
-        AssertionError: If `WAIT_S` expires.
-    """
-    deadline = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline, (
-            f"timed out after {WAIT_S} s waiting until {description}"
-        )
-        time.sleep(0.5)

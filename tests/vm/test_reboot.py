@@ -18,9 +18,9 @@ from pathlib import Path
 import pytest
 
 from tests.vm import kernels
-from tests.vm.cluster import SOCKET
+from tests.vm.cluster import SOCKET, wait_until
 from tests.vm.machine import Machine
-from tests.vm.test_package import PORT, has_answer, wait_until
+from tests.vm.test_package import PORT, has_answer
 
 logger = logging.getLogger(__name__)
 pytestmark = pytest.mark.timeout(3600)

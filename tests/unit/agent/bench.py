@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -19,8 +19,6 @@ from tests.fakes.dataplane import MemoryDriver
 from tests.fakes.runtime import MemoryRuntime
 from tests.unit.agent.ether import Ether, EtherPeer
 from tests.unit.agent.objects import A
-
-TIMEOUT_S = 60.0
 
 
 class FlakyDriver(MemoryDriver):
@@ -122,13 +120,3 @@ class Bench:
             running = group.create_task(worker.run())
             yield worker
             running.cancel()
-
-
-async def wait_until(condition: Callable[[], object]) -> float:
-    """Wait until `condition` is true, and return the elapsed virtual seconds."""
-    clock = asyncio.get_running_loop().time
-    begun = clock()
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.001)
-    return clock() - begun

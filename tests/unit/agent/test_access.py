@@ -21,7 +21,7 @@ from cluster.model.task import TaskState
 from dataplane.plan import Sandbox
 from dataplane.policy import Callers, Policy, SourceCheck
 from gossip.messages import MemberState
-from tests.unit.agent.bench import Bench, wait_until
+from tests.unit.agent.bench import Bench
 from tests.unit.agent.objects import (
     NET,
     A,
@@ -36,6 +36,7 @@ from tests.unit.agent.objects import (
     task,
 )
 from tests.unit.agent.test_nodes import benches, on, told
+from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 
 POLICY = AccessPolicy(services=("api", "web"), attachments=("vm",))

@@ -26,7 +26,7 @@ from cluster.model.ids import ClusterId, ServiceId, TaskId
 from cluster.model.service import EndpointMode
 from dataplane.addressing import Address
 from dataplane.plan import NodePlan, Protocol
-from tests.unit.agent.bench import Bench, wait_until
+from tests.unit.agent.bench import Bench
 from tests.unit.agent.objects import (
     CLUSTER,
     NET,
@@ -43,6 +43,7 @@ from tests.unit.agent.objects import (
     signed,
     task,
 )
+from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 
 TOLD = assignment(task(1), services=(service(EndpointMode.VIP, published()),))

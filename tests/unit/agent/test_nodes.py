@@ -21,7 +21,7 @@ from cluster.model.service import EndpointMode
 from cluster.model.task import Task, TaskState, is_ended
 from dataplane.plan import Protocol
 from gossip.messages import MemberState
-from tests.unit.agent.bench import Bench, wait_until
+from tests.unit.agent.bench import Bench
 from tests.unit.agent.ether import Ether
 from tests.unit.agent.objects import (
     A,
@@ -34,6 +34,7 @@ from tests.unit.agent.objects import (
     service,
     task,
 )
+from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 
 S = TaskState

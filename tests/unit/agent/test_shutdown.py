@@ -10,8 +10,9 @@ import pytest
 
 from cluster.agent.worker import Worker
 from cluster.model.task import Task, TaskState
-from tests.unit.agent.bench import Bench, wait_until
+from tests.unit.agent.bench import Bench
 from tests.unit.agent.objects import assignment, info, task
+from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 
 ONE, TWO = task(1), task(2)

@@ -30,7 +30,7 @@ from dataplane.addressing import Address
 from dataplane.plan import NodePlan, Protocol
 from gossip.messages import MemberState
 from tests.fakes.runtime import MemoryRuntime
-from tests.unit.agent.bench import Bench, wait_until
+from tests.unit.agent.bench import Bench
 from tests.unit.agent.objects import (
     NET,
     VIP,
@@ -47,6 +47,7 @@ from tests.unit.agent.objects import (
     signed,
     task,
 )
+from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 
 ONE, TWO = task(1), task(2)

@@ -152,13 +152,6 @@ async def running(
                 await cluster.stop(node_id)
 
 
-async def until(condition: Callable[[], bool], *, timeout_s: float = 5.0) -> None:
-    """Poll until `condition` is true, or raise `TimeoutError`."""
-    async with asyncio.timeout(timeout_s):
-        while not condition():
-            await asyncio.sleep(0.005)
-
-
 async def _run_until_removed(node: RaftNode) -> None:
     with suppress(VoterRemovedError):
         await node.run()

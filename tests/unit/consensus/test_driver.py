@@ -10,7 +10,7 @@ from typing import cast
 from cluster.consensus.core import RaftCore
 from cluster.consensus.driver import WAITING_MAX, Driver
 from cluster.consensus.errors import StorageError
-from tests.unit.consensus.managers import until
+from tests.unit.polling import wait_until
 
 
 class Core:
@@ -57,7 +57,7 @@ class Harness:
 
         self.core.jobs = [wait]
         self.driver.start(cast("RaftCore", self.core))
-        await until(lambda: self.driver.disk_wait_s > 0.0)
+        await wait_until(lambda: self.driver.disk_wait_s > 0.0)
 
 
 async def test_input_during_tick_runs_afterward_in_order() -> None:
@@ -70,7 +70,7 @@ async def test_input_during_tick_runs_afterward_in_order() -> None:
     assert harness.events == []
 
     harness.disk_ready.set()
-    await until(lambda: harness.core.ticks == 2)
+    await wait_until(lambda: harness.core.ticks == 2)
     assert harness.events == ["tick", "a", "b", "tick"]
     harness.driver.stop()
 
@@ -86,7 +86,7 @@ async def test_reading_pauses_while_input_queue_is_full() -> None:
     harness.enter("a")
 
     harness.disk_ready.set()
-    await until(lambda: harness.core.ticks == 1)
+    await wait_until(lambda: harness.core.ticks == 1)
     assert harness.events == ["pause", "tick", "resume", *["a"] * (WAITING_MAX + 1)]
     harness.driver.stop()
 

@@ -15,7 +15,8 @@ from cluster.consensus.errors import StorageError
 from cluster.consensus.messages import RefusalReason
 from cluster.consensus.storage.files import AppendFile, DiskDirectory
 from cluster.model.errors import FailedPreconditionError, InvalidArgumentError, UnavailableError
-from tests.unit.consensus.managers import Cluster, Manager, running, until
+from tests.unit.consensus.managers import Cluster, Manager, running
+from tests.unit.polling import wait_until
 
 
 class FaultyDirectory(DiskDirectory):
@@ -57,7 +58,7 @@ async def _unavailable(work: Awaitable[object]) -> None:
 
 
 async def one_leader(cluster: Cluster) -> Manager:
-    await until(lambda: len(names(cluster, leader=True)) == 1)
+    await wait_until(lambda: len(names(cluster, leader=True)) == 1)
     return cluster.leader()
 
 
@@ -158,13 +159,13 @@ async def test_event_loop_keeps_running_while_disk_stalls(tmp_path: Path) -> Non
         disk.answers.clear()
         proposals = [group.create_task(node.propose(b"%d" % i)) for i in range(3)]
 
-        await until(lambda: node.disk_wait_s > 0.05)  # the event loop is not blocked
+        await wait_until(lambda: node.disk_wait_s > 0.05)  # the event loop is not blocked
         assert not any(proposal.done() for proposal in proposals)
         assert cluster.running["n0"].machine.applied == [b"before"]
 
         disk.answers.set()
         assert {await proposal for proposal in proposals} == {b"2", b"3", b"4"}
-        await until(lambda: node.disk_wait_s == 0.0)
+        await wait_until(lambda: node.disk_wait_s == 0.0)
         await cluster.stop("n0")
 
 
@@ -182,17 +183,17 @@ async def test_follower_catches_up_after_disk_stall(
             await first.add_member(name, joiner.address)
         await first.propose(b"before")
         slow = cluster.running["n2"]
-        await until(lambda: slow.machine.applied == [b"before"])
+        await wait_until(lambda: slow.machine.applied == [b"before"])
         disk.answers.clear()
 
         for i in range(30):
             await first.propose(b"%d" % i)  # n0 and n1 form a quorum
-        await until(lambda: slow.node.disk_wait_s > 0.3)
+        await wait_until(lambda: slow.node.disk_wait_s > 0.3)
         assert first.is_leader
         assert slow.machine.applied == [b"before"]
 
         disk.answers.set()
-        await until(lambda: slow.machine.applied == cluster.running["n0"].machine.applied)
+        await wait_until(lambda: slow.machine.applied == cluster.running["n0"].machine.applied)
         assert len(slow.machine.applied) == 31
         for name in list(cluster.running):
             await cluster.stop(name)
@@ -206,7 +207,7 @@ async def test_stop_waits_for_stalled_write(tmp_path: Path) -> None:
         await node.propose(b"before")
         disk.answers.clear()
         proposal = group.create_task(_unavailable(node.propose(b"late")))
-        await until(lambda: node.disk_wait_s > 0.0)
+        await wait_until(lambda: node.disk_wait_s > 0.0)
         threading.Timer(0.1, disk.answers.set).start()
 
         await cluster.stop("n0")  # blocks, because the file must not be closed during a write
@@ -310,7 +311,7 @@ async def test_removal_is_rejected_when_quorum_would_be_lost(tmp_path: Path) -> 
         leader = await one_leader(cluster)
         first, second = names(cluster, leader=False)
         await cluster.stop(first)
-        await until(lambda: first not in leader.node.stats().mesh.sessions_out)
+        await wait_until(lambda: first not in leader.node.stats().mesh.sessions_out)
         await asyncio.sleep(cluster.config.election_timeout_s_max)
 
         with pytest.raises(FailedPreconditionError, match="loss of quorum"):
@@ -350,15 +351,15 @@ async def test_wiped_manager_can_rejoin_only_after_removal(
         emptied = await cluster.start(
             group, "n2", Join(dict(cluster.addresses)), directory=tmp_path / "new"
         )
-        await until(lambda: node.stats().mesh.refused.get("OTHER_DISK", 0) > 0)
+        await wait_until(lambda: node.stats().mesh.refused.get("OTHER_DISK", 0) > 0)
         assert not emptied.node.is_member
         await node.propose(b"y")
 
         await node.remove_member("n2")
         await node.add_member("n2", emptied.address)
 
-        await until(lambda: emptied.machine.applied == [b"x", b"y"])
-        await until(lambda: emptied.node.is_member)
+        await wait_until(lambda: emptied.machine.applied == [b"x", b"y"])
+        await wait_until(lambda: emptied.node.is_member)
 
 
 async def test_address_is_updated_after_restart_on_new_port(tmp_path: Path) -> None:
@@ -369,7 +370,7 @@ async def test_address_is_updated_after_restart_on_new_port(tmp_path: Path) -> N
         await moved.node.propose(b"x")
 
         for manager in cluster.running.values():
-            await until(lambda m=manager: m.node.members()["n1"] == moved.address)  # type: ignore[misc]
+            await wait_until(lambda m=manager: m.node.members()["n1"] == moved.address)  # type: ignore[misc]
 
 
 async def test_leadership_is_transferred_to_target(tmp_path: Path) -> None:
@@ -380,7 +381,7 @@ async def test_leadership_is_transferred_to_target(tmp_path: Path) -> None:
             await cluster.running[target].node.transfer_leadership(target)
 
             await changed.wait()
-        await until(lambda: leader.node.leader_id == target)
+        await wait_until(lambda: leader.node.leader_id == target)
         with pytest.raises(InvalidArgumentError):
             await leader.node.transfer_leadership("unknown")
 
@@ -411,12 +412,12 @@ async def test_joining_manager_catches_up_from_snapshot(tmp_path: Path) -> None:
         first = cluster.running["n0"].node
         for i in range(100):
             await first.propose(b"%d" % i)
-        await until(lambda: first.stats().core.snapshot_index >= 80)
+        await wait_until(lambda: first.stats().core.snapshot_index >= 80)
 
         joiner = await cluster.start(group, "n1", Join(dict(cluster.addresses)))
         await first.add_member("n1", joiner.address)
 
-        await until(lambda: len(joiner.machine.applied) == 100)
+        await wait_until(lambda: len(joiner.machine.applied) == 100)
         assert joiner.node.stats().core.snapshots_installed >= 1
         assert first.stats().core.log_entries < 50
 

@@ -10,7 +10,8 @@ from cluster.consensus.errors import StorageError
 from cluster.consensus.recovery import RECOVERY_INDEX_GAP, replay_log, write_recovery_snapshot
 from cluster.consensus.storage.files import DiskDirectory
 from tests.unit.consensus.certificates import CLUSTER
-from tests.unit.consensus.managers import KEY, Register, running, until
+from tests.unit.consensus.managers import KEY, Register, running
+from tests.unit.polling import wait_until
 
 
 async def test_recovery_keeps_state_and_rejects_former_managers(tmp_path: Path) -> None:
@@ -41,7 +42,7 @@ async def test_recovery_keeps_state_and_rejects_former_managers(tmp_path: Path) 
         assert await survivor.node.propose(b"d") == b"5"
         assert survivor.node.applied_index > RECOVERY_INDEX_GAP
         old = [await cluster.start(group, name, None) for name in ("n0", "n2")]
-        await until(lambda: all(each.node.was_removed for each in old))
+        await wait_until(lambda: all(each.node.was_removed for each in old))
         assert survivor.machine.applied == [b"a", b"b", b"c", b"recover", b"d"]
         assert survivor.node.members().keys() == {"n1"}
 

@@ -323,10 +323,3 @@ class RecordingAgent:
 
     async def dial_back(self, ticket: str) -> None:
         self.tickets.append(ticket)
-
-
-async def wait_until(condition: Callable[[], bool], *, timeout_s: float = 5.0) -> None:
-    """Poll until `condition` is true, or raise TimeoutError."""
-    async with asyncio.timeout(timeout_s):
-        while not condition():
-            await asyncio.sleep(0.005)

@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 
 from cluster.dispatch.channel import ChannelClosedError, CloseCode
@@ -41,8 +42,11 @@ from cluster.model.ids import ClusterId, NodeId, TaskId
 from cluster.model.node import NodeState, Role
 from cluster.model.task import TaskState, TaskStatus
 from tests.fakes.channel import MemoryChannel, channel_pair
-from tests.unit.dispatch.control_plane import REGISTRATION, RecordingAgent, wait_until
+from tests.unit import polling
+from tests.unit.dispatch.control_plane import REGISTRATION, RecordingAgent
 from tests.unit.virtual_time import virtual
+
+wait_until = partial(polling.wait_until, timeout_s=5)
 
 FAST = ClientTiming(
     SessionTiming(welcome_s=0.2, ack_s=0.05), backoff_s_min=0.001, backoff_s_max=0.01, settled_s=0

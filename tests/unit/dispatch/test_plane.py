@@ -55,8 +55,8 @@ from tests.unit.dispatch.control_plane import (
     join_with,
     running,
     running_managers,
-    wait_until,
 )
+from tests.unit.polling import wait_until
 from tests.unit.untrusted_clients import FIVE_HOSTS, half_open_connections
 
 T1 = TaskId("t1")

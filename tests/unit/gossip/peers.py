@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import socket
 import ssl
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -19,6 +19,7 @@ from cluster.ca.tls import TlsContexts, tls_contexts
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import Role
 from gossip.peer import Address, GossipConfig, MemberEntry, MemberState, Peer, SecretKeys
+from tests.unit.polling import wait_until
 
 A, B, C, Z = (name * 25 for name in "abcz")
 CLUSTER = "c"
@@ -110,20 +111,9 @@ def address_of(peer: Peer) -> Address:
     return peer.advertised
 
 
-async def wait_until(peers: Sequence[Peer], holds: Callable[[], bool]) -> None:
-    """Wait until `holds()` is true, rechecking whenever one of `peers` reports a change."""
-    for peer in peers:
-        with peer.watch() as changed:
-            while not holds():
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(0.1):  # the change may be on another peer
-                        await changed.wait()
-                changed.clear()
-
-
 async def wait_until_met(*peers: Peer) -> None:
     """Wait until all peers have completed their handshakes with each other."""
-    await wait_until(peers, lambda: all(len(states_of(peer)) == len(peers) for peer in peers))
+    await wait_until(lambda: all(len(states_of(peer)) == len(peers) for peer in peers))
 
 
 def states_of(peer: Peer) -> dict[str, MemberState]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from pathlib import Path
 
@@ -27,9 +26,9 @@ from tests.unit.gossip.peers import (
     send_junk,
     states_of,
     stop,
-    wait_until,
     wait_until_met,
 )
+from tests.unit.polling import wait_until
 
 
 async def test_peers_replicate_records_and_detect_failure(tmp_path: Path) -> None:
@@ -40,14 +39,14 @@ async def test_peers_replicate_records_and_detect_failure(tmp_path: Path) -> Non
     async with running(*peers):
         await wait_until_met(*peers)
         truth = {(A, "key"): b"before it runs"}
-        await wait_until(peers, lambda: all(records_of(peer) == truth for peer in peers))
+        await wait_until(lambda: all(records_of(peer) == truth for peer in peers))
         peers[0].withdraw("net", "key")
         peers[1].publish("net", "key", b"1")
         truth = {(B, "key"): b"1"}
-        await wait_until(peers, lambda: all(records_of(peer) == truth for peer in peers))
+        await wait_until(lambda: all(records_of(peer) == truth for peer in peers))
         stop(B)
         rest = [peers[0], peers[2]]
-        await wait_until(rest, lambda: all(states_of(p)[B] is MemberState.DEAD for p in rest))
+        await wait_until(lambda: all(states_of(p)[B] is MemberState.DEAD for p in rest))
         assert all(records_of(peer) == {} for peer in rest)
 
 
@@ -56,14 +55,14 @@ async def test_departed_peer_is_marked_left(tmp_path: Path) -> None:
     async with running(a, b):
         await wait_until_met(a, b)
         await b.leave()
-        await wait_until([a], lambda: states_of(a)[B] is MemberState.LEFT)
+        await wait_until(lambda: states_of(a)[B] is MemberState.LEFT)
 
 
 async def test_large_transfer_uses_stream(tmp_path: Path) -> None:
     a, b = make_peer(tmp_path, A), make_peer(tmp_path, B)
     fill(a, b)
     async with running(a, b):
-        await wait_until([b], lambda: len(records_of(b)) == MANY)
+        await wait_until(lambda: len(records_of(b)) == MANY)
         assert a.stats().protocol.counters.streams_out >= 1
         assert b.stats().transport.streams_in >= 1
         assert b.stats().transport.streams_broken == 0
@@ -80,11 +79,10 @@ async def test_invalid_input_is_counted_and_harmless_with_and_without_tls(
         b.attach("net")
         b.publish("net", "key", b"1")
         a.attach("net")
-        await wait_until([a], lambda: records_of(a) == {(B, "key"): b"1"})
+        await wait_until(lambda: records_of(a) == {(B, "key"): b"1"})
         counters = a.stats().protocol.counters
         assert counters.malformed + counters.unknown_senders >= 200
-        while a.stats().transport.streams_broken < 7:
-            await asyncio.sleep(0.01)
+        await wait_until(lambda: a.stats().transport.streams_broken >= 7)
     assert [r for r in caplog.records if r.levelno >= logging.WARNING] == []
 
 

@@ -24,8 +24,8 @@ from tests.unit.gossip.peers import (
     records_of,
     running,
     send_stream,
-    wait_until,
 )
+from tests.unit.polling import wait_until
 from tests.unit.untrusted_clients import FIVE_HOSTS, half_open_connections
 
 _BODY = pack([encode(Delta("net", B, Stamp(1, 1), 0, 0, 0, ()))])
@@ -37,14 +37,12 @@ async def test_frames_are_accepted_only_from_listed_nodes(tmp_path: Path) -> Non
     context = contexts_of(tmp_path, Z).gossip_client
     async with running(a) as everybody:
         await send_stream(address_of(a), FRAME, context=context)
-        while not a.stats().transport.streams_broken:
-            await asyncio.sleep(0.01)
+        await wait_until(lambda: a.stats().transport.streams_broken)
         counters = a.stats().protocol.counters
         assert (counters.unknown_senders, counters.deltas_in) == (1, 0)
         a.set_members([*everybody, listed(Z, ("127.0.0.1", 9))])
         await send_stream(address_of(a), FRAME, context=context)
-        while not a.stats().protocol.counters.deltas_in:
-            await asyncio.sleep(0.01)
+        await wait_until(lambda: a.stats().protocol.counters.deltas_in)
         assert a.stats().transport.streams_broken == 1
 
 
@@ -54,8 +52,7 @@ async def test_stream_is_rejected_with_certificate_of_another_cluster(tmp_path: 
     context = contexts_of(tmp_path, Z, cluster="other").gossip_client
     async with running(a, also=[listed(Z, ("127.0.0.1", 9))]):
         await send_stream(address_of(a), FRAME, context=context)
-        while not a.stats().transport.streams_broken:
-            await asyncio.sleep(0.01)
+        await wait_until(lambda: a.stats().transport.streams_broken)
         assert a.stats().protocol.counters.deltas_in == 0
 
 
@@ -64,16 +61,14 @@ async def test_stream_is_aborted_when_another_node_answers(tmp_path: Path) -> No
     a, b, z = (make_peer(tmp_path, name) for name in (A, B, Z))
     fill(a, b, z)
     async with running(a, b) as everybody, asyncio.TaskGroup() as group:
-        await wait_until([b], lambda: len(records_of(b)) == MANY)
+        await wait_until(lambda: len(records_of(b)) == MANY)
         before = b.stats().protocol.counters.bytes_in
         impostor = group.create_task(z.run(LOOPBACK, address_of(b)))
         await z.ready.wait()
         for peer in (a, z):
             peer.set_members([*everybody, listed(Z, address_of(b))])
-        while not a.stats().transport.streams_wrong_peer:
-            await asyncio.sleep(0.01)
-        while not a.stats().protocol.counters.streams_failed:
-            await asyncio.sleep(0.01)
+        await wait_until(lambda: a.stats().transport.streams_wrong_peer)
+        await wait_until(lambda: a.stats().protocol.counters.streams_failed)
         assert b.stats().protocol.counters.bytes_in < before + 100_000
         impostor.cancel()
 
@@ -88,8 +83,7 @@ async def test_half_open_connections_do_not_block_members(
         running(a, also=[listed(Z, ("127.0.0.9", 9))]),
         half_open_connections(address_of(a), hosts, per_host=160 // len(hosts)),
     ):
-        while not a.stats().transport.streams_refused:
-            await asyncio.sleep(0.01)
+        await wait_until(lambda: a.stats().transport.streams_refused)
         for number in range(1, 11):
             await send_stream(address_of(a), FRAME, context=context)
             while a.stats().protocol.counters.deltas_in < number:

@@ -18,6 +18,7 @@ from cluster.images.store import LOCK, ImageStore
 from cluster.linux.atomic_file import write_private
 from cluster.model.errors import ConflictError
 from tests.prerequisites import IMAGES, requires
+from tests.unit.polling import wait_until
 from tests.unit.trees import nest
 
 pytestmark = requires(IMAGES)
@@ -133,8 +134,7 @@ async def test_collector_runs_periodically(
     image = await image_store.ensure("nginx:1.27")
     async with asyncio.timeout(10), TaskGroup() as group:
         running = group.create_task(GarbageCollector(image_store).run(lambda: now() + 2 * KEEP_S))
-        while is_whole(image):
-            await asyncio.sleep(0.01)
+        await wait_until(lambda: not is_whole(image))
         running.cancel()
     assert image_store.find("nginx:1.27") is None
 

@@ -13,7 +13,7 @@ from cluster.runtime import eviction
 from cluster.runtime.base import Exit, TaskRuntimeError
 from cluster.runtime.eviction import HISTORY_SAMPLES_MAX, Pressure
 from cluster.runtime.supervised import SupervisedRuntime
-from tests.unit.dispatch.control_plane import wait_until
+from tests.unit.polling import wait_until
 from tests.unit.runtime.test_behavior import FOREVER, run_spec
 
 

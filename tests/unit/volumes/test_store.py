@@ -15,6 +15,7 @@ from cluster.model.errors import FailedPreconditionError
 from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.store import AttachedVolume, VolumeStore
 from tests.prerequisites import NAMESPACES, OTHER_USERS, requires
+from tests.unit.polling import wait_until
 from tests.unit.trees import nest
 
 needs_root = requires(NAMESPACES, OTHER_USERS)
@@ -80,8 +81,7 @@ async def test_interrupted_copy_is_repeated(
     volume = await attach(store, "task", "db")
     (Path(layers[1]) / "var/lib/db/large").write_bytes(bytes(64_000_000))
     copying = asyncio.ensure_future(store.fill(volume, "/var/lib/db", layers, ROOT))  # noqa: TID251
-    while not list(volume.path.iterdir()):
-        await asyncio.sleep(0.001)
+    await wait_until(lambda: list(volume.path.iterdir()))
     copying.cancel()
     await asyncio.wait([copying])
     successor = VolumeStore(tmp_path / "node", lambda: 1.0)

@@ -22,8 +22,9 @@ from cluster.model.standalone import (
 )
 from cluster.model.task import Task, TaskState, TaskStatus, is_ended
 from cluster.runtime.base import OUT_OF_MEMORY
-from tests.unit.agent.bench import Bench, wait_until
+from tests.unit.agent.bench import Bench
 from tests.unit.agent.objects import A, assignment, info, service, task
+from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 
 ALWAYS = ContainerRestart(RestartMode.ALWAYS)

@@ -12,8 +12,9 @@ from cluster.model.health import Health
 from cluster.model.task import TaskState
 from cluster.runtime.base import Exec, ExecSpec, RunSpec
 from tests.fakes.runtime import MemoryRuntime
-from tests.unit.agent.bench import Bench, wait_until
+from tests.unit.agent.bench import Bench
 from tests.unit.agent.objects import NET, A, assignment, info, task
+from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 
 S = TaskState

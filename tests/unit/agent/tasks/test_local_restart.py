@@ -17,10 +17,11 @@ from cluster.model.ids import FileId
 from cluster.model.service import RestartCondition, RestartPolicy, TaskSpec
 from cluster.model.task import TaskState, is_ended
 from cluster.runtime.base import Exec, ExecSpec, RunSpec
-from tests.unit.agent.bench import Bench, wait_until
+from tests.unit.agent.bench import Bench
 from tests.unit.agent.ether import EtherPeer
 from tests.unit.agent.objects import NET, A, B, assignment, info, record, service, signed
 from tests.unit.agent.test_worker import ONE, ONE_ADDRESS, backends, phase_of
+from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 
 SECRET = FileReference(FileId("secret"), "secret", "secret")

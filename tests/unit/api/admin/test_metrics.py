@@ -14,6 +14,7 @@ from cluster.api.server import METRICS_CONNECTIONS_MAX, serve
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller
 from tests.unit.free_port import free_port
+from tests.unit.polling import wait_until
 
 
 async def test_metrics_count_requests_in_both_formats(outside: Caller) -> None:
@@ -64,8 +65,7 @@ async def test_scrape_succeeds_when_idle_clients_exceed_connection_limit(tmp_pat
             reader, writer = await asyncio.open_connection("127.0.0.1", port, local_addr=(host, 0))
             stack.callback(writer.close)
             readers.append(reader)
-        while sum(reader.at_eof() for reader in readers) < 10:
-            await asyncio.sleep(0.01)
+        await wait_until(lambda: sum(reader.at_eof() for reader in readers) >= 10)
         url = f"http://127.0.0.1:{port}/metrics"
         async with aiohttp.ClientSession() as session, session.get(url) as response:
             assert response.status == 200

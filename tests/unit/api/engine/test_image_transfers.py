@@ -26,6 +26,7 @@ from tests.fakes.backend import MemoryBackend
 from tests.image_archives import config_of, docker_entries, leftovers, oci_entries, text_layer
 from tests.prerequisites import IMAGES, requires
 from tests.unit.api.caller import ALICE, Caller
+from tests.unit.polling import wait_until
 
 pytestmark = requires(IMAGES)
 
@@ -152,11 +153,9 @@ async def test_interrupted_client_leaves_nothing_behind(
 
     async with asyncio.timeout(30), TaskGroup() as group:
         sending = group.create_task(send())
-        while not list(image_store.directory.glob("staging/*/*.part")):
-            await asyncio.sleep(0.02)
+        await wait_until(lambda: list(image_store.directory.glob("staging/*/*.part")))
         sending.cancel()
-        while leftovers(image_store):
-            await asyncio.sleep(0.02)
+        await wait_until(lambda: not leftovers(image_store))
 
 
 async def test_upload_is_deleted_after_an_invalid_request(

@@ -40,7 +40,7 @@ from cluster.runtime.shim.log_format import STDOUT, LogWriter
 from cluster.state.changes import PutNode
 from tests.fakes.backend import MemoryBackend, make_node
 from tests.unit.api.caller import Caller
-from tests.unit.dispatch.control_plane import wait_until
+from tests.unit.polling import wait_until
 
 W1, W2 = NodeId("w1"), NodeId("w2")
 ALL, FOLLOW = LogOptions(), LogOptions(follow=True)
@@ -152,7 +152,7 @@ class Client:
             self.lines[line.task].append(line.line.data)
 
     async def expect(self, task: Task, *numbers: int) -> None:
-        await wait_until(lambda: len(self.lines[task.id]) >= len(numbers), timeout_s=20)
+        await wait_until(lambda: len(self.lines[task.id]) >= len(numbers))
         assert self.lines[task.id] == numbered(*numbers)
 
 

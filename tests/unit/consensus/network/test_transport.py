@@ -28,7 +28,8 @@ from cluster.consensus.network.connections import HANDSHAKE_TIMEOUT_S
 from cluster.consensus.network.identity import ROLE_MANAGER_OU
 from cluster.consensus.node import RaftNode
 from tests.unit.consensus.certificates import Authority, client_context
-from tests.unit.consensus.managers import Cluster, running, until
+from tests.unit.consensus.managers import Cluster, running
+from tests.unit.polling import wait_until
 
 
 def hello(cluster: Cluster, *, epoch: tuple[int, int] = (1000, 1)) -> Hello:
@@ -141,7 +142,7 @@ async def test_invalid_hello_is_refused_with_reason(
     tmp_path: Path, certified: str, changes: dict[str, Any], reason: RefusalReason
 ) -> None:
     async with running(tmp_path, 2) as (cluster, _):
-        await until(lambda: node(cluster).stats().mesh.sessions_in == ("n1",))
+        await wait_until(lambda: node(cluster).stats().mesh.sessions_in == ("n1",))
         caller = await call(cluster, certificate=cluster.authority.issue(certified))
         caller.send(msgspec.structs.replace(hello(cluster), **changes))
 
@@ -236,12 +237,12 @@ async def test_connection_is_closed_above_handshake_limit(
 async def test_connections_are_restored_after_member_restarts(tmp_path: Path) -> None:
     async with running(tmp_path, 3) as (cluster, group):
         await cluster.stop("n2")
-        await until(lambda: node(cluster).stats().mesh.sessions_out == ("n1",))
+        await wait_until(lambda: node(cluster).stats().mesh.sessions_out == ("n1",))
 
         await cluster.start(group, "n2", None)
 
-        await until(lambda: node(cluster).stats().mesh.sessions_out == ("n1", "n2"))
-        await until(lambda: node(cluster).stats().mesh.sessions_in == ("n1", "n2"))
+        await wait_until(lambda: node(cluster).stats().mesh.sessions_out == ("n1", "n2"))
+        await wait_until(lambda: node(cluster).stats().mesh.sessions_in == ("n1", "n2"))
 
 
 async def test_dialer_disconnects_when_common_name_is_wrong(tmp_path: Path) -> None:
@@ -252,6 +253,6 @@ async def test_dialer_disconnects_when_common_name_is_wrong(tmp_path: Path) -> N
         failed = node(cluster).stats().mesh.dials_failed
         await cluster.start(group, "n1", None)
 
-        await until(lambda: node(cluster).stats().mesh.dials_failed > failed + 1)
+        await wait_until(lambda: node(cluster).stats().mesh.dials_failed > failed + 1)
 
         assert node(cluster).stats().mesh.sessions_out == ()

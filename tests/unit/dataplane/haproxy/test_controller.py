@@ -10,7 +10,7 @@ import socket
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from dataclasses import replace
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -49,6 +49,7 @@ from tests.unit.dataplane.haproxy.node import (
     site_of,
 )
 from tests.unit.dataplane.ingress.site import LOOPBACK, Streams, answering, replica
+from tests.unit.polling import wait_until
 
 pytestmark = requires(HAPROXY)
 
@@ -73,12 +74,6 @@ asyncio.run(main())
 async def node(tmp_path: Path) -> AsyncGenerator[Node]:
     async with running_node(tmp_path) as running:
         yield running
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(20):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 async def echoing(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -199,7 +194,7 @@ async def test_idle_connections_never_use_a_replaced_configuration(node: Node) -
         other[1].write(request())
         assert (await read_response(other[0])).status == 421
         await node.front.close()
-        await until(lambda: not node.generations())
+        await wait_until(lambda: not node.generations())
 
 
 async def test_websockets_survive_reloads_until_too_many_processes_remain(
@@ -235,9 +230,9 @@ async def test_haproxy_outlives_the_daemon_and_is_restarted_when_it_dies(node: N
             kill(node.directory / SOCKET)
             assert (await node.http2()).status == 200
             os.kill(first.process_id() or collector, signal.SIGKILL)
-            await until(lambda: first not in node.generations())
+            await wait_until(lambda: first not in node.generations())
             assert (await node.http2()).status == 200  # it waits in the channel
-            await until(lambda: node.haproxy.stats().reloads)
+            await wait_until(lambda: node.haproxy.stats().reloads)
             assert node.haproxy.stats().failures == 1
             assert process_id(node.directory / SOCKET) != collector
             supervising.cancel()
@@ -246,7 +241,7 @@ async def test_haproxy_outlives_the_daemon_and_is_restarted_when_it_dies(node: N
             (node.directory / SOCKET).unlink()  # as when the run directory is removed
             with contextlib.suppress(OSError):
                 connection.status()  # the collector would notice within seconds
-        await until(lambda: not node.generations())
+        await wait_until(lambda: not node.generations())
 
 
 async def test_upgrade_replaces_both_processes_and_keeps_connections(

@@ -30,7 +30,8 @@ from tests import previous_release
 from tests.unit.dataplane.dns.test_zone import PLAN
 from tests.unit.dataplane.ingress.authority import authority
 from tests.unit.dataplane.ingress.site import LOOPBACK, Site, answering, replica
-from tests.unit.dataplane.ingress.workers.test_processes import has_exited, until
+from tests.unit.dataplane.ingress.workers.test_processes import has_exited
+from tests.unit.polling import wait_until
 
 TIMEOUT_S = 30.0
 # These scripts run in the previous release, so they use its module and class names.
@@ -137,7 +138,7 @@ async def test_proxy_is_replaced_without_closing_a_connection(
             assert await reader.readline() == b"HTTP/1.1 200 OK\r\n"
         with ProxyClient(path) as new:
             assert new.is_current()
-            await until(lambda: new.stats()[0].connections == 1)
+            await wait_until(lambda: new.stats()[0].connections == 1)
 
         # After a downgrade, the previous release retires the worker without knowing of it.
         clients = [await site.connect() for _ in range(2)]
@@ -147,7 +148,7 @@ async def test_proxy_is_replaced_without_closing_a_connection(
             writer.write(b"GET / HTTP/1.1\r\nHost: app.test\r\n\r\n")
             assert await reader.readline() == b"HTTP/1.1 200 OK\r\n"
         await site.close()
-        await until(lambda: has_exited(worker))
+        await wait_until(lambda: has_exited(worker))
 
 
 def test_wireguard_sidecar_accepts_requests_of_this_release(release: Path, directory: Path) -> None:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -55,8 +56,11 @@ from cluster.state.changes import (
     SetDesiredState,
 )
 from tests.fakes.channel import MemoryChannel, channel_pair
-from tests.unit.dispatch.control_plane import LOCALHOST, REGISTRATION, World, wait_until
+from tests.unit import polling
+from tests.unit.dispatch.control_plane import LOCALHOST, REGISTRATION, World
 from tests.unit.virtual_time import virtual
+
+wait_until = partial(polling.wait_until, timeout_s=5)
 
 DESCRIPTION = REGISTRATION.description
 NOW = 1_800_000_000.0

@@ -14,7 +14,7 @@ from cluster.model.errors import InvalidArgumentError, UnavailableError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.task import TaskState, TaskStatus
 from cluster.state.changes import Change
-from tests.unit.dispatch.control_plane import wait_until
+from tests.unit.polling import wait_until
 
 NODE = NodeId("n")
 

@@ -37,9 +37,9 @@ from cluster.model.ids import NodeId
 from cluster.model.node import go_architecture
 from tests.image_archives import text_layer
 from tests.prerequisites import IMAGES, requires
-from tests.unit.dispatch.control_plane import wait_until
 from tests.unit.images.test_gc import now
 from tests.unit.images.transfer.test_importer import NAME, add, contents
+from tests.unit.polling import wait_until
 
 pytestmark = requires(IMAGES)
 
@@ -217,7 +217,7 @@ async def test_assigned_copy_cannot_be_removed_until_it_is_released(
     node = Receiver(tmp_path, Neighbors(image_store))
     collector = GarbageCollector(node.store)
     async with node.keeping(str(replace(NAME, digest=entry.digest))) as copies:
-        await wait_until(lambda: node.store.find(entry.name) is not None, timeout_s=60)
+        await wait_until(lambda: node.store.find(entry.name) is not None)
         await node.fetcher.fetch(entry.reference, is_local=True)  # waits for the keeper's locks
         await node.store.tag(node.store.stored()[0], NAME)
 
@@ -262,7 +262,7 @@ async def test_keeper_repairs_a_corrupt_copy_and_survives_any_error(
     blob.write_bytes(b"rot")
     peers.errors = [RuntimeError("unexpected")]
     async with node.keeping(entry.name):
-        await wait_until(lambda: blob.exists() and blob.read_bytes() == content, timeout_s=60)
+        await wait_until(lambda: blob.exists() and blob.read_bytes() == content)
 
 
 async def test_image_of_a_service_by_id_stays_usable_when_it_gets_a_name(

@@ -19,6 +19,7 @@ from cluster.store.proposer import Proposer
 from cluster.store.replica import Replica
 from tests.fakes.consensus import LocalConsensus
 from tests.unit.acme.directory import Directory
+from tests.unit.polling import wait_until
 
 
 def node(name: str, index: int, state: NodeState) -> Node:
@@ -62,8 +63,7 @@ async def test_order_failure_is_stored_and_logged(
     async with asyncio.TaskGroup() as group:
         running = group.create_task(AcmeCertificates(replica, proposer, lambda: 5.0).run())
         async with asyncio.timeout(10):
-            while not replica.snapshot().certificates:
-                await asyncio.sleep(0.01)
+            await wait_until(lambda: replica.snapshot().certificates)
         running.cancel()
     (found,) = replica.snapshot().certificates.values()
     assert found.error.startswith("http://127.0.0.1:1/dir: Cannot connect")

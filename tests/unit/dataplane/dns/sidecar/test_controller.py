@@ -7,7 +7,7 @@ import os
 import signal
 import socket
 import struct
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -22,6 +22,7 @@ from dataplane.dns.sidecar.controller import DnsController
 from dataplane.plan import NodePlan
 from dataplane.sidecar.spawn import start_sidecar
 from tests.unit.dataplane.dns.test_zone import PLAN
+from tests.unit.polling import wait_until
 
 WAIT_S = 30.0
 LOG = DnsClient.log_name
@@ -76,12 +77,6 @@ def target(link: Path) -> str:
         return str(link.readlink())
     except OSError:
         return ""
-
-
-async def wait_until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(WAIT_S):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 async def apply(controller: DnsController, plan: NodePlan) -> None:

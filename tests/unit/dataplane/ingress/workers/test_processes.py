@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from dataclasses import replace
 from pathlib import Path
 
@@ -28,6 +28,7 @@ from tests.unit.dataplane.ingress.authority import authority
 from tests.unit.dataplane.ingress.site import LOOPBACK, Site, Streams, client_context, replica
 from tests.unit.dataplane.ingress.test_access import FRIEND, FRIENDS, echo, is_open
 from tests.unit.free_port import free_port
+from tests.unit.polling import wait_until
 
 APP = authority().issue("app.test")
 MUTUAL = replace(APP, client_ca=authority("clients").pem)
@@ -68,12 +69,6 @@ async def are_open(clients: list[Streams]) -> list[bool]:
     return sorted([await is_open(it) for it in clients])
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.02)
-
-
 def has_exited(process: psutil.Process) -> bool:
     try:
         return process.status() == psutil.STATUS_ZOMBIE
@@ -111,7 +106,7 @@ async def test_changes_reach_every_process_after_a_daemon_restart(node: Node) ->
     assert await are_open(friends) == [False, False]
     assert (process_id(node.worker), node.controller.processes) == (worker, 2)
     with ProxyClient(node.main) as main:
-        await until(lambda: main.stats()[0].connections == 6)
+        await wait_until(lambda: main.stats()[0].connections == 6)
         assert main.stats()[0].failures["denied"] == 2
 
 
@@ -119,7 +114,7 @@ async def test_crash_of_a_process_affects_only_its_connections(node: Node) -> No
     clients = await node.connect_to_both()
     process = psutil.Process(process_id(node.worker))
     kill(node.worker)
-    await until(lambda: has_exited(process))
+    await wait_until(lambda: has_exited(process))
     assert await are_open(clients) == [False, True]
     await node.connect_to_both()
     await node.apply()
@@ -127,7 +122,7 @@ async def test_crash_of_a_process_affects_only_its_connections(node: Node) -> No
 
     clients, process = await node.connect_to_both(), psutil.Process(process_id(node.main))
     kill(node.main)
-    await until(lambda: has_exited(process))
+    await wait_until(lambda: has_exited(process))
     await node.apply()
     assert await are_open(clients) == [False, True]
     await node.connect_to_both()
@@ -146,7 +141,7 @@ async def test_worker_that_misses_a_change_is_killed(
     monkeypatch.setattr(ProxyClient, "find_at", find_at)
     await node.apply(MUTUAL)
     monkeypatch.undo()
-    await until(lambda: has_exited(process))
+    await wait_until(lambda: has_exited(process))
     assert await are_open(clients) == [False, False]
 
 
@@ -166,7 +161,7 @@ async def test_upgrade_keeps_the_connections_of_all_processes(
     assert not {process_id(node.main), process_id(node.worker)} & {it.pid for it in old}
     for _, writer in clients:
         writer.transport.abort()
-    await until(lambda: all(map(has_exited, old)))
+    await wait_until(lambda: all(map(has_exited, old)))
 
 
 async def test_no_worker_is_started_without_credentials(node: Node) -> None:
