@@ -13,7 +13,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from random import Random
 from typing import assert_never
@@ -23,7 +23,7 @@ from gossip import report
 from gossip.core import Core, GossipConfig
 from gossip.keys import InvalidTag, NodeKeys, PacketCipher, parse_header_untrusted
 from gossip.members import Member, MemberEntry
-from gossip.messages import NODES, Address, Delta, DigestEntry, InvalidError, MemberState, Message
+from gossip.messages import NODES, Address, Delta, InvalidError, MemberState, Message
 from gossip.outbox import Outbox, StreamPush
 from gossip.packets import unpack_untrusted
 from gossip.queues import Queues
@@ -113,14 +113,6 @@ class GossipProtocol:
         return self._core.counters
 
     @property
-    def identity(self) -> tuple[str, int, bytes]:
-        """This node's ID, the random ID of this daemon run, and the random prefix of its nonces.
-
-        Other nodes normally learn these three values from a handshake.
-        """
-        return self._core.node_id, self._core.incarnation, self._packet_cipher.salt
-
-    @property
     def is_idle(self) -> bool:
         """Whether the broadcast queues are empty."""
         return self._queues.is_empty
@@ -155,22 +147,6 @@ class GossipProtocol:
         """
         others = [one for one in listed if one.node_id != self._core.node_id]
         self._membership.set_members(others, now=now)
-
-    def assume_alive(self, others: Iterable[GossipProtocol]) -> None:
-        """Mark the given members as ALIVE without a handshake, to set up a simulation quickly."""
-        met: list[Member] = []
-        for node_id, incarnation, salt in (other.identity for other in others):
-            member = self._core.members.get(node_id)
-            if member is not None:
-                member.incarnation, member.salt = incarnation, salt
-                met.append(member)
-        self._core.members.mark_alive(met)
-        self._scopes.dirty.update(member.node_id for member in met)
-
-    def own_deltas(self, scope: str) -> list[Delta]:
-        """Return all records that this node has published in `scope`, as messages for a peer."""
-        mine = self._digests.entry(scope, self._core.node_id)
-        return [] if mine is None else self._digests.deltas(scope, mine, None, capacity_bytes=None)
 
     def set_wall_offset(self, wall_offset_s: float) -> None:
         """Update the offset of Unix time from monotonic time, which changes if the clock is set."""
@@ -298,15 +274,6 @@ class GossipProtocol:
                 self._handle_delta(message, member, now=now)
         return True
 
-    @property
-    def has_output(self) -> bool:
-        """Whether any events, datagrams or streams are waiting to be collected."""
-        outbox = self._outbox
-        output: tuple[Collection[object], ...] = (
-            outbox.batches, outbox.forwarded, outbox.pushes, self._core.events, self._scopes.changed
-        )  # fmt: skip
-        return any(output)
-
     def is_member_host(self, host: str) -> bool:
         """Return whether the IP address `host` belongs to a member."""
         return any(member.address[0] == host for member in self._core.members.all())
@@ -367,14 +334,6 @@ class GossipProtocol:
         """Return the records that live nodes, including this one, have published in `scope`."""
         return self._scopes.records(scope)
 
-    def holds(self, scope: str, owner: str, key: str) -> bool:
-        """Return whether this node sees a current record `key` from node `owner` in `scope`."""
-        return self._scopes.holds(scope, owner, key)
-
-    def peers(self, scope: str) -> Sequence[str]:
-        """Return the IDs of the other live members that are attached to a scope."""
-        return self._scopes.peers(scope)
-
     def logs(self) -> list[LogView]:
         """Return a summary of the stored records for each scope and publishing node, sorted."""
         return report.logs(self._scopes)
@@ -382,13 +341,6 @@ class GossipProtocol:
     def stored(self, scope: str) -> list[StoredView]:
         """Return all stored records of a scope, even deletion markers and those of dead nodes."""
         return report.stored(self._scopes, scope)
-
-    def positions(self, scope: str) -> Sequence[DigestEntry]:
-        """Return the version up to which this node has each node's records in `scope`.
-
-        Dead nodes whose records are still stored are included.
-        """
-        return self._digests.entries(scope)
 
     def stats(self) -> GossipStats:
         """Return a snapshot of the protocol's gauges and counters."""

@@ -28,17 +28,17 @@ from gossip.messages import (
     Suspect,
     Update,
 )
-from gossip.protocol import GossipProtocol
 from gossip.signatures import head_of
-from gossip.simulation.hosts import MemoryKeys
-from gossip.simulation.network import UNIX_S
 from tests.sim.gossip_network import Node, SimNetwork, decrypt_packet
+from tests.sim.gossip_simulator.hosts import MemoryKeys
+from tests.sim.gossip_simulator.network import UNIX_S
+from tests.sim.gossip_simulator.protocol import SimProtocol
 
 NAME, SCOPE = "liar", "net"
 _ALL_BUCKETS = 2**64 - 1
 
 
-class _ScriptedProtocol(GossipProtocol):
+class _ScriptedProtocol(SimProtocol):
     """A protocol instance that can send arbitrary messages in addition to its normal traffic."""
 
     def send(self, to: str, messages: tuple[Message, ...]) -> None:
@@ -55,7 +55,7 @@ class _ScriptedProtocol(GossipProtocol):
 class AttackerNetwork(SimNetwork):
     """A simulated network of honest nodes and one attacker."""
 
-    def make_protocol(self, name: str, *, clock_s: float = 0.0) -> GossipProtocol:
+    def make_protocol(self, name: str, *, clock_s: float = 0.0) -> SimProtocol:
         """Create a protocol instance, which is scriptable if it belongs to the attacker."""
         if name != NAME:
             return super().make_protocol(name, clock_s=clock_s)

@@ -8,8 +8,8 @@ from random import Random
 from gossip.keys import PacketCipher, node_tag, parse_header_untrusted
 from gossip.messages import Message
 from gossip.packets import unpack_untrusted
-from gossip.simulation.hosts import MemoryKeys, Node
-from gossip.simulation.network import SimNetwork
+from tests.sim.gossip_simulator.hosts import MemoryKeys, Node
+from tests.sim.gossip_simulator.network import SimNetwork
 
 __all__ = ["SEEDS", "Node", "SimNetwork", "decrypt_packet", "size"]
 

@@ -8,9 +8,9 @@ import pytest
 
 from gossip.core import GossipConfig
 from gossip.messages import NODES, DigestEntry, MemberState
-from gossip.protocol import GossipProtocol
 from gossip.views import Event, IdentityConflict
 from tests.sim.gossip_network import SEEDS, Node, SimNetwork
+from tests.sim.gossip_simulator.protocol import SimProtocol
 
 _FAULTS_S = 50.0
 _HEAL_S = 120.0
@@ -26,7 +26,7 @@ class _World:
         self.net = SimNetwork(self.rng.randint(3, 8), seed=seed, config=config, duplicates=0.02)
         self.truth: dict[str, dict[str, bytes]] = {}
         self.published: set[tuple[str, str, bytes]] = set()
-        self.positions: dict[tuple[GossipProtocol, str, str, int], tuple[int, ...]] = {}
+        self.positions: dict[tuple[SimProtocol, str, str, int], tuple[int, ...]] = {}
         self.steps = 0
         self.unhealed_at = 0.0
         for name in self.net.nodes:

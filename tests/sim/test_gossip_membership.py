@@ -8,9 +8,9 @@ import pytest
 
 from gossip.core import GossipConfig
 from gossip.messages import MemberState
-from gossip.simulation.scenarios import cluster
 from gossip.views import Event, IdentityConflict, MemberChanged
 from tests.sim.gossip_network import SEEDS, Node, SimNetwork, size
+from tests.sim.gossip_simulator.scenarios import cluster
 
 LOCAL = GossipConfig.local()
 

@@ -13,9 +13,9 @@ import pytest
 from gossip.core import GossipConfig
 from gossip.messages import NODES, Digest, DigestEntry, DigestStage, MemberState
 from gossip.queues import QUEUE_MAX
-from gossip.simulation.scenarios import cluster
 from gossip.views import Event, RecordsChanged, RecordView
 from tests.sim.gossip_network import SEEDS, Node, SimNetwork, decrypt_packet, size
+from tests.sim.gossip_simulator.scenarios import cluster
 
 Truth = dict[tuple[str, str], bytes]
 

@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 
 from gossip.messages import NODES, MemberState
-from gossip.simulation.scenarios import cluster
 from tests.sim.gossip_network import SEEDS, Node
+from tests.sim.gossip_simulator.scenarios import cluster
 
 GONE, SCOPE = "n5", "net"
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from gossip.simulation.scenarios import cluster
 from tests.sim.gossip_network import SEEDS, Node, SimNetwork, size
+from tests.sim.gossip_simulator.scenarios import cluster
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -8,9 +8,9 @@ import pytest
 
 from gossip.core import GossipConfig
 from gossip.messages import Suspect
-from gossip.simulation.network import SimNetwork
-from gossip.simulation.scenarios import cluster
 from tests.sim.gossip_attacker import NAME
+from tests.sim.gossip_simulator.network import SimNetwork
+from tests.sim.gossip_simulator.scenarios import cluster
 from tests.sim.test_gossip_malicious import World
 
 

@@ -25,11 +25,11 @@ from gossip.messages import (
     Suspect,
     Update,
 )
-from gossip.simulation.hosts import Node
-from gossip.simulation.network import SimNetwork
 from gossip.views import Event, MemberChanged, RecordsChanged
 from tests.datadriven import run_file
 from tests.sim.gossip_network import decrypt_packet
+from tests.sim.gossip_simulator.hosts import Node
+from tests.sim.gossip_simulator.network import SimNetwork
 
 _FILES = sorted((Path(__file__).parent / "testdata").glob("*.txt"))
 _LATENCY_S = 0.001

@@ -13,10 +13,10 @@ from gossip.outbox import Outbox
 from gossip.packets import unpack_untrusted
 from gossip.queues import Queues
 from gossip.scopes import Scopes
-from gossip.simulation.hosts import MemoryKeys
 from gossip.swim.probing import Prober, Reachability
 from gossip.swim.suspicion import Suspicions
 from gossip.timers import HybridClock
+from tests.sim.gossip_simulator.hosts import MemoryKeys
 from tests.unit.gossip.pair import address, listed
 
 CONFIG = GossipConfig.lan()

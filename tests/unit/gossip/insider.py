@@ -8,10 +8,10 @@ from gossip.core import Core, GossipConfig
 from gossip.keys import PacketCipher, node_tag, parse_header_untrusted
 from gossip.messages import NODES, Address, Hello, Message, Record, Stamp, Update
 from gossip.packets import encode, pack, unpack_untrusted
-from gossip.protocol import GossipProtocol
 from gossip.signatures import Signatures
-from gossip.simulation.hosts import MemoryKeys
 from gossip.timers import HybridClock
+from tests.sim.gossip_simulator.hosts import MemoryKeys
+from tests.sim.gossip_simulator.protocol import SimProtocol
 from tests.unit.gossip.pair import address, name_of
 
 
@@ -50,7 +50,7 @@ class Insider:
 
     def send(
         self,
-        protocol: GossipProtocol,
+        protocol: SimProtocol,
         *batch: Message,
         now: float = 1.0,
         source: Address | None = None,
@@ -59,12 +59,12 @@ class Insider:
         packet = self.encrypt(name_of(protocol), *batch)
         protocol.receive_datagram(packet, source or address(self.name), now=now)
 
-    def send_frame(self, protocol: GossipProtocol, *batch: Message, now: float = 1.0) -> bool:
+    def send_frame(self, protocol: SimProtocol, *batch: Message, now: float = 1.0) -> bool:
         """Deliver the given messages in one stream frame, and return whether it was accepted."""
         body = pack([encode(message) for message in batch])
         return protocol.receive_frame(body, peer=self.name, now=now)
 
-    def received(self, protocol: GossipProtocol) -> list[tuple[Message, Address]]:
+    def received(self, protocol: SimProtocol) -> list[tuple[Message, Address]]:
         """Drain `protocol`, and return its messages for this member with their destinations."""
         cipher = self._keys.pair(MemoryKeys(name_of(protocol)).public)
         return [
@@ -75,7 +75,7 @@ class Insider:
         ]
 
     def meet(
-        self, protocol: GossipProtocol, *, now: float = 1.0, source: Address | None = None
+        self, protocol: SimProtocol, *, now: float = 1.0, source: Address | None = None
     ) -> None:
         """Complete a handshake with `protocol`, whose member list must contain this member."""
         self.send(protocol, self.hello(challenge=7), now=now, source=source)
@@ -99,12 +99,12 @@ class Insider:
             Update(scope, self.name, stamp, Record(key, version, hlc, value))
         )
 
-    def attach(self, protocol: GossipProtocol, *, now: float = 1.0) -> None:
+    def attach(self, protocol: SimProtocol, *, now: float = 1.0) -> None:
         """Attach both `protocol` and this member to the scope `net`."""
         protocol.attach("net", now=now)
         self.send(protocol, self.write("net", 1, b"", scope=NODES), now=now)
 
-    def join(self, protocol: GossipProtocol, *, now: float = 1.0) -> None:
+    def join(self, protocol: SimProtocol, *, now: float = 1.0) -> None:
         """Complete a handshake with `protocol`, and attach both sides to the scope `net`."""
         self.meet(protocol, now=now)
         self.attach(protocol, now=now)

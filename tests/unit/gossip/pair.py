@@ -8,9 +8,9 @@ from random import Random
 from gossip.core import GossipConfig
 from gossip.members import MemberEntry
 from gossip.messages import Address
-from gossip.protocol import GossipProtocol
-from gossip.simulation.hosts import MemoryKeys
 from gossip.views import MemberView, RecordView
+from tests.sim.gossip_simulator.hosts import MemoryKeys
+from tests.sim.gossip_simulator.protocol import SimProtocol
 
 
 def address(name: str) -> Address:
@@ -31,9 +31,9 @@ def make_protocol(
     cluster_id: str = "c",
     config: GossipConfig | None = None,
     unix_s: float = 0.0,
-) -> GossipProtocol:
+) -> SimProtocol:
     """Return a protocol instance started at time 0, with one member per character of `others`."""
-    protocol = GossipProtocol(
+    protocol = SimProtocol(
         node_id=name,
         cluster_id=cluster_id,
         config=config or GossipConfig.lan(),
@@ -46,7 +46,7 @@ def make_protocol(
     return protocol
 
 
-def exchange(*protocols: GossipProtocol, now: float = 0.0) -> int:
+def exchange(*protocols: SimProtocol, now: float = 0.0) -> int:
     """Deliver packets between the instances until none are pending, and return their number."""
     count = 0
     by_address = {address(name_of(protocol)): protocol for protocol in protocols}
@@ -62,7 +62,7 @@ def exchange(*protocols: GossipProtocol, now: float = 0.0) -> int:
     return count
 
 
-def meet(*protocols: GossipProtocol, also: str = "", now: float = 0.0) -> None:
+def meet(*protocols: SimProtocol, also: str = "", now: float = 0.0) -> None:
     """Complete the handshakes between all instances. `also` names additional listed members."""
     names = [*map(name_of, protocols), *also]
     for protocol in protocols:
@@ -73,7 +73,7 @@ def meet(*protocols: GossipProtocol, also: str = "", now: float = 0.0) -> None:
         exchange(*protocols, now=now)
 
 
-def run(*protocols: GossipProtocol, start: float, end: float, is_lost: bool = False) -> None:
+def run(*protocols: SimProtocol, start: float, end: float, is_lost: bool = False) -> None:
     """Advance time from `start` to `end` in 10 ms steps. If `is_lost`, all packets are dropped."""
     for step in range(round((end - start) * 100)):
         now = start + step / 100
@@ -85,17 +85,17 @@ def run(*protocols: GossipProtocol, start: float, end: float, is_lost: bool = Fa
         exchange(*protocols, now=now)
 
 
-def name_of(protocol: GossipProtocol) -> str:
+def name_of(protocol: SimProtocol) -> str:
     """Return the node ID of a protocol instance."""
     return protocol.identity[0]
 
 
-def member(protocol: GossipProtocol, name: str) -> MemberView | None:
+def member(protocol: SimProtocol, name: str) -> MemberView | None:
     """Return an instance's view of a member, or None if they have not completed a handshake."""
     return next((view for view in protocol.members() if view.node_id == name), None)
 
 
-def records(protocol: GossipProtocol, scope: str) -> dict[tuple[str, str], bytes]:
+def records(protocol: SimProtocol, scope: str) -> dict[tuple[str, str], bytes]:
     """Return the values of the records that are visible in a scope, keyed by (owner, key)."""
     found: list[RecordView] = list(protocol.records(scope))
     return {(view.owner, view.key): view.value for view in found}

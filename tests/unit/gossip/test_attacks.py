@@ -10,7 +10,7 @@ import pytest
 from gossip.core import GossipConfig
 from gossip.keys import SecretKeys, node_tag, parse_header_untrusted
 from gossip.members import MemberEntry
-from gossip.protocol import GossipProtocol
+from tests.sim.gossip_simulator.protocol import SimProtocol
 from tests.unit.gossip.pair import address, exchange, member, name_of, records, run
 
 KEYS = {name: SecretKeys(name.encode() * 32) for name in "abz"}
@@ -24,8 +24,8 @@ LOW_ORDER = [
 ]
 
 
-def start(name: str, *extra: MemberEntry, boot: int = 1) -> GossipProtocol:
-    protocol = GossipProtocol(
+def start(name: str, *extra: MemberEntry, boot: int = 1) -> SimProtocol:
+    protocol = SimProtocol(
         node_id=name,
         cluster_id="c",
         config=GossipConfig.lan(),
@@ -38,19 +38,19 @@ def start(name: str, *extra: MemberEntry, boot: int = 1) -> GossipProtocol:
     return protocol
 
 
-def sent(protocol: GossipProtocol, now: float) -> list[bytes]:
+def sent(protocol: SimProtocol, now: float) -> list[bytes]:
     protocol.handle_timer(now=now)
     return [packet for packet, _ in protocol.datagrams_to_send()]
 
 
-def deliver(sender: GossipProtocol, receiver: GossipProtocol, now: float) -> list[bytes]:
+def deliver(sender: SimProtocol, receiver: SimProtocol, now: float) -> list[bytes]:
     packets = sent(sender, now)
     for packet in packets:
         receiver.receive_datagram(packet, address(name_of(sender)), now=now)
     return packets
 
 
-def record(a: GossipProtocol, b: GossipProtocol) -> list[bytes]:
+def record(a: SimProtocol, b: SimProtocol) -> list[bytes]:
     """Run both for three seconds; return the packets from `b` to `a`."""
     packets: list[bytes] = []
     for step in range(300):

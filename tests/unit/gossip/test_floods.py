@@ -18,10 +18,10 @@ from gossip.messages import (
     Stamp,
     Update,
 )
-from gossip.protocol import GossipProtocol
 from gossip.queues import QUEUE_MAX
 from gossip.record_log import RecordLog
 from gossip.signatures import head_of
+from tests.sim.gossip_simulator.protocol import SimProtocol
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import exchange, listed, make_protocol, meet, run
 
@@ -31,7 +31,7 @@ _STAMP = Stamp(50, 0)
 
 
 @pytest.fixture
-def a() -> GossipProtocol:
+def a() -> SimProtocol:
     """Return a node with 1,000 records."""
     protocol = make_protocol("a", "z")
     protocol.attach("net", now=0.0)
@@ -42,18 +42,18 @@ def a() -> GossipProtocol:
 
 
 @pytest.fixture
-def z(a: GossipProtocol) -> Insider:
+def z(a: SimProtocol) -> Insider:
     insider = Insider()
     insider.meet(a)
     return insider
 
 
-def _bytes_out(protocol: GossipProtocol) -> int:
+def _bytes_out(protocol: SimProtocol) -> int:
     return sum(len(data) for data, _ in protocol.datagrams_to_send())
 
 
 def test_responses_are_rate_limited_for_many_digests_in_one_packet(
-    a: GossipProtocol, z: Insider
+    a: SimProtocol, z: Insider
 ) -> None:
     for _ in range(12):
         z.send(a, *[_ALL] * 100)
@@ -62,9 +62,7 @@ def test_responses_are_rate_limited_for_many_digests_in_one_packet(
     assert a.counters.responses_deferred > 500
 
 
-def test_digest_flood_does_not_block_responses_to_other_members(
-    a: GossipProtocol, z: Insider
-) -> None:
+def test_digest_flood_does_not_block_responses_to_other_members(a: SimProtocol, z: Insider) -> None:
     b = make_protocol("b")
     b.attach("net", now=0.0)
     meet(a, b, also="z", now=1.0)
@@ -78,7 +76,7 @@ def test_digest_flood_does_not_block_responses_to_other_members(
     assert "b" in [push.node_id for push in a.streams_to_send()]
 
 
-def test_streams_are_rate_limited_per_member(a: GossipProtocol, z: Insider) -> None:
+def test_streams_are_rate_limited_per_member(a: SimProtocol, z: Insider) -> None:
     pushed = 0
     for _ in range(100):
         z.send(a, _ALL)
@@ -89,7 +87,7 @@ def test_streams_are_rate_limited_per_member(a: GossipProtocol, z: Insider) -> N
     assert 0 < pushed <= 8
 
 
-def test_hello_responses_are_rate_limited(a: GossipProtocol, z: Insider) -> None:
+def test_hello_responses_are_rate_limited(a: SimProtocol, z: Insider) -> None:
     for _ in range(3000):
         z.send(a, z.hello(challenge=1))
         a.datagrams_to_send()
@@ -97,7 +95,7 @@ def test_hello_responses_are_rate_limited(a: GossipProtocol, z: Insider) -> None
     assert 900 < a.counters.datagrams_out < 1100
 
 
-def test_requests_in_stream_frames_are_ignored(a: GossipProtocol, z: Insider) -> None:
+def test_requests_in_stream_frames_are_ignored(a: SimProtocol, z: Insider) -> None:
     a.datagrams_to_send()
     assert z.send_frame(a, *[_ALL] * 1000, Ping(1))
 
@@ -105,7 +103,7 @@ def test_requests_in_stream_frames_are_ignored(a: GossipProtocol, z: Insider) ->
 
 
 def test_frame_with_too_many_deltas_is_rejected_before_processing(
-    a: GossipProtocol, z: Insider
+    a: SimProtocol, z: Insider
 ) -> None:
     delta = Delta(NODES, "z", _STAMP, 0, 9, 0, (Record("s", 5, 0, b"", b"x" * 64),))
 
@@ -119,9 +117,7 @@ def _forged(number: int) -> Delta:
     return Delta(NODES, "z", _STAMP, number - 1, number, 0, (record,))
 
 
-def test_signature_checks_are_limited_per_frame_and_per_second(
-    a: GossipProtocol, z: Insider
-) -> None:
+def test_signature_checks_are_limited_per_frame_and_per_second(a: SimProtocol, z: Insider) -> None:
     before = a.counters.checked
 
     assert z.send_frame(a, *map(_forged, range(1, 2001)))
@@ -134,7 +130,7 @@ def test_signature_checks_are_limited_per_frame_and_per_second(
     assert a.counters.checked - before == 8000 - 1000 - 1 + 1001  # the sender's burst limit
 
 
-def test_head_verification_is_charged_by_size_of_stored_log(a: GossipProtocol, z: Insider) -> None:
+def test_head_verification_is_charged_by_size_of_stored_log(a: SimProtocol, z: Insider) -> None:
     """Each head claims that a stored log of 4,096 records contains only one."""
     records = [Record(f"s{n}", n, 0, None) for n in range(1, 4097)]
     head = z.signatures.sign_head(NODES, _STAMP, head_of(records, maximum=4096, gc=0, hlc=1))
@@ -162,7 +158,7 @@ def test_bucket_comparison_is_charged_by_number_of_members() -> None:
     assert a.counters.responses_deferred > 500
 
 
-def test_storage_per_member_is_bounded(a: GossipProtocol, z: Insider) -> None:
+def test_storage_per_member_is_bounded(a: SimProtocol, z: Insider) -> None:
     """The limits cover record count, total size, attached scopes and queued updates."""
     z.attach(a)
     for number in range(2, SCOPES_PER_OWNER_MAX + 100):
@@ -188,7 +184,7 @@ def test_history_of_busy_log_is_bounded() -> None:
     assert len(log.ahead) <= 1024
 
 
-def test_relayed_updates_do_not_displace_own_updates(a: GossipProtocol, z: Insider) -> None:
+def test_relayed_updates_do_not_displace_own_updates(a: SimProtocol, z: Insider) -> None:
     b = make_protocol("b")
     meet(a, b, also="z", now=1.0)
     z.attach(a)
@@ -206,7 +202,7 @@ def test_relayed_updates_do_not_displace_own_updates(a: GossipProtocol, z: Insid
     assert b.holds("net", "a", "own")
 
 
-def test_relayed_packets_are_limited_per_requester(a: GossipProtocol, z: Insider) -> None:
+def test_relayed_packets_are_limited_per_requester(a: SimProtocol, z: Insider) -> None:
     meet(a, make_protocol("b"), also="z", now=1.0)
     a.datagrams_to_send()
     for number in range(100):

@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 
 from gossip.messages import Ack, Digest, DigestStage, Hello, MemberState, Ping, PingRequest
-from gossip.protocol import GossipProtocol
+from tests.sim.gossip_simulator.protocol import SimProtocol
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import (
     address,
@@ -23,12 +23,12 @@ from tests.unit.gossip.pair import (
 ELSEWHERE = ("10.9.9.9", 7946)
 
 
-def _state(protocol: GossipProtocol, name: str) -> MemberState | None:
+def _state(protocol: SimProtocol, name: str) -> MemberState | None:
     view = member(protocol, name)
     return None if view is None else view.state
 
 
-def _deliver(sender: GossipProtocol, receiver: GossipProtocol, *, now: float) -> list[bytes]:
+def _deliver(sender: SimProtocol, receiver: SimProtocol, *, now: float) -> list[bytes]:
     """Deliver the pending packets from `sender` to `receiver`, and return them."""
     to = address(name_of(receiver))
     packets = [data for data, where in sender.datagrams_to_send() if where == to]
@@ -77,7 +77,7 @@ def test_restarted_node_is_verified_without_stored_state_or_correct_clock() -> N
     assert a.counters.replayed == 0
 
 
-def _recorded(a: GossipProtocol, b: GossipProtocol) -> list[bytes]:
+def _recorded(a: SimProtocol, b: SimProtocol) -> list[bytes]:
     """Return all packets from `b` to `a` during a handshake, probes and updates."""
     found: list[bytes] = []
     for protocol in (a, b):

@@ -1,4 +1,4 @@
-"""`GossipProtocol` as a whole: invalid input, replication between nodes, and argument limits."""
+"""`SimProtocol` as a whole: invalid input, replication between nodes, and argument limits."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from hypothesis import strategies as st
 
 from gossip.keys import node_tag
 from gossip.messages import NODES, InvalidError, MemberState, Message, Record, Stamp, Update
-from gossip.protocol import GossipProtocol
 from gossip.views import LAG_BOUNDS_S, LagHistogram
+from tests.sim.gossip_simulator.protocol import SimProtocol
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import address, exchange, make_protocol, meet, records, run
 from tests.unit.gossip.strategies import messages
 
 
-def _snapshot(protocol: GossipProtocol) -> object:
+def _snapshot(protocol: SimProtocol) -> object:
     return (protocol.members(), protocol.records("net"), protocol.next_timer())
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from gossip.messages import NODES
-from gossip.protocol import GossipProtocol
 from gossip.views import LogView, StoredView
+from tests.sim.gossip_simulator.protocol import SimProtocol
 from tests.unit.gossip.pair import make_protocol, meet, run
 
 
@@ -34,5 +34,5 @@ def test_views_include_hidden_and_deleted_records() -> None:
     assert [view.is_visible for view in a.stored("net")] == [False, False]
 
 
-def log_of(protocol: GossipProtocol, scope: str, owner: str) -> LogView:
+def log_of(protocol: SimProtocol, scope: str, owner: str) -> LogView:
     return next(v for v in protocol.logs() if (v.scope, v.owner) == (scope, owner))

@@ -20,8 +20,8 @@ from gossip.messages import (
     Stamp,
     Update,
 )
-from gossip.protocol import GossipProtocol
 from gossip.signatures import head_mark, head_of, head_order
+from tests.sim.gossip_simulator.protocol import SimProtocol
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import make_protocol, records
 
@@ -43,22 +43,22 @@ class _Owner(Insider):
 
 
 @pytest.fixture
-def a() -> GossipProtocol:
+def a() -> SimProtocol:
     return make_protocol("a", "yz")
 
 
 @pytest.fixture
-def z(a: GossipProtocol) -> _Owner:
+def z(a: SimProtocol) -> _Owner:
     owner = _Owner()
     owner.join(a)
     return owner
 
 
-def _seen(protocol: GossipProtocol) -> dict[str, bytes]:
+def _seen(protocol: SimProtocol) -> dict[str, bytes]:
     return {key: value for (_, key), value in records(protocol, "net").items()}
 
 
-def _position(protocol: GossipProtocol) -> tuple[int, int]:
+def _position(protocol: SimProtocol) -> tuple[int, int]:
     entries = [e for e in protocol.positions("net") if e.owner == "z"]
     return (entries[0].maximum, entries[0].gc) if entries else (0, 0)
 
@@ -75,7 +75,7 @@ FORGERIES: tuple[Callable[[Update], Update], ...] = (
 
 @pytest.mark.parametrize("forge", FORGERIES)
 def test_record_is_rejected_without_valid_owner_signature(
-    a: GossipProtocol, z: _Owner, forge: Callable[[Update], Update]
+    a: SimProtocol, z: _Owner, forge: Callable[[Update], Update]
 ) -> None:
     a.attach("net2", now=0.0)
     forged = forge(z.write("k", 1))
@@ -86,7 +86,7 @@ def test_record_is_rejected_without_valid_owner_signature(
     assert a.counters.refused_forged == 2
 
 
-def test_known_record_is_not_verified_again(a: GossipProtocol, z: _Owner) -> None:
+def test_known_record_is_not_verified_again(a: SimProtocol, z: _Owner) -> None:
     update = z.write("k", 1)
     z.send(a, update)
     checked = a.counters.checked
@@ -97,7 +97,7 @@ def test_known_record_is_not_verified_again(a: GossipProtocol, z: _Owner) -> Non
     assert _seen(a) == {"k": b"v"}
 
 
-def test_signed_head_verifies_thousand_records_with_one_check(a: GossipProtocol, z: _Owner) -> None:
+def test_signed_head_verifies_thousand_records_with_one_check(a: SimProtocol, z: _Owner) -> None:
     checked = a.counters.checked
     updates = [z.write(f"k{n}", n + 1) for n in range(1000)]
     z.send(a, z.delta(*updates))
@@ -110,7 +110,7 @@ def test_signed_head_verifies_thousand_records_with_one_check(a: GossipProtocol,
 
 
 def test_records_are_verified_individually_when_head_does_not_match(
-    a: GossipProtocol, z: _Owner
+    a: SimProtocol, z: _Owner
 ) -> None:
     first, second, third = z.write("k", 1), z.write("l", 2), z.write("m", 3)
     whole = z.delta(first, second, third)
@@ -122,7 +122,7 @@ def test_records_are_verified_individually_when_head_does_not_match(
     assert _position(a) == (3, 0)
 
 
-def test_snapshot_is_rejected_when_records_are_omitted(a: GossipProtocol, z: _Owner) -> None:
+def test_snapshot_is_rejected_when_records_are_omitted(a: SimProtocol, z: _Owner) -> None:
     first, second = z.write("k", 1), z.write("l", 2)
     z.send(a, z.delta(first, second))
     for forged in (
@@ -141,7 +141,7 @@ def test_snapshot_is_rejected_when_records_are_omitted(a: GossipProtocol, z: _Ow
 _NONE = Head(0, 0, 0, b"", 0)
 
 
-def test_head_is_rejected_when_signed_by_another_member(a: GossipProtocol, z: _Owner) -> None:
+def test_head_is_rejected_when_signed_by_another_member(a: SimProtocol, z: _Owner) -> None:
     y = _Owner("y")
     y.meet(a)
     update = z.write("k", 1)
@@ -154,7 +154,7 @@ def test_head_is_rejected_when_signed_by_another_member(a: GossipProtocol, z: _O
     assert a.counters.refused_forged == 2
 
 
-def test_head_without_records_closes_version_gaps(a: GossipProtocol, z: _Owner) -> None:
+def test_head_without_records_closes_version_gaps(a: SimProtocol, z: _Owner) -> None:
     updates = z.write("k", 2), z.write("l", 4)  # versions 1 and 3 were overwritten
     z.send(a, *updates)
     assert _position(a) == (0, 0)
@@ -164,7 +164,7 @@ def test_head_without_records_closes_version_gaps(a: GossipProtocol, z: _Owner) 
     assert _position(a) == (4, 0)
 
 
-def test_old_head_does_not_roll_back_log(a: GossipProtocol, z: _Owner) -> None:
+def test_old_head_does_not_roll_back_log(a: SimProtocol, z: _Owner) -> None:
     first = z.write("k", 1)
     old = z.delta(first)
     gone = z.write("k", 2, None)
@@ -176,7 +176,7 @@ def test_old_head_does_not_roll_back_log(a: GossipProtocol, z: _Owner) -> None:
     assert _position(a) == (2, 0)
 
 
-def test_single_record_cannot_change_versions_covered_by_head(a: GossipProtocol, z: _Owner) -> None:
+def test_single_record_cannot_change_versions_covered_by_head(a: SimProtocol, z: _Owner) -> None:
     z.send(a, z.delta(z.write("k", 2), z.write("l", 4)))
     z.send(a, z.write("k", 2, b"other"), z.write("k", 3, b"other"), z.write("m", 1))
 
@@ -191,12 +191,12 @@ def _two_logs(z: _Owner) -> tuple[Delta, Delta]:
     return first, replace(second, head=z.head(second.records, 1, 0, hlc=2))
 
 
-def _pull_requests(z: _Owner, protocol: GossipProtocol) -> list[Digest]:
+def _pull_requests(z: _Owner, protocol: SimProtocol) -> list[Digest]:
     batch = [message for message, _ in z.received(protocol)]
     return [m for m in batch if isinstance(m, Digest) and m.stage is DigestStage.PULL]
 
 
-def test_later_head_wins_when_logs_conflict(a: GossipProtocol, z: _Owner) -> None:
+def test_later_head_wins_when_logs_conflict(a: SimProtocol, z: _Owner) -> None:
     first, second = _two_logs(z)
     z.send(a, first)
     a.datagrams_to_send()
@@ -224,9 +224,7 @@ def test_head_mark_order_is_consistent_with_head_order(one: Head, other: Head) -
     assert head_mark(earlier) <= head_mark(later)
 
 
-def test_snapshot_requests_are_rate_limited_for_conflicting_log(
-    a: GossipProtocol, z: _Owner
-) -> None:
+def test_snapshot_requests_are_rate_limited_for_conflicting_log(a: SimProtocol, z: _Owner) -> None:
     first, second = _two_logs(z)
     z.send(a, first)
     for _ in range(20):
@@ -236,7 +234,7 @@ def test_snapshot_requests_are_rate_limited_for_conflicting_log(
 
 
 def test_no_snapshot_is_requested_when_head_arrives_before_records(
-    a: GossipProtocol, z: _Owner
+    a: SimProtocol, z: _Owner
 ) -> None:
     z.send(a, z.delta(z.write("k", 1)))
     whole = z.delta(z.write("k", 1), z.write("l", 2), z.write("m", 3))

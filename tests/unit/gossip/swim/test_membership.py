@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from gossip.messages import LEFT_KEY, NODES, MemberState, Ping, Stamp, Suspect
-from gossip.protocol import GossipProtocol
 from gossip.views import IdentityConflict, MemberChanged
+from tests.sim.gossip_simulator.protocol import SimProtocol
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import (
     address,
@@ -20,7 +20,7 @@ from tests.unit.gossip.pair import (
 )
 
 
-def _three() -> tuple[GossipProtocol, GossipProtocol, GossipProtocol]:
+def _three() -> tuple[SimProtocol, SimProtocol, SimProtocol]:
     a, b, c = (make_protocol(name) for name in "abc")
     for protocol in (a, b, c):
         protocol.attach("net", now=0.0)
@@ -33,7 +33,7 @@ def _three() -> tuple[GossipProtocol, GossipProtocol, GossipProtocol]:
 
 
 def _send_suspect(
-    z: Insider, protocol: GossipProtocol, subject: GossipProtocol, reporter: str, now: float
+    z: Insider, protocol: SimProtocol, subject: SimProtocol, reporter: str, now: float
 ) -> None:
     name, incarnation, _ = subject.identity
     z.send(protocol, Suspect(name, incarnation, reporter), now=now)

@@ -1,4 +1,4 @@
-"""The named scenarios that `hivewire sim` runs, and their measurements (pure).
+"""The named scenarios of the simulator, and their measurements (pure).
 
 Unless a scenario measures joining, it starts with nodes that have completed their handshakes and
 are attached to one shared scope.
@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from gossip.core import GossipConfig
 from gossip.messages import NODES, MemberState
 from gossip.packets import encode, pack
-from gossip.simulation.hosts import Node
-from gossip.simulation.network import SimNetwork
 from gossip.views import Event, MemberChanged
+from tests.sim.gossip_simulator.hosts import Node
+from tests.sim.gossip_simulator.network import SimNetwork
 
 NET = "net"
 """Name of the scope that all simulated nodes are attached to."""
@@ -250,7 +250,7 @@ def until(net: SimNetwork, holds: Callable[[], bool]) -> str:
         The elapsed time formatted for display, or a timeout message.
     """
     started = net.now
-    every_s = 0.001 if len(net.nodes) < 100 else 0.05  # noqa: PLR2004 - checks are costly
+    every_s = 0.001 if len(net.nodes) < 100 else 0.05
     if not net.run(_TIMEOUT_S, holds, every_s=every_s):
         return _TIMED_OUT
     return _seconds(net.now - started)
@@ -271,4 +271,4 @@ SCENARIOS = {
     "restart": Scenario("All nodes restart at once, keeping their stored state.", _restart),
     "update": Scenario("One record is published.", _update),
 }
-"""The scenarios of `hivewire sim`, by name."""
+"""The scenarios by name."""

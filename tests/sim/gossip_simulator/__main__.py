@@ -1,11 +1,10 @@
-"""`hivewire sim`: simulates gossip among many nodes in virtual time."""
+"""Runs a scenario: `python -m tests.sim.gossip_simulator partition --seed 7`."""
 
 from __future__ import annotations
 
 import click
 
-from cluster.client.errors import EXIT_ERROR
-from gossip.simulation.scenarios import SCENARIOS, run_scenario
+from tests.sim.gossip_simulator.scenarios import SCENARIOS, run_scenario
 
 _NODES_MAX = 2000
 
@@ -16,7 +15,6 @@ _NODES_MAX = 2000
     required=False,
     metavar="[SCENARIO]",
     type=click.Choice(sorted(SCENARIOS)),
-    help="Scenario to run. If omitted, the scenarios are listed.",
 )
 @click.option("--list", "is_list", is_flag=True, help="List the scenarios.")
 @click.option(
@@ -48,4 +46,8 @@ def sim(scenario: str | None, *, is_list: bool, seed: int, nodes: int | None) ->
         click.echo(f"  {label}: {value}")
     click.echo(f"  seed {seed}, {outcome.nodes} nodes, trace {outcome.trace}")
     if outcome.is_timed_out:
-        raise SystemExit(EXIT_ERROR)
+        raise SystemExit(1)
+
+
+if __name__ == "__main__":
+    sim()

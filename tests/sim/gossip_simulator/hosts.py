@@ -14,7 +14,7 @@ from typing import Any
 from gossip.keys import Cipher, InvalidTag
 from gossip.members import MemberEntry
 from gossip.messages import Address
-from gossip.protocol import GossipProtocol
+from tests.sim.gossip_simulator.protocol import SimProtocol
 
 NEVER = float("inf")
 _TAG_BYTES = 16
@@ -75,7 +75,7 @@ class Node:
     name: str
     number: int
     address: Address
-    protocol: GossipProtocol
+    protocol: SimProtocol
     service_s: float
     """Virtual time that the node needs to process one packet."""
     source: Address
@@ -102,7 +102,7 @@ class Node:
     outbox: list[tuple[bytes, Address]] = field(default_factory=list[tuple[bytes, Address]])
     """Outgoing packets that are held back while the node is blocked."""
 
-    def begin(self, protocol: GossipProtocol) -> None:
+    def begin(self, protocol: SimProtocol) -> None:
         """Reset the host as after a restart, with a new protocol instance."""
         self.protocol = protocol
         self.is_up, self.is_paused, self.is_blocked, self.is_serving = True, False, False, False

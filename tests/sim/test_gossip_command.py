@@ -1,20 +1,16 @@
-"""`hivewire sim` runs every scenario reproducibly."""
+"""The simulator's command runs every scenario reproducibly."""
 
 from __future__ import annotations
-
-import signal
-import subprocess
-import sys
 
 import pytest
 from click.testing import CliRunner
 
-from cluster.cli.main import main
-from gossip.simulation.scenarios import SCENARIOS, Scenario, until
+from tests.sim.gossip_simulator.__main__ import sim
+from tests.sim.gossip_simulator.scenarios import SCENARIOS, Scenario, until
 
 
 def _run(*arguments: str) -> str:
-    result = CliRunner().invoke(main, ["sim", *arguments])
+    result = CliRunner().invoke(sim, arguments)
     assert result.exit_code == 0, result.output
     return result.output
 
@@ -44,32 +40,14 @@ def test_sim_fails_when_scenario_times_out(monkeypatch: pytest.MonkeyPatch) -> N
     never = Scenario("Never finishes.", lambda net: [("result", until(net, lambda: False))])
     monkeypatch.setitem(SCENARIOS, "death", never)
 
-    result = CliRunner().invoke(main, ["sim", "death", "--nodes", "3"])
+    result = CliRunner().invoke(sim, ["death", "--nodes", "3"])
 
     assert result.exit_code == 1
     assert "result: timed out after 180 s" in result.output
 
 
-def test_interrupted_run_exits_with_130() -> None:
-    command = [sys.executable, "-m", "cluster.cli.main", "sim", "update", "--nodes", "2000"]
-    # A background test run ignores SIGINT, and the child process would inherit that.
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
-    try:
-        process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-    finally:
-        signal.signal(signal.SIGINT, before)
-    with process:
-        assert process.stdout is not None
-        process.stdout.readline()  # the summary is printed before the simulation starts
-        process.send_signal(signal.SIGINT)
-        _, errors = process.communicate(timeout=60)
-
-    assert process.returncode == 130
-    assert not errors
-
-
 def test_unknown_scenario_is_rejected_with_valid_choices() -> None:
-    result = CliRunner().invoke(main, ["sim", "nonsense"])
+    result = CliRunner().invoke(sim, ["nonsense"])
 
     assert result.exit_code == 2
     assert "sim [OPTIONS] [SCENARIO]\n" in result.output

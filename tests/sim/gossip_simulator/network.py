@@ -21,9 +21,9 @@ from gossip.core import GossipConfig
 from gossip.members import MemberEntry
 from gossip.messages import Address, MemberState
 from gossip.outbox import StreamPush
-from gossip.protocol import GossipProtocol
-from gossip.simulation.hosts import NEVER, Clock, Faults, MemoryKeys, Node
 from gossip.views import Event
+from tests.sim.gossip_simulator.hosts import NEVER, Clock, Faults, MemoryKeys, Node
+from tests.sim.gossip_simulator.protocol import SimProtocol
 
 UNIX_S = 1_700_000_000.0
 """Unix time at the start of a simulation."""
@@ -66,7 +66,7 @@ class SimNetwork:
             skip_handshakes: Whether all nodes start with each other marked as ALIVE.
         """
         self.seed = seed
-        self.rng = Random(seed)  # noqa: S311 - a simulation must be repeatable
+        self.rng = Random(seed)
         self.config = config or GossipConfig.lan()
         self.faults = Faults(loss=loss, duplicates=duplicates, latency_s=latency_s, streams=streams)
         self.service_s = service_s
@@ -91,7 +91,7 @@ class SimNetwork:
         """
         self._clock = Clock()
         # Probes follow Unix time, so scripted events at whole seconds would coincide with them.
-        self._epoch_s = UNIX_S + Random(seed).random()  # noqa: S311 - as above
+        self._epoch_s = UNIX_S + Random(seed).random()
         self._list_delay_s = list_delay_s
         self._by_address: dict[Address, Node] = {}
         self._trace = 0
@@ -120,7 +120,7 @@ class SimNetwork:
         """The nodes that have not been killed."""
         return [node for node in self.nodes.values() if node.is_up]
 
-    def protocol(self, name: str) -> GossipProtocol:
+    def protocol(self, name: str) -> SimProtocol:
         """Return the protocol instance of the named node."""
         return self.nodes[name].protocol
 
@@ -158,7 +158,7 @@ class SimNetwork:
             node.listed = list(self.listed.values())
             self.do(node.name, lambda m: m.set_members(node.listed, now=self.now))
 
-    def do(self, name: str, action: Callable[[GossipProtocol], object]) -> None:
+    def do(self, name: str, action: Callable[[SimProtocol], object]) -> None:
         """Call `action` with a node's protocol instance, and send the resulting packets."""
         node = self.nodes[name]
         action(node.protocol)
@@ -278,14 +278,14 @@ class SimNetwork:
         """Return the record values that node `name` sees in `scope`, by (publishing node, key)."""
         return {(r.owner, r.key): r.value for r in self.protocol(name).records(scope)}
 
-    def make_protocol(self, name: str, *, clock_s: float = 0.0) -> GossipProtocol:
+    def make_protocol(self, name: str, *, clock_s: float = 0.0) -> SimProtocol:
         """Create an unstarted protocol instance whose wall clock is `clock_s` seconds ahead."""
-        return GossipProtocol(
+        return SimProtocol(
             node_id=name,
             cluster_id="cluster",
             config=self.config,
             keys=MemoryKeys(name),
-            rng=Random(self.rng.getrandbits(64)),  # noqa: S311 - as above
+            rng=Random(self.rng.getrandbits(64)),
             wall_offset_s=self._epoch_s + clock_s,
         )
 
@@ -306,7 +306,7 @@ class SimNetwork:
         if self.on_step is not None:
             self.on_step(node)
 
-    def _drain_output(self, node: Node, protocol: GossipProtocol) -> None:
+    def _drain_output(self, node: Node, protocol: SimProtocol) -> None:
         for event in protocol.events():
             if self.on_event is not None:
                 self.on_event(node, event)
@@ -387,7 +387,7 @@ class SimNetwork:
             at = max(self.now, node.busy_until)
             self._clock.at(at, self._serve_next, node, node.protocol)
 
-    def _serve_next(self, node: Node, protocol: GossipProtocol) -> None:
+    def _serve_next(self, node: Node, protocol: SimProtocol) -> None:
         if node.protocol is not protocol:
             return
         node.is_serving = False
@@ -406,7 +406,7 @@ class SimNetwork:
         self._clock.at(self.now + wait, finish)
 
     def _finish_push(
-        self, node: Node, protocol: GossipProtocol, other: Node | None, push: StreamPush
+        self, node: Node, protocol: SimProtocol, other: Node | None, push: StreamPush
     ) -> None:
         is_sent = other is not None and self._passes(node, other)
         if is_sent and other is not None and not other.is_paused:

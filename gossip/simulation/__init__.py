@@ -1,4 +1,0 @@
-"""Deterministic simulator that runs the gossip protocol on many nodes in virtual time.
-
-A seed reproduces a run exactly, including its faults. The daemon does not import this package.
-"""
