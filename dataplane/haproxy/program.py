@@ -28,11 +28,6 @@ class Program:
     modified_ns: int
     """Modification time of the file, which reveals a package update within one version."""
 
-    @property
-    def version_text(self) -> str:
-        """The version in the form `2.6.12`."""
-        return ".".join(map(str, self.version))
-
 
 def find_haproxy() -> Program | None:
     """Return the installed HAProxy, or None if it is missing, broken or older than `VERSION_MIN`.

@@ -257,12 +257,6 @@ class Wal:
             self.commit_index = index
             self._is_commit_recorded = False
 
-    def set_contacts(self, contacts: tuple[Member, ...]) -> None:
-        """Set the managers that a joining manager connects to, and sync them to disk."""
-        self.identity = msgspec.structs.replace(self.identity, contacts=contacts)
-        self._records.append(self.identity)
-        self.sync()
-
     def sync(self) -> None:
         """Write all pending records to disk and sync the file. Does nothing if there are none.
 

@@ -119,17 +119,17 @@ def test_new_replicas_are_enabled_before_old_ones_are_disabled() -> None:
 @pytest.mark.parametrize(
     ("banner", "version"),
     [
-        ("HAProxy version 3.2.1-1 2025/06/11", "3.2.1"),
-        ("HAProxy version 3.3-dev4", "3.3.0"),
+        ("HAProxy version 3.2.1-1 2025/06/11", (3, 2, 1)),
+        ("HAProxy version 3.3-dev4", (3, 3, 0)),
         ("HA-Proxy version 2.2.9-2", None),
         ("something else", None),
     ],
 )
 def test_only_a_recent_haproxy_is_found(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, banner: str, version: str | None
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, banner: str, version: tuple[int, ...] | None
 ) -> None:
     (tmp_path / "haproxy").write_text(f"#!/bin/sh\necho {banner}\n")
     (tmp_path / "haproxy").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     program = find_haproxy()
-    assert (program and program.version_text) == version
+    assert (program and program.version) == version

@@ -7,7 +7,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dataplane.balance import RoundRobin
+from tests.fakes.round_robin import RoundRobin
 
 BACKENDS = st.sets(st.integers(0, 20), min_size=1).map(lambda found: tuple(sorted(found)))
 
