@@ -13,9 +13,12 @@ SECONDS ?= 600
 MINUTES ?= 30
 PYTHONS ?= 3.11 3.12 3.13
 MODE ?= root
+STAGES ?=
 
 .PHONY: help setup demo test check format lint types unit sim netns e2e coverage docs reference fresh
-.PHONY: applications guests examples tutorial postgres machines vm vm-quick chaos fuzz bench ui browser package lock clean
+.PHONY: applications guests examples tutorial postgres smoke machines machines-all release-check
+.PHONY: vm vm-quick vm-clusters vm-rules chaos chaos-seeds chaos-examples chaos-daemons
+.PHONY: fuzz bench ui browser package lock clean
 
 help:
 	@echo "make demo          Run a five-node cluster on this host, send traffic and kill nodes"
@@ -30,6 +33,7 @@ help:
 	@echo "make examples      Deploy the stacks in deploy/examples and check that they serve (root)"
 	@echo "make tutorial      Deploy an application from source, with sshd, buildah and Chromium (root)"
 	@echo "make postgres      Run the short PostgreSQL test (root; HIVEWIRE_MINUTES=30 adds faults)"
+	@echo "make smoke         Run the application and guest tests that CI runs (root)"
 	@echo "make machines      Test installation with SSH and Ansible, and an upgrade under load"
 	@echo "make vm            Test clusters of virtual machines with Debian's kernels (root)"
 	@echo "make bench         Run the benchmarks (some of them: NAME='idle cli') and save the results"
@@ -37,6 +41,7 @@ help:
 	@echo "make ui            Build the dashboard; make browser tests it in Chromium"
 	@echo "make chaos         Run long simulations, and MINUTES (30) of random faults on real daemons"
 	@echo "make fuzz          Fuzz each decoder for SECONDS (600) (one of them: NAME=gossip_body|...)"
+	@echo "make release-check Run every suite and record the results (root; some: STAGES='fuzz guests')"
 
 # setup-GROUP also installs the system packages of a group in deploy/setup.
 SETUP_GROUPS := $(addprefix setup-,demo test nodejs browser bench docs fresh applications guests examples tutorial vm)
@@ -115,19 +120,37 @@ tutorial: setup-tutorial
 postgres: setup-applications
 	$(BIN)/python -m pytest tests/applications/test_postgres.py --log-cli-level INFO
 
+smoke: setup-applications setup-guests
+	$(BIN)/python -m pytest tests/applications tests/guests -m smoke -n 3 --dist loadfile --timeout 900
+
 machines: setup-test
 	$(BIN)/python -m pytest tests/machines -m 'not thorough'
+
+machines-all: setup-test
+	$(BIN)/python -m pytest tests/machines --log-cli-level INFO
 
 # One cluster, with the oldest kernel only.
 vm-quick: setup-vm
 	$(BIN)/python -m pytest tests/vm/test_cluster.py
 
-vm: setup-vm
-	HIVEWIRE_KERNELS=all $(BIN)/python -m pytest tests/machines tests/vm --log-cli-level INFO
+vm: machines-all vm-clusters vm-rules
 
-chaos: setup-test
+vm-clusters: setup-vm
+	HIVEWIRE_KERNELS=all $(BIN)/python -m pytest tests/vm --ignore tests/vm/test_kernel_rules.py \
+		--log-cli-level INFO
+
+vm-rules: setup-vm
+	$(BIN)/python -m pytest tests/vm/test_kernel_rules.py --verbose
+
+chaos: chaos-seeds chaos-examples chaos-daemons
+
+chaos-seeds: setup-test
 	HIVEWIRE_SEEDS=1000 $(BIN)/python -m pytest tests/sim -n auto --timeout 3600
-	HIVEWIRE_EXAMPLES=2000 $(BIN)/python -m pytest tests/unit -n auto --timeout 3600
+
+chaos-examples: setup-test
+	HIVEWIRE_EXAMPLES=2000 $(BIN)/python -m pytest tests/unit -m hypothesis -n auto --timeout 3600
+
+chaos-daemons: setup-test
 	HIVEWIRE_MINUTES=$(MINUTES) $(BIN)/python -m pytest tests/chaos --log-cli-level INFO
 
 # atheris has no wheel for every platform, so it is not among the development requirements.
@@ -135,6 +158,9 @@ fuzz: setup
 	@$(BIN)/python -c 'import atheris' 2>/dev/null || \
 		$(BIN)/pip install -q --disable-pip-version-check --require-hashes -r deploy/requirements-fuzz.txt
 	@$(BIN)/python -m tests.fuzz --seconds $(SECONDS) $(NAME)
+
+release-check: setup
+	@$(BIN)/python -m tests.release_check $(STAGES)
 
 bench: setup-bench
 	@$(BIN)/python -m bench $(NAME)

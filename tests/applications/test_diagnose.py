@@ -14,6 +14,7 @@ from tests.applications.images import NGINX
 from tests.applications.lab import GATEWAY, Lab, Node, running_lab
 from tests.e2e.lab import wait_until
 
+pytestmark = pytest.mark.smoke
 ON_M1, ON_W1 = "--constraint node.hostname==m1", "--constraint node.hostname==w1"
 NAMESPACES = Path("/run/hivewire") / NETNS_DIRECTORY
 IDLE = "--stop-signal KILL nginx sleep infinity"

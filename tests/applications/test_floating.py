@@ -74,6 +74,7 @@ def ready(node: Node, path: str = "") -> int:
         connection.close()
 
 
+@pytest.mark.smoke
 def test_node_with_tls_keys_serves_all_traffic(lab: Lab) -> None:
     (holder, _), (holder6, _) = settled(lab), settled(lab, ADDRESS6)
     wait_until_balanced(PATHS, NODES)
@@ -133,6 +134,7 @@ def test_ready_reports_services(lab: Lab) -> None:
     wait_until("the replica is gone", lambda: ready(m1, "/one") == 503)
 
 
+@pytest.mark.smoke
 def test_drain_hands_over(lab: Lab) -> None:
     holder, standby = settled(lab)
     lab["m1"].docker(f"node update --availability drain {holder.name}")
@@ -201,6 +203,7 @@ def test_leader_moves_routed_address_with_hook(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("address", [ADDRESS, ADDRESS6])
+@pytest.mark.smoke
 def test_address_moves_after_power_cut_without_manager(lab: Lab, address: str) -> None:
     holder, standby = settled(lab, address)
     lab["m1"].stop_daemon(signal.SIGKILL)

@@ -32,7 +32,7 @@ LONG_OUTAGE_S = REPLACEMENT_DELAY_S + 10
 """Long enough for the replacement of a task that is not at-most-one."""
 
 logger = logging.getLogger(__name__)
-pytestmark = [requires(program("psql")), pytest.mark.timeout(900 + 60 * MINUTES)]
+pytestmark = [pytest.mark.smoke, requires(program("psql")), pytest.mark.timeout(900 + 60 * MINUTES)]
 
 Operation = Callable[[Node, Node, Node], None]
 """Takes the manager to use, the node that holds the volume, and another node."""

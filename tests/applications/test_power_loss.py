@@ -18,6 +18,7 @@ def lab() -> Generator[Lab]:
         yield running
 
 
+@pytest.mark.smoke
 def test_new_task_image_and_volume_survive_a_power_cut(lab: Lab) -> None:
     manager, worker = lab.nodes
     manager.docker(

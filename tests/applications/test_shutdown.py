@@ -65,6 +65,7 @@ def test_replicas_run_and_are_spread_after_all_nodes_reboot(lab: Lab, parallelis
     assert {task.state for task in m1.tasks("web") if task.id in before} <= {"shutdown", "running"}
 
 
+@pytest.mark.smoke
 def test_rolling_reboot_fails_no_request(lab: Lab) -> None:
     for node, entry in zip(lab.nodes, [*lab.nodes[1:], lab.nodes[0]], strict=True):
         with http_load(entry.address, PORT) as results:
@@ -87,6 +88,7 @@ def test_last_replicas_move_before_their_node_stops(lab: Lab) -> None:
     m1.docker("service rm pair")
 
 
+@pytest.mark.smoke
 def test_shutdown_honors_stop_signal_and_grace_period(lab: Lab) -> None:
     m1, m2, _ = lab.nodes
     with lab.scheduling_only_on("m2"):

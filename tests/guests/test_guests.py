@@ -29,7 +29,10 @@ print(pings.recvfrom(1500)[1][0])
 """
 
 
-@pytest.fixture(scope="module", params=["cni", "netavark", "vm", "laptop"])
+@pytest.fixture(
+    scope="module",
+    params=[pytest.param("cni", marks=pytest.mark.smoke), "netavark", "vm", "laptop"],
+)
 def guest(
     request: pytest.FixtureRequest, lab: Lab, tmp_path_factory: pytest.TempPathFactory
 ) -> Generator[Guest]:

@@ -1,0 +1,59 @@
+"""`make release-check` covers every suite, and its record says what happened."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.prerequisites import program, requires
+from tests.release_check import CHECKOUT, RECORD, STAGES, run_stage
+
+pytestmark = requires(program("make"), program("git"))
+MAKEFILE = """
+good: ; test $$HIVEWIRE_NO_SKIPS = 1
+bad: ; false
+slow: ; sleep 600
+"""
+
+
+@pytest.fixture
+def checkout(tmp_path: Path) -> Path:
+    (tmp_path / "Makefile").write_text(MAKEFILE)
+    (tmp_path / RECORD).parent.mkdir(parents=True)
+    (tmp_path / RECORD).write_text("Text\n| `good` | |\n| `bad` | |\n| `slow` | |\n")
+    git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.com"]
+    for arguments in ("init", "add .", "commit --no-gpg-sign --message start"):
+        subprocess.run([*git, *arguments.split()], cwd=tmp_path, check=True, capture_output=True)
+    return tmp_path
+
+
+def test_every_suite_is_in_a_stage() -> None:
+    dry_run = ["make", "--dry-run", "test", *STAGES]  # the stage `fresh` runs `make test`
+    commands = subprocess.check_output(dry_run, cwd=CHECKOUT, text=True)
+    suites = {path.parent.name for path in CHECKOUT.glob("tests/*/test_*.py")}
+    assert suites <= set(re.findall(r"tests/(\w+)(?:\s|$)", commands))
+
+
+def test_record_has_a_row_for_every_stage() -> None:
+    rows = re.findall(r"^\| `([\w-]+)` \|", (CHECKOUT / RECORD).read_text(), re.MULTILINE)
+    assert rows == list(STAGES)
+
+
+def test_each_stage_replaces_only_its_own_row(checkout: Path) -> None:
+    assert run_stage(checkout, "bad") == "failed"
+    assert run_stage(checkout, "good") == "passed"
+    assert run_stage(checkout, "slow", limit_s=0.1) == "timed out"
+    text, *rows = (checkout / RECORD).read_text().splitlines()
+    head = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=checkout, text=True)
+    assert text == "Text"
+    assert [row.split(" | ")[3] for row in rows] == ["passed", "failed", "timed out"]
+    assert {row.split(" | ")[1] for row in rows} == {f"`{head[:8]}`"}
+
+
+def test_stage_is_refused_with_uncommitted_changes(checkout: Path) -> None:
+    (checkout / "new.py").touch()
+    with pytest.raises(SystemExit, match=r"new\.py"):
+        run_stage(checkout, "good")
