@@ -18,9 +18,9 @@ from random import Random
 from bench.growth import SIZES
 from bench.reporting.output import value
 from bench.support.growth_cluster import converged_snapshot
-from cluster.agent import planner
-from cluster.agent.gossip_view import DecodedRecords, Endpoint
-from cluster.agent.plan_cache import PlanCache
+from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
+from cluster.agent.plan import planner
+from cluster.agent.plan.planner import PlanCache
 from cluster.allocation.build import build_records
 from cluster.allocation.issue import Issuer
 from cluster.allocation.records import INGRESS_SCOPE, Phase

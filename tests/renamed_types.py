@@ -14,7 +14,11 @@ Introduction
 Request
     ForwardedRequest
 cluster.agent.applied._Wire
-    cluster.agent.drain_acks._Wire
+    cluster.agent.endpoints.drain_acks._Wire
+cluster.agent.gossip_view.GossipView
+    cluster.agent.endpoints.gossip_view.GossipView
+cluster.agent.gossip_view.RawRecord
+    cluster.agent.endpoints.gossip_view.RawRecord
 cluster.consensus.messages.Answer
     cluster.consensus.messages.ForwardedResponse
 cluster.consensus.messages.AnswerStatus

@@ -1,25 +1,29 @@
 """Persists the state that the agent needs to restart without a manager, in `worker/state`.
 
 The file holds the last assignment, the cluster info, task statuses and the other nodes' gossip
-records. It is replaced atomically: written to a new file, synced, and renamed.
+records. It is replaced atomically: written to a new file, synced, and renamed. A second file
+records when the agent last ran, to decide whether the saved assignment is still usable.
 
-Invariants: the file never contains secrets, configs (`worker` removes them) or registry logins.
+Invariants: the file never contains secrets, configs (the caller removes them) or registry logins.
 `load` returns either the result of one `save` or an empty state. A corrupt file is renamed, and
 never prevents the node from starting.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
+import os
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from pathlib import Path
 
 import msgspec
 
-from cluster.agent.gossip_view import GossipView
+from cluster.agent.endpoints.gossip_view import GossipView
 from cluster.linux.atomic_file import write_private
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import TaskId
@@ -35,6 +39,15 @@ It is `{}` in base64, which means an anonymous login.
 """
 _MAGIC = b"hivewire worker 1\n"
 _DIGEST_BYTES = 16
+
+DOWNTIME_S_MAX = 3600.0
+"""Longest agent downtime after which it may restart its saved tasks without a manager.
+
+The managers reserve the IP addresses of an unreachable node's tasks for a day, and may then reuse
+them. This limit is well below that, so a restarted task still owns its addresses.
+"""
+RECORD_INTERVAL_S = 60.0
+_UPTIME_FILE = "last-alive"
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,3 +146,35 @@ def _parse(data: bytes) -> WorkerState:
 
 def _digest(payload: bytes) -> bytes:
     return blake2b(payload, digest_size=_DIGEST_BYTES).digest()
+
+
+def was_down_briefly(directory: Path, now: float) -> bool:
+    """Return whether the agent was down for at most `DOWNTIME_S_MAX`; False if that is unknown.
+
+    Args:
+        directory: The directory in which `record_uptime` stored when the agent last ran.
+        now: Unix time in seconds.
+    """
+    try:
+        downtime_s = now - (directory / _UPTIME_FILE).stat().st_mtime
+    except OSError:
+        return False
+    return -RECORD_INTERVAL_S <= downtime_s <= DOWNTIME_S_MAX
+
+
+async def record_uptime(directory: Path, now: Callable[[], float]) -> None:
+    """Periodically store the Unix time in a file in `directory`, until canceled.
+
+    The time is stored as the mtime of an empty file, which can be updated on a full disk.
+
+    The next agent reads that file to calculate how long the agent was down.
+    """
+    while True:
+        with contextlib.suppress(OSError):  # an old record only prevents restarts
+            await asyncio.to_thread(_record, directory / _UPTIME_FILE, now())
+        await asyncio.sleep(RECORD_INTERVAL_S)
+
+
+def _record(path: Path, now: float) -> None:
+    path.touch(0o600)
+    os.utime(path, (now, now))

@@ -124,7 +124,7 @@ class EndpointRecord:
     access: Access = OPEN
     """The restrictions of all `ports`. Ports with other restrictions are in other records."""
     serves_ipv6: bool = False
-    """Whether clients may be sent to the task over IPv6 (see `cluster.agent.dual_stack`).
+    """Whether clients may be sent to the task over IPv6 (see `cluster.agent.endpoints.dual_stack`).
 
     Like `phase`, it is set by the task's node and is not signed.
     """

@@ -12,7 +12,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from cluster.agent.port_conflicts import FREE_AFTER_S, POLL_INTERVAL_S
+from cluster.agent.plan.port_conflicts import FREE_AFTER_S, POLL_INTERVAL_S
 from tests.applications.lab import Lab, Node, run, running_lab
 from tests.e2e.lab import wait_until
 from tests.prerequisites import program, requires

@@ -18,7 +18,7 @@ from dataclasses import replace
 from ipaddress import IPv4Address
 from pathlib import Path
 
-from cluster.agent.endpoints import endpoint_records, endpoint_values
+from cluster.agent.endpoints.local_records import endpoint_records, endpoint_values
 from cluster.agent.state_file import StateFile
 from cluster.allocation.records import (
     INGRESS_SCOPE,

@@ -19,7 +19,7 @@ from types import MappingProxyType
 import msgpack
 import msgspec
 
-from cluster.agent.drain_acks import decode_applied_untrusted, encode_applied
+from cluster.agent.endpoints.drain_acks import decode_applied_untrusted, encode_applied
 from cluster.allocation import records
 from cluster.api.dashboard import reports
 from cluster.api.dashboard.merge import measured_tables

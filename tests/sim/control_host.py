@@ -11,10 +11,11 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from typing import assert_never
 
-from cluster.agent.tasks import local_restart, overlap
+from cluster.agent.tasks import local_restart
 from cluster.agent.tasks import state_machine as steps
 from cluster.agent.tasks.local_restart import ExitCause
 from cluster.agent.tasks.local_task import LocalTask
+from cluster.agent.tasks.table import may_overlap
 from cluster.dispatch.messages import is_reportable
 from cluster.model.assignment import Assignment
 from cluster.model.ids import NodeId, TaskId
@@ -182,7 +183,7 @@ class Host:
             is_drained=local.is_drained,
             is_remembered=task.id in self._saved.assignment.tasks,
             may_overlap=local.status.state is TaskState.STARTING
-            and overlap.may_overlap(task, others, is_uncertain=is_uncertain),
+            and may_overlap(task, others, is_uncertain=is_uncertain),
             may_restart=self._restart_delay_s(runner) is not None
             and local_restart.is_allowed(task, services.get(task.service)),
             is_restart_due=runner.restart_at is not None

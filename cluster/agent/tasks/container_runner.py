@@ -11,18 +11,24 @@ stop by the user is on disk before the signal is sent, so that no crash can undo
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from dataclasses import replace
 
 from msgspec import structs
 
 from cluster.agent.tasks import state_machine as machine
-from cluster.agent.tasks.container_restart import backoff_s
+from cluster.agent.tasks.local_restart import backoff_s
 from cluster.agent.tasks.local_task import LocalTask, TaskContext
 from cluster.agent.tasks.runner import TaskRunner
+from cluster.agent.tasks.table import TaskTable
+from cluster.control.standalone import RunContainer
+from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.health import Health, HealthReport
-from cluster.model.standalone import RESTARTING, ContainerSettings
-from cluster.model.task import NODE_SHUT_DOWN, TaskState, is_ended
+from cluster.model.ids import TaskId
+from cluster.model.standalone import RESTARTING, ContainerSettings, ProcessHistory, RestartMode
+from cluster.model.task import NODE_SHUT_DOWN, Task, TaskState, is_ended
 from cluster.runtime.base import TaskRuntimeError
 from cluster.state.containers import START_FAILED
 
@@ -33,13 +39,21 @@ SETTLE_TIMEOUT_S = 60.0
 """Maximum wait for a container's status to change after its process has been stopped."""
 
 
+REPORT_TIMEOUT_S = 5.0
+"""Maximum wait for the managers to record that containers have exited."""
+
+
+RETRY_S = 2.0
+"""Delay before asking again while no manager is available."""
+
+
 class ContainerRunner(TaskRunner):
     """Prepares, starts, restarts and stops one standalone container on this node."""
 
     _outlives_failed_checks = True
 
     def __init__(self, context: TaskContext, local: LocalTask) -> None:
-        """Create the runner for a container. `local` is shared with the worker."""
+        """Create the runner for a container. `local` is shared with the task manager."""
         super().__init__(context, local)
         self._is_restart_requested = False
         """Whether `docker restart` is in progress."""
@@ -202,3 +216,83 @@ class ContainerRunner(TaskRunner):
 
     def _update_health(self, report: HealthReport) -> None:
         self._set_health(report)
+
+
+class LocalContainers:
+    """Implements the API's `ContainerControl`, which documents the methods."""
+
+    def __init__(self, tasks: TaskTable, context: TaskContext) -> None:
+        self._tasks = tasks
+        self._context = context
+
+    def history(self, task: TaskId) -> ProcessHistory:
+        """Return the last start and exit of a task's process."""
+        runner = self._tasks.runners.get(task)
+        return ProcessHistory() if runner is None else runner.local.history
+
+    async def stop(self, task: TaskId, signal: str, grace_s: float) -> None:
+        """Stop a task, even if the caller is canceled."""
+        runner = self._tasks.runners.get(task)
+        if isinstance(runner, ContainerRunner):
+            await self._complete(task, runner.stop(signal, grace_s))
+        else:
+            await self._context.runtime.stop(task, signal=signal, grace_s=grace_s)
+
+    async def restart(self, task: TaskId, signal: str, grace_s: float) -> None:
+        """Restart a running standalone container, even if the caller is canceled."""
+        if isinstance(runner := self._tasks.runners.get(task), ContainerRunner):
+            await self._complete(task, runner.restart(signal, grace_s))
+
+    async def cancel_restarts(self, task: TaskId) -> None:
+        """Keep a standalone container stopped after its next exit."""
+        if isinstance(runner := self._tasks.runners.get(task), ContainerRunner):
+            await runner.cancel_restarts()
+
+    async def wait_for_managers(self) -> None:
+        """Wait until the managers know which containers have exited, or for a timeout."""
+        runners = self._tasks.runners.values()
+        containers = [it.local for it in runners if isinstance(it, ContainerRunner)]
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(REPORT_TIMEOUT_S):
+                for local in containers:
+                    if is_ended(local.status.state):
+                        await self._context.wait_until_committed(local.task.id)
+
+    async def _complete(self, task: TaskId, operation: Coroutine[None, None, None]) -> None:
+        errors: list[Exception] = []
+
+        async def run() -> None:
+            try:
+                await operation
+            except (TaskRuntimeError, OSError) as error:  # includes TimeoutError
+                logger.warning("failed to stop or restart container: task=%s error=%r", task, error)
+                errors.append(error)
+
+        await asyncio.shield(self._context.spawn(run()))
+        if errors:
+            raise TaskRuntimeError(f"failed to stop or restart the container: {errors[0]!r}")
+
+
+async def start_stopped(
+    tasks: Iterable[Task], request: Callable[[RunContainer], Awaitable[None]]
+) -> None:
+    """Request a new run for each stopped container with the restart policy `always`.
+
+    That is the only difference between `always` and `unless-stopped`, as in Docker. A stopped
+    container has given up its addresses and ports, so this needs a manager.
+
+    Args:
+        tasks: The node's tasks as the previous daemon left them.
+        request: Sends a request to the managers. They ignore it if the run is no longer current.
+    """
+    for task in tasks:
+        is_always = task.container and task.container.restart.mode is RestartMode.ALWAYS
+        while is_always and is_ended(task.status.state):
+            try:
+                await request(RunContainer(task.id, task.status.run))
+            except UnavailableError:
+                await asyncio.sleep(RETRY_S)
+                continue
+            except ClusterError as error:
+                logger.warning("failed to start container: task=%s error=%s", task.id, error)
+            break

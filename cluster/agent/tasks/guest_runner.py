@@ -30,7 +30,7 @@ class GuestRunner:
     """Monitors the guest of one attachment on this node."""
 
     def __init__(self, context: TaskContext, local: LocalTask) -> None:
-        """Create the runner for an attachment. `local` is shared with the worker."""
+        """Create the runner for an attachment. `local` is shared with the task manager."""
         self.local = local
         self._context = context
         self._wake = asyncio.Event()

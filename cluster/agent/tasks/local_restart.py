@@ -8,6 +8,8 @@ restarting in place gives the reasons.
 Invariants: once a task's exit may have been reported, it is never restarted (`Runtime.retire`), so
 the managers can rely on a reported stop. Neither is a task that is known to require at most one
 running instance, because the managers may have started a replacement elsewhere.
+
+Standalone containers follow their own restart policy instead (see `backoff_s`).
 """
 
 from __future__ import annotations
@@ -16,9 +18,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from enum import Enum, auto
 
-from cluster.agent.gossip_view import Endpoint
+from cluster.agent.endpoints.gossip_view import Endpoint
 from cluster.model.assignment import ServiceInfo
 from cluster.model.service import RestartCondition
+from cluster.model.standalone import ContainerRestart, ProcessHistory, RestartMode
 from cluster.model.task import ATTEMPTS_RECORDED_MAX, Task, TaskStatus, slot_name
 from cluster.model.volume import is_at_most_one
 
@@ -32,6 +35,11 @@ MANAGER_TIMEOUT_AFTER_BOOT_S = 10.0
 
 It exceeds `MANAGER_TIMEOUT_S`, because the node must first connect to managers and other nodes.
 """
+
+BACKOFF_FIRST_S = 0.1
+BACKOFF_S_MAX = 60.0
+STABLE_AFTER_S = 10.0
+"""A process that ran for this long resets the backoff."""
 
 
 class ExitCause(Enum):
@@ -111,3 +119,25 @@ def restarted(task: Task, status: TaskStatus, cause: ExitCause, now: float) -> T
         restarts=status.restarts + 1,
         attempts=attempts,
     )
+
+
+def backoff_s(policy: ContainerRestart, history: ProcessHistory) -> float | None:
+    """Return the delay before a container is restarted, or None if it stays stopped.
+
+    The node alone enforces the policy. The container keeps its addresses and ports meanwhile,
+    because the managers are not told that it has ended.
+
+    Source: moby, `restartmanager/restartmanager.go`.
+
+    Args:
+        policy: The container's restart policy.
+        history: The run that has just ended, other than by `docker stop` or `docker kill`.
+    """
+    if policy.mode is RestartMode.NO:
+        return None
+    is_exhausted = 0 < policy.retries_max <= history.retries
+    if policy.mode is RestartMode.ON_FAILURE and (not history.exit_code or is_exhausted):
+        return None
+    if history.finished_at - history.started_at >= STABLE_AFTER_S:
+        return BACKOFF_FIRST_S
+    return min(max(2 * history.backoff_s, BACKOFF_FIRST_S), BACKOFF_S_MAX)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
-from cluster.agent.drain import ScopeMember
+from cluster.agent.endpoints.drain import ScopeMember
 from cluster.agent.tasks.files import Contents
 from cluster.agent.tasks.health_monitor import HealthChecks
 from cluster.agent.tasks.run_spec import NodeFacts
@@ -28,7 +28,7 @@ Port = tuple[str, int]
 
 @dataclass(slots=True)
 class LocalTask:
-    """The mutable, node-local state of one task, shared by its runner and the worker."""
+    """The mutable, node-local state of one task, shared by its runner and the task manager."""
 
     task: Task
     status: TaskStatus
@@ -200,7 +200,7 @@ class TaskContext:
     """
     is_shutting_down: Callable[[], bool]
     was_down_briefly: bool
-    """Whether the agent was down for at most `downtime.DOWNTIME_S_MAX` before it started.
+    """Whether the agent was down for at most `DOWNTIME_S_MAX` before it started.
 
     Only then may it restart, without a manager, the tasks that exited while it was down.
     """
@@ -214,10 +214,10 @@ class TaskContext:
     now: Callable[[], float]
     """Returns the Unix time in seconds."""
     changed: Callable[[TaskId], None]
-    """Notifies the worker that a task's local state changed. Does not block."""
+    """Notifies the task manager that a task's local state changed. Does not block."""
     emit: Callable[[Task, str, Mapping[str, str]], None]
     """Reports one of Docker's container events: the task, the action and additional attributes."""
     drained: Callable[[bool], None]
     """Updates the drain counters. Called with True if a task drained fully, False on a timeout."""
     spawn: Callable[[Coroutine[None, None, None]], asyncio.Task[None]]
-    """Runs a coroutine in the worker's task group."""
+    """Runs a coroutine in the task manager's task group."""

@@ -1,10 +1,10 @@
 """Runs one task through its lifecycle by performing the steps that `state_machine` selects.
 
 One coroutine per task performs the steps, and a second one waits for the task's process. They share
-a `LocalTask`, which the worker reads to plan the data plane and publish endpoints.
+a `LocalTask`, which the task manager reads to plan the data plane and publish endpoints.
 
-Invariants: the worker is notified of a process exit before any further step. A runtime failure in
-one task does not affect the others.
+Invariants: the task manager is notified of a process exit before any further step. A runtime
+failure in one task does not affect the others.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import assert_never
 
 from msgspec import structs
 
-from cluster.agent.drain import ScopeMember
+from cluster.agent.endpoints.drain import ScopeMember
 from cluster.agent.state_file import WITHHELD_LOGIN
 from cluster.agent.tasks import state_machine as machine
 from cluster.agent.tasks.files import has_contents, task_files
@@ -88,7 +88,7 @@ class TaskRunner:
     """Whether the task keeps running and serving regardless of its health."""
 
     def __init__(self, context: TaskContext, local: LocalTask) -> None:
-        """Create the runner for a task. `local` is shared with the worker."""
+        """Create the runner for a task. `local` is shared with the task manager."""
         self.local = local
         self._context = context
         self._wake = asyncio.Event()
@@ -161,7 +161,7 @@ class TaskRunner:
         return machine.next_step(self._view())
 
     async def _watch(self) -> None:
-        """Wait for the task's process to exit, and notify the worker immediately."""
+        """Wait for the task's process to exit, and notify the task manager immediately."""
         local = self.local
         while local.has_process:
             try:

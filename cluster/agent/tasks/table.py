@@ -6,15 +6,18 @@ are retained until then.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from cluster.agent.tasks.guest_runner import GuestRunner
+from cluster.agent.tasks.local_task import LocalTask
 from cluster.agent.tasks.runner import TaskRunner
 from cluster.allocation.records import Phase
 from cluster.model.assignment import Allocation, Assignment, Directory, ServiceInfo
 from cluster.model.ids import NetworkId, ServiceId, TaskId
 from cluster.model.network import Network
 from cluster.model.standalone import ProcessHistory
-from cluster.model.task import Task, TaskStatus
-from cluster.model.volume import is_node_bound
+from cluster.model.task import Task, TaskStatus, is_standalone, slot_name
+from cluster.model.volume import is_at_most_one, is_node_bound, written_volumes
 
 
 class TaskTable:
@@ -148,3 +151,35 @@ class TaskTable:
             for task, runner in self.runners.items()
             if task in assignment.tasks and (status := runner.local.missed_status)
         }
+
+
+def may_overlap(task: Task, others: Iterable[LocalTask], *, is_uncertain: bool) -> bool:
+    """Return whether a task must wait to start because a previous instance may still be running.
+
+    This applies only to tasks that must never have two instances running at once. A previous
+    instance is a stopping task in the same service slot, or one of another service that writes to
+    the same volume.
+
+    The scheduler normally ensures this. The node checks it again, because managers that were
+    restored from a backup are unaware of tasks that started after the backup.
+
+    Args:
+        task: The task to start.
+        others: All tasks of this node.
+        is_uncertain: Whether `others` may be incomplete, in which case such a task always waits.
+            This is so until a manager has sent the node's task list, and while unassigned processes
+            are being stopped.
+    """
+    if is_standalone(task) or not is_at_most_one(task.spec, task.service_labels):
+        return False
+    return is_uncertain or any(it.is_stopping and _conflict(task, it.task) for it in others)
+
+
+def _conflict(task: Task, other: Task) -> bool:
+    if is_standalone(other):
+        return False
+    if other.service_name == task.service_name:
+        return slot_name(other) == slot_name(task)
+    # The service may have been redeployed under another name.
+    written = written_volumes(task, task.service_labels)
+    return not set(written).isdisjoint(written_volumes(other, other.service_labels))

@@ -12,9 +12,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
 
-from cluster.agent.readiness import Serving
+from cluster.agent.plan.readiness import Serving
 from cluster.agent.state_file import StateFile
-from cluster.agent.worker import Worker, WorkerStats
+from cluster.agent.task_manager import TaskManager, TaskManagerStats
+from cluster.agent.tasks.container_runner import start_stopped
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.aio.local_events import LocalEvents
 from cluster.aio.task_group import TaskGroup
@@ -39,7 +40,6 @@ from cluster.model.node import NodeDescription, go_architecture
 from cluster.model.task import Task, TaskStatus
 from cluster.node.member.addresses import gossip_host, is_behind_nat
 from cluster.node.member.conditions import ConditionMonitor, ConditionStats
-from cluster.node.member.containers import start_stopped
 from cluster.node.member.floating import FloatingAddresses, FloatingStats
 from cluster.node.member.gossip_peer import create_peer, probe_host
 from cluster.node.member.http_routing import HaproxyWatcher, RoutingStats, routing_stats
@@ -110,10 +110,10 @@ class AgentStats:
     gossip: PeerStats | None
     """Statistics of the gossip protocol, or None if it has not started yet.
 
-    Gossip starts once the node has the cluster information from a manager. Until then, `worker` is
+    Gossip starts once the node has the cluster information from a manager. Until then, `tasks` is
     None too.
     """
-    worker: WorkerStats | None
+    tasks: TaskManagerStats | None
     guest_tunnels: dict[str, GuestTunnel] = field(default_factory=dict[str, GuestTunnel])
     """The tunnels of this node's WireGuard attachments, by name."""
     floating: FloatingStats = FloatingStats()
@@ -140,7 +140,7 @@ class Agent:
         clock: Callable[[], float],
         rng: Random,
     ) -> None:
-        """Create the components and load the saved worker state, without starting anything.
+        """Create the components and load the saved state, without starting anything.
 
         Args:
             config: The daemon's settings.
@@ -197,7 +197,7 @@ class Agent:
         self._guest_tunnels = GuestTunnels(
             config.run_root,
             self.driver.sandbox_path,
-            lambda task: b"" if self.worker is None else self.worker.tunnel_key(task),
+            lambda task: b"" if self.tasks is None else self.tasks.tunnel_key(task),
             self._clock,
         )
         self._proxy = HttpsProxy(config.run_root, config.node_namespace, config.proxy_processes)
@@ -213,7 +213,7 @@ class Agent:
         self._network_names = _network_names(saved.assignment or Assignment())
         self._running = asyncio.Event()
         self.peer: Peer | None = None
-        self.worker: Worker | None = None
+        self.tasks: TaskManager | None = None
         self.monitor = ConditionMonitor(config.data_root, config.node_namespace)
         self.client = SessionClient(
             agent=self,
@@ -251,15 +251,15 @@ class Agent:
             peer = create_peer(
                 self._record, self._config.profile, self._gossip_keys, self._contexts, self._rng
             )
-            worker = self._make_worker(peer)
-            self.peer, self.worker = peer, worker
+            tasks = self._make_task_manager(peer)
+            self.peer, self.tasks = peer, tasks
             self._apply_cluster_info(info)
             group.create_task(self.floating.run())
             group.create_task(self._dns.run())
             group.create_task(self._guest_tunnels.run())
             group.create_task(self._proxy.run())
-            group.create_task(worker.run())
-            group.create_task(start_stopped(worker.saved_tasks(), self.managers.change_container))
+            group.create_task(tasks.run())
+            group.create_task(start_stopped(tasks.saved_tasks(), self.managers.change_container))
             group.create_task(self._copies.run())
             group.create_task(self.runtime.watch_disk())
             group.create_task(self.driver.run())
@@ -267,7 +267,7 @@ class Agent:
             group.create_task(self._register_again())
             group.create_task(self._haproxy_watcher.run(self.announce))
             if self._is_restart:
-                await _wait_until_published(worker)
+                await _wait_until_published(tasks)
             group.create_task(
                 peer.run(
                     (gossip_host(self._record.address), self._config.gossip_port),
@@ -319,8 +319,8 @@ class Agent:
             await self._running.wait()
         self.readiness.begin_stop()
         await self.floating.leave()
-        if self.worker is not None:
-            await self.worker.leave()
+        if self.tasks is not None:
+            await self.tasks.leave()
         if self.peer is not None:
             await self.peer.leave()
 
@@ -332,7 +332,7 @@ class Agent:
         return frozenset(NodeId(m.node_id) for m in self.peer.members() if m.state in gone)
 
     def _serving(self) -> Serving | None:
-        serving = None if self.worker is None else self.worker.serving()
+        serving = None if self.tasks is None else self.tasks.serving()
         if serving is None or self._proxy.has_all_ports:
             return serving
         return replace(serving, has_all_ports=False)
@@ -361,7 +361,7 @@ class Agent:
             proxy=self._proxy.stats(),
             conditions=self.monitor.stats,
             gossip=None if self.peer is None else self.peer.stats(),
-            worker=None if self.worker is None else self.worker.stats(),
+            tasks=None if self.tasks is None else self.tasks.stats(),
             guest_tunnels=self._tunnels_by_name(),
             floating=self.floating.stats(),
             routing=routing_stats(
@@ -401,14 +401,14 @@ class Agent:
 
     def view(self) -> AgentView | None:
         """Return the agent's state for the dashboard, or None during startup."""
-        if self.worker is None:
+        if self.tasks is None:
             return None
-        config, scopes = self._config, self.worker.reading().endpoints
+        config, scopes = self._config, self.tasks.reading().endpoints
         return AgentView(
             self.info,
             self._disconnected_at,
             lambda: ((scope, e.owner, e.record) for scope in scopes for e in scopes[scope]),
-            KernelMeter(config.run_root, config.node_namespace, self.worker.plan() or NodePlan()),
+            KernelMeter(config.run_root, config.node_namespace, self.tasks.plan() or NodePlan()),
             self._proxy.routes,
             self._proxy.stats().expiries,
             self.floating,
@@ -422,22 +422,22 @@ class Agent:
 
         Returns None while the agent is starting.
         """
-        if self.worker is None:
+        if self.tasks is None:
             return None
-        worker = self.worker
-        assignment = worker.assignment()
+        tasks = self.tasks
+        assignment = tasks.assignment()
         guests = {key: task for key, task in assignment.tasks.items() if task.guest is not None}
         containers = {key: task for key, task in assignment.tasks.items() if key not in guests}
         return LocalTasks(
             replace(assignment, tasks=containers),
             self.runtime,
-            worker.health,
-            worker.execute,
-            worker.containers,
-            worker.subnet,
-            LocalGuests(guests, self.driver, worker.guest_status, self._guest_tunnels.tunnels),
-            worker.sandbox,
-            has_networks=worker.has_networks,
+            tasks.health,
+            tasks.execute,
+            tasks.containers,
+            tasks.subnet,
+            LocalGuests(guests, self.driver, tasks.guest_status, self._guest_tunnels.tunnels),
+            tasks.sandbox,
+            has_networks=tasks.has_networks,
             volumes=self._volumes.used_by,
             images=self._images,
         )
@@ -456,8 +456,8 @@ class Agent:
     async def assigned(self, assignment: Assignment) -> None:
         """Apply the manager's full list of tasks for this node, with the objects that they use."""
         await self._running.wait()
-        if self.worker is not None:
-            self.worker.set_assignment(assignment)
+        if self.tasks is not None:
+            self.tasks.set_assignment(assignment)
         self._copies.assign(assignment.images.values())
         self._network_names = _network_names(assignment)
         self._disconnected_at = None
@@ -485,8 +485,8 @@ class Agent:
         members = () if self.peer is None else self.peer.members()
         return next((m.address for m in members if m.node_id == node and m.address), "")
 
-    def _make_worker(self, peer: Peer) -> Worker:
-        return Worker(
+    def _make_task_manager(self, peer: Peer) -> TaskManager:
+        return TaskManager(
             node_id=self._record.node,
             architecture=platform.machine(),
             runtime=self.runtime,
@@ -542,7 +542,7 @@ class Agent:
 
     def _tunnels_by_name(self) -> dict[str, GuestTunnel]:
         tunnels = self._guest_tunnels.tunnels
-        tasks = self.worker.assignment().tasks if tunnels and self.worker is not None else {}
+        tasks = self.tasks.assignment().tasks if tunnels and self.tasks is not None else {}
         return {task.service_name: tunnels[key] for key, task in tasks.items() if key in tunnels}
 
     def _open_resolver(self, sandbox_id: str) -> Sockets:
@@ -555,12 +555,12 @@ class Agent:
         self.client.report({task: status})
 
     def _apply_cluster_info(self, info: ClusterInfo) -> None:
-        """Pass the cluster information to gossip and the worker."""
-        if self.peer is None or self.worker is None:
+        """Pass the cluster information to gossip and the task manager."""
+        if self.peer is None or self.tasks is None:
             return
         self.peer.set_members(gossip_keys.member_entries(info))
         self.info = info
-        self.worker.set_cluster_info(info)
+        self.tasks.set_cluster_info(info)
         self.floating.update(info)
 
 
@@ -568,13 +568,13 @@ def _network_names(assignment: Assignment) -> dict[str, str]:
     return {network.id: network.spec.name for network in assignment.networks.values()}
 
 
-async def _wait_until_published(worker: Worker) -> None:
-    """Wait, with a timeout, until the worker has published the records of its adopted tasks.
+async def _wait_until_published(tasks: TaskManager) -> None:
+    """Wait, with a timeout, until the task manager has published the records of its adopted tasks.
 
     A new gossip incarnation hides the previous one's records, so it must start with those of the
     running tasks.
     """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(FIRST_RECORDS_S):
-            while not worker.has_published:  # noqa: ASYNC110  (bounded, once, at the start)
+            while not tasks.has_published:  # noqa: ASYNC110  (bounded, once, at the start)
                 await asyncio.sleep(FIRST_RECORDS_POLL_S)

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from cluster.acme.crypto import validity
-from cluster.agent.https_routes import HttpsRoutes, credentials, secrets_named
+from cluster.agent.plan.https_routes import HttpsRoutes, credentials, secrets_named
 from cluster.agent.tasks.files import Contents
 from cluster.aio.task_group import TaskGroup
 from cluster.model.https import LABEL

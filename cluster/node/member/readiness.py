@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection
 
-from cluster.agent.readiness import Serving, is_isolated
+from cluster.agent.plan.readiness import Serving, is_isolated
 from cluster.model.assignment import ClusterInfo
 from cluster.model.ids import NodeId
 from dataplane.floating.election import Fitness

@@ -17,7 +17,7 @@ import math
 from collections.abc import Callable
 from dataclasses import replace
 
-from cluster.agent.worker import Worker
+from cluster.agent.task_manager import TaskManager
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.node import NodeDescription, NodeState
@@ -108,8 +108,8 @@ class ShutdownCoordinator:
                 move_timeout_s,
             )
         await self._divert_traffic(hook_handover_s)
-        if worker := agent.worker:
-            await self._stop_tasks(worker)
+        if tasks := agent.tasks:
+            await self._stop_tasks(tasks)
         await self._hand_over()
         await asyncio.sleep(RELAY_S)
         logger.info("ready for shutdown")
@@ -124,8 +124,8 @@ class ShutdownCoordinator:
         logger.info("shutdown canceled")
         self.has_begun = False
         self._agent.readiness.cancel_stop()
-        if self._agent.worker is not None:
-            self._agent.worker.cancel_shutdown()
+        if self._agent.tasks is not None:
+            self._agent.tasks.cancel_shutdown()
         await self._agent.client.disconnect()
 
     def _is_announced(self) -> bool:
@@ -140,23 +140,23 @@ class ShutdownCoordinator:
         ]
 
     def _awaits_move(self) -> bool:
-        worker = self._agent.worker
+        tasks = self._agent.tasks
         has_manager = self._agent.client.stats().manager is not None or self._is_announced()
-        return bool(has_manager and worker and self._remaining_nodes() and worker.has_last_replica)
+        return bool(has_manager and tasks and self._remaining_nodes() and tasks.has_last_replica)
 
     async def _divert_traffic(self, hook_handover_s: float) -> None:
         await self._agent.divert_traffic()
         await self._agent.readiness.wait_since_stop(hook_handover_s)
         await self._wait(lambda: True, 0.0)  # raises if the shutdown was canceled meanwhile
 
-    async def _stop_tasks(self, worker: Worker) -> None:
+    async def _stop_tasks(self, tasks: TaskManager) -> None:
         def is_reported() -> bool:
-            is_running = any(it.state is TaskState.RUNNING for it in worker.statuses().values())
+            is_running = any(it.state is TaskState.RUNNING for it in tasks.statuses().values())
             return not is_running and not self._agent.client.stats().statuses_waiting
 
-        worker.shut_down()
+        tasks.shut_down()
         # Each task's grace period bounds this wait.
-        await self._wait(lambda: not worker.has_processes, math.inf)
+        await self._wait(lambda: not tasks.has_processes, math.inf)
         if not await self._wait(is_reported, MANAGER_TIMEOUT_S):
             logger.warning("failed to report the stopped tasks: no manager confirmed them")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from cluster.agent.worker import WorkerStats
+from cluster.agent.task_manager import TaskManagerStats
 from cluster.api.backend.exposition import Metric, MetricKind
 from cluster.dispatch.client import ClientStats
 from cluster.model.task import TaskState
@@ -38,7 +38,7 @@ SESSION: tuple[Metric[ClientStats], ...] = (
     ),
 )
 
-WORKER: tuple[Metric[WorkerStats], ...] = (
+WORKER: tuple[Metric[TaskManagerStats], ...] = (
     Metric(
         MetricKind.GAUGE,
         "hivewire_worker_tasks",

@@ -85,7 +85,7 @@ def families(
         found += collect(HTTP_ROUTING, agent.routing)
         found += collect(FLOATING, agent.floating)
         found += [] if agent.gossip is None else collect(GOSSIP, agent.gossip)
-        found += [] if agent.worker is None else collect(WORKER, agent.worker)
+        found += [] if agent.tasks is None else collect(WORKER, agent.tasks)
     if filtered is not None:
         found += collect(FILTERS, filtered)
     if tunnels is not None:

@@ -1,1 +1,1 @@
-"""Tests of the agent: pure modules in isolation, and the worker on fakes in virtual time."""
+"""Tests of the agent: pure modules in isolation, and the task manager on fakes in virtual time."""

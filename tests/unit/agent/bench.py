@@ -7,9 +7,9 @@ from collections.abc import AsyncGenerator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from cluster.agent.https_routes import HttpsRoutes
+from cluster.agent.plan.https_routes import HttpsRoutes
+from cluster.agent.task_manager import TaskManager
 from cluster.agent.tasks.files import Contents
-from cluster.agent.worker import Worker
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.standalone import RESTARTING
 from cluster.model.task import Task, TaskState, TaskStatus, is_ended, is_standalone
@@ -84,7 +84,7 @@ class Bench:
         return self.hosts_answer
 
     @asynccontextmanager
-    async def worker(self) -> AsyncGenerator[Worker]:
+    async def task_manager(self) -> AsyncGenerator[TaskManager]:
         """Run a worker, and simulate a daemon crash on exit."""
         self.peer = EtherPeer(self.ether, self.node)
 
@@ -97,10 +97,10 @@ class Bench:
         def on_event(task: Task, action: str, _: Mapping[str, str]) -> None:
             self.events.append(action)
             if action == "die" and is_standalone(task):  # Compose inspects the container now
-                status = worker.statuses()[task.id]
+                status = task_manager.statuses()[task.id]
                 assert is_ended(status.state) or status.message == RESTARTING
 
-        worker = Worker(
+        task_manager = TaskManager(
             node_id=self.node,
             architecture="x86_64",
             runtime=self.runtime,
@@ -117,6 +117,6 @@ class Bench:
             now=lambda: self.started_at + asyncio.get_running_loop().time(),
         )
         async with asyncio.TaskGroup() as group:
-            running = group.create_task(worker.run())
-            yield worker
+            running = group.create_task(task_manager.run())
+            yield task_manager
             running.cancel()

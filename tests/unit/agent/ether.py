@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 
-from cluster.agent.publisher import Gossip
+from cluster.agent.endpoints.publisher import Gossip
 from cluster.model.ids import NodeId
 from gossip.messages import InvalidError, MemberState
 from gossip.views import LogView, MemberView, RecordView

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from ipaddress import IPv4Address
 
-from cluster.agent.gossip_view import Endpoint
+from cluster.agent.endpoints.gossip_view import Endpoint
 from cluster.allocation.build import build_records
 from cluster.allocation.records import (
     INGRESS_SCOPE,

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.agent.gossip_view import DecodedRecords, Endpoint
-from cluster.agent.planner import PlanInputs, plan
-from cluster.agent.start_gate import START_WAIT_S_MAX
+from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
+from cluster.agent.endpoints.start_gate import START_WAIT_S_MAX
+from cluster.agent.plan.planner import PlanInputs, plan
 from cluster.allocation.records import Phase
 from cluster.model.access import AccessPolicy
 from cluster.model.assignment import Assignment, DirectoryEntry
@@ -134,7 +134,7 @@ async def test_caller_waits_for_reachable_destination_nodes(
     tmp_path: Path, destination: str
 ) -> None:
     nodes = benches(tmp_path, A, B)
-    async with nodes[A].worker() as first, nodes[B].worker() as second:
+    async with nodes[A].task_manager() as first, nodes[B].task_manager() as second:
         told(first, RESTRICTED)
         told(second, assignment(on(B, 2)))
         await asyncio.sleep(10)
@@ -152,14 +152,14 @@ async def test_caller_waits_for_reachable_destination_nodes(
 @virtual
 async def test_policy_outlasts_its_service_and_a_daemon_restart(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    async with bench.worker() as worker:
-        told(worker, assignment(task(1)))
+    async with bench.task_manager() as task_manager:
+        told(task_manager, assignment(task(1)))
         await wait_until(lambda: TaskState.RUNNING in bench.states(task(1).id))
-        worker.set_assignment(RESTRICTED)
-        worker.set_assignment(replace(RESTRICTED, services={}))
+        task_manager.set_assignment(RESTRICTED)
+        task_manager.set_assignment(replace(RESTRICTED, services={}))
         await asyncio.sleep(1)
         assert allowed(bench) == addresses(1)
-    async with bench.worker() as worker:
-        told(worker, replace(RESTRICTED, services={}))
+    async with bench.task_manager() as task_manager:
+        told(task_manager, replace(RESTRICTED, services={}))
         await asyncio.sleep(10)
         assert allowed(bench) == addresses(1)

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.agent.gossip_watcher import VERIFIED_PER_REFRESH_MAX
-from cluster.agent.worker import Worker
+from cluster.agent.endpoints.gossip_watcher import VERIFIED_PER_REFRESH_MAX
+from cluster.agent.task_manager import TaskManager
 from cluster.allocation.records import (
     INGRESS_SCOPE,
     EndpointRecord,
@@ -108,8 +108,8 @@ def lies() -> list[tuple[str, str, bytes]]:
     return found
 
 
-def ignores(worker: Worker, records: int) -> bool:
-    return worker.stats().plan.unsigned == records
+def ignores(task_manager: TaskManager, records: int) -> bool:
+    return task_manager.stats().plan.unsigned == records
 
 
 async def settled_plan(bench: Bench) -> NodePlan:
@@ -123,15 +123,15 @@ async def settled_plan(bench: Bench) -> NodePlan:
 @virtual
 async def test_malicious_node_can_change_only_its_own_phase(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B, C)
-    async with bench.worker() as worker:
-        worker.set_cluster_info(info())
-        worker.set_assignment(TOLD)
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(TOLD)
         before = await settled_plan(bench)
         said = lies()
         for scope, key, value in said:
             bench.ether.say(MALLORY, scope, key, value)
-        await wait_until(lambda: worker.stats().plan.unsigned == len(said))
-        assert worker.stats().plan.conflicts == 0
+        await wait_until(lambda: task_manager.stats().plan.unsigned == len(said))
+        assert task_manager.stats().plan.conflicts == 0
         assert bench.driver.plan == before
         # It can only remove its own task from load balancing.
         bench.ether.say(MALLORY, NET, TWO.task, encode(Phase.SERVING, encode_body(THREE), b""))
@@ -144,13 +144,13 @@ async def test_warning_about_a_malicious_node_is_rate_limited(
 ) -> None:
     bench = Bench(tmp_path, B, C)
     with caplog.at_level(logging.WARNING):
-        async with bench.worker() as worker:
-            worker.set_cluster_info(info())
-            worker.set_assignment(TOLD)
+        async with bench.task_manager() as task_manager:
+            task_manager.set_cluster_info(info())
+            task_manager.set_assignment(TOLD)
             await settled_plan(bench)
             for number, (scope, key, value) in enumerate(lies(), start=1):
                 bench.ether.say(MALLORY, scope, key, value)
-                await wait_until(partial(ignores, worker, number))
+                await wait_until(partial(ignores, task_manager, number))
             warnings = [
                 r.getMessage()
                 for r in caplog.records
@@ -163,9 +163,9 @@ async def test_warning_about_a_malicious_node_is_rate_limited(
 @virtual
 async def test_record_flood_does_not_block_other_nodes(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B, C)
-    async with bench.worker() as worker:
-        worker.set_cluster_info(info())
-        worker.set_assignment(TOLD)
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(TOLD)
         await settled_plan(bench)
         forged_record = encode_body(replace(TWO, vip=THREE.address))
         for number in range(VERIFIED_PER_REFRESH_MAX + 10):
@@ -173,20 +173,22 @@ async def test_record_flood_does_not_block_other_nodes(tmp_path: Path) -> None:
             bench.ether.say(MALLORY, NET, f"k{number}", value)
         bench.ether.say(C, NET, THREE.task, None)
         await wait_until(lambda: [len(n.remotes) for n in bench.driver.plan.networks] == [1])
-        await wait_until(lambda: worker.stats().plan.unsigned == VERIFIED_PER_REFRESH_MAX + 10)
+        await wait_until(
+            lambda: task_manager.stats().plan.unsigned == VERIFIED_PER_REFRESH_MAX + 10
+        )
 
 
 @virtual
 async def test_replayed_record_loses_to_a_newer_allocation(tmp_path: Path) -> None:
     """An old token stays valid, but the later allocation of the same address wins."""
     bench = Bench(tmp_path, B, C)
-    async with bench.worker() as worker:
-        worker.set_cluster_info(info())
-        worker.set_assignment(TOLD)
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(TOLD)
         await settled_plan(bench)
         heir = replace(TWO, task=TaskId("heir"), task_name="web.9.heir", allocation=10**6)
         bench.ether.say(C, NET, heir.task, signed(C, heir))
-        await wait_until(lambda: worker.stats().plan.conflicts == 1)
+        await wait_until(lambda: task_manager.stats().plan.conflicts == 1)
         pointers = {p.address: p.name for n in bench.driver.plan.networks for p in n.pointers}
         await wait_until(lambda: "heir" in str(bench.driver.plan.networks[0].pointers))
         assert TWO.address in pointers
@@ -203,9 +205,9 @@ async def test_replayed_record_gets_no_traffic_once_its_slot_is_served_elsewhere
     def backends() -> list[Address]:
         return [b for n in bench.driver.plan.networks for s in n.services for b in s.backends]
 
-    async with bench.worker() as worker:
-        worker.set_cluster_info(info())
-        worker.set_assignment(TOLD)
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(TOLD)
         bench.ether.say(MALLORY, NET, TWO.task, signed(MALLORY, TWO))
         old = ingress_record(MALLORY, 2)
         bench.ether.say(MALLORY, INGRESS_SCOPE, TWO.task, signed(MALLORY, old))
@@ -226,11 +228,11 @@ async def test_replayed_record_gets_no_traffic_once_its_slot_is_served_elsewhere
 @virtual
 async def test_records_of_a_removed_node_are_ignored(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B, C)
-    async with bench.worker() as worker:
-        worker.set_cluster_info(info())
-        worker.set_assignment(TOLD)
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(TOLD)
         await settled_plan(bench)
-        worker.set_cluster_info(info(A, C))
+        task_manager.set_cluster_info(info(A, C))
         await wait_until(lambda: [len(n.remotes) for n in bench.driver.plan.networks] == [1])
         assert [r.address for r in bench.driver.plan.networks[0].remotes] == [THREE.address]
 
@@ -239,11 +241,11 @@ async def test_records_of_a_removed_node_are_ignored(tmp_path: Path) -> None:
 async def test_nothing_is_planned_before_the_manager_keys_arrive(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B, C)
     bench.ether.say(C, NET, THREE.task, signed(C, THREE))
-    async with bench.worker() as worker:
-        worker.set_assignment(TOLD)
-        await wait_until(lambda: worker.stats().tasks)
-        assert worker.plan() is None
-        worker.set_cluster_info(info())
+    async with bench.task_manager() as task_manager:
+        task_manager.set_assignment(TOLD)
+        await wait_until(lambda: task_manager.stats().tasks)
+        assert task_manager.plan() is None
+        task_manager.set_cluster_info(info())
         await wait_until(lambda: bench.driver.plans)
         assert [len(n.remotes) for n in bench.driver.plans[0].networks] == [1]
 
@@ -252,17 +254,17 @@ async def test_nothing_is_planned_before_the_manager_keys_arrive(tmp_path: Path)
 async def test_key_rotation_does_not_interrupt_traffic(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B, C)
     new = new_key(bytes(32))
-    async with bench.worker() as worker:
-        worker.set_cluster_info(info())
-        worker.set_assignment(TOLD)
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(TOLD)
         before = await settled_plan(bench)
         plans = len(bench.driver.plans)
         both = replace(info(), allocation_keys=(new.public, *info().allocation_keys))
-        worker.set_cluster_info(both)
+        task_manager.set_cluster_info(both)
         renewed = Signer(CLUSTER, new)
         for owner, made in ((MALLORY, TWO), (C, THREE)):
             proof = renewed.allocate(owner, NET, made.task, encode_body(made))
             bench.ether.say(owner, NET, made.task, encode(made.phase, proof.body, proof.token))
-        worker.set_cluster_info(replace(both, allocation_keys=(new.public,)))
-        await wait_until(lambda: worker.stats().plan.unsigned == 0)
+        task_manager.set_cluster_info(replace(both, allocation_keys=(new.public,)))
+        await wait_until(lambda: task_manager.stats().plan.unsigned == 0)
         assert {p.networks for p in bench.driver.plans[plans:]} <= {before.networks}

@@ -1,4 +1,4 @@
-"""Several workers on fake gossip discover each other's tasks and coordinate drains."""
+"""Several task managers on fake gossip discover each other's tasks and coordinate drains."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from random import Random
 
 import pytest
 
-from cluster.agent.worker import Worker
+from cluster.agent.task_manager import TaskManager
 from cluster.model.assignment import Assignment
 from cluster.model.ids import NodeId
 from cluster.model.node import NodeState
@@ -70,10 +70,10 @@ def answers_from(bench: Bench, tasks: int) -> bool:
     return len({bench.driver.connect_port(Protocol.TCP, 8080) for _ in range(tasks)}) == tasks
 
 
-def told(worker: Worker, assigned: Assignment) -> Worker:
-    worker.set_cluster_info(info())
-    worker.set_assignment(assigned)
-    return worker
+def told(task_manager: TaskManager, assigned: Assignment) -> TaskManager:
+    task_manager.set_cluster_info(info())
+    task_manager.set_assignment(assigned)
+    return task_manager
 
 
 @virtual
@@ -81,8 +81,8 @@ async def test_every_node_reaches_every_task(tmp_path: Path) -> None:
     nodes = benches(tmp_path, A, B, C)
     async with AsyncExitStack() as stack:
         for number, (node, bench) in enumerate(nodes.items(), start=1):
-            worker = await stack.enter_async_context(bench.worker())
-            told(worker, assignment(on(node, number), services=(PUBLISHED,)))
+            task_manager = await stack.enter_async_context(bench.task_manager())
+            told(task_manager, assignment(on(node, number), services=(PUBLISHED,)))
         everywhere = {"10.0.1.11", "10.0.1.12", "10.0.1.13"}
         for bench in nodes.values():
             await wait_until(partial(sees, bench, everywhere))
@@ -96,18 +96,20 @@ async def test_no_node_connects_to_a_task_that_was_sent_its_signal(tmp_path: Pat
     nodes = benches(tmp_path, A, B, C)
     nodes[B].driver.delay_s = 0.3
     async with AsyncExitStack() as stack:
-        workers: dict[NodeId, Worker] = {}
+        task_managers: dict[NodeId, TaskManager] = {}
         for number, (node, bench) in enumerate(nodes.items(), start=1):
-            workers[node] = await stack.enter_async_context(bench.worker())
-            told(workers[node], assignment(on(node, number), services=(PUBLISHED,)))
+            task_managers[node] = await stack.enter_async_context(bench.task_manager())
+            told(task_managers[node], assignment(on(node, number), services=(PUBLISHED,)))
         await wait_until(lambda: all(len(backends(b)) == 3 for b in nodes.values()))
 
         one = on(A, 1)
-        workers[A].set_assignment(desire(assignment(one, services=(PUBLISHED,)), S.SHUTDOWN, 1))
+        task_managers[A].set_assignment(
+            desire(assignment(one, services=(PUBLISHED,)), S.SHUTDOWN, 1)
+        )
         took_s = await wait_until(lambda: S.SHUTDOWN in nodes[A].states(one.id))
         assert all("10.0.1.11" not in backends(b) for b in nodes.values())
         assert 0.3 < took_s < 1.5
-        assert workers[A].stats().drains_timed_out == 0
+        assert task_managers[A].stats().drains_timed_out == 0
         for bench in (nodes[B], nodes[C]):
             await wait_until(partial(reaches, bench, 1))
 
@@ -117,8 +119,8 @@ async def test_endpoints_are_removed_in_a_partition_and_restored_after_it(tmp_pa
     nodes = benches(tmp_path, A, B)
     async with AsyncExitStack() as stack:
         for number, (node, bench) in enumerate(nodes.items(), start=1):
-            worker = await stack.enter_async_context(bench.worker())
-            told(worker, assignment(on(node, number)))
+            task_manager = await stack.enter_async_context(bench.task_manager())
+            told(task_manager, assignment(on(node, number)))
         await wait_until(lambda: len(backends(nodes[A])) == 2)
         before = nodes[A].driver.plan
         for _ in range(3):
@@ -142,29 +144,29 @@ async def test_node_converges_after_random_events(tmp_path: Path, seed: int) -> 
     bench = Bench(tmp_path, B)
     wanted = Assignment()
     for _ in range(3):
-        async with bench.worker() as worker:
-            told(worker, wanted)
+        async with bench.task_manager() as task_manager:
+            told(task_manager, wanted)
             for _ in range(ROUNDS):
-                wanted = _disturb(bench, worker, wanted, rng, numbers)
+                wanted = _disturb(bench, task_manager, wanted, rng, numbers)
                 await asyncio.sleep(rng.choice([0.0, 0.001, 0.02, 0.3, 3.0]))
     bench.driver.failure = ""
-    async with bench.worker() as worker:
-        told(worker, wanted)
+    async with bench.task_manager() as task_manager:
+        told(task_manager, wanted)
         await asyncio.sleep(60)
-        _check(bench, worker, wanted, await bench.runtime.adopt())
-        await worker.leave()
+        _check(bench, task_manager, wanted, await bench.runtime.adopt())
+        await task_manager.leave()
         assert await bench.runtime.adopt() == []
         assert bench.driver.plan.sandboxes == ()
 
 
 def _disturb(
-    bench: Bench, worker: Worker, wanted: Assignment, rng: Random, numbers: Iterator[int]
+    bench: Bench, task_manager: TaskManager, wanted: Assignment, rng: Random, numbers: Iterator[int]
 ) -> Assignment:
     match rng.randrange(5):
         case 0:
             bench.driver.failure = rng.choice(["", "", "broken"])
         case 1:
-            running = [t for t, s in worker.statuses().items() if s.state is S.RUNNING]
+            running = [t for t, s in task_manager.statuses().items() if s.state is S.RUNNING]
             if running:
                 bench.runtime.finish(rng.choice(sorted(running)), rng.randrange(2))
         case 2:
@@ -177,12 +179,14 @@ def _disturb(
             bench.ether.set_state(
                 B, rng.choice([MemberState.ALIVE, MemberState.SUSPECT, MemberState.DEAD])
             )
-    worker.set_assignment(wanted)
+    task_manager.set_assignment(wanted)
     return wanted
 
 
-def _check(bench: Bench, worker: Worker, wanted: Assignment, kept: Sequence[str]) -> None:
-    statuses = worker.statuses()
+def _check(
+    bench: Bench, task_manager: TaskManager, wanted: Assignment, kept: Sequence[str]
+) -> None:
+    statuses = task_manager.statuses()
     assert statuses.keys() == wanted.tasks.keys()
     running = {t for t, status in statuses.items() if status.state is S.RUNNING}
     for task_id, made in wanted.tasks.items():
@@ -209,13 +213,13 @@ def _check_reports(bench: Bench) -> None:
 async def test_address_is_free_for_the_next_task(tmp_path: Path) -> None:
     """The managers may give an ended task's addresses to another one at once."""
     bench = Bench(tmp_path)
-    async with bench.worker() as worker:
-        told(worker, assignment(task(1)))
+    async with bench.task_manager() as task_manager:
+        told(task_manager, assignment(task(1)))
         await wait_until(lambda: backends(bench) == {"10.0.1.11"})
         heir = replace(task(2), attachments=task(1).attachments, gateway_host=11)
         bench.runtime.finish(task(1).id, 1)
         await wait_until(lambda: S.FAILED in bench.states(task(1).id))
-        worker.set_assignment(assignment(task(1), heir))
+        task_manager.set_assignment(assignment(task(1), heir))
         await wait_until(lambda: S.RUNNING in bench.states(heir.id))
         await wait_until(partial(sees, bench, {"10.0.1.11"}))
         assert [s.id for s in bench.driver.plan.sandboxes] == [heir.id]
@@ -227,7 +231,7 @@ async def test_restarting_peer_loses_traffic_after_two_minutes_without_managers(
 ) -> None:
     nodes = benches(tmp_path, A, B)
     nodes[A].hosts_answer = True
-    async with nodes[A].worker() as first, nodes[B].worker() as second:
+    async with nodes[A].task_manager() as first, nodes[B].task_manager() as second:
         told(first, assignment(on(A, 1)))
         told(second, assignment(on(B, 2)))
         await wait_until(lambda: len(backends(nodes[A])) == 2)
@@ -242,14 +246,16 @@ async def test_restarting_peer_loses_traffic_after_two_minutes_without_managers(
         assert backends(nodes[A]) == {"10.0.1.11"}
 
 
-async def serve_on_both(nodes: dict[NodeId, Bench], stack: AsyncExitStack) -> Worker:
-    """Run one replica on A and one on B, and return A's worker."""
-    told(await stack.enter_async_context(nodes[B].worker()), assignment(on(B, 2)))
-    worker = told(await stack.enter_async_context(nodes[A].worker()), assignment(on(A, 1)))
+async def serve_on_both(nodes: dict[NodeId, Bench], stack: AsyncExitStack) -> TaskManager:
+    """Run one replica on A and one on B, and return A's task manager."""
+    told(await stack.enter_async_context(nodes[B].task_manager()), assignment(on(B, 2)))
+    task_manager = told(
+        await stack.enter_async_context(nodes[A].task_manager()), assignment(on(A, 1))
+    )
     await asyncio.sleep(60)
     assert len(backends(nodes[A])) == 2
     nodes[A].hosts_answer = True
-    return worker
+    return task_manager
 
 
 @virtual
@@ -284,15 +290,15 @@ async def test_routes_stay_while_a_returning_daemons_records_are_in_transit(tmp_
 async def test_overlapping_planned_restarts_keep_traffic(tmp_path: Path) -> None:
     nodes = benches(tmp_path, A, B)
     async with AsyncExitStack() as stack:
-        worker = await serve_on_both(nodes, stack)
+        task_manager = await serve_on_both(nodes, stack)
         listed = (
             replace(it, state=NodeState.DISCONNECTED) if it.id == B else it for it in info().nodes
         )
-        worker.set_cluster_info(replace(info(), nodes=tuple(listed)))
+        task_manager.set_cluster_info(replace(info(), nodes=tuple(listed)))
         nodes[A].ether.set_state(B, MemberState.DEAD)
         await asyncio.sleep(20)
     nodes[A].ether.set_state(B, None)
-    async with nodes[A].worker():
+    async with nodes[A].task_manager():
         await asyncio.sleep(60)
         assert len(backends(nodes[A])) == 2
         await asyncio.sleep(90)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.agent.worker import Worker
+from cluster.agent.task_manager import TaskManager
 from cluster.model.task import Task, TaskState
 from tests.unit.agent.bench import Bench
 from tests.unit.agent.objects import assignment, info, task
@@ -21,25 +21,25 @@ STUBBORN = replace(
 )
 
 
-async def start(bench: Bench, worker: Worker, assigned: Task = ONE) -> None:
-    worker.set_cluster_info(info())
-    worker.set_assignment(assignment(assigned))
+async def start(bench: Bench, task_manager: TaskManager, assigned: Task = ONE) -> None:
+    task_manager.set_cluster_info(info())
+    task_manager.set_assignment(assignment(assigned))
     await wait_until(lambda: assigned.desired_state in bench.states(assigned.id))
 
 
 async def restart_daemon(bench: Bench, assigned: Task = ONE) -> TaskState:
-    async with bench.worker() as worker:
-        worker.set_assignment(assignment(assigned))
+    async with bench.task_manager() as task_manager:
+        task_manager.set_assignment(assignment(assigned))
         await asyncio.sleep(30)
-        return worker.statuses()[assigned.id].state
+        return task_manager.statuses()[assigned.id].state
 
 
 @pytest.mark.parametrize("exit_code", [0, 137])
 @virtual
 async def test_task_ends_as_shutdown_after_reboot(tmp_path: Path, exit_code: int) -> None:
     bench = Bench(tmp_path)
-    async with bench.worker() as worker:
-        await start(bench, worker)
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager)
     bench.runtime.finish(ONE.id, exit_code)
     bench.boot_id = "second"
     assert await restart_daemon(bench) is TaskState.SHUTDOWN
@@ -49,8 +49,8 @@ async def test_task_ends_as_shutdown_after_reboot(tmp_path: Path, exit_code: int
 @virtual
 async def test_exit_counts_when_only_the_daemon_restarted(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    async with bench.worker() as worker:
-        await start(bench, worker)
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager)
     bench.runtime.finish(ONE.id, 0)
     assert await restart_daemon(bench) is TaskState.COMPLETE
 
@@ -58,8 +58,8 @@ async def test_exit_counts_when_only_the_daemon_restarted(tmp_path: Path) -> Non
 @virtual
 async def test_running_task_is_kept_when_the_boot_marker_was_deleted(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    async with bench.worker() as worker:
-        await start(bench, worker)
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager)
     bench.boot_id = "second"
     assert await restart_daemon(bench) is TaskState.RUNNING
 
@@ -67,8 +67,8 @@ async def test_running_task_is_kept_when_the_boot_marker_was_deleted(tmp_path: P
 @virtual
 async def test_prepared_task_starts_after_reboot(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    async with bench.worker() as worker:
-        await start(bench, worker, replace(ONE, desired_state=TaskState.READY))
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager, replace(ONE, desired_state=TaskState.READY))
     bench.boot_id = "second"
     assert await restart_daemon(bench) is TaskState.RUNNING
 
@@ -76,23 +76,23 @@ async def test_prepared_task_starts_after_reboot(tmp_path: Path) -> None:
 @virtual
 async def test_shutdown_honors_the_grace_period_and_starts_nothing(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    async with bench.worker() as worker:
-        await start(bench, worker, STUBBORN)
-        worker.shut_down()
-        worker.set_assignment(assignment(STUBBORN, TWO))
-        assert await wait_until(lambda: not worker.has_processes) >= 20
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager, STUBBORN)
+        task_manager.shut_down()
+        task_manager.set_assignment(assignment(STUBBORN, TWO))
+        assert await wait_until(lambda: not task_manager.has_processes) >= 20
         await asyncio.sleep(1)
         assert bench.status(ONE.id).message == "node shut down"
         assert TaskState.RUNNING not in bench.states(TWO.id)
-        assert worker.stats().drains == 1
+        assert task_manager.stats().drains == 1
 
 
 @virtual
 async def test_exit_is_no_completion_when_the_daemon_restarts_in_a_shutdown(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    async with bench.worker() as worker:
-        await start(bench, worker, STUBBORN)
-        worker.shut_down()
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager, STUBBORN)
+        task_manager.shut_down()
         await asyncio.sleep(5)
     bench.runtime.finish(ONE.id, 0)
     assert await restart_daemon(bench, STUBBORN) is TaskState.SHUTDOWN
@@ -101,12 +101,12 @@ async def test_exit_is_no_completion_when_the_daemon_restarts_in_a_shutdown(tmp_
 @virtual
 async def test_waiting_task_starts_when_the_shutdown_is_canceled(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    async with bench.worker() as worker:
-        await start(bench, worker, STUBBORN)
-        worker.shut_down()
-        worker.set_assignment(assignment(STUBBORN, TWO))
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager, STUBBORN)
+        task_manager.shut_down()
+        task_manager.set_assignment(assignment(STUBBORN, TWO))
         await asyncio.sleep(5)
-        worker.cancel_shutdown()
+        task_manager.cancel_shutdown()
         await asyncio.sleep(30)
         assert bench.status(ONE.id).message == "node shut down"
         assert bench.status(TWO.id).state is TaskState.RUNNING

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from cluster.agent.gossip_view import GossipView, RawRecord
+from cluster.agent.endpoints.gossip_view import GossipView, RawRecord
 from cluster.agent.state_file import StateFile, WorkerState
 from cluster.model.service import EndpointMode
 from cluster.model.task import TaskState, TaskStatus
@@ -65,7 +65,7 @@ def test_corruption_is_detected(
     assert (tmp_path / "state.corrupt").exists()
 
 
-@pytest.mark.parametrize("data", [b"", b"hivewire worker 1\n", b"\x80" * 100])
+@pytest.mark.parametrize("data", [b"", b"hivewire task_manager 1\n", b"\x80" * 100])
 def test_invalid_state_file_is_set_aside(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "state").write_bytes(data)
     assert StateFile(tmp_path).load() == WorkerState()

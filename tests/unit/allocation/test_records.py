@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.agent.drain_acks import encode_applied
+from cluster.agent.endpoints.drain_acks import encode_applied
 from cluster.allocation.records import (
     BODY_BYTES_MAX,
     PORTS_MAX,

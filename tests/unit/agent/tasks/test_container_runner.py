@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.agent.tasks.container_restart import backoff_s
-from cluster.agent.worker import Worker
+from cluster.agent.task_manager import TaskManager
+from cluster.agent.tasks.local_restart import backoff_s
 from cluster.model.container import HealthCheck
 from cluster.model.health import Health
 from cluster.model.ids import ServiceId
@@ -31,13 +31,15 @@ ALWAYS = ContainerRestart(RestartMode.ALWAYS)
 BOX = replace(task(), service=ServiceId(task().id), container=ContainerSettings(ALWAYS))
 
 
-def assign(worker: Worker, container: Task = BOX) -> None:
-    worker.set_cluster_info(info(A))
-    worker.set_assignment(assignment(container, services=(replace(service(), id=BOX.service),)))
+def assign(task_manager: TaskManager, container: Task = BOX) -> None:
+    task_manager.set_cluster_info(info(A))
+    task_manager.set_assignment(
+        assignment(container, services=(replace(service(), id=BOX.service),))
+    )
 
 
-async def start(bench: Bench, worker: Worker, container: Task = BOX) -> None:
-    assign(worker, container)
+async def start(bench: Bench, task_manager: TaskManager, container: Task = BOX) -> None:
+    assign(task_manager, container)
     await wait_until(lambda: bench.runtime.pid(BOX.id))
     await asyncio.sleep(2)
 
@@ -66,38 +68,38 @@ async def test_policy_applies_across_daemon_restarts(
     tmp_path: Path, policy: ContainerRestart, code: int, restarts: int
 ) -> None:
     bench = Bench(tmp_path)
-    async with bench.worker() as worker:
-        await start(bench, worker, replace(BOX, container=ContainerSettings(policy)))
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager, replace(BOX, container=ContainerSettings(policy)))
     for _ in range(3):
         bench.runtime.finish(BOX.id, code)
         bench.started_at += 86400
-        async with bench.worker() as worker:
+        async with bench.task_manager() as task_manager:
             await asyncio.sleep(20)
-    assert worker.containers.history(BOX.id).retries == restarts
+    assert task_manager.containers.history(BOX.id).retries == restarts
     assert is_ended(bench.status(BOX.id).state) is (restarts < 3)
 
 
 @virtual
 async def test_stop_ends_a_crash_loop(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    async with bench.worker() as worker:
-        assign(worker, replace(BOX, spec=replace(BOX.spec, command=("exit", "3"))))
-        await wait_until(lambda: worker.containers.history(BOX.id).retries == 5)
+    async with bench.task_manager() as task_manager:
+        assign(task_manager, replace(BOX, spec=replace(BOX.spec, command=("exit", "3"))))
+        await wait_until(lambda: task_manager.containers.history(BOX.id).retries == 5)
         await wait_until(lambda: bench.status(BOX.id).message == RESTARTING)
-        await worker.containers.stop(BOX.id, "", 1)
+        await task_manager.containers.stop(BOX.id, "", 1)
         assert (bench.status(BOX.id).state, bench.status(BOX.id).exit_code) == (TaskState.FAILED, 3)
         await asyncio.sleep(20)
-        assert worker.containers.history(BOX.id).retries == 5
+        assert task_manager.containers.history(BOX.id).retries == 5
 
 
 @virtual
 async def test_stop_is_not_undone_by_a_daemon_crash(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    async with bench.worker() as worker:
-        await start(bench, worker)
-        await worker.containers.cancel_restarts(BOX.id)
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager)
+        await task_manager.containers.cancel_restarts(BOX.id)
     bench.runtime.finish(BOX.id, 143)
-    async with bench.worker():
+    async with bench.task_manager():
         await wait_until(lambda: is_ended(bench.status(BOX.id).state))
     assert bench.events.count("start") == 1
 
@@ -105,19 +107,23 @@ async def test_stop_is_not_undone_by_a_daemon_crash(tmp_path: Path) -> None:
 @virtual
 async def test_container_restarts_in_place_and_begins_a_new_run(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    async with bench.worker() as worker:
-        await start(bench, worker)
-        await worker.containers.restart(BOX.id, "", 1)
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager)
+        await task_manager.containers.restart(BOX.id, "", 1)
         assert bench.runtime.pid(BOX.id)
         assert not any(map(is_ended, bench.states(BOX.id)))
-        await worker.containers.stop(BOX.id, "", 1)
-        assign(worker, replace(BOX, status=TaskStatus(TaskState.READY, run=1), gateway_host=99))
-    async with bench.worker() as worker:  # the daemon crashed before it could start the run
+        await task_manager.containers.stop(BOX.id, "", 1)
+        assign(
+            task_manager, replace(BOX, status=TaskStatus(TaskState.READY, run=1), gateway_host=99)
+        )
+    async with (
+        bench.task_manager() as task_manager
+    ):  # the daemon crashed before it could start the run
         await wait_until(lambda: bench.status(BOX.id).state is TaskState.RUNNING)
         assert bench.status(BOX.id).run == 1
         assert str(bench.driver.plans[-1].sandboxes[0].gateway_address).endswith(".99")
-        worker.set_assignment(assignment())
-        await wait_until(lambda: not worker.statuses())
+        task_manager.set_assignment(assignment())
+        await wait_until(lambda: not task_manager.statuses())
     assert " ".join(bench.events) == "create start die start die start die destroy"
 
 
@@ -125,11 +131,11 @@ async def test_container_restarts_in_place_and_begins_a_new_run(tmp_path: Path) 
 async def test_unhealthy_container_keeps_running(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     health = HealthCheck(("CMD", "false"), interval_s=1, retries=1)
-    async with bench.worker() as worker:
-        await start(bench, worker, replace(BOX, spec=replace(BOX.spec, health=health)))
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager, replace(BOX, spec=replace(BOX.spec, health=health)))
         await asyncio.sleep(10)
-        assert worker.health(BOX.id).health is Health.UNHEALTHY
-        assert worker.health(BOX.id).failing_streak > 1
+        assert task_manager.health(BOX.id).health is Health.UNHEALTHY
+        assert task_manager.health(BOX.id).failing_streak > 1
         assert bench.status(BOX.id).state is TaskState.RUNNING
         bench.runtime.finish(BOX.id, 137, OUT_OF_MEMORY)
         await asyncio.sleep(0.01)
@@ -139,7 +145,7 @@ async def test_unhealthy_container_keeps_running(tmp_path: Path) -> None:
 @virtual
 async def test_container_of_the_previous_release_is_made_durable(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    async with bench.worker() as worker:
-        await start(bench, worker, replace(BOX, container=None))
-    async with bench.worker():
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager, replace(BOX, container=None))
+    async with bench.task_manager():
         await wait_until(lambda: bench.runtime.is_kept(BOX.id))

@@ -51,9 +51,9 @@ class Checked(Bench):
 async def test_task_is_running_once_its_check_passes(tmp_path: Path) -> None:
     bench = Checked(tmp_path)
     bench.checked.does = FAILS
-    async with bench.worker() as worker:
-        worker.set_cluster_info(info())
-        worker.set_assignment(assignment(bench.task))
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(assignment(bench.task))
         await asyncio.sleep(15)
         assert bench.status(bench.task.id).state is S.STARTING
         assert bench.status(bench.task.id).error == "health check failed: no database"
@@ -61,21 +61,21 @@ async def test_task_is_running_once_its_check_passes(tmp_path: Path) -> None:
         bench.checked.does = PASSES
         await wait_until(lambda: bench.phase() is Phase.SERVING)
         assert bench.status(bench.task.id).error == ""
-        assert worker.health(bench.task.id).health is Health.HEALTHY
-        assert [r.exit_code for r in worker.health(bench.task.id).results] == [1, 1, 1, 1, 0]
+        assert task_manager.health(bench.task.id).health is Health.HEALTHY
+        assert [r.exit_code for r in task_manager.health(bench.task.id).results] == [1, 1, 1, 1, 0]
 
 
 @virtual
 async def test_unhealthy_task_gets_no_traffic_and_fails(tmp_path: Path) -> None:
     bench = Checked(tmp_path)
-    async with bench.worker() as worker:
-        worker.set_cluster_info(info())
-        worker.set_assignment(assignment(bench.task))
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(assignment(bench.task))
         await wait_until(lambda: bench.phase() is Phase.SERVING)
         bench.checked.does = FAILS
         await asyncio.sleep(25)
         assert bench.status(bench.task.id).state is S.RUNNING
-        await wait_until(lambda: worker.health(bench.task.id).health is Health.UNHEALTHY)
+        await wait_until(lambda: task_manager.health(bench.task.id).health is Health.UNHEALTHY)
         assert await wait_until(lambda: bench.phase() is Phase.DRAINING) < 0.005
         await wait_until(lambda: S.FAILED in bench.states(bench.task.id))
     error = bench.status(bench.task.id).error
@@ -86,11 +86,11 @@ async def test_unhealthy_task_gets_no_traffic_and_fails(tmp_path: Path) -> None:
 async def test_check_is_killed_after_its_timeout(tmp_path: Path) -> None:
     bench = Checked(tmp_path)
     bench.checked.does = HANGS
-    async with bench.worker() as worker:
-        worker.set_cluster_info(info())
-        worker.set_assignment(assignment(bench.task))
-        await wait_until(lambda: worker.health(bench.task.id).results)
-        (result,) = worker.health(bench.task.id).results
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(assignment(bench.task))
+        await wait_until(lambda: task_manager.health(bench.task.id).results)
+        (result,) = task_manager.health(bench.task.id).results
         assert result.exit_code == -1
         assert result.output.startswith("Health check exceeded timeout (2s)")
         assert 1.9 < result.ended_at - result.began_at < 2.1
@@ -99,18 +99,18 @@ async def test_check_is_killed_after_its_timeout(tmp_path: Path) -> None:
 @virtual
 async def test_health_checks_resume_after_a_daemon_restart(tmp_path: Path) -> None:
     bench = Checked(tmp_path)
-    async with bench.worker() as worker:
-        worker.set_cluster_info(info())
-        worker.set_assignment(assignment(bench.task))
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(assignment(bench.task))
         await wait_until(lambda: bench.phase() is Phase.SERVING)
         await asyncio.sleep(2)  # wait for the state file
     executed = bench.checked.executed
     bench.reports.clear()
-    async with bench.worker() as worker:
-        worker.set_cluster_info(info())
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
         await asyncio.sleep(35)
         assert bench.checked.executed == executed + 3
-        assert worker.health(bench.task.id).health is Health.HEALTHY
+        assert task_manager.health(bench.task.id).health is Health.HEALTHY
         assert bench.phase() is Phase.SERVING
     assert bench.states(bench.task.id) in ([], [S.RUNNING])
 
@@ -119,20 +119,20 @@ async def test_health_checks_resume_after_a_daemon_restart(tmp_path: Path) -> No
 async def test_long_output_is_truncated(tmp_path: Path) -> None:
     bench = Checked(tmp_path)
     bench.checked.does = f"echo {'ö' * OUTPUT_BYTES_MAX}"
-    async with bench.worker() as worker:
-        worker.set_cluster_info(info())
-        worker.set_assignment(assignment(bench.task))
-        await wait_until(lambda: worker.health(bench.task.id).results)
-        (result,) = worker.health(bench.task.id).results
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(assignment(bench.task))
+        await wait_until(lambda: task_manager.health(bench.task.id).results)
+        (result,) = task_manager.health(bench.task.id).results
         assert len(result.output.encode()) == OUTPUT_BYTES_MAX
 
 
 @virtual
 async def test_checks_stop_after_the_task_exits(tmp_path: Path) -> None:
     bench = Checked(tmp_path)
-    async with bench.worker() as worker:
-        worker.set_cluster_info(info())
-        worker.set_assignment(assignment(bench.task))
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(assignment(bench.task))
         await wait_until(lambda: bench.phase() is Phase.SERVING)
         bench.runtime.finish(bench.task.id, 0)
         executed = bench.checked.executed

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.agent.downtime import DOWNTIME_S_MAX
-from cluster.agent.worker import Worker
+from cluster.agent.state_file import DOWNTIME_S_MAX
+from cluster.agent.task_manager import TaskManager
 from cluster.allocation.records import EndpointRecord, Phase
 from cluster.model.assignment import FileContent
 from cluster.model.container import FileReference, HealthCheck, Mount, MountKind
@@ -20,17 +20,17 @@ from cluster.runtime.base import Exec, ExecSpec, RunSpec
 from tests.unit.agent.bench import Bench
 from tests.unit.agent.ether import EtherPeer
 from tests.unit.agent.objects import NET, A, B, assignment, info, record, service, signed
-from tests.unit.agent.test_worker import ONE, ONE_ADDRESS, backends, phase_of
+from tests.unit.agent.test_task_manager import ONE, ONE_ADDRESS, backends, phase_of
 from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 
 SECRET = FileReference(FileId("secret"), "secret", "secret")
 
 
-async def start(bench: Bench, worker: Worker, spec: TaskSpec = ONE.spec) -> None:
+async def start(bench: Bench, task_manager: TaskManager, spec: TaskSpec = ONE.spec) -> None:
     told = assignment(replace(ONE, spec=spec), services=(replace(service(), restart_labels=()),))
-    worker.set_cluster_info(info(A, B))
-    worker.set_assignment(replace(told, files={SECRET.id: FileContent(b"x")}))
+    task_manager.set_cluster_info(info(A, B))
+    task_manager.set_assignment(replace(told, files={SECRET.id: FileContent(b"x")}))
     await wait_until(lambda: phase_of(bench) is Phase.SERVING)
 
 
@@ -45,8 +45,8 @@ async def is_restarted(bench: Bench) -> bool:
 @virtual
 async def test_crashed_task_serves_again_after_its_delay(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    async with bench.worker() as worker:
-        await start(bench, worker, replace(ONE.spec, restart=RestartPolicy(delay_s=20)))
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager, replace(ONE.spec, restart=RestartPolicy(delay_s=20)))
         bench.runtime.finish(ONE.id, 1)
         await asyncio.sleep(19.9)
         assert (backends(bench), bench.runtime.pid(ONE.id)) == ([], 0)
@@ -73,10 +73,10 @@ async def test_policy_applies_across_daemon_restarts(
     tmp_path: Path, policy: RestartPolicy, code: int, restarts: int
 ) -> None:
     bench = Bench(tmp_path)
-    async with bench.worker() as worker:
-        await start(bench, worker, replace(ONE.spec, restart=policy))
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager, replace(ONE.spec, restart=policy))
     for _ in range(3):
-        async with bench.worker():
+        async with bench.task_manager():
             bench.runtime.finish(ONE.id, code)
             await asyncio.sleep(20)
     assert bench.status(ONE.id).restarts == restarts
@@ -92,9 +92,9 @@ async def test_unhealthy_task_restarts_and_serves_only_when_healthy(
     async def fail(run_spec: RunSpec, _: ExecSpec) -> Exec:
         return await execute(run_spec, ExecSpec(("false",)))
 
-    async with bench.worker() as worker:
+    async with bench.task_manager() as task_manager:
         health = HealthCheck(("CMD", "sleep", "2"), interval_s=1, retries=1)
-        await start(bench, worker, replace(ONE.spec, health=health))
+        await start(bench, task_manager, replace(ONE.spec, health=health))
         monkeypatch.setattr(bench.runtime, "execute", fail)
         await wait_until(lambda: bench.status(ONE.id).restarts)
         monkeypatch.undo()
@@ -104,8 +104,10 @@ async def test_unhealthy_task_restarts_and_serves_only_when_healthy(
 @virtual
 async def test_at_most_one_task_is_not_restarted(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    async with bench.worker() as worker:
-        await start(bench, worker, replace(ONE.spec, mounts=(Mount(MountKind.VOLUME, "/d", "d"),)))
+    async with bench.task_manager() as task_manager:
+        await start(
+            bench, task_manager, replace(ONE.spec, mounts=(Mount(MountKind.VOLUME, "/d", "d"),))
+        )
         bench.runtime.finish(ONE.id, 1)
         assert not await is_restarted(bench)
 
@@ -123,8 +125,8 @@ async def test_task_restarts_unless_its_slot_or_address_was_taken(
     tmp_path: Path, other: EndpointRecord, expected: bool
 ) -> None:
     bench = Bench(tmp_path, B)
-    async with bench.worker() as worker:
-        await start(bench, worker)
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager)
         bench.runtime.finish(ONE.id, 1)
         peer = EtherPeer(bench.ether, B)
         peer.attach(NET)
@@ -147,16 +149,16 @@ async def test_task_without_secrets_starts_after_a_brief_reboot(
 ) -> None:
     bench = Bench(tmp_path)
     policy = RestartPolicy(RestartCondition.ON_FAILURE, attempts_max=1)
-    async with bench.worker() as worker:
-        await start(bench, worker, replace(ONE.spec, secrets=secrets, restart=policy))
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager, replace(ONE.spec, secrets=secrets, restart=policy))
         if is_orderly:
-            worker.shut_down()
+            task_manager.shut_down()
             await asyncio.sleep(20)
             assert not bench.runtime.pid(ONE.id)
     bench.runtime.finish(ONE.id, 0)
     bench.boot_id = "second"
     bench.started_at += downtime_s
-    async with bench.worker():
+    async with bench.task_manager():
         assert await is_restarted(bench) is expected
         assert bench.status(ONE.id).attempts == ()
 
@@ -164,14 +166,14 @@ async def test_task_without_secrets_starts_after_a_brief_reboot(
 @virtual
 async def test_reported_end_is_final_when_the_state_file_missed_it(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    async with bench.worker() as worker:
-        await start(bench, worker)
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager)
         await asyncio.sleep(2)
         outdated = (tmp_path / "worker/state").read_bytes()
-        worker.set_assignment(assignment(replace(ONE, desired_state=TaskState.SHUTDOWN)))
+        task_manager.set_assignment(assignment(replace(ONE, desired_state=TaskState.SHUTDOWN)))
         await wait_until(lambda: bench.status(ONE.id).state is TaskState.SHUTDOWN)
     (tmp_path / "worker/state").write_bytes(outdated)
     bench.boot_id = "second"
-    async with bench.worker():
+    async with bench.task_manager():
         await asyncio.sleep(30)
         assert not bench.runtime.pid(ONE.id)

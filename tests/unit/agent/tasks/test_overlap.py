@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cluster.agent.tasks.local_task import LocalTask
-from cluster.agent.tasks.overlap import may_overlap
+from cluster.agent.tasks.table import may_overlap
 from cluster.model.container import Mount, MountKind
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.service import TaskSpec

@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from cluster.agent.https_routes import plan_proxy_ports
+from cluster.agent.plan.https_routes import plan_proxy_ports
 from cluster.cli.terminal.hostnames import format_hostnames
 from cluster.client.json_object import JsonObject
 from cluster.control.orchestrator import decide

@@ -7,7 +7,7 @@ from ipaddress import IPv4Address
 
 import pytest
 
-from cluster.agent.http_sites import Replicas, plan_sites
+from cluster.agent.plan.https_routes import Replicas, plan_sites
 from cluster.cli.stack.deploy import hostname_conflicts
 from cluster.control.certificates.acme_certificates import due
 from cluster.dispatch.assignments import cluster_info

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.agent.readiness import Reachable, Serving
+from cluster.agent.plan.readiness import Reachable, Serving
 from cluster.model.assignment import ClusterInfo, NodeInfo
 from cluster.model.floating import FloatingAddress
 from cluster.model.ids import ClusterId, NodeId

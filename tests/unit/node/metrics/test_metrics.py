@@ -10,8 +10,8 @@ from typing import Any, get_type_hints
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_open
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 
-from cluster.agent.plan_loop import PlanStats
-from cluster.agent.worker import WorkerStats
+from cluster.agent.plan.plan_loop import PlanStats
+from cluster.agent.task_manager import TaskManagerStats
 from cluster.api.admin.metrics import API
 from cluster.api.backend.exposition import MetricFamily, MetricKind, collect, render
 from cluster.api.backend.local_node import LocalTunnels
@@ -94,7 +94,7 @@ def everything(fill: Filler) -> list[MetricFamily]:
             fill.fill(GossipStats, counters=fill.fill(Counters)),
             fill.fill(TransportCounters),
         ),
-        worker=fill.fill(WorkerStats, tasks={TaskState.RUNNING: 5}, plan=fill.fill(PlanStats)),
+        tasks=fill.fill(TaskManagerStats, tasks={TaskState.RUNNING: 5}, plan=fill.fill(PlanStats)),
         routing=RoutingStats(
             {"web": ServiceTraffic("id", {200: 3, 999: 1})},
             fill.fill(HaproxyStats, is_running=True),

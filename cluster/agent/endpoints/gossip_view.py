@@ -1,0 +1,448 @@
+"""Decodes and verifies the endpoint records that other nodes publish in gossip (pure).
+
+An endpoint record holds a task's addresses, names and ports. It is accepted only if the managers
+signed it for the node that publishes it. A dead node's records are hidden until it returns.
+
+After this node's daemon starts, gossip needs time to deliver all records again. Until then, the
+records that the previous daemon saved fill the gaps. A restart therefore does not interrupt
+traffic, and a node can forward traffic even if it boots before it reaches any other. `RestartCache`
+fills the same gaps while another node's daemon restarts.
+
+Invariant: current records of a node in a scope replace all cached records of that node and scope.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+
+from cluster.agent.endpoints.drain_acks import APPLIED_KEY, KNOWN_KEY, decode_applied_untrusted
+from cluster.allocation.records import (
+    EndpointRecord,
+    MalformedRecordError,
+    Phase,
+    decode_body_untrusted,
+    decode_untrusted,
+)
+from cluster.allocation.tokens import Verifier
+from cluster.model.balance import Balance
+from cluster.model.ids import NodeId
+
+
+@dataclass(frozen=True, slots=True)
+class RawRecord:
+    """A gossip record that has not been decoded or verified."""
+
+    owner: NodeId
+    key: str
+    value: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class GossipView:
+    """A snapshot of gossip membership and of the undecoded records of live nodes."""
+
+    live: dict[NodeId, str] = field(default_factory=dict[NodeId, str])
+    """The self-reported data path address of each member that is ALIVE or SUSPECT."""
+    dead: frozenset[NodeId] = frozenset()
+    """The known members that are neither ALIVE nor SUSPECT."""
+    records: dict[str, tuple[RawRecord, ...]] = field(
+        default_factory=dict[str, tuple[RawRecord, ...]]
+    )
+    """The records that live nodes have published, by gossip scope (a network ID, or `ingress`)."""
+    suspects: frozenset[NodeId] = frozenset()
+    """The live members that are in the SUSPECT state."""
+
+
+@dataclass(frozen=True, slots=True)
+class Endpoint:
+    """A task's endpoint record, with the node that published it."""
+
+    owner: NodeId
+    record: EndpointRecord
+    is_avoided: bool = False
+    """Whether load balancers skip this task because its node may have failed.
+
+    This is set only if the service has a serving replica on a healthy node
+    (`traffic.mark_avoided`).
+    """
+    is_passed_over: bool = False
+    """Whether load balancers skip this task for one on this node (`traffic.prefer_local`)."""
+
+    @property
+    def is_backend(self) -> bool:
+        """Whether load balancers send new connections to this endpoint."""
+        return self.record.phase is Phase.SERVING and not (self.is_avoided or self.is_passed_over)
+
+    @property
+    def is_sticky(self) -> bool:
+        """Whether its service sends all connections from one address to the same replica."""
+        return self.record.balance is Balance.CLIENT_IP
+
+
+@dataclass(frozen=True, slots=True)
+class DecodedRecords:
+    """The verified gossip records of the other nodes, and the liveness of those nodes."""
+
+    live: Mapping[NodeId, str] = field(default_factory=dict[NodeId, str])
+    endpoints: Mapping[str, tuple[Endpoint, ...]] = field(
+        default_factory=dict[str, tuple[Endpoint, ...]]
+    )
+    """The task endpoints on live nodes, by gossip scope (a network ID, or `ingress`)."""
+    applied: Mapping[str, Mapping[NodeId, frozenset[bytes]]] = field(
+        default_factory=dict[str, Mapping[NodeId, frozenset[bytes]]]
+    )
+    """The draining tasks that each node has removed from its load balancers, as task ID hashes.
+
+    The outer key is the gossip scope (a network ID, or `ingress`), and the inner key is the node.
+    """
+    suspects: frozenset[NodeId] = frozenset()
+    """The live nodes that are in the SUSPECT state."""
+    lost: Mapping[NodeId, str] = field(default_factory=dict[NodeId, str])
+    """The nodes whose daemon is down but whose host still responds, with their data path addresses.
+
+    Their tasks may still be running, so routes to them are kept.
+    """
+    stranded_endpoints: Mapping[str, tuple[Endpoint, ...]] = field(
+        default_factory=dict[str, tuple[Endpoint, ...]]
+    )
+    """The endpoints of tasks on nodes whose daemon is down but whose host still responds.
+
+    The key is the gossip scope (a network ID, or `ingress`). These tasks stay reachable, but get
+    new connections only if their service has no other backend.
+    """
+    malformed: int = 0
+    unsigned: Mapping[NodeId, int] = field(default_factory=dict[NodeId, int])
+    """The number of records without a valid manager signature, by publishing node."""
+    unresponsive: frozenset[NodeId] = frozenset()
+    """The live nodes that are suspected and do not respond to this node's own probes."""
+    restarting: frozenset[NodeId] = frozenset()
+    """Nodes within the grace period of a planned daemon restart."""
+    known: Mapping[str, Mapping[NodeId, frozenset[bytes]]] = field(
+        default_factory=dict[str, Mapping[NodeId, frozenset[bytes]]]
+    )
+    """Like `applied`, for the starting tasks that each node's access policies account for."""
+
+
+def merge_cached(
+    current: GossipView, remembered: GossipView, *, unknown_live: bool, silent_live: bool
+) -> GossipView:
+    """Return the current gossip members and records, with missing ones filled in from a cache.
+
+    Args:
+        current: The members and records that gossip has delivered so far.
+        remembered: The cached members and records.
+        unknown_live: Whether to include cached members that gossip has not discovered yet. They
+            count as live, and keep their cached records.
+        silent_live: Whether to use a live member's cached records for each network in which none of
+            its current records have arrived.
+    """
+    unknown = {n for n in remembered.live if n not in current.live and n not in current.dead}
+    if not unknown_live:
+        unknown.clear()
+    silent = set(current.live if silent_live else ())
+    records: dict[str, tuple[RawRecord, ...]] = {}
+    for scope in sorted(current.records.keys() | remembered.records.keys()):
+        fresh = current.records.get(scope, ())
+        kept = (unknown | silent) - {record.owner for record in fresh}
+        old = (r for r in remembered.records.get(scope, ()) if r.owner in kept)
+        records[scope] = (*fresh, *old)
+    live = {node: remembered.live[node] for node in sorted(unknown)} | current.live
+    return GossipView(live, current.dead, records, current.suspects)
+
+
+def restrict(view: GossipView, nodes: Collection[NodeId]) -> GossipView:
+    """Return a view with only the addresses and records of the given nodes."""
+    live = {node: address for node, address in view.live.items() if node in nodes}
+    if not live:
+        return GossipView()
+    records = {
+        scope: tuple(record for record in found if record.owner in live)
+        for scope, found in view.records.items()
+    }
+    return GossipView(live, records=records)
+
+
+def with_absent(current: GossipView, before: GossipView, absent: Collection[NodeId]) -> GossipView:
+    """Return the current view, with some dead nodes restored from the previous view.
+
+    Args:
+        current: The current view.
+        before: The previous view.
+        absent: The nodes whose addresses and records are carried over.
+    """
+    kept = restrict(before, absent)
+    if not kept.live:
+        return current
+    revived = replace(current, dead=current.dead.difference(kept.live))
+    return merge_cached(revived, kept, unknown_live=True, silent_live=False)
+
+
+class RestartCache:
+    """Keeps the gossip records of a node whose daemon restarted, until it publishes them again.
+
+    A restarted daemon announces a higher incarnation number, which makes gossip hide its old
+    records at once. Its new records arrive slightly later. This cache covers the gap.
+    """
+
+    def __init__(self, silent_s_max: float) -> None:
+        """Create a cache that keeps a restarted node's records for `silent_s_max` seconds."""
+        self._silent_s_max = silent_s_max
+        self._incarnations: Mapping[NodeId, int] = {}
+        self._until: dict[NodeId, float] = {}
+        self._records: dict[str, tuple[RawRecord, ...]] = {}
+
+    def update(self, incarnations: Mapping[NodeId, int], before: GossipView, now: float) -> bool:
+        """Detect nodes whose daemon has just restarted, and cache their previous gossip records.
+
+        Args:
+            incarnations: The gossip incarnation number of each live node. A restart changes it.
+            before: The previous gossip members and records, including nodes whose daemon was down.
+            now: Monotonic time in seconds.
+
+        Returns:
+            Whether any node has restarted since the last call.
+        """
+        new = {
+            node
+            for node, incarnation in incarnations.items()
+            if incarnation != self._incarnations.get(node, incarnation)
+        }
+        new |= (incarnations.keys() - self._incarnations.keys()) & before.live.keys()
+        self._incarnations = incarnations
+        self._until = {node: until for node, until in self._until.items() if until > now}
+        self._until |= dict.fromkeys(new, now + self._silent_s_max)
+        kept = self._until.keys() - new
+        self._records = {
+            scope: (
+                *(record for record in self._records.get(scope, ()) if record.owner in kept),
+                *(record for record in before.records.get(scope, ()) if record.owner in new),
+            )
+            for scope in (self._records.keys() | before.records.keys() if self._until else ())
+        }
+        return bool(new)
+
+    @property
+    def cached_view(self) -> GossipView:
+        """The old gossip records of restarted nodes that have not published new ones yet."""
+        return GossipView(records=self._records)
+
+    def complete(self, current: GossipView) -> GossipView:
+        """Return `current` plus the old records of restarted nodes that have no new ones yet.
+
+        Old records are dropped from the cache as soon as new ones replace them.
+        """
+        if not self._records:
+            return current
+        for scope, records in self._records.items():
+            republished = {record.owner for record in current.records.get(scope, ())}
+            self._records[scope] = tuple(it for it in records if it.owner not in republished)
+        return merge_cached(current, self.cached_view, unknown_live=False, silent_live=True)
+
+
+def is_cache_confirmed(
+    current: GossipView, remembered: GossipView, scopes: Collection[str], own: NodeId
+) -> bool:
+    """Return whether gossip has caught up with the records that were cached before a restart.
+
+    That is the case once every other node in the cache has published again or has been declared
+    dead.
+
+    Args:
+        current: The members and records that gossip has delivered so far.
+        remembered: The cached members and records.
+        scopes: The gossip scopes (network IDs, or `ingress`) to check.
+        own: This node's ID.
+    """
+    for scope in scopes:
+        owed = {record.owner for record in remembered.records.get(scope, ())}
+        if (
+            owed
+            - current.dead
+            - {own}
+            - {record.owner for record in current.records.get(scope, ())}
+        ):
+            return False
+    return True
+
+
+def with_lost(
+    current: DecodedRecords, lost: Mapping[NodeId, str], before: DecodedRecords
+) -> DecodedRecords:
+    """Return the current records, plus the last known endpoints of dead nodes.
+
+    Args:
+        current: The current records.
+        lost: The data path address of each dead node to include.
+        before: The previous result, which supplies those nodes' endpoints.
+    """
+    scopes = sorted(before.endpoints.keys() | before.stranded_endpoints.keys())
+    stranded_endpoints = {
+        scope: tuple(
+            endpoint
+            for endpoint in (
+                *before.endpoints.get(scope, ()),
+                *before.stranded_endpoints.get(scope, ()),
+            )
+            if endpoint.owner in lost
+        )
+        for scope in scopes
+    }
+    occupied = {scope: endpoints for scope, endpoints in stranded_endpoints.items() if endpoints}
+    return replace(current, lost=lost, stranded_endpoints=occupied)
+
+
+def only_lost(reading: DecodedRecords, lost: Mapping[NodeId, str]) -> DecodedRecords:
+    """Return a copy of `reading` that keeps dead nodes' endpoints only for the nodes in `lost`.
+
+    The endpoints of live nodes are unchanged.
+
+    Args:
+        reading: The task endpoints of other nodes, including the last known ones of dead nodes.
+        lost: The nodes whose daemon is down but whose host still responds, with their IP addresses.
+    """
+    stranded_endpoints = {
+        scope: tuple(endpoint for endpoint in endpoints if endpoint.owner in lost)
+        for scope, endpoints in reading.stranded_endpoints.items()
+    }
+    return replace(reading, lost=lost, stranded_endpoints=stranded_endpoints)
+
+
+@dataclass(frozen=True, slots=True)
+class AppliedTasks:
+    """A node's drain acknowledgment: hashes of the tasks that it no longer connects to."""
+
+    hashes: frozenset[bytes]
+
+
+class RejectReason(Enum):
+    """The reason that a gossip record is ignored."""
+
+    MALFORMED = auto()
+    UNSIGNED = auto()
+    """The managers did not allocate this endpoint to the node that published it."""
+
+
+@dataclass(frozen=True, slots=True)
+class PendingRecord:
+    """Another node's gossip record that still has to be decoded and verified."""
+
+    scope: str
+    record: RawRecord
+
+
+@dataclass(frozen=True, slots=True)
+class _Read:
+    """The cached result of decoding one record value."""
+
+    value: bytes
+    meaning: EndpointRecord | AppliedTasks | RejectReason
+    proof: tuple[bytes, bytes] = (b"", b"")
+    """The body and token that were verified."""
+
+
+class RecordReader:
+    """Decodes and verifies other nodes' gossip records, and caches the results.
+
+    Verifying a signature takes about 0.25 ms, so callers should yield to the event loop between
+    batches.
+    """
+
+    def __init__(self, own: NodeId, verifier: Verifier) -> None:
+        self._own = own
+        self.verifier = verifier
+        self._read: dict[tuple[str, NodeId, str], _Read] = {}
+        """Keyed by scope, owner and key. Bounded by the records that gossip holds."""
+
+    def unread(self, gossip_view: GossipView, scopes: Collection[str]) -> list[PendingRecord]:
+        """Return the records that need verification, interleaved by node for fairness."""
+        turns: list[tuple[int, PendingRecord]] = []
+        counts: Counter[NodeId] = Counter()
+        for scope in sorted(scopes):
+            for raw in self._of_others(gossip_view, scope):
+                known = self._read.get((scope, raw.owner, raw.key))
+                if known is None or known.value != raw.value:
+                    turns.append((counts[raw.owner], PendingRecord(scope, raw)))
+                    counts[raw.owner] += 1
+        turns.sort(key=lambda turn: turn[0])
+        return [pending for _, pending in turns]
+
+    def examine(self, pending: PendingRecord) -> None:
+        """Decode and verify one record, and cache the result."""
+        raw = pending.record
+        key_path = (pending.scope, raw.owner, raw.key)
+        try:
+            if raw.key in (APPLIED_KEY, KNOWN_KEY):
+                hashes = decode_applied_untrusted(raw.value)
+                self._read[key_path] = _Read(raw.value, AppliedTasks(hashes))
+            else:
+                self._read[key_path] = self._verified(key_path, raw.value)
+        except MalformedRecordError:
+            self._read[key_path] = _Read(raw.value, RejectReason.MALFORMED)
+
+    def reading(self, gossip_view: GossipView, scopes: Collection[str]) -> DecodedRecords:
+        """Return the verified gossip records that other nodes publish in the given networks.
+
+        If a record has changed but `examine` has not verified the new value yet, the previous value
+        is returned. Records that no longer exist are dropped from the cache.
+        """
+        endpoints: dict[str, tuple[Endpoint, ...]] = {}
+        applied: dict[str, Mapping[NodeId, frozenset[bytes]]] = {}
+        starting: dict[str, dict[NodeId, frozenset[bytes]]] = {}
+        kept: dict[tuple[str, NodeId, str], _Read] = {}
+        refused: dict[RejectReason, Counter[NodeId]] = {r: Counter() for r in RejectReason}
+        for scope in sorted(scopes):
+            found: list[Endpoint] = []
+            rows: dict[NodeId, frozenset[bytes]] = {}
+            for raw in self._of_others(gossip_view, scope):
+                key_path = (scope, raw.owner, raw.key)
+                if (known := self._read.get(key_path)) is None:
+                    continue
+                kept[key_path] = known
+                match known.meaning:
+                    case EndpointRecord() as record:
+                        found.append(Endpoint(raw.owner, record))
+                    case AppliedTasks(hashes=hashes) if raw.key == KNOWN_KEY:
+                        starting.setdefault(scope, {})[raw.owner] = hashes
+                    case AppliedTasks(hashes=hashes):
+                        rows[raw.owner] = hashes
+                    case RejectReason() as refusal:
+                        refused[refusal][raw.owner] += 1
+            endpoints[scope], applied[scope] = tuple(found), rows
+        self._read = kept
+        live = {node: address for node, address in gossip_view.live.items() if node != self._own}
+        malformed = refused[RejectReason.MALFORMED].total()
+        unsigned = refused[RejectReason.UNSIGNED]
+        return DecodedRecords(
+            live,
+            endpoints,
+            applied,
+            gossip_view.suspects,
+            malformed=malformed,
+            unsigned=unsigned,
+            known=starting,
+        )
+
+    def _verified(self, key_path: tuple[str, NodeId, str], value: bytes) -> _Read:
+        signed = decode_untrusted(value)
+        proof = (signed.body, signed.token)
+        known = self._read.get(key_path)
+        if known is not None and known.proof == proof:
+            meaning = known.meaning
+            if isinstance(meaning, EndpointRecord):
+                meaning = replace(meaning, phase=signed.phase, serves_ipv6=signed.serves_ipv6)
+            return _Read(value, meaning, proof)
+        scope, owner, key = key_path
+        record = decode_body_untrusted(signed.body, signed.phase)
+        if signed.serves_ipv6:
+            record = replace(record, serves_ipv6=True)
+        if self.verifier.is_allocated_untrusted(owner, scope, key, *proof):
+            return _Read(value, record, proof)
+        return _Read(value, RejectReason.UNSIGNED, proof)
+
+    def _of_others(self, gossip_view: GossipView, scope: str) -> Iterable[RawRecord]:
+        for raw in gossip_view.records.get(scope, ()):
+            if raw.owner != self._own and raw.owner in gossip_view.live:
+                yield raw

@@ -1,0 +1,338 @@
+"""Watches gossip, and maintains the verified endpoint records of the other nodes.
+
+An endpoint record holds a task's addresses, names and ports. After each gossip change, a refresh
+reads the records and verifies their signatures. It works in small batches, so that the event loop
+stays responsive.
+
+Invariants: a refresh takes effect atomically. Until it completes, the previous result applies, and
+a newly joined network has no data (`is_ready`). After this daemon starts, it uses the saved records
+of each other node until all of that node's current records have arrived.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from dataclasses import replace
+
+from cluster.agent.endpoints.gossip_view import (
+    DecodedRecords,
+    GossipView,
+    RawRecord,
+    RecordReader,
+    RestartCache,
+    is_cache_confirmed,
+    merge_cached,
+    only_lost,
+    restrict,
+    with_absent,
+    with_lost,
+)
+from cluster.agent.endpoints.host_probe import DeadHosts, DeadMember, HostProbe
+from cluster.agent.endpoints.publisher import Gossip
+from cluster.aio.task_group import TaskGroup
+from cluster.allocation.tokens import Verifier
+from cluster.model.assignment import ClusterInfo
+from cluster.model.ids import ClusterId, NodeId
+from cluster.model.node import RESTART_GRACE_S
+from gossip.messages import MemberState
+
+logger = logging.getLogger(__name__)
+
+COALESCE_S = 0.005
+"""Delay before reading gossip after a change, so that a burst of changes is processed once."""
+VERIFY_BATCH_SIZE = 20
+"""Records verified before yielding to the event loop, about 5 ms of work."""
+VERIFIED_PER_REFRESH_MAX = 2000
+"""Maximum number of gossip records whose signatures are verified in one pass.
+
+This is about 0.5 s of work. The remaining records are verified in the next pass.
+"""
+WARNING_INTERVAL_S = 600.0
+"""Minimum interval between warnings about one node's unsigned records."""
+RECALL_UNKNOWN_S = 30.0
+"""How long a restarted daemon assumes that the nodes in its saved state are still alive.
+
+This applies only to nodes that gossip has not rediscovered yet.
+"""
+RECALL_SILENT_S = 3.0
+"""How long a live node's cached gossip records stay in use while its new ones are awaited.
+
+The time counts from a restart of either this node's daemon or that node's daemon.
+"""
+JOIN_S = 0.7
+"""Maximum wait for other nodes' records after this node subscribes to a network's gossip.
+
+Nodes compare their records within one gossip probe interval. A node that has sent nothing after
+this time therefore has no records for that network.
+"""
+RECALL_FIRST_S = 2.0
+"""Maximum wait after a daemon start for the first records from other nodes."""
+
+
+class GossipWatcher:
+    """Keeps a verified view of the other nodes' endpoint records and liveness up to date."""
+
+    def __init__(
+        self,
+        node: NodeId,
+        gossip: Gossip,
+        *,
+        remembered: GossipView,
+        probe_host: HostProbe,
+        on_refresh: Callable[[], None],
+    ) -> None:
+        """Create the watcher. It reads nothing before `run`.
+
+        Args:
+            node: This node's ID.
+            gossip: This node's gossip peer.
+            remembered: The view that the previous daemon saved.
+            probe_host: Checks whether the host of a dead member still responds.
+            on_refresh: Called after every refresh.
+        """
+        self._node = node
+        self._gossip = gossip
+        self._remembered = remembered
+        self._on_refresh = on_refresh
+        self._reader = RecordReader(node, Verifier(ClusterId(""), ()))
+        """Rejects all endpoint records until `trust` supplies the managers' keys."""
+        self._scopes: frozenset[str] = frozenset()
+        self._read_scopes: frozenset[str] = frozenset()
+        """The scopes that the last refresh covered."""
+        self._joined_at: dict[str, float] = {}
+        """Monotonic time at which each scope was attached."""
+        self._synced_at: dict[str, float] = {}
+        """Monotonic time at which another node's records were first read, by scope."""
+        self._due = asyncio.Event()
+        """Set when a refresh is needed."""
+        self._restarts = RestartCache(RECALL_SILENT_S)
+        self._hosts = DeadHosts(probe_host, self._request_refresh)
+        self._started_at = 0.0
+        self._restart_deadlines: dict[NodeId, float] = {}
+        """Monotonic expiry time of each planned restart, which applies even without managers."""
+        self._warned_at: dict[NodeId, float] = {}
+        self.gossip_view = remembered
+        """The latest gossip view, with gaps filled from the caches."""
+        self.last_known = remembered
+        """The same, plus the dead members whose hosts respond. Their tasks still have connections,
+        which a gap in their records would reset when their daemon returns or this one restarts."""
+        self.reading = DecodedRecords()
+        """`gossip_view`, decoded and verified."""
+        self._with_dead = DecodedRecords()
+        """The same, plus the last endpoints of all dead members, even if their hosts are down."""
+        self.is_up_to_date = False
+        """Whether the other nodes' records have arrived or timed out since the daemon started.
+        From then on, the view is at least as recent as the kernel's configuration."""
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether gossip records have been read for every network that was set with `listen`."""
+        return self._scopes <= self._read_scopes
+
+    @property
+    def _is_alone(self) -> bool:
+        """Whether no other member is live."""
+        return not self.gossip_view.live.keys() - {self._node}
+
+    def trust(self, info: ClusterInfo) -> None:
+        """Take the managers' public keys from `info`, to verify the signatures of gossip records.
+
+        This also notes which nodes have announced a daemon restart, so that they keep receiving
+        traffic.
+        """
+        self._note_restarts(info.restarting_nodes)
+        verifier = Verifier(info.cluster, info.allocation_keys)
+        if verifier != self._reader.verifier:
+            self._reader = RecordReader(self._node, verifier)
+            self._due.set()
+
+    def listen(self, scopes: frozenset[str]) -> None:
+        """Set the gossip scopes (network IDs, or `ingress`) whose records are read.
+
+        The caller must already have subscribed to them with `Gossip.attach`.
+        """
+        loop = asyncio.get_running_loop()
+        if scopes - self._scopes:
+            self._due.set()
+            loop.call_later(JOIN_S, self._on_refresh)
+        self._scopes = scopes
+        self._joined_at = {scope: self._joined_at.get(scope, loop.time()) for scope in scopes}
+        self._synced_at = {scope: at for scope, at in self._synced_at.items() if scope in scopes}
+
+    def has_synced_since(self, moment: float) -> bool:
+        """Return whether other nodes' records first arrived for some network after `moment`.
+
+        `moment` is a monotonic time in seconds.
+        """
+        return any(at > moment for at in self._synced_at.values())
+
+    def is_synced(self, scope: str, before: float) -> bool:
+        """Return whether other nodes' records for a network had arrived by monotonic time `before`.
+
+        The records supply the network's DNS names, so a task that starts without them could fail to
+        resolve other tasks. The result is also true if there is no other live node, or if this node
+        has already waited `JOIN_S` for them.
+        """
+        now = asyncio.get_running_loop().time()
+        if self._is_alone:
+            return True
+        is_late = now >= self._joined_at.get(scope, now) + JOIN_S
+        return is_late or self._synced_at.get(scope, math.inf) <= before
+
+    async def run(self) -> None:
+        """Refresh the view on every gossip change, until canceled."""
+        self._started_at = asyncio.get_running_loop().time()
+        with self._gossip.watch() as self._due:
+            async with TaskGroup() as group:
+                group.create_task(self._expire_cache())
+                group.create_task(self._hosts.run())
+                while True:
+                    self._due.clear()
+                    await self._refresh()
+                    await self._due.wait()
+                    await asyncio.sleep(COALESCE_S)
+
+    def _note_restarts(self, nodes: frozenset[NodeId]) -> None:
+        known = self._restart_deadlines
+        if nodes != frozenset(known):
+            deadline = asyncio.get_running_loop().time() + RESTART_GRACE_S
+            self._restart_deadlines = {node: known.get(node, deadline) for node in nodes}
+            asyncio.get_running_loop().call_at(deadline, self._request_refresh)
+            self._request_refresh()
+
+    def _request_refresh(self) -> None:
+        self._due.set()
+
+    async def _expire_cache(self) -> None:
+        """Trigger a refresh at each time that a part of the saved view expires."""
+        passed_s = 0.0
+        for at_s in (RECALL_FIRST_S, RECALL_SILENT_S, RECALL_UNKNOWN_S):
+            await asyncio.sleep(at_s - passed_s)
+            passed_s = at_s
+            self._due.set()
+
+    async def _refresh(self) -> None:
+        """Read the current gossip state, verify new records, and publish the result."""
+        now = asyncio.get_running_loop().time()
+        scopes, reader = self._scopes, self._reader
+        is_recent = now - self._started_at < RECALL_SILENT_S
+        restarting = frozenset(node for node, at in self._restart_deadlines.items() if now < at)
+        if now - self._started_at >= RECALL_UNKNOWN_S:
+            self._remembered = restrict(self._remembered, restarting)
+        if self._restarts.update(_incarnations(self._gossip), self.last_known, now):
+            asyncio.get_running_loop().call_later(RECALL_SILENT_S, self._request_refresh)
+        cached = self._remembered if is_recent else self._restarts.cached_view
+        current = _gossip_view(self._gossip, scopes, cached)
+        is_confirmed = bool(scopes) and is_cache_confirmed(
+            current, self._remembered, scopes, self._node
+        )
+        self.gossip_view = merge_cached(
+            self._restarts.complete(current),
+            self._remembered,
+            unknown_live=True,
+            silent_live=is_recent,
+        )
+        dead = _dead(self._gossip)
+        self._hosts.take(dead, is_alone=self._is_alone)
+        self.last_known = with_absent(self.gossip_view, self.last_known, self._hosts.living)
+        unresponsive = {NodeId(it.node_id) for it in self._gossip.members() if it.is_unresponsive}
+        if not is_recent and current.live.keys() - {self._node}:
+            # Gossip works, but these remembered nodes have been silent since the start.
+            unresponsive |= self.gossip_view.live.keys() - current.live.keys()
+        unread = reader.unread(self.gossip_view, scopes)
+        for start in range(0, min(len(unread), VERIFIED_PER_REFRESH_MAX), VERIFY_BATCH_SIZE):
+            for pending in unread[start : start + VERIFY_BATCH_SIZE]:
+                reader.examine(pending)
+            await asyncio.sleep(0)
+        if reader is not self._reader:
+            return  # the trusted keys changed, which triggered another refresh
+        if len(unread) > VERIFIED_PER_REFRESH_MAX:
+            self._due.set()
+        reading = reader.reading(self.gossip_view, scopes)
+        reading = replace(reading, unresponsive=frozenset(unresponsive), restarting=restarting)
+        self._with_dead = with_lost(
+            reading, {n: m.data_address for n, m in dead.items()}, self._with_dead
+        )
+        self.reading = only_lost(self._with_dead, self._hosts.living)
+        self._read_scopes = scopes
+        for scope in scopes - self._synced_at.keys():
+            if any(record.owner != self._node for record in current.records[scope]):
+                self._synced_at[scope] = asyncio.get_running_loop().time()
+        is_late = now - self._started_at >= RECALL_FIRST_S
+        self.is_up_to_date = self.is_up_to_date or is_confirmed or is_late
+        self._warn(now)
+        self._on_refresh()
+
+    def _warn(self, now: float) -> None:
+        """Log a rate-limited warning for each node that publishes unsigned records."""
+        self._warned_at = {
+            n: at for n, at in self._warned_at.items() if now - at < WARNING_INTERVAL_S
+        }
+        for owner, count in self.reading.unsigned.items():
+            if owner not in self._warned_at:
+                self._warned_at[owner] = now
+                logger.warning(
+                    (
+                        "ignoring endpoint records without a valid manager signature: owner=%s "
+                        "records=%d"
+                    ),
+                    owner,
+                    count,
+                )
+
+
+def _incarnations(gossip: Gossip) -> dict[NodeId, int]:
+    """Return the incarnation number of each live member."""
+    return {
+        NodeId(m.node_id): m.incarnation for m in gossip.members() if m.state <= MemberState.SUSPECT
+    }
+
+
+def _dead(gossip: Gossip) -> dict[NodeId, DeadMember]:
+    return {
+        NodeId(m.node_id): DeadMember(m.address, m.port, m.data_address)
+        for m in gossip.members()
+        if m.state is MemberState.DEAD
+    }
+
+
+def _gossip_view(gossip: Gossip, scopes: frozenset[str], cached: GossipView) -> GossipView:
+    """Return the current gossip view, omitting incomplete record sets of nodes that are cached.
+
+    After a start, the newest records arrive first. A partial set would replace the cached one and
+    remove the remaining endpoints.
+    """
+    members = gossip.members()
+    is_live = {member.node_id: member.state <= MemberState.SUSPECT for member in members}
+    partial = _partial(gossip, cached)
+    return GossipView(
+        live={NodeId(m.node_id): m.data_address for m in members if is_live[m.node_id]},
+        dead=frozenset(NodeId(m.node_id) for m in members if not is_live[m.node_id]),
+        suspects=frozenset(NodeId(m.node_id) for m in members if m.state is MemberState.SUSPECT),
+        records={
+            scope: tuple(
+                RawRecord(NodeId(record.owner), record.key, record.value)
+                for record in gossip.records(scope)
+                if (scope, record.owner) not in partial
+            )
+            for scope in sorted(scopes)
+        },
+    )
+
+
+def _partial(gossip: Gossip, cached: GossipView) -> frozenset[tuple[str, str]]:
+    """Return the cached (scope, owner) pairs whose current records have only partly arrived."""
+    if not cached.records:
+        return frozenset()  # the usual case; listing all logs is slow
+    known = {(log.scope, log.owner): log.version for log in gossip.logs()}
+    remembered = {(s, str(r.owner)) for s, found in cached.records.items() for r in found}
+    return frozenset(
+        (scope, record.owner)
+        for scope in cached.records
+        for record in gossip.records(scope)
+        if (scope, record.owner) in remembered
+        and record.version > known.get((scope, record.owner), record.version)
+    )

@@ -1,0 +1,1 @@
+"""Computes the node's data plane plan, and applies it."""

@@ -1,0 +1,107 @@
+"""Plans the access policies and source checks of a node's sandboxes (pure).
+
+Callers are identified by the endpoint records that the managers signed, in every phase: a task
+connects to its database while it starts and while it drains.
+
+Invariant: an address is allowed only if its most recent allocation belongs to an allowed caller.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+
+from cluster.agent.endpoints.conflicts import ResolvedEndpoints
+from cluster.agent.endpoints.gossip_view import Endpoint
+from cluster.allocation.build import ingress_ports, published_ports
+from cluster.model.access import AccessPolicy
+from cluster.model.assignment import Assignment, ServiceInfo
+from cluster.model.ids import NetworkId, ServiceId, TaskId
+from cluster.model.service import Endpoint as ServiceEndpoint
+from cluster.model.service import PublishMode
+from cluster.model.task import Task
+from dataplane.policy import Callers, SourceCheck
+
+
+def plan_callers(
+    policy: AccessPolicy, resolved: ResolvedEndpoints, stranded: Iterable[Endpoint]
+) -> Callers:
+    """Divide the endpoints of one network into those that `policy` admits, and the others.
+
+    Args:
+        policy: The destination's policy.
+        resolved: The network's endpoints after conflict resolution.
+        stranded: Its endpoints on nodes whose daemon is dead but whose host responds.
+    """
+    records = {address: endpoint.record for address, endpoint in resolved.at.items()}
+    for record in (endpoint.record for endpoint in stranded):
+        address = record.address
+        if address is not None and record.allocation >= records.get(address, record).allocation:
+            records[address] = record
+    allowed = frozenset(
+        address
+        for address, it in records.items()
+        if policy.admits(it.service_name, is_standalone=it.is_standalone, is_guest=it.is_guest)
+    )
+    return Callers(allowed, frozenset(records.keys() - allowed))
+
+
+def published_targets(task: Task, service: ServiceInfo) -> frozenset[tuple[str, int]]:
+    """Return the (protocol, port) pairs of a task that are published or have an HTTPS hostname."""
+    ports = (*ingress_ports(service), *published_ports(task.host_ports or (), PublishMode.HOST))
+    return frozenset((port.protocol.value, port.target) for port in ports)
+
+
+def network_checks(assignment: Assignment) -> dict[NetworkId, SourceCheck]:
+    """Return the source check of each network, for services without a setting of their own."""
+    checks = {
+        key: SourceCheck.IF_SUPPORTED if network.has_anti_spoofing else SourceCheck.OFF
+        for key, network in assignment.networks.items()
+    }
+    for key, entries in assignment.directory.items():
+        if any(entry.is_restricted for entry in entries.values()):
+            checks[key] = SourceCheck.REQUIRED
+    return checks
+
+
+def source_check(service: ServiceInfo | None, default: SourceCheck) -> SourceCheck:
+    """Return the source check of a task's interface in a network with the given default."""
+    if service is None or service.anti_spoofing is None:
+        return default
+    return SourceCheck.REQUIRED if service.anti_spoofing else SourceCheck.OFF
+
+
+def policies(assignment: Assignment | None) -> Mapping[ServiceId, AccessPolicy]:
+    """Return the policy of each restricted service in an assignment."""
+    services = () if assignment is None else assignment.services.values()
+    return {it.id: it.policy for it in services if it.policy is not None}
+
+
+def restricted_networks(assignment: Assignment, tasks: Iterable[TaskId]) -> frozenset[NetworkId]:
+    """Return the networks on which any of `tasks` has a policy."""
+    restricted = policies(assignment)
+    found = (assignment.tasks.get(task) for task in (tasks if restricted else ()))
+    return frozenset(
+        attachment.network
+        for task in found
+        if task is not None and task.service in restricted
+        for attachment in task.attachments
+    )
+
+
+def with_retained_policies(assignment: Assignment, previous: Assignment | None) -> Assignment:
+    """Return `assignment`, plus the policies of removed services whose tasks are still in it.
+
+    Those tasks would otherwise accept every caller while they stop.
+    """
+    removed = policies(previous).keys() - assignment.services.keys()
+    if previous is None or not removed:
+        return assignment
+    stopping = (
+        previous.services[it] for it in removed & {t.service for t in assignment.tasks.values()}
+    )
+    retained = {
+        it.id: ServiceInfo(it.id, it.name, it.endpoint_mode, ServiceEndpoint(), policy=it.policy)
+        for it in stopping
+    }
+    return replace(assignment, services=assignment.services | retained)

@@ -1,0 +1,360 @@
+"""Plans the routes of this node's HTTPS proxy and HAProxy: hostnames, paths and replicas (pure)."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from ipaddress import IPv4Address, IPv4Network
+
+from cluster.agent.endpoints.gossip_view import Endpoint
+from cluster.agent.plan.traffic import TrafficStatus
+from cluster.allocation.records import PUBLISHED_BY_HOSTNAME
+from cluster.model.assignment import ClusterInfo, FileContent, HttpsInfo, NodeInfo, PathInfo
+from cluster.model.https import PORT, REDIRECT_PORT
+from cluster.model.ids import FileId, NodeId, ServiceId
+from cluster.model.node import NodeState
+from dataplane.access import IPV4, IPV6, Access, IpNetwork, networks, of_family
+from dataplane.addressing import ingress_address
+from dataplane.haproxy.sites import Affinity, Hsts, PathRule, RateLimit, Site, Upstream
+from dataplane.ingress.routes import (
+    UDP,
+    V6,
+    Credential,
+    ProtocolMode,
+    ProxyBackend,
+    ProxyPort,
+    ProxyRoute,
+    TproxyConfig,
+    wildcard,
+)
+from dataplane.plan import Protocol, PublishedPort
+
+
+@dataclass(frozen=True, slots=True)
+class HttpsRoutes:
+    """The desired configuration of a node's HTTPS proxy."""
+
+    ports: tuple[ProxyPort, ...] = ()
+    transparency: TproxyConfig | None = None
+    """The transparent proxy settings, or None if the proxy serves nothing."""
+    keeps_hostnames: bool = False
+    """Whether `ports` has only published ports, and the proxy keeps the hostnames that it has."""
+    sites: tuple[Site, ...] = ()
+    """The path rules and options of each route whose mode is `ProtocolMode.ROUTED`."""
+
+    def without_hostnames(self) -> HttpsRoutes:
+        """Return the part of the configuration that needs no secrets."""
+        plain = (it for it in self.ports if any(r.mode is ProtocolMode.PLAIN for r in it.routes))
+        return HttpsRoutes(tuple(plain), self.transparency, keeps_hostnames=True)
+
+
+def plan_https_routes(
+    info: ClusterInfo,
+    own: NodeInfo,
+    endpoints: Collection[Endpoint],
+    taken: Collection[int],
+    plain: tuple[ProxyPort, ...] = (),
+    *,
+    statuses: Mapping[NodeId, TrafficStatus] | None = None,
+) -> HttpsRoutes:
+    """Return the desired configuration of this node's HTTPS proxy.
+
+    Args:
+        info: The cluster info, which lists the HTTPS hostnames.
+        own: This node's entry in `info`.
+        endpoints: The endpoints of the ingress scope.
+        taken: The TCP ports that services publish.
+        plain: Additional ports to serve, from `plain_ports`.
+        statuses: The traffic status of every node, or None if all are active.
+    """
+    if not (info.https or info.key_authorizations or plain):
+        return HttpsRoutes()
+    nodes = frozenset(IPv4Address(a) for a in info.node_addresses if ":" not in a)
+    pool = IPv4Network(info.gateway_pool)
+    shown = TproxyConfig(nodes, pool, None if own.is_rootless else ingress_address(own.index, pool))
+    balancers = networks(info.https_balancers)
+    forward = None if own.terminates_tls else _forwarding_route(info, own, balancers, statuses)
+    detour, sites = None, tuple[Site, ...]()
+    if own.terminates_tls and own.has_haproxy:
+        sites = plan_sites(info.https, replicas_by_service(endpoints))
+    else:
+        routers = replace(info, nodes=tuple(it for it in info.nodes if it.has_haproxy))
+        detour = _forwarding_route(routers, own, balancers, statuses)
+    ports = plan_proxy_ports(
+        info.https,
+        endpoints,
+        taken,
+        balancers,
+        info.key_authorizations,
+        forward=forward,
+        detour=detour,
+    )
+    if info.serves_ipv6:
+        ports += tuple(replace(port, port=port.port + V6) for port in ports)
+    ports = tuple(_with_client_addresses(it, shown) for it in ports)
+    return HttpsRoutes((*ports, *plain), shown, sites=sites)
+
+
+def _with_client_addresses(port: ProxyPort, tproxy: TproxyConfig) -> ProxyPort:
+    """Add a PROXY header to the forwarded connections whose client the next node must know.
+
+    The ingress tunnel preserves only the addresses of IPv4 clients outside the cluster.
+    """
+    routes = tuple(
+        replace(route, proxy_protocol=2)
+        if route.mode is ProtocolMode.FORWARD
+        and (port.port & V6 or route.access.is_restricted)
+        and all(backend.address in tproxy.pool for backend in route.backends)
+        else route
+        for route in port.routes
+    )
+    return replace(port, routes=routes)
+
+
+def proxy_ports(info: ClusterInfo) -> frozenset[tuple[Protocol, int]]:
+    """Return the ports on which the HTTPS proxy accepts connections forwarded by other nodes.
+
+    A node that does not terminate TLS forwards its HTTPS connections to a node that does. The ports
+    are open on every node, because a node that is being drained can still receive connections from
+    nodes that have not learned of the drain yet.
+    """
+    has_sites = any(https.needs_site_key for https in info.https)
+    return frozenset({(Protocol.TCP, PORT)} if has_sites else ())
+
+
+def _forwarding_route(
+    info: ClusterInfo,
+    own: NodeInfo,
+    balancers: tuple[IpNetwork, ...],
+    statuses: Mapping[NodeId, TrafficStatus] | None,
+) -> ProxyRoute:
+    """Return an unnamed route to the nodes that terminate TLS.
+
+    The ingress tunnel preserves the client's address. Rootless nodes are reachable only at their
+    advertised addresses, so they are used only if there are no others.
+    """
+    nodes = [it for it in info.nodes if it.terminates_tls and it.state is not NodeState.DOWN]
+    nodes = [it for it in nodes if not it.is_shutting_down] or nodes
+    if statuses and nodes:
+        best = min(statuses[it.id] for it in nodes)
+        nodes = [it for it in nodes if statuses[it.id] is best]
+    pool = IPv4Network(info.gateway_pool)
+    addresses = [ingress_address(it.index, pool) for it in nodes if not it.is_rootless]
+    is_balancer = False
+    if not addresses:
+        addresses = _advertised_ipv4(nodes)
+        is_balancer = any(it in network for it in _advertised_ipv4([own]) for network in balancers)
+    backends = tuple(ProxyBackend(address, PORT) for address in sorted(addresses))
+    return ProxyRoute("", backends, ProtocolMode.FORWARD, proxy_protocol=2 if is_balancer else 0)
+
+
+def _advertised_ipv4(nodes: Iterable[NodeInfo]) -> list[IPv4Address]:
+    return [IPv4Address(it.address) for it in nodes if it.address and ":" not in it.address]
+
+
+def plain_ports(
+    ports: Collection[PublishedPort], *, serves_ipv4: bool, serves_ipv6: bool
+) -> tuple[ProxyPort, ...]:
+    """Convert published ports to proxy ports that forward raw TCP or UDP.
+
+    Args:
+        ports: The node's published ports.
+        serves_ipv4: Whether the proxy serves IPv4 clients, as it must on a rootless node.
+        serves_ipv6: Whether the proxy serves IPv6 clients, whom the kernel cannot pass to IPv4.
+    """
+    versions = [IPV4] * serves_ipv4 + [IPV6] * serves_ipv6
+    return tuple(
+        _plain_port(port, version)
+        for version in versions
+        for port in ports
+        if port.protocol is not Protocol.SCTP
+    )
+
+
+def _plain_port(port: PublishedPort, version: int) -> ProxyPort:
+    number = port.port + UDP * (port.protocol is Protocol.UDP) + V6 * (version == IPV6)
+    name, access = f":{port.port}/{port.protocol}", port.access
+    route = ProxyRoute(
+        name, _backends(port), ProtocolMode.PLAIN, is_sticky=port.is_sticky, access=access
+    )
+    # Binding one address leaves the port closed, and free for other programs, on all others.
+    match of_family(access.addresses, version):
+        case [only] if only.num_addresses == 1 and not only.is_link_local:
+            address = str(only.network_address)
+        case _:
+            address = wildcard(number)
+    return ProxyPort(number, (route,), address=address, is_listening=access.admits_family(version))
+
+
+def _backends(port: PublishedPort) -> tuple[ProxyBackend, ...]:
+    found = ((backend.address, backend.port) for backend in port.backends)
+    return tuple(sorted(ProxyBackend(a, port) for a, port in found if isinstance(a, IPv4Address)))
+
+
+def plan_proxy_ports(
+    https: Collection[HttpsInfo],
+    endpoints: Iterable[Endpoint],
+    taken: Collection[int],
+    balancers: tuple[IpNetwork, ...] = (),
+    key_authorizations: tuple[str, ...] = (),
+    *,
+    forward: ProxyRoute | None = None,
+    detour: ProxyRoute | None = None,
+) -> tuple[ProxyPort, ...]:
+    """Return the HTTPS port and the HTTP redirect port of the proxy, with their routes.
+
+    Routes refer to their certificates by the names that `credential_of` returns.
+
+    Args:
+        https: The services with HTTPS hostnames. The first one to list a hostname gets it.
+        endpoints: The endpoints of the ingress scope.
+        taken: The TCP ports that services publish. The redirect port is omitted if it is one.
+        balancers: The networks of trusted load balancers (see `ProxyPort`).
+        key_authorizations: The responses to ACME HTTP-01 challenges.
+        forward: Replaces the routes that need a private key, if this node does not terminate TLS.
+        detour: Replaces the routes that need HAProxy, if this node cannot serve them.
+    """
+    if not https and not key_authorizations:
+        return ()
+    replicas = replicas_by_service(endpoints)
+    routes: dict[str, ProxyRoute] = {}
+    for each in https:
+        route = _route(each, replicas.get(each.service, Replicas()), forward, detour)
+        for name in each.names:
+            routes.setdefault(name, replace(route, name=name, access=Access(sources=each.sources)))
+    ports = [ProxyPort(PORT, tuple(routes[name] for name in sorted(routes)), balancers)]
+    if REDIRECT_PORT not in taken:
+        ports.append(
+            ProxyPort(
+                REDIRECT_PORT,
+                (ProxyRoute("", (), ProtocolMode.REDIRECT),),
+                balancers,
+                key_authorizations,
+            )
+        )
+    return tuple(ports)
+
+
+def _route(
+    https: HttpsInfo, replicas: Replicas, forward: ProxyRoute | None, detour: ProxyRoute | None
+) -> ProxyRoute:
+    if https.routing is not None:
+        if detour is None:
+            return ProxyRoute("", (), ProtocolMode.ROUTED, credential_of(https))
+        if not https.routing.is_optional:
+            return detour
+    if forward is not None and https.needs_site_key:
+        return forward
+    mode, credential = ProtocolMode(https.backend_protocol), credential_of(https)
+    return ProxyRoute(
+        "", replicas.backends, mode, credential, https.proxy_protocol, replicas.is_sticky
+    )
+
+
+def credential_of(https: HttpsInfo) -> str:
+    """Return the key under which the HTTPS proxy looks up a service's TLS certificate.
+
+    The key consists of the IDs of the certificate secret and, if there is one, the client CA
+    secret. It is empty if the service uses TLS passthrough.
+    """
+    return " ".join(_secrets(https))
+
+
+def secrets_of(https: Iterable[HttpsInfo]) -> frozenset[FileId]:
+    """Return the IDs of the certificate and client CA secrets needed to serve these services."""
+    return frozenset(secret for each in https for secret in _secrets(each))
+
+
+def secrets_named(ports: Iterable[ProxyPort]) -> frozenset[FileId]:
+    """Return the IDs of the secrets that the routes of these proxy ports refer to."""
+    named = (route.credential.split() for port in ports for route in port.routes)
+    return frozenset(FileId(secret) for names in named for secret in names)
+
+
+def credentials(
+    ports: Iterable[ProxyPort], contents: Mapping[FileId, FileContent]
+) -> dict[str, Credential]:
+    """Return the TLS credentials that the routes refer to, by credential name.
+
+    One secret holds both the private key and the certificate chain.
+    """
+    found: dict[str, Credential] = {}
+    for name in {route.credential for port in ports for route in port.routes} - {""}:
+        pair, *client_ca = (contents[FileId(secret)].data for secret in name.split())
+        if all(client_ca):  # an empty CA would admit every client, so fail closed
+            found[name] = Credential(pair, pair, *client_ca)
+    return found
+
+
+def _secrets(https: HttpsInfo) -> Iterator[FileId]:
+    return (secret for secret in (https.secret, https.client_ca) if secret is not None)
+
+
+@dataclass(frozen=True, slots=True)
+class Replicas:
+    """The tasks of one service that accept new connections from the HTTPS proxy."""
+
+    backends: tuple[ProxyBackend, ...] = ()
+    is_sticky: bool = False
+    """Whether the client's address selects the backend."""
+
+
+def replicas_by_service(endpoints: Iterable[Endpoint]) -> dict[ServiceId, Replicas]:
+    """Return the replicas of each service that has any, given the ingress scope's endpoints."""
+    backends = defaultdict[ServiceId, set[ProxyBackend]](set)
+    sticky = set[ServiceId]()
+    for endpoint in (it for it in endpoints if it.is_backend):
+        record = endpoint.record
+        if endpoint.is_sticky:
+            sticky.add(record.service)
+        if isinstance(address := record.gateway_address, IPv4Address):
+            for port in record.ports:
+                if port.published == PUBLISHED_BY_HOSTNAME:
+                    backends[record.service].add(ProxyBackend(address, port.target))
+    return {key: Replicas(tuple(sorted(found)), key in sticky) for key, found in backends.items()}
+
+
+def plan_sites(
+    https: Collection[HttpsInfo], replicas: Mapping[ServiceId, Replicas]
+) -> tuple[Site, ...]:
+    """Return a site for each hostname that HAProxy serves, sorted by hostname.
+
+    A path whose service has no replicas or is withheld keeps its rule. Its requests therefore get
+    status 503, instead of reaching the service of a shorter prefix.
+    """
+    routed = [(each, each.routing) for each in https if each.routing is not None]
+    paths = [path for _, routing in routed for path in routing.paths]
+    withheld = {path.service for path in paths if path.is_withheld}
+    served = {service: it for service, it in replicas.items() if service not in withheld}
+    upstreams = {it.service: _upstream(it, served.get(it.service, Replicas())) for it in paths}
+    sites: dict[str, Site] = {}
+    for each, routing in routed:
+        rules = tuple(
+            PathRule(
+                path.prefix or "/",
+                upstreams[path.service],
+                strips_prefix=path.options.strips_prefix and bool(path.prefix),
+                redirect_to=routing.redirect,
+            )
+            for path in routing.paths
+        )
+        hsts = None if routing.hsts_s is None else Hsts(routing.hsts_s)
+        admission = " ".join((each.client_ca or "", *each.sources)).strip()
+        for name in each.names:
+            sites.setdefault(name, Site(name, rules, hsts, admission))
+    return tuple(sites[name] for name in sorted(sites))
+
+
+def _upstream(path: PathInfo, replicas: Replicas) -> Upstream:
+    options, limit = path.options, path.options.rate_limit
+    affinity = Affinity.SOURCE if replicas.is_sticky else Affinity.NONE
+    return Upstream(
+        path.service,
+        replicas.backends,
+        is_h2=path.is_h2,
+        affinity=Affinity.COOKIE if options.has_cookie else affinity,
+        compresses=options.is_compressed,
+        rate_limit=None if limit is None else RateLimit(limit.requests, limit.period_s),
+        has_access_log=options.is_logged,
+    )

@@ -1,0 +1,658 @@
+"""Reconciles the node's data plane and its gossip records with the desired state.
+
+The desired network configuration of the node is called its plan. It changes with calls to `update`
+and with gossip from other nodes. This node's own gossip records are published immediately. A single
+loop recomputes and applies the plan, so a burst of changes is applied once.
+
+A failure to configure one task's network namespace affects only that task. It is retried with
+exponential backoff, and the rest of the plan takes effect.
+
+Invariants: nothing is applied before the first `update`. This node acknowledges that a task is
+draining only after it has applied a plan that sends the task no new connections. Namespaces that
+could not be configured do not delay that acknowledgment.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Protocol
+
+from cluster.agent.endpoints.drain import ScopeMember, unacknowledged
+from cluster.agent.endpoints.drain_acks import APPLIED_KEY, KNOWN_KEY, encode_applied
+from cluster.agent.endpoints.dual_stack import PortsByTask, is_dual_stack
+from cluster.agent.endpoints.gossip_view import DecodedRecords, GossipView
+from cluster.agent.endpoints.gossip_watcher import GossipWatcher
+from cluster.agent.endpoints.host_probe import HostProbe
+from cluster.agent.endpoints.listener_monitor import ListenerMonitor
+from cluster.agent.endpoints.local_records import endpoint_values
+from cluster.agent.endpoints.publisher import Gossip, Publication, Publisher
+from cluster.agent.endpoints.start_gate import (
+    START_WAIT_S_MAX,
+    StackStart,
+    StartWaits,
+    unaware_nodes,
+)
+from cluster.agent.plan import planner
+from cluster.agent.plan.access_plan import restricted_networks
+from cluster.agent.plan.guest_plan import without_reservations
+from cluster.agent.plan.https_routes import HttpsRoutes, secrets_of
+from cluster.agent.plan.planner import PlanCache
+from cluster.agent.plan.port_conflicts import HostPortMonitor, Port, ProxySocket
+from cluster.agent.plan.readiness import Reachable, Serving
+from cluster.aio.reconcile import reconcile
+from cluster.aio.task_group import TaskGroup
+from cluster.allocation.build import gateway_address
+from cluster.allocation.records import INGRESS_SCOPE, Phase, RecordKey
+from cluster.model.assignment import Assignment, ClusterInfo
+from cluster.model.https import PORT
+from cluster.model.ids import FileId, NodeId, TaskId
+from cluster.model.task import Task, TaskState
+from dataplane.addressing import gateway_subnet
+from dataplane.driver import ApplyResult, Driver, DriverError
+from dataplane.guests import GuestStatus
+from dataplane.ingress.routes import socket_of
+from dataplane.listener import Listener
+from dataplane.plan import NodePlan
+
+logger = logging.getLogger(__name__)
+
+RETRY_AFTER_S = 0.5
+SANDBOX_ATTEMPTS_MAX = 3
+"""Consecutive failures to set up a task's network namespace after which the task fails.
+
+The attempts span 1.5 s. That outlasts transient errors, such as a VXLAN ID that the kernel has not
+released yet.
+"""
+REAPPLY_AFTER_S = 30.0
+"""Interval for reapplying the node's network configuration even if it is unchanged.
+
+This repairs parts that have failed in the meantime, such as a DNS listener.
+"""
+COOLDOWN_S_MAX = 0.2
+"""Maximum pause between two updates of the node's network configuration.
+
+After each update, the loop pauses for as long as the update took, up to this limit. When many tasks
+start, their changes are thus combined into fewer updates, which reduces the kernel's work.
+"""
+_DOUBLINGS_MAX = 10
+_TIMER_SLACK_S = 0.01
+"""Timers can fire early by the resolution of the clock."""
+_WAITING = "waiting for the network"
+
+
+class ApplyNames(Protocol):
+    """A callback that loads a plan's DNS names into the node's DNS server."""
+
+    async def __call__(self, plan: NodePlan, *, is_early: bool) -> None:
+        """Load the plan's DNS names. A DriverError or OSError causes a retry.
+
+        Args:
+            plan: The plan to take the names from.
+            is_early: Whether the plan is based on the previous daemon's saved state, and so is no
+                newer than the data of a DNS server that is already running.
+        """
+
+
+ApplyRoutes = Callable[[HttpsRoutes], Awaitable[AbstractSet[int] | None]]
+"""Configures the HTTPS proxy, and returns the ports that it listens on, or None if unknown."""
+
+
+@dataclass(frozen=True, slots=True)
+class LocalState:
+    """The node's assignment, cluster info and task state, from which its data plane is planned."""
+
+    assignment: Assignment
+    info: ClusterInfo
+    sandboxes: frozenset[TaskId] = frozenset()
+    phases: Mapping[TaskId, Phase] = field(default_factory=dict[TaskId, Phase])
+    files: frozenset[FileId] = frozenset()
+    """The IDs of the secrets and configs that this node holds in memory."""
+    is_leaving: bool = False
+    """Whether to remove the whole data plane once no task needs a sandbox."""
+
+
+@dataclass(frozen=True, slots=True)
+class PlanStats:
+    """Counters and current state of data plane reconciliation."""
+
+    plans: int
+    """The number of times that the node's desired network configuration was applied."""
+    failures: int
+    """The number of attempts to apply the network configuration that failed entirely or in part."""
+    broken: int
+    """The number of task network namespaces whose latest configuration attempt failed."""
+    last_apply_ms: float
+    records: int
+    """The number of gossip records that this node currently publishes."""
+    refused: int
+    """The number of record publications and subscriptions that the local gossip layer rejected."""
+    malformed: int
+    """The number of other nodes' records that could not be decoded in the last refresh."""
+    unsigned: int
+    """The number of other nodes' records without a valid manager signature in the last refresh."""
+    conflicts: int
+    """The number of addresses, names, VIPs and ports that several tasks or services claim."""
+    live_nodes: int
+    """The number of live nodes other than this one."""
+    ipv4_only: int
+    """The number of tasks on dual-stack networks that listen on some port only over IPv4."""
+    restricted: int
+    """The number of sandboxes that have an access policy."""
+    sticky: int
+    """The number of VIPs and published ports that select a replica by client address."""
+    start_timeouts: int
+    """The number of tasks that started before all access policies were known to include them."""
+    restricted_ports: int = 0
+    """The number of published ports in the applied plan that have an address or source range."""
+
+
+@dataclass(frozen=True, slots=True)
+class _DesiredState:
+    """A plan, with the drains that it implements and the HTTPS proxy's routes."""
+
+    plan: NodePlan
+    draining: frozenset[tuple[str, TaskId]]
+    """The (scope, task) pairs to which the plan sends no new connections."""
+    https_routes: HttpsRoutes | None = HttpsRoutes()
+    """None if some of their secrets are missing, in which case the proxy keeps its current routes.
+    """
+    is_early: bool = False
+    """Whether gossip has not synchronized since the start, so the kernel's state is at least as
+    new.
+    """
+    known: frozenset[tuple[str, TaskId]] = frozenset()
+    """The (network, task) pairs of the starting tasks that the plan's policies account for."""
+    reachable: Reachable = Reachable()
+
+
+@dataclass(frozen=True, slots=True)
+class _Broken:
+    """A sandbox that the driver failed to configure."""
+
+    reason: str
+    attempts: int
+    """The number of consecutive failures."""
+
+
+class PlanLoop:
+    """Computes and applies the node's data plane plan, and publishes its endpoints in gossip."""
+
+    def __init__(
+        self,
+        node: NodeId,
+        *,
+        driver: Driver,
+        gossip: Gossip,
+        apply_names: ApplyNames,
+        apply_routes: ApplyRoutes,
+        on_change: Callable[[], None],
+        remembered: GossipView,
+        probe_host: HostProbe,
+        has_predecessor: bool,
+        proxy_ports: AbstractSet[ProxySocket],
+        on_yield: Callable[[], None],
+    ) -> None:
+        """Create the loop. It applies nothing before `run`.
+
+        Args:
+            node: This node's ID.
+            driver: Applies plans to the data plane.
+            gossip: This node's gossip peer.
+            apply_names: Loads a plan's names into the DNS server.
+            apply_routes: Configures the HTTPS proxy. An OSError causes a retry.
+            on_change: Called after each attempt to apply a plan, and after gossip changes.
+            remembered: The gossip view that the previous daemon saved.
+            probe_host: Checks whether the host of a dead member still responds.
+            has_predecessor: Whether a previous daemon may have left its plan in the kernel.
+            proxy_ports: The ports on which the previous daemon's HTTPS proxy listens.
+            on_yield: Called when the set of published ports that host programs occupy changes.
+        """
+        self._node = node
+        self._driver = driver
+        self._gossip = gossip
+        self._apply_names = apply_names
+        self._apply_routes = apply_routes
+        self._on_change = on_change
+        self._publisher = Publisher(gossip)
+        self._watcher = GossipWatcher(
+            node,
+            gossip,
+            remembered=remembered,
+            probe_host=probe_host,
+            on_refresh=self._on_gossip_change,
+        )
+        self._has_predecessor = has_predecessor
+        self._changed = asyncio.Event()
+        self._taken = HostPortMonitor(self._list_host_ports, self._changed.set)
+        self._listeners = ListenerMonitor(driver.task_listeners, self._on_listeners_change)
+        self._proxy_ports = proxy_ports
+        """The HTTPS proxy's own ports, which do not count as conflicts."""
+        self._served: tuple[HttpsRoutes | None, float] = (None, 0.0)
+        """The routes that are completely in effect in the proxy, and when they were sent."""
+        self._skipped_ports: frozenset[Port] = frozenset()
+        self._on_yield = on_yield
+        self._local: LocalState | None = None
+        self._applied: _DesiredState | None = None
+        self._named: _DesiredState | None = None
+        """An early plan of which only the DNS names were applied."""
+        self._sandboxes: frozenset[str] = frozenset()
+        self._applied_at = 0.0
+        self._planned_at = 0.0
+        """Gossip records received before this monotonic time are in the applied plan."""
+        self._last_apply_ms = 0.0
+        self._plans = 0
+        self._cache = PlanCache()
+        self._stack_start = StackStart()
+        self._start_waits = StartWaits()
+        self._conflicts = 0
+        self._failures = 0
+        self._error = ""
+        """The error from the last attempt to apply a plan, or empty after a success."""
+        self._broken: dict[str, _Broken] = {}
+        self._incomplete = 0
+        """The number of consecutive plans that were applied only in part."""
+
+    @property
+    def gossip_view(self) -> GossipView:
+        """The last known gossip members and records, to be saved for use after a daemon restart."""
+        return self._watcher.last_known
+
+    @property
+    def reading(self) -> DecodedRecords:
+        """The other nodes' records, decoded and verified."""
+        return self._watcher.reading
+
+    @property
+    def plan(self) -> NodePlan | None:
+        """The most recently applied plan, or None if there is none yet."""
+        return None if self._applied is None else self._applied.plan
+
+    @property
+    def serving(self) -> Serving | None:
+        """The traffic that the applied plan serves, or None if there is no plan yet."""
+        if self._applied is None:
+            return None
+        # A proxy that is already running keeps its keys while this daemon lacks them.
+        routes = self._applied.https_routes
+        has_keys = routes is not None and not routes.keeps_hostnames
+        has_keys = has_keys or any(it[:2] == ("tcp", PORT) for it in self._proxy_ports)
+        return Serving(
+            self._applied.reachable,
+            has_keys,
+            has_all_ports=not self._skipped_ports,
+            is_current=not self._error,
+        )
+
+    @property
+    def has_published(self) -> bool:
+        """Whether this node has handed its task endpoints to the gossip layer for distribution."""
+        return bool(self._publisher.published.scopes)
+
+    def sandbox(self, task: TaskId) -> Path | None:
+        """Return the path of a task's network namespace, or None if it is not ready."""
+        return self._driver.sandbox_path(task) if task in self._sandboxes else None
+
+    def has_names(self, task: Task) -> bool:
+        """Return whether a task can already resolve and reach the peers on its networks."""
+        if self._stack_start.is_delayed(task.id, asyncio.get_running_loop().time()):
+            return False
+        return (
+            all(
+                self._watcher.is_synced(attachment.network, before=self._planned_at)
+                for attachment in task.attachments
+            )
+            and (self._is_key_known() or not self._is_encrypted(task))
+            and self._is_announced(task)
+        )
+
+    def _is_announced(self, task: Task) -> bool:
+        """Return whether a starting task need not wait any longer for other nodes' policies."""
+        if self._local is None or self._local.phases.get(task.id) is not Phase.STARTING:
+            return True
+        unaware = unaware_nodes(task, self._watcher.reading)
+        if not unaware or task.desired_state is not TaskState.RUNNING:
+            return not unaware
+        loop = asyncio.get_running_loop()
+        if self._start_waits.begin(task.id, loop.time()):
+            loop.call_later(START_WAIT_S_MAX + _TIMER_SLACK_S, self._on_change)
+        if self._start_waits.expire(task.id, loop.time()):
+            logger.warning(
+                "starting task that the access policies of other nodes may not include yet: "
+                "task=%s nodes=%s",
+                task.id,
+                ",".join(sorted(unaware)),
+            )
+        return self._start_waits.has_expired(task.id)
+
+    def has_networks(self, task: Task) -> bool:
+        """Return whether a task's interfaces match its networks, and are ready for traffic."""
+        plan, local = self.plan, self._local
+        if plan is None or plan.underlay is None or local is None or task.id not in self._sandboxes:
+            return False
+        subnet = gateway_subnet(plan.underlay.index, plan.underlay.pool)
+        uplink = gateway_address(task, local.assignment.networks, subnet)
+        addresses = [attachment.address for attachment in task.attachments]
+        return self.has_names(task) and any(
+            (it.id, it.gateway_address) == (task.id, uplink)
+            and [str(interface.address) for interface in it.interfaces] == addresses
+            for it in plan.sandboxes
+        )
+
+    def _is_encrypted(self, task: Task) -> bool:
+        if self._local is not None and self._local.info.is_ingress_encrypted:
+            return True
+        networks = {} if self._local is None else self._local.assignment.networks
+        attached = (networks.get(attachment.network) for attachment in task.attachments)
+        return any(network is not None and network.spec.is_encrypted for network in attached)
+
+    def _is_key_known(self) -> bool:
+        """Return whether the managers have distributed this node's current WireGuard public key."""
+        nodes = () if self._local is None else self._local.info.nodes
+        registered = next((node.tunnel_key for node in nodes if node.id == self._node), b"")
+        return bool(registered) and registered == self._driver.tunnel_key
+
+    def last_error(self, task: TaskId) -> str:
+        """Return the error that is delaying a task's sandbox, or an empty string."""
+        broken = self._broken.get(task)
+        return self._error if broken is None else f"{_WAITING}: {broken.reason}"
+
+    def fatal_error(self, task: TaskId) -> str:
+        """Return the error if a task's network setup has failed permanently, or an empty string."""
+        broken = self._broken.get(task)
+        if broken is None or broken.attempts < SANDBOX_ATTEMPTS_MAX:
+            return ""
+        return f"failed to set up the task's network: {broken.reason}"
+
+    def port_conflict(self, task: Task) -> str:
+        """Return an error if one of a task's host-mode ports is in use, or an empty string."""
+        if task.guest is not None and task.guest.has_reserved_ports:
+            return ""
+        for port in task.host_ports or ():
+            if any(
+                (it.protocol, it.port) == (port.protocol, port.published_port)
+                and it.overlaps(port.access)
+                for it in self._taken.ports
+            ):
+                return f"port {port.published_port}/{port.protocol} is already in use"
+        return ""
+
+    def update(self, local: LocalState) -> None:
+        """Set the node's local state, publish its endpoints, and schedule a new plan."""
+        self._local = local
+        loop = asyncio.get_running_loop()
+        for ends_at in self._stack_start.update(local.assignment, loop.time()):
+            loop.call_at(ends_at + _TIMER_SLACK_S, self._on_change)
+        self._start_waits.retain(local.phases)
+        self._watcher.trust(local.info)
+        tasks = filter(None, map(local.assignment.tasks.get, local.phases))
+        dual_stack = (task.id for task in tasks if is_dual_stack(task, local.assignment))
+        self._listeners.watch({task: local.phases[task] for task in dual_stack})
+        self._publish()
+        self._changed.set()
+
+    async def open_ports(self, task: TaskId) -> AbstractSet[tuple[str, int]] | None:
+        """Return the (protocol, port) pairs that a task listens on, or None if that is unknown."""
+        try:
+            return await asyncio.to_thread(self._driver.open_ports, task)
+        except OSError:
+            return None  # the sandbox was removed, or the sock_diag kernel module is missing
+
+    async def guest_status(self, task: Task) -> GuestStatus | None:
+        """Return the state of a guest, or None until the attachment's settings are in effect."""
+        if self.plan is None or task.guest is None or task.id not in self._sandboxes:
+            return None
+        planned = next(it.guest for it in self.plan.sandboxes if it.id == task.id)
+        if planned is None or planned.revision != task.guest.revision:
+            return None
+        try:
+            return await asyncio.to_thread(self._driver.guest_status, task.id)
+        except OSError:
+            return None  # the sandbox was removed
+
+    def is_drained(self, task: TaskId, pending: AbstractSet[ScopeMember]) -> bool:
+        """Return whether all nodes, including this one, send no new connections to a task.
+
+        Args:
+            task: The draining task.
+            pending: (network, node) pairs to wait for as long as the node is alive, even if its
+                gossip data is missing, for example because its daemon is restarting.
+        """
+        if self._applied is None:
+            return False
+        scopes = {p.scope for p in self._publisher.published.records if _task_of(p) == task}
+        if any((scope, task) not in self._applied.draining for scope in scopes):
+            return False
+        return not unacknowledged(task, scopes, self._watcher.reading, pending)
+
+    def suspects(self, task: TaskId) -> frozenset[ScopeMember]:
+        """Return the possibly failed nodes that may still send connections to a draining task.
+
+        These nodes are in gossip's SUSPECT state, and have not acknowledged the drain. Each is
+        paired with the network (an ID, or `ingress`) for which its acknowledgment is missing.
+        """
+        scopes = {p.scope for p in self._publisher.published.records if _task_of(p) == task}
+        reading = self._watcher.reading
+        pending = unacknowledged(task, scopes, reading)
+        return frozenset(row for row in pending if row[1] in reading.suspects)
+
+    async def run(self) -> None:
+        """Compute and apply a plan after every change, until canceled."""
+        self._taken.poll()
+        async with TaskGroup() as group:
+            group.create_task(self._taken.run())
+            group.create_task(self._listeners.run())
+            group.create_task(self._watcher.run())
+            group.create_task(
+                reconcile(
+                    "plan",
+                    self._changed,
+                    self._desired_state,
+                    self._decide,
+                    self._apply,
+                    next_wakeup_s=lambda _: self._retry_s() if self._incomplete else None,
+                    retry_after_s=RETRY_AFTER_S,
+                    cooldown_s=lambda: min(self._last_apply_ms / 1e3, COOLDOWN_S_MAX),
+                )
+            )
+
+    def stats(self) -> PlanStats:
+        """Return the reconciliation counters and current state."""
+        plan = self.plan or NodePlan()
+        vips = (service for network in plan.networks for service in network.services)
+        return PlanStats(
+            plans=self._plans,
+            failures=self._failures,
+            broken=len(self._broken),
+            last_apply_ms=self._last_apply_ms,
+            records=len(self._publisher.published.records),
+            refused=self._publisher.refused,
+            malformed=self._watcher.reading.malformed,
+            unsigned=sum(self._watcher.reading.unsigned.values()),
+            conflicts=self._conflicts,
+            ipv4_only=sum(bool(it.ipv4_only) for it in self._listeners.ports.values()),
+            live_nodes=len(self._watcher.reading.live),
+            restricted=sum(it.policy is not None for it in plan.sandboxes),
+            sticky=sum(it.is_sticky for it in plan.ports) + sum(it.is_sticky for it in vips),
+            start_timeouts=self._start_waits.timeouts,
+            restricted_ports=sum(it.access.is_restricted for it in (self.plan or NodePlan()).ports),
+        )
+
+    def _list_host_ports(self) -> AbstractSet[Listener]:
+        return {it for it in self._driver.host_listeners() if it.socket not in self._proxy_ports}
+
+    def _on_listeners_change(self) -> None:
+        self._publish()
+        self._changed.set()
+
+    def _on_gossip_change(self) -> None:
+        self._changed.set()
+        self._on_change()
+
+    def _publish(self) -> None:
+        local = self._local
+        if local is None or all(node.id != self._node for node in local.info.nodes):
+            return
+        desired = _publication(
+            local, self._applied, self._listeners.ports, has_predecessor=self._has_predecessor
+        )
+        self._publisher.sync(desired)
+        self._watcher.listen(desired.scopes)
+
+    def _desired_state(self) -> _DesiredState | None:
+        local = self._local
+        if local is None:
+            return None
+        if local.is_leaving and not local.sandboxes:
+            return _DesiredState(NodePlan(), frozenset())
+        if not self._watcher.is_ready:
+            return None  # a plan without remote endpoints would reset open connections
+        view = planner.PlanInputs(
+            node=self._node,
+            assignment=local.assignment,
+            info=local.info,
+            sandboxes=local.sandboxes,
+            phases=local.phases,
+            reading=self._watcher.reading,
+            taken=without_reservations(self._taken.ports, local.assignment),
+            listening=self._listeners.ports,
+            has_reachable_ports=self._driver.has_reachable_ports,
+        )
+        planned = planner.plan(view, self._cache)
+        if planned is None:
+            return None
+        self._conflicts = planned.conflicts
+        if planned.yielded != self._skipped_ports:
+            self._skipped_ports = planned.yielded
+            ports = [f"{number}/{protocol}" for protocol, number in sorted(planned.yielded)]
+            logger.warning(
+                "published ports not served because host programs use them: ports=%s",
+                ports or "none",
+            )
+            self._on_yield()
+        has_secrets = secrets_of(local.info.https_served_by(self._node)) <= local.files
+        https_routes = planned.https_routes if has_secrets else None
+        if not has_secrets and (local.info.serves_ipv6 or not view.has_reachable_ports):
+            # The backends and restrictions of published ports must not wait for a manager.
+            https_routes = planned.https_routes.without_hostnames()
+        is_early = not self._watcher.is_up_to_date
+        return _DesiredState(
+            planned.plan, planned.draining, https_routes, is_early, planned.known, planned.reachable
+        )
+
+    def _decide(self, desired: _DesiredState | None) -> list[_DesiredState]:
+        now = asyncio.get_running_loop().time()
+        age_s = now - self._applied_at
+        if desired == self._applied and self._watcher.has_synced_since(self._planned_at):
+            self._planned_at = now  # the new records do not change the plan
+            self._on_change()
+        if (
+            desired is None
+            or desired == self._named
+            or (desired == self._applied and age_s < self._retry_s())
+        ):
+            return []
+        return [desired]
+
+    def _retry_s(self) -> float:
+        """Return the time in seconds after which an unchanged plan is applied again."""
+        if not self._incomplete:
+            return REAPPLY_AFTER_S
+        doublings = min(self._incomplete - 1, _DOUBLINGS_MAX)
+        return min(RETRY_AFTER_S * 2.0**doublings, REAPPLY_AFTER_S)
+
+    async def _apply(self, actions: Sequence[_DesiredState]) -> None:
+        clock = asyncio.get_running_loop().time
+        for desired in actions:
+            if desired.is_early:
+                await self._apply_names(desired.plan, is_early=True)
+                self._named = desired
+                continue
+            begun = clock()
+            # Sandboxes that the plan removes are unusable as soon as it starts to apply.
+            kept = {sandbox.id for sandbox in desired.plan.sandboxes}
+            self._sandboxes = self._sandboxes & kept
+            try:
+                outcome = await self._driver.apply(desired.plan)
+                await self._apply_names(desired.plan, is_early=False)
+                if desired.https_routes is not None:
+                    await self._configure_proxy(desired.https_routes)
+            except (DriverError, OSError) as error:
+                self._failures += 1
+                self._error = f"{_WAITING}: {error}"
+                self._on_change()
+                raise
+            self._take(outcome)
+            self._applied, self._error = desired, ""
+            self._sandboxes = frozenset(kept - outcome.broken.keys())
+            self._applied_at, self._planned_at = clock(), begun
+            self._last_apply_ms = (self._applied_at - begun) * 1e3
+            self._plans += 1
+            self._publish()
+            self._on_change()
+
+    async def _configure_proxy(self, routes: HttpsRoutes) -> None:
+        """Apply the proxy's routes, and keep its own sockets from counting as conflicts."""
+        now, (served, served_at) = asyncio.get_running_loop().time(), self._served
+        if routes == served and now - served_at < REAPPLY_AFTER_S:
+            return  # most plans change nothing that concerns the proxy
+        wanted = {port.port for port in routes.ports if port.is_listening}
+        self._served = None, now
+        self._proxy_ports |= set(map(socket_of, wanted))
+        held = await self._apply_routes(routes)
+        if held is not None:
+            self._proxy_ports = frozenset(map(socket_of, held))
+            self._served = (routes if wanted <= held else None), now
+
+    def _take(self, outcome: ApplyResult) -> None:
+        """Record the parts of a plan that failed, and log each new failure once."""
+        before = self._broken
+        self._broken = {
+            sandbox: _Broken(reason, 1 if sandbox not in before else before[sandbox].attempts + 1)
+            for sandbox, reason in outcome.broken.items()
+        }
+        for sandbox in sorted(self._broken.keys() - before.keys()):
+            reason = self._broken[sandbox].reason
+            logger.warning(
+                "failed to set up task network, retrying: task=%s error=%s", sandbox, reason
+            )
+        if outcome.leftovers and not self._incomplete:
+            logger.warning(
+                "failed to remove obsolete network resources, retrying: error=%s",
+                "; ".join(outcome.leftovers),
+            )
+        self._incomplete = 0 if outcome.is_complete else self._incomplete + 1
+        self._failures += not outcome.is_complete
+
+
+def _task_of(key: RecordKey) -> str:
+    return key.key.partition(".")[0]
+
+
+def _publication(
+    local: LocalState, applied: _DesiredState | None, ports: PortsByTask, *, has_predecessor: bool
+) -> Publication:
+    """Return the records to publish: this node's endpoints and its acknowledgments.
+
+    A previous daemon's plan is unknown, so it acknowledges no drains.
+    """
+    tasks = (local.assignment.tasks.get(task) for task in local.sandboxes)
+    attachments = (a.network for task in tasks if task is not None for a in task.attachments)
+    scopes = frozenset({INGRESS_SCOPE, *attachments})
+    records = {
+        key: value
+        for key, value in endpoint_values(local.assignment, local.phases, ports).items()
+        if key.scope in scopes
+    }
+    draining = frozenset[tuple[str, TaskId]]() if applied is None else applied.draining
+    for scope in scopes if applied is not None or has_predecessor else ():
+        tasks_out = (task for where, task in draining if where == scope)
+        records[RecordKey(scope, APPLIED_KEY)] = encode_applied(tasks_out)
+    known = frozenset[tuple[str, TaskId]]() if applied is None else applied.known
+    for scope in restricted_networks(local.assignment, local.sandboxes):
+        records[RecordKey(scope, KNOWN_KEY)] = encode_applied(t for s, t in known if s == scope)
+    return Publication(scopes, records)

@@ -1,0 +1,91 @@
+"""Decides which peers receive new connections, and which keep their open ones (pure).
+
+`traffic_status` is the only function that turns a node's liveness into a routing decision. It
+avoids a suspected node only if that node also fails this node's own probes. A malicious node
+therefore cannot divert traffic merely by reporting another node as suspect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from enum import IntEnum, auto
+
+from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
+from cluster.model.balance import Balance
+from cluster.model.ids import NodeId
+
+
+class TrafficStatus(IntEnum):
+    """How this node routes traffic to another node's tasks. Lower values are preferred."""
+
+    ACTIVE = auto()
+    AVOIDED = auto()
+    """The node may have failed. Open connections to its tasks continue.
+
+    It gets new connections only for services that have no serving replica on a healthy node.
+    """
+    DEAD = auto()
+    """The node is down. Routes to its tasks are removed, and open connections to them are reset."""
+
+
+def traffic_status(peer: NodeId, reading: DecodedRecords) -> TrafficStatus:
+    """Return whether another node's tasks are used, avoided or removed from load balancing.
+
+    During a planned restart, a node stays active without its daemon, as long as its host responds.
+    """
+    if peer not in reading.live and peer not in reading.lost:
+        return TrafficStatus.DEAD
+    if peer in reading.restarting:
+        return TrafficStatus.ACTIVE
+    if peer in reading.unresponsive or peer in reading.lost:
+        return TrafficStatus.AVOIDED
+    return TrafficStatus.ACTIVE
+
+
+def mark_avoided(endpoints: list[Endpoint], avoided: Collection[NodeId]) -> list[Endpoint]:
+    """Return the endpoints, with those on possibly failed nodes excluded from load balancing.
+
+    An endpoint is excluded by setting its `is_avoided`. That happens only if a healthy node has a
+    serving replica of the same service with the same ports.
+
+    Args:
+        endpoints: All task endpoints of one network.
+        avoided: The nodes that may have failed (`TrafficStatus.AVOIDED`).
+    """
+    if not avoided:
+        return endpoints
+    # During an update, the replicas of one service can publish different ports.
+    served = {
+        (it.record.service, it.record.ports)
+        for it in endpoints
+        if it.is_backend and it.owner not in avoided
+    }
+    return [
+        replace(it, is_avoided=True)
+        if it.is_backend and it.owner in avoided and (it.record.service, it.record.ports) in served
+        else it
+        for it in endpoints
+    ]
+
+
+def prefer_local(endpoints: list[Endpoint], own: NodeId) -> list[Endpoint]:
+    """Return the endpoints, with remote ones passed over where `Balance.LOCAL` has a local one.
+
+    Args:
+        endpoints: All task endpoints of one network.
+        own: This node's ID.
+    """
+    served = {
+        (it.record.service, it.record.ports)
+        for it in endpoints
+        if it.record.balance is Balance.LOCAL and it.owner == own and it.is_backend
+    }
+    if not served:
+        return endpoints
+    return [
+        replace(it, is_passed_over=True)
+        if it.owner != own and (it.record.service, it.record.ports) in served
+        else it
+        for it in endpoints
+    ]

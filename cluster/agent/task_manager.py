@@ -1,0 +1,580 @@
+"""Runs the tasks that the managers assign to this node.
+
+Each task has its own `TaskRunner`. Networking and gossip are shared, and handled by `plan_loop`.
+
+Invariants: tasks keep running without managers, including across a daemon restart. If the agent
+finds a running task that it has no record of, it stops that task only after a manager has sent the
+node's task list. Secrets and configs are held only in memory. After a restart, tasks that need them
+therefore wait until a manager resends them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass, field, replace
+from ipaddress import IPv4Network
+from pathlib import Path
+
+from cluster.agent.endpoints.gossip_view import DecodedRecords
+from cluster.agent.endpoints.host_probe import HostProbe
+from cluster.agent.endpoints.publisher import Gossip
+from cluster.agent.plan.access_plan import policies, with_retained_policies
+from cluster.agent.plan.https_routes import HttpsRoutes
+from cluster.agent.plan.plan_loop import ApplyNames, LocalState, PlanLoop, PlanStats
+from cluster.agent.plan.port_conflicts import ProxySocket
+from cluster.agent.plan.readiness import Serving
+from cluster.agent.state_file import StateFile, WorkerState, record_uptime, was_down_briefly
+from cluster.agent.tasks import local_restart
+from cluster.agent.tasks.container_runner import ContainerRunner, LocalContainers
+from cluster.agent.tasks.files import Contents
+from cluster.agent.tasks.guest_runner import GuestRunner
+from cluster.agent.tasks.health_monitor import HealthChecks
+from cluster.agent.tasks.local_task import LocalTask, TaskContext
+from cluster.agent.tasks.run_spec import NodeFacts
+from cluster.agent.tasks.runner import TaskRunner
+from cluster.agent.tasks.table import TaskTable, may_overlap
+from cluster.aio.task_group import TaskGroup
+from cluster.model.assignment import Assignment, ClusterInfo
+from cluster.model.health import HealthReport
+from cluster.model.ids import ClusterId, FileId, NodeId, TaskId
+from cluster.model.standalone import RESTARTING, ProcessHistory
+from cluster.model.task import (
+    NODE_RESTARTED,
+    NODE_SHUT_DOWN,
+    Task,
+    TaskState,
+    TaskStatus,
+    guest_state,
+    is_standalone,
+)
+from cluster.model.templates import with_hostname
+from cluster.runtime.base import Exec, ExecSpec, Runtime, TaskRuntimeError
+from dataplane.addressing import gateway_address, gateway_subnet
+from dataplane.dns.resolv_conf import ResolvConf
+from dataplane.driver import Driver
+from dataplane.guests import GuestStatus
+from dataplane.plan import NodePlan
+
+logger = logging.getLogger(__name__)
+
+STARTS_MAX = 8
+"""Maximum number of tasks that start concurrently."""
+CHECKS_MAX = 4
+"""Maximum number of health checks that start concurrently, to limit load on a node with many tasks.
+"""
+SAVE_AFTER_S = 1.0
+"""Minimum interval between writes of the state file, unless a task is waiting for one."""
+UNKNOWN_GRACE_S = 10.0
+"""Time between the stop signal and SIGKILL for a running task that is not assigned to this node."""
+UNKNOWN_RETRY_S = 5.0
+UNKNOWN_ATTEMPTS_MAX = 5
+
+
+@dataclass(frozen=True, slots=True)
+class TaskManagerStats:
+    """The task counts by state, and the counters since the daemon started."""
+
+    tasks: Mapping[TaskState, int]
+    adopted: int
+    """The number of tasks that were already running when the agent started."""
+    drains: int
+    drains_timed_out: int
+    plan: PlanStats
+    guests: Mapping[str, int] = field(default_factory=dict[str, int])
+    """The number of attachments, by `guest_state`."""
+    restarting: int = 0
+    """The number of standalone containers that wait for a restart by their policy."""
+
+
+class _SavedTasks:
+    """Tracks the tasks in the state file. Only those may start (see `tasks.state_machine`)."""
+
+    def __init__(self, state: WorkerState) -> None:
+        self.state = state
+        self.last_error = ""
+
+    def holds(self, task: TaskId, run: int = 0) -> bool:
+        assignment, status = self.state.assignment, self.state.statuses.get(task, TaskStatus())
+        return assignment is not None and task in assignment.tasks and run in (0, status.run)
+
+
+class TaskManager:
+    """Runs a node's assigned tasks and maintains its data plane."""
+
+    def __init__(
+        self,
+        *,
+        node_id: NodeId,
+        architecture: str,
+        runtime: Runtime,
+        driver: Driver,
+        gossip: Gossip,
+        apply_names: ApplyNames,
+        apply_routes: Callable[[HttpsRoutes, Contents], Awaitable[AbstractSet[int] | None]],
+        report: Callable[[TaskId, TaskStatus], None],
+        wait_until_committed: Callable[[TaskId], Awaitable[None]],
+        state_directory: Path,
+        boot_id: str,
+        probe_host: HostProbe,
+        now: Callable[[], float],
+        proxy_ports: AbstractSet[ProxySocket] = frozenset(),
+        on_yield: Callable[[], None] = lambda: None,
+        on_event: Callable[[Task, str, Mapping[str, str]], None] = lambda _task, _action, _more: (
+            None
+        ),
+    ) -> None:
+        """Create the task manager and load its saved state. It starts nothing before `run`.
+
+        Args:
+            node_id: This node's ID.
+            architecture: The host's architecture, as printed by `uname -m`.
+            runtime: Runs the tasks' processes.
+            driver: Applies plans to the data plane.
+            gossip: This node's gossip peer, which the caller runs.
+            apply_names: Loads a plan's names into the DNS server.
+            apply_routes: Configures the HTTPS proxy with routes and the available secrets.
+            report: Queues a task's new status for the managers. Must not block.
+            wait_until_committed: Returns once the managers have committed a task's last report.
+            state_directory: The directory for the state file, created if necessary.
+            boot_id: Identifies the host's current boot.
+            probe_host: Checks whether the host of a dead member still responds.
+            now: Returns the Unix time in seconds.
+            proxy_ports: The ports on which the previous daemon's HTTPS proxy listens.
+            on_yield: Called when the set of published ports that host programs occupy changes.
+            on_event: Called with a task, one of Docker's container events, and its attributes.
+        """
+        self._node_id = node_id
+        self._architecture = architecture
+        self._resolv_conf = ResolvConf()
+        self._runtime = runtime
+        self._report = report
+        self._directory = state_directory
+        self._file = StateFile(state_directory)
+        self._saved = self._file.load()
+        self._boot_id = boot_id
+        self._has_rebooted = self._saved.predates(boot_id)
+        self._is_shutting_down = False
+        self._tasks = TaskTable()
+        self._info = self._saved.info
+        self._received: Assignment | None = None
+        """The last assignment from a manager, without secrets and configs."""
+        self._contents: Contents = {}
+        """The secrets and configs of that assignment."""
+        self._unknown = set[str]()
+        """Tasks that exist in the runtime but have not appeared in an assignment."""
+        self._stopping_unknown = set[str]()
+        """Unknown tasks that are being stopped and may still be running."""
+        self._has_begun = False
+        """Whether the runtime's existing tasks have been listed."""
+        self._is_leaving = False
+        self._group: TaskGroup | None = None
+        self._unsaved = asyncio.Event()
+        self._awaited = asyncio.Event()
+        """Set when a task is waiting for the state file to be written."""
+        self._memory = _SavedTasks(self._saved)
+        self._emptied = asyncio.Event()
+        self._adopted = 0
+        self._drains: Counter[bool] = Counter()
+        self._plans = PlanLoop(
+            node_id,
+            driver=driver,
+            gossip=gossip,
+            apply_names=apply_names,
+            apply_routes=lambda edges: apply_routes(edges, self._contents),
+            on_change=self._wake,
+            remembered=self._saved.gossip_view,
+            probe_host=probe_host,
+            has_predecessor=self._saved.assignment is not None,
+            proxy_ports=proxy_ports,
+            on_yield=on_yield,
+        )
+        self._context = TaskContext(
+            runtime=runtime,
+            network=self._plans,
+            memory=self._memory,
+            contents=lambda: self._contents,
+            declared_ports=self._tasks.declared_ports,
+            stop_delay_s=self._tasks.stop_delay_s,
+            open_ports=self._plans.open_ports,
+            may_overlap=self._may_overlap,
+            may_restart=lambda task: local_restart.is_allowed(task, self._tasks.service_of(task)),
+            is_superseded=lambda task: local_restart.is_superseded(task, self.reading().endpoints),
+            is_shutdown_near=self._is_shutdown_near,
+            is_shutting_down=lambda: self._is_shutting_down,
+            was_down_briefly=was_down_briefly(state_directory, now()),
+            wait_until_committed=wait_until_committed,
+            starts=asyncio.Semaphore(STARTS_MAX),
+            health=HealthChecks(asyncio.Semaphore(CHECKS_MAX), now),
+            node=self._node_facts,
+            now=now,
+            changed=self._changed,
+            emit=on_event,
+            drained=self._count_drain,
+            spawn=self._spawn,
+        )
+        self.containers = LocalContainers(self._tasks, self._context)
+
+    def saved_tasks(self) -> list[Task]:
+        """Return the tasks in the state file, each with its saved status."""
+        tasks = (self._saved.assignment or Assignment()).tasks.values()
+        return [replace(it, status=self._saved.statuses.get(it.id, it.status)) for it in tasks]
+
+    async def run(self) -> None:
+        """Run the tasks until canceled. Call it only once.
+
+        Tasks and their connections keep running after it returns.
+        """
+        try:
+            async with TaskGroup() as group:
+                self._group = group
+                self._unknown.update(await self._runtime.adopt())
+                self._has_begun = True
+                if self._saved.assignment is not None:
+                    self._take(self._saved.assignment)
+                if self._received is not None:
+                    self._take(self._received)
+                group.create_task(self._plans.run())
+                group.create_task(self._save_changes())
+                group.create_task(record_uptime(self._directory, self._context.now))
+        finally:
+            self._group = None
+            if (state := self._unsaved_state()) is not None:
+                try:
+                    self._file.save(state)
+                except OSError as error:
+                    logger.warning("failed to save worker state: error=%s", error)
+
+    def set_assignment(self, assignment: Assignment) -> None:
+        """Apply a complete assignment from a manager. May be called before `run`.
+
+        The assignment is ignored while the node is leaving the cluster.
+        """
+        if self._is_leaving:
+            return
+        self._contents = assignment.files
+        assignment = with_retained_policies(assignment, self._received or self._saved.assignment)
+        self._received = assignment = replace(assignment, files={})
+        if self._group is not None and self._has_begun:
+            self._take(assignment)
+
+    def set_cluster_info(self, info: ClusterInfo) -> None:
+        """Apply the cluster's node list, keys and settings. May be called before `run`."""
+        self._info = info
+        self._update()
+        self._wake()
+
+    async def leave(self) -> None:
+        """Stop and remove all tasks, tear down the data plane, and wait until that is done.
+
+        `run` must be running, and keeps running afterwards.
+        """
+        self.set_assignment(Assignment())
+        self._is_leaving = True
+        self._update()
+        await self._emptied.wait()
+
+    def shut_down(self) -> None:
+        """Begin to drain and stop all tasks, and start no more. This needs no manager."""
+        self._is_shutting_down = True
+        for runner in self._tasks.runners.values():
+            runner.local.interruption = runner.local.interruption or NODE_SHUT_DOWN
+        self._awaited.set()
+        self._wake()
+
+    def cancel_shutdown(self) -> None:
+        """Allow tasks to start again after `shut_down`. Tasks already stopping still stop."""
+        self._is_shutting_down = False
+        for local in (runner.local for runner in self._tasks.runners.values()):
+            if not local.is_started and not local.is_adopting:
+                local.interruption = ""
+        self._wake()
+
+    @property
+    def has_processes(self) -> bool:
+        """Whether any task may still be running, or is being started."""
+        tasks = (runner.local for runner in self._tasks.runners.values())
+        return not self._has_begun or any(it.may_have_process for it in tasks)
+
+    @property
+    def has_last_replica(self) -> bool:
+        """Whether this node has the only serving replica of a service that could run elsewhere."""
+        endpoints = (it for scope in self.reading().endpoints.values() for it in scope)
+        served = {it.record.service for it in endpoints if it.is_backend}
+        return not served.issuperset(self._tasks.movable_services())
+
+    def statuses(self) -> dict[TaskId, TaskStatus]:
+        """Return the current status of every task on this node."""
+        return self._tasks.statuses()
+
+    def health(self, task_id: TaskId) -> HealthReport:
+        """Return a local task's health status and its most recent health check results."""
+        runner = self._tasks.runners.get(task_id)
+        return HealthReport() if runner is None else runner.local.health
+
+    async def execute(self, task_id: TaskId, spec: ExecSpec) -> Exec:
+        """Start an exec process in a task on this node.
+
+        Raises:
+            TaskRuntimeError: If the task is not on this node, or the process cannot be started.
+        """
+        runner = self._tasks.runners.get(task_id)
+        if runner is None:
+            raise TaskRuntimeError(f"task {task_id} is not on this node")
+        return await runner.execute(spec)
+
+    def tunnel_key(self, task_id: str) -> bytes:
+        """Return a WireGuard attachment's private key, or empty bytes until a manager sends it."""
+        content = self._contents.get(FileId(task_id))
+        return b"" if content is None else content.data
+
+    async def guest_status(self, task: Task) -> GuestStatus | None:
+        """Return the state of a guest, or None until the attachment's settings are in effect."""
+        return await self._plans.guest_status(task)
+
+    def assignment(self) -> Assignment:
+        """Return this node's assignment, with each task's latest status and expanded hostname."""
+        assignment = self._tasks.assignment or Assignment()
+        statuses = self._tasks.statuses()
+        node = self._node_facts()
+        tasks = {
+            t: replace(with_hostname(task, node.hostname, node.architecture), status=statuses[t])
+            for t, task in assignment.tasks.items()
+        }
+        return replace(assignment, tasks=tasks)
+
+    @property
+    def subnet(self) -> IPv4Network | None:
+        """The subnet in which this node's tasks get addresses for egress and published ports.
+
+        None if no manager has sent it yet.
+        """
+        nodes = () if self._info is None else self._info.nodes
+        own = next((node for node in nodes if node.id == self._node_id), None)
+        if self._info is None or own is None:
+            return None
+        return gateway_subnet(own.index, IPv4Network(self._info.gateway_pool))
+
+    @property
+    def has_published(self) -> bool:
+        """Whether this node has announced its tasks to the other nodes through gossip.
+
+        This includes the tasks that were already running when the daemon started.
+        """
+        return self._plans.has_published
+
+    def plan(self) -> NodePlan | None:
+        """Return the most recently applied data plane plan, or None if there is none yet."""
+        return self._plans.plan
+
+    def sandbox(self, task: TaskId) -> Path | None:
+        """Return the path of a task's network namespace, or None if it is not ready."""
+        return self._plans.sandbox(task)
+
+    def has_networks(self, task: Task) -> bool:
+        """Return whether a task's interfaces match its networks, and are ready for traffic."""
+        return self._plans.has_networks(task)
+
+    def serving(self) -> Serving | None:
+        """Return the traffic that the applied plan serves, or None if there is no plan yet."""
+        return self._plans.serving
+
+    def reading(self) -> DecodedRecords:
+        """Return the other nodes' verified gossip records."""
+        return self._plans.reading
+
+    def stats(self) -> TaskManagerStats:
+        """Return the task counts by state, and the drain and data plane counters."""
+        guests = (it.local for it in self._tasks.runners.values() if it.local.task.guest)
+        return TaskManagerStats(
+            tasks=Counter(status.state for status in self._tasks.statuses().values()),
+            adopted=self._adopted,
+            drains=self._drains.total(),
+            drains_timed_out=self._drains[False],
+            plan=self._plans.stats(),
+            guests=Counter(guest_state(replace(it.task, status=it.status)) for it in guests),
+            restarting=sum(it.message == RESTARTING for it in self._tasks.statuses().values()),
+        )
+
+    def _take(self, assignment: Assignment) -> None:
+        """Reconcile the local tasks with `assignment`."""
+        for task in self._tasks.take(assignment):
+            self._begin(task)
+        if any(not self._memory.holds(task) for task in assignment.tasks):
+            self._awaited.set()
+        if policies(assignment) != policies(self._saved.assignment):
+            self._awaited.set()  # a daemon that restarts without a manager applies the saved ones
+        for task_id, status in self._tasks.ahead_of(assignment).items():
+            self._report(task_id, status)
+        if self._received is not None:
+            for unknown in sorted(self._unknown):
+                self._spawn(self._remove_unknown(unknown))
+            self._stopping_unknown |= self._unknown
+            self._unknown.clear()
+        self._wake()
+        self._update()
+
+    def _begin(self, task: Task) -> None:
+        saved = self._saved.statuses.get(task.id, task.status)
+        status = max(saved, task.status, key=lambda s: (s.state, s.restarts))
+        if saved.run != task.status.run:
+            status = saved  # the runner begins the new run
+        local = LocalTask(
+            task, status, history=self._saved.histories.get(task.id, ProcessHistory())
+        )
+        local.is_adopting = task.id in self._unknown or status.state is TaskState.RUNNING
+        local.interruption = self._interruption(local)
+        self._unknown.discard(task.id)
+        kind = ContainerRunner if is_standalone(task) else TaskRunner
+        runner = (kind if task.guest is None else GuestRunner)(self._context, local)
+        self._tasks.runners[task.id] = runner
+        self._spawn(self._run(runner))
+
+    def _is_shutdown_near(self) -> bool:
+        nodes = () if self._info is None else self._info.nodes
+        is_announced = any(it.id == self._node_id and it.is_shutting_down for it in nodes)
+        return is_announced or self._is_shutting_down
+
+    def _interruption(self, local: LocalTask) -> str:
+        if local.is_adopting:
+            if saved := self._saved.interruptions.get(local.task.id):
+                return saved
+            if self._has_rebooted and not self._runtime.pid(local.task.id):
+                return NODE_RESTARTED
+        return NODE_SHUT_DOWN if self._is_shutting_down else ""
+
+    async def _run(self, runner: TaskRunner | GuestRunner) -> None:
+        local = runner.local
+        if local.is_adopting:
+            await runner.adopt()
+            self._adopted += local.has_process
+            self._update()
+        await runner.run()
+        self._tasks.forget(local.task.id)
+        self._update()
+
+    async def _remove_unknown(self, task_id: str) -> None:
+        logger.warning("removing task that is not assigned to this node: task=%s", task_id)
+        for _ in range(UNKNOWN_ATTEMPTS_MAX):
+            try:
+                await self._runtime.stop(task_id, signal="SIGTERM", grace_s=UNKNOWN_GRACE_S)
+                self._stopping_unknown.discard(task_id)
+                self._wake()
+                await self._runtime.remove(task_id)
+            except Exception:
+                logger.exception("failed to remove unassigned task, retrying: task=%s", task_id)
+                await asyncio.sleep(UNKNOWN_RETRY_S)
+            else:
+                return
+
+    def _may_overlap(self, task: Task) -> bool:
+        others = (runner.local for runner in self._tasks.runners.values())
+        is_uncertain = self._received is None or bool(self._stopping_unknown)
+        return may_overlap(task, others, is_uncertain=is_uncertain)
+
+    def _changed(self, task_id: TaskId) -> None:
+        if task_id not in self._tasks.runners:
+            return  # removed while a background coroutine was still watching it
+        status = self._tasks.to_report(task_id)
+        if status is not None:
+            self._report(task_id, status)
+            if status.run and not self._memory.holds(task_id, status.run):
+                self._awaited.set()
+        if self._tasks.runners[task_id].local.exit is not None:
+            for runner in self._tasks.runners.values():  # see `_may_overlap`
+                if runner.local.status.state is TaskState.STARTING and not runner.local.is_started:
+                    runner.wake()
+        self._update()
+
+    def _node_facts(self) -> NodeFacts:
+        info = self._info or ClusterInfo(ClusterId(""))
+        own = next((node for node in info.nodes if node.id == self._node_id), None)
+        if own is None:
+            return NodeFacts()
+        return NodeFacts(
+            hostname=own.hostname,
+            architecture=self._architecture,
+            gateway=str(gateway_address(own.index, IPv4Network(info.gateway_pool))),
+            resolvers=tuple(address for address, _ in self._resolv_conf.read()),
+        )
+
+    def _count_drain(self, in_time: bool) -> None:
+        self._drains[in_time] += 1
+
+    def _spawn(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
+        if self._group is None:
+            raise RuntimeError("the task manager is not running")
+        return self._group.create_task(coroutine)
+
+    def _update(self) -> None:
+        """Pass the local state to the plan loop, once all tasks are adopted."""
+        self._unsaved.set()
+        self._check_emptied()
+        assignment = self._tasks.assignment
+        if assignment is None or self._info is None or self._tasks.is_adopting:
+            return
+        self._plans.update(
+            LocalState(
+                assignment,
+                self._info,
+                self._tasks.sandboxes(),
+                self._tasks.phases(),
+                frozenset(self._contents),
+                self._is_leaving,
+            )
+        )
+
+    def _wake(self) -> None:
+        """Make every task runner reevaluate its next step."""
+        self._unsaved.set()
+        self._check_emptied()
+        for runner in self._tasks.runners.values():
+            runner.wake()
+
+    def _check_emptied(self) -> None:
+        has_plan = self._info is not None and self._plans.plan != NodePlan()
+        if self._is_leaving and not self._tasks.runners and not has_plan:
+            self._emptied.set()
+
+    async def _save_changes(self) -> None:
+        while True:
+            await self._unsaved.wait()
+            self._unsaved.clear()
+            self._awaited.clear()
+            if (state := self._unsaved_state()) is not None:
+                await self._save(state)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(SAVE_AFTER_S):
+                    await self._awaited.wait()
+
+    async def _save(self, state: WorkerState) -> None:
+        try:
+            await asyncio.to_thread(self._file.save, state)
+        except OSError as error:
+            if str(error) != self._memory.last_error:  # a full disk repeats the error every second
+                logger.warning("failed to save worker state, retrying: error=%s", error)
+            self._memory.last_error = str(error)
+            self._wake()
+        else:
+            self._saved, self._memory.state, self._memory.last_error = state, state, ""
+            for runner in self._tasks.runners.values():
+                runner.wake()
+
+    def _unsaved_state(self) -> WorkerState | None:
+        """Return the state to save, or None if the file is up to date."""
+        if not self._has_begun:
+            return None
+        state = WorkerState(
+            self._received or self._saved.assignment,
+            self._info,
+            self._tasks.statuses(),
+            self._plans.gossip_view,
+            boot_id=self._boot_id,
+            interruptions=self._tasks.interruptions(),
+            histories=self._tasks.histories(),
+        )
+        return None if state == self._saved else state

@@ -1,0 +1,116 @@
+"""The balancing methods `local` and `client-ip`, from endpoint records to backends."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from ipaddress import IPv4Address
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
+from cluster.agent.plan.planner import PlanInputs, PlanResult, plan
+from cluster.allocation.records import INGRESS_SCOPE, PUBLISHED_BY_HOSTNAME, Phase, RecordPort
+from cluster.model.assignment import HttpsInfo
+from cluster.model.balance import Balance, check_balance_label
+from cluster.model.errors import InvalidArgumentError
+from cluster.model.labels import BALANCE_LABEL
+from cluster.model.service import EndpointMode, ServiceSpec, TaskSpec
+from dataplane.affinity import BUCKETS, bucket_of, bucket_table
+from dataplane.ingress.messages import Command, ProxyRequest, decode_request, encode_request
+from dataplane.ingress.routes import ProxyRoute
+from dataplane.ingress.table import Target
+from dataplane.plan import Protocol, PublishedPort, VirtualService
+from dataplane.state import desired_state
+from tests.unit.agent import objects
+from tests.unit.agent.objects import NET, WEB, A, B, ingress_record, record, task
+
+BACKENDS = st.lists(st.ip_addresses(v=4), min_size=2, max_size=6, unique=True).map(tuple)
+
+
+def planned(balance: Balance, phase: Phase = Phase.SERVING, local: int = 1) -> PlanResult:
+    """Return the plan of a rootless node, for a service that also has two replicas elsewhere."""
+    web = objects.service(EndpointMode.VIP, objects.published())
+    tasks = [task(10 + number) for number in range(local)]
+    assigned = objects.assignment(*tasks, services=(replace(web, https_port=80, balance=balance),))
+    ports = (
+        RecordPort(Protocol.TCP, PUBLISHED_BY_HOSTNAME, 80),
+        RecordPort(Protocol.TCP, 8080, 80),
+    )
+    records = {
+        NET: [record(number) for number in (2, 3)],
+        INGRESS_SCOPE: [replace(ingress_record(B, number), ports=ports) for number in (2, 3)],
+    }
+    endpoints = {
+        scope: tuple(Endpoint(B, replace(it, balance=balance)) for it in found)
+        for scope, found in records.items()
+    }
+    info = replace(objects.info(), https=(HttpsInfo(WEB, ("web.example",), "bytes", None),))
+    phases, reading = dict.fromkeys(assigned.tasks, phase), DecodedRecords({B: ""}, endpoints)
+    result = plan(PlanInputs(A, assigned, info, phases, phases, reading, has_reachable_ports=False))
+    assert result is not None
+    return result
+
+
+def routes(result: PlanResult) -> list[ProxyRoute]:
+    """Return the routes of the hostname and the published port, as the proxy receives them."""
+    request = decode_request(encode_request(ProxyRequest(Command.APPLY, result.https_routes.ports)))
+    return [route for port in request.ports for route in port.routes if route.name]
+
+
+@pytest.mark.parametrize(
+    ("balance", "phase", "backends"),
+    [
+        (Balance.ROUND_ROBIN, Phase.SERVING, 3),
+        (Balance.CLIENT_IP, Phase.SERVING, 3),
+        (Balance.LOCAL, Phase.SERVING, 1),
+        (Balance.LOCAL, Phase.STARTING, 2),
+        (Balance.LOCAL, Phase.DRAINING, 2),
+    ],
+)
+def test_method_applies_to_every_path(balance: Balance, phase: Phase, backends: int) -> None:
+    result = planned(balance, phase)
+    (network,) = result.plan.networks
+    balancers: list[VirtualService | PublishedPort | ProxyRoute] = [
+        *network.services,
+        *result.plan.ports,
+        *routes(result),
+    ]
+    found = [(len(it.backends), it.is_sticky) for it in balancers]
+    assert found == [(backends, balance is Balance.CLIENT_IP)] * 4
+    names = {name.name: name.addresses for name in network.names}
+    assert len(names["tasks.web"]) == 2 + (phase is Phase.SERVING)
+
+
+def test_each_task_uses_one_backend_of_a_sticky_vip() -> None:
+    state = desired_state(planned(Balance.CLIENT_IP, Phase.STARTING, local=20).plan)
+    chosen = {it.backends for box in state.sandboxes.values() for it in box.services or ()}
+    assert chosen == {(record(2).address,), (record(3).address,)}
+
+
+@given(st.ip_addresses())
+def test_proxy_prefers_the_same_replica_as_the_kernel(client: IPv4Address) -> None:
+    result = planned(Balance.CLIENT_IP)
+    backends = tuple(it.address for it in result.plan.ports[0].backends)
+    for target in map(Target, routes(result)):
+        first, second, _ = target.candidates(0.0, str(client))
+        assert first.address == backends[bucket_table(backends)[bucket_of(client)]]
+        target.eject(first, 0.0)
+        assert target.candidates(0.0, str(client))[0] == second
+
+
+@given(BACKENDS)
+def test_removing_a_backend_moves_only_its_own_buckets(backends: tuple[IPv4Address, ...]) -> None:
+    before, after = bucket_table(backends), bucket_table(backends[:-1])
+    assert all(old in (new, len(backends) - 1) for old, new in zip(before, after, strict=True))
+    assert max(Counter(before).values()) < 2 * BUCKETS / len(backends)
+
+
+@pytest.mark.parametrize("value", ["random", "", "local"])
+def test_label_is_rejected_if_unknown_or_without_effect(value: str) -> None:
+    with pytest.raises(InvalidArgumentError, match=BALANCE_LABEL):
+        check_balance_label(
+            ServiceSpec("web", TaskSpec("image"), {BALANCE_LABEL: value}), has_overlay=False
+        )

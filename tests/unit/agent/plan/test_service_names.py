@@ -1,0 +1,133 @@
+"""Names and VIPs of services without serving tasks, and the answers that starting tasks get."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from ipaddress import IPv4Address
+from random import Random
+
+import pytest
+
+from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
+from cluster.agent.endpoints.start_gate import DELAY_S_MAX, QUIET_S, StackStart
+from cluster.agent.plan.planner import PlanInputs, plan
+from cluster.allocation.records import EndpointRecord, Phase
+from cluster.model.assignment import Assignment, DirectoryEntry
+from cluster.model.ids import ServiceId
+from cluster.model.labels import STACK_LABEL
+from cluster.model.meta import Meta
+from cluster.model.task import Task
+from dataplane.dns.codec import Rcode, Type
+from dataplane.dns.names import names_of
+from dataplane.dns.sidecar.messages import decode_names, encode_names
+from dataplane.dns.zone import Forward, Reply, Zone
+from dataplane.plan import NodePlan, VirtualService
+from tests.unit.agent.objects import NET, VIP, WEB, A, B, assignment, info, record, task
+from tests.unit.agent.plan.test_name_precedence import container, resolve
+from tests.unit.dataplane.dns.test_zone import question
+
+DB_VIP = IPv4Address("10.0.1.3")
+DB = DirectoryEntry("DB", str(DB_VIP), ("store",), ("db-1",), allocation=5000)
+CLIENT = task(1, networks=("net1", "net2"))
+STACK_TASK = replace(task(1), service_labels={STACK_LABEL: "shop"})
+
+
+def planned(
+    *records: EndpointRecord, entry: DirectoryEntry = DB, phase: Phase | None = Phase.SERVING
+) -> NodePlan:
+    """Return the plan of a node that runs `CLIENT`, a task of `web`, in `phase`."""
+    endpoints = tuple(Endpoint(B, it) for it in records)
+    view = PlanInputs(
+        node=A,
+        assignment=replace(
+            assignment(CLIENT, networks=2), directory={NET: {ServiceId("db"): entry}}
+        ),
+        info=info(),
+        sandboxes={CLIENT.id},
+        phases={} if phase is None else {CLIENT.id: phase},
+        reading=DecodedRecords(live={B: ""}, endpoints={"net1": endpoints, "net2": endpoints}),
+    )
+    result = plan(view)
+    assert result
+    return result.plan
+
+
+def zone(node: NodePlan) -> Zone:
+    return decode_names(encode_names(names_of(node, {}), {}), {}).zone(CLIENT.id)
+
+
+def test_service_without_tasks_has_its_names_and_a_vip_without_backends() -> None:
+    node = planned()
+    assert VirtualService(DB_VIP, ()) in node.networks[0].services
+    for name in ("db", "store", "db.my-net1"):
+        assert resolve(zone(node), name) == {DB_VIP}
+    assert resolve(zone(node), DB_VIP.reverse_pointer, Type.PTR) == {"DB.my-net1"}
+    assert zone(node).answer(question("other", Type.A), Random(0)) == Forward()
+
+
+@pytest.mark.parametrize("name", ["db", "store", "tasks.db", "tasks.store.my-net1", "db-1"])
+def test_name_without_addresses_is_neither_forwarded_nor_taken_by_a_container(name: str) -> None:
+    for records in ([], [container(name, 1)], [container(name, 2)]):
+        names = zone(planned(*records, entry=replace(DB, vip="")))
+        for kind in (Type.A, Type.PTR):
+            assert names.answer(question(name, kind), Random(0)) == Reply(Rcode.NOERROR)
+
+
+def test_shared_alias_omits_the_service_without_tasks() -> None:
+    other = replace(record(2), aliases=("store",))
+    assert resolve(zone(planned(other)), "store") == {IPv4Address(VIP)}
+    elsewhere = replace(other, address=IPv4Address("10.0.2.12"))
+    assert resolve(zone(planned(elsewhere)), "tasks.store") == {elsewhere.address}
+
+
+@pytest.mark.parametrize("allocation", [4000, 6000], ids=["replayed record", "outdated directory"])
+def test_later_allocation_wins_between_a_record_and_the_directory(allocation: int) -> None:
+    is_later = allocation > DB.allocation
+    rival = replace(record(2), service=ServiceId("rival"), service_name="db", vip=DB_VIP)
+    node = planned(replace(rival, service_allocation=allocation))
+    backends = {it.vip: set(it.backends) for it in node.networks[0].services}
+    assert backends[DB_VIP] == ({rival.address} if is_later else set())
+    assert resolve(zone(node), "tasks.db") == backends[DB_VIP]
+    node = planned(replace(record(2), address=DB_VIP, allocation=allocation))
+    assert resolve(zone(node), "db") == (set() if is_later else {DB_VIP})
+
+
+@pytest.mark.parametrize("phase", [None, Phase.STARTING])
+def test_starting_task_resolves_itself_and_its_starting_peers(phase: Phase | None) -> None:
+    node = planned(record(2), record(3, Phase.STARTING), record(4, Phase.DRAINING), phase=phase)
+    assert resolve(zone(node), "tasks.web") == {record(n).address for n in (1, 2, 3)}
+    assert resolve(zone(node), "web") == {IPv4Address(VIP)}
+    assert node.networks[0].services[0].backends == (record(2).address,)
+    name = f"{record(3).task_name}.my-net1"
+    assert resolve(zone(node), "13.1.0.10.in-addr.arpa", Type.PTR) == {name}
+    assert resolve(zone(node), name) == {record(3).address}
+
+
+def test_other_clients_do_not_get_starting_tasks_while_one_serves() -> None:
+    records = (record(2), record(3, Phase.STARTING))
+    assert resolve(zone(planned(*records)), "tasks.web") == {record(n).address for n in (1, 2)}
+    others = (replace(it, service=ServiceId("app"), service_name="app", vip=None) for it in records)
+    assert resolve(zone(planned(*others, phase=Phase.STARTING)), "tasks.app") == {record(2).address}
+
+
+def deploying(first: Task, other_services: int) -> Assignment:
+    services = [WEB, *(ServiceId(str(n)) for n in range(other_services))]
+    directory = {NET: {service: DirectoryEntry(service) for service in services}}
+    return Assignment(tasks={first.id: first}, directory=directory)
+
+
+@pytest.mark.parametrize(
+    ("services", "ends_at"), [(1, QUIET_S), (4, 3 + QUIET_S), (30, DELAY_S_MAX)]
+)
+def test_first_task_of_a_stack_waits_while_services_appear(services: int, ends_at: float) -> None:
+    delays = StackStart()
+    for now in range(30):
+        delays.update(deploying(STACK_TASK, min(now, services - 1)), now)
+        assert delays.is_delayed(STACK_TASK.id, now) == (now < ends_at)
+
+
+def test_later_tasks_and_tasks_outside_stacks_are_not_delayed() -> None:
+    for other in (task(1), replace(STACK_TASK, meta=Meta(created_at=10.0))):
+        delays = StackStart()
+        delays.update(deploying(other, 1), 0.0)
+        assert not delays.is_delayed(other.id, 0.0)

@@ -1,0 +1,84 @@
+"""New connections avoid suspected nodes; open connections keep their routes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from cluster.agent.endpoints.gossip_view import DecodedRecords
+from cluster.agent.plan.planner import PlanInputs, plan
+from cluster.agent.plan.traffic import TrafficStatus, traffic_status
+from cluster.allocation.records import Phase
+from cluster.model.ids import NodeId
+from cluster.model.service import EndpointMode
+from tests.unit.agent.objects import B, C, endpoint
+from tests.unit.agent.plan.test_planner import ONE, losing, names, overlay, planned, view
+
+ONLY_B = frozenset({B})
+OWN, ON_B, ON_C = "10.0.1.11", "10.0.1.12", "10.0.1.13"
+
+
+def suspecting(seen: PlanInputs, *nodes: NodeId) -> PlanInputs:
+    return replace(seen, reading=replace(seen.reading, unresponsive=frozenset(nodes)))
+
+
+def backends(seen: PlanInputs) -> list[str]:
+    return [str(address) for address in overlay(seen).services[0].backends]
+
+
+@pytest.mark.parametrize(
+    ("reading", "status"),
+    [
+        (DecodedRecords(live={B: ""}), TrafficStatus.ACTIVE),
+        (DecodedRecords(live={B: ""}, unresponsive=ONLY_B), TrafficStatus.AVOIDED),
+        (DecodedRecords(lost={B: ""}), TrafficStatus.AVOIDED),
+        (DecodedRecords(), TrafficStatus.DEAD),
+        (
+            DecodedRecords(live={B: ""}, unresponsive=ONLY_B, restarting=ONLY_B),
+            TrafficStatus.ACTIVE,
+        ),
+        (DecodedRecords(lost={B: ""}, restarting=ONLY_B), TrafficStatus.ACTIVE),
+        (DecodedRecords(restarting=ONLY_B), TrafficStatus.DEAD),
+    ],
+)
+def test_traffic_status(reading: DecodedRecords, status: TrafficStatus) -> None:
+    assert traffic_status(B, reading) is status
+
+
+def test_vip_and_published_port_avoid_a_suspected_node() -> None:
+    seen = suspecting(view(endpoint(B, 2), endpoint(C, 3)), B)
+    assert backends(seen) == [OWN, ON_C]
+    assert [backend.node_index for backend in planned(seen).ports[0].backends] == [1]
+    assert set(map(str, planned(seen).avoided)) == {ON_B, "100.64.2.12"}
+
+
+def test_suspicion_keeps_routes_and_task_names_and_confirms_no_drain() -> None:
+    healthy = view(endpoint(B, 2), endpoint(C, 3))
+    seen = suspecting(healthy, B)
+    assert replace(overlay(seen), services=()) == replace(overlay(healthy), services=())
+    assert planned(seen).peers == planned(healthy).peers
+    result = plan(seen)
+    assert result is not None
+    assert not result.draining
+
+
+def test_suspected_replicas_are_used_when_no_other_serves() -> None:
+    healthy = replace(view(endpoint(B, 2), endpoint(C, 3)), phases={ONE.id: Phase.DRAINING})
+    assert planned(suspecting(healthy, B, C)) == planned(healthy)
+
+
+def test_dnsrr_name_omits_a_suspected_replica_but_tasks_name_keeps_it() -> None:
+    replicas = (
+        replace(it, record=replace(it.record, mode=EndpointMode.DNSRR, vip=None, aliases=("rr",)))
+        for it in (endpoint(B, 2), endpoint(C, 3))
+    )
+    resolved = names(suspecting(view(*replicas), B))
+    assert resolved["rr"] == [ON_C]
+    assert resolved["tasks.rr"] == [ON_B, ON_C]
+
+
+def test_planned_restart_keeps_traffic_after_the_daemon_is_declared_dead() -> None:
+    seen = losing(endpoint(C, 3), lost={B: "192.0.2.2"}, words=(endpoint(B, 2),))
+    seen = replace(seen, reading=replace(seen.reading, restarting=ONLY_B))
+    assert overlay(seen) == overlay(view(endpoint(B, 2), endpoint(C, 3), live={B: "", C: ""}))
