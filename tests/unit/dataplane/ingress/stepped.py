@@ -38,10 +38,10 @@ class SteppedProxy:
         self.now += self.tick_s
         return self.now
 
-    def serve(self, mode: ProtocolMode) -> None:
+    def serve(self, mode: ProtocolMode, *others: ProxyBackend) -> None:
         port = self._listener.getsockname()[1]
         backend = ProxyBackend(IPv4Address(LOOPBACK), self._replica.getsockname()[1])
-        route = ProxyRoute("app.test", (backend,), mode, APP.digest)
+        route = ProxyRoute("app.test", tuple(sorted((backend, *others))), mode, APP.digest)
         self.proxy.apply([ProxyPort(port, (route,))], [APP], {port: self._listener.dup()})
 
     def until(self, operation: Callable[[], _T]) -> _T:

@@ -12,6 +12,7 @@ from ipaddress import IPv4Address
 import pytest
 
 from dataplane.ingress.routes import UDP, ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
+from dataplane.ingress.table import EJECTED_S
 from tests.unit.dataplane.ingress.site import LOOPBACK
 from tests.unit.dataplane.ingress.stepped import SteppedProxy
 
@@ -175,3 +176,16 @@ def test_udp_flow_survives_flood_from_another_address(rig: SteppedProxy) -> None
         flow_of(bound(ATTACKER))
     assert flow_of(honest) == before
     assert rig.failures("too_many")
+
+
+def test_failing_replica_is_skipped(rig: SteppedProxy) -> None:
+    rig.serve(ProtocolMode.BYTES, ProxyBackend(IPv4Address(LOOPBACK), 1))
+    for rounds in (1, 2):
+        for _ in range(10):
+            client, server = rig.connect()
+            rig.transfer(client, server, b"request")
+            rig.transfer(server, client, b"response")
+        assert [dict(it.failures) for it in rig.proxy.stats() if it.failures] == [
+            {"passed_over": rounds}
+        ]
+        rig.advance(EJECTED_S)

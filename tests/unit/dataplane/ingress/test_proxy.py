@@ -134,14 +134,6 @@ def _serial(client: Streams) -> object:
     return client[1].get_extra_info("peercert")["serialNumber"]
 
 
-async def test_failing_replica_is_skipped(site: Site) -> None:
-    async with replica(answering("one")) as one, replica(answering("two")) as two:
-        site.apply(web(one, two, CLOSED_PORT), credentials=(APP,))
-        bodies = [await ask(await site.connect()) for _ in range(20)]
-    assert len(bodies) == 20
-    assert site.failures("app.test") == {"passed_over": 1}
-
-
 async def test_client_gets_503_or_reset_without_replica(site: Site) -> None:
     site.apply(
         web(CLOSED_PORT),
