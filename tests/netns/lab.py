@@ -12,14 +12,15 @@ import asyncio
 import collections
 import contextlib
 import fcntl
+import multiprocessing
 import os
 import socket
 import struct
-import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
+from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import cast
+from typing import Literal, cast
 
 import msgspec
 
@@ -28,6 +29,7 @@ from dataplane.kernel import netns
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import Channel
 from dataplane.plan import NodePlan
+from tests.netns.node import run_node
 from tests.netns.wire import NodeReply, encode_plan
 from tests.netns.world import CLIENT, TCP_PORT, UDP_PORT, Replica, World, underlay
 
@@ -45,31 +47,34 @@ class Node:
     namespace: Path
     directory: Path
     options: tuple[str, ...] = ()
-    process: asyncio.subprocess.Process | None = None
     operations: int = 0
     tunnel_key: bytes = b""
+    _start_method: Literal["forkserver", "spawn"] = "forkserver"
+    _running: tuple[BaseProcess, asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
     async def start(self) -> None:
-        self.process = await asyncio.create_subprocess_exec(
-            sys.executable,
-            "-m",
-            "tests.netns.node",
-            str(self.namespace),
-            str(self.directory),
-            *self.options,
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
-        )
-        self.operations = 0
+        """Start the driver process.
+
+        The first one is forked from a server that has already imported the driver, which is much
+        faster. A restart uses a new interpreter, so that sets have another order, as in production.
+        """
+        context = multiprocessing.get_context(self._start_method)
+        context.set_forkserver_preload([run_node.__module__])
+        ours, theirs = socket.socketpair()
+        with theirs:
+            process = context.Process(
+                target=run_node, args=(theirs, self.namespace, self.directory, self.options)
+            )
+            process.start()
+        self._running = process, *await asyncio.open_unix_connection(sock=ours)
+        self._start_method, self.operations = "spawn", 0
 
     async def request(self, line: bytes) -> NodeReply:
-        process = self.process
-        assert process is not None
-        assert process.stdin is not None
-        assert process.stdout is not None
-        process.stdin.write(line)
-        await process.stdin.drain()
-        answer = msgspec.json.decode(await process.stdout.readline(), type=NodeReply)
+        assert self._running is not None
+        _, reader, writer = self._running
+        writer.write(line)
+        await writer.drain()
+        answer = msgspec.json.decode(await reader.readline(), type=NodeReply)
         assert not answer.error, answer.error
         return answer
 
@@ -84,11 +89,15 @@ class Node:
 
     async def kill(self) -> None:
         """Kill the driver process with SIGKILL, so that it cannot clean up."""
-        process, self.process = self.process, None
-        if process is not None:
-            if process.returncode is None:
-                process.kill()
-            await process.wait()
+        running, self._running = self._running, None
+        if running is not None:
+            process, _, writer = running
+            process.kill()
+            await asyncio.to_thread(process.join)
+            process.close()
+            writer.close()
+            with contextlib.suppress(ConnectionError):
+                await writer.wait_closed()
 
 
 @dataclass

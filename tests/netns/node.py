@@ -1,14 +1,11 @@
-"""A lab node process, which enters its namespace and applies the plans read from standard input.
-
-Usage: python -m tests.netns.node NAMESPACE RUN_DIRECTORY [bare-kernel]
-"""
+"""A lab node process, which enters its namespace and applies the plans that it receives."""
 
 from __future__ import annotations
 
 import asyncio
 import ctypes
 import os
-import sys
+import socket
 from pathlib import Path
 
 import msgspec
@@ -20,19 +17,20 @@ from dataplane.kernel.rules.ingress_rules import MINIMAL_FEATURES, KernelFeature
 from tests.netns.wire import NodeReply, decode_plan
 
 
-async def serve(run_directory: Path, options: list[str]) -> None:
+async def serve(channel: socket.socket, run_directory: Path, options: tuple[str, ...]) -> None:
     driver = KernelDriver(
         run_directory, kernel=MINIMAL_FEATURES if "bare-kernel" in options else KernelFeatures()
     )
     async with asyncio.TaskGroup() as group:
         running = group.create_task(driver.run())
-        await answer(driver)
+        await answer(channel, driver)
         running.cancel()
 
 
-async def answer(driver: KernelDriver) -> None:
+async def answer(channel: socket.socket, driver: KernelDriver) -> None:
     """Handle one request per input line until end of file: a plan, `invalidate` or `status`."""
-    while line := await asyncio.to_thread(sys.stdin.buffer.readline):
+    requests = channel.makefile("rb")
+    while line := await asyncio.to_thread(requests.readline):
         reply = NodeReply()
         try:
             if line == b"invalidate\n":
@@ -46,18 +44,15 @@ async def answer(driver: KernelDriver) -> None:
         reply.flushed_flows = driver.stats().flushed_flows
         reply.tunnel_key = driver.tunnel_key
         reply.ms = driver.stats().last_apply_ms
-        sys.stdout.buffer.write(msgspec.json.encode(reply) + b"\n")
-        sys.stdout.buffer.flush()
+        channel.sendall(msgspec.json.encode(reply) + b"\n")
 
 
-def main() -> None:
-    namespace, run_directory = map(Path, sys.argv[1:3])
+def run_node(
+    channel: socket.socket, namespace: Path, run_directory: Path, options: tuple[str, ...]
+) -> None:
+    """Serve requests until `channel` is closed. The only option is `bare-kernel`."""
     descriptor = open_namespace(namespace)
     if ctypes.CDLL(None, use_errno=True).setns(descriptor, CLONE_NEWNET) != 0:
         raise OSError(ctypes.get_errno(), "setns", str(namespace))
     os.close(descriptor)
-    asyncio.run(serve(run_directory, sys.argv[3:]))
-
-
-if __name__ == "__main__":
-    main()
+    asyncio.run(serve(channel, run_directory, options))

@@ -85,7 +85,7 @@ def test_stream_is_complete_while_control_requests_are_served(nodes: Nodes) -> N
         listener.listen()
         client.connect((str(nodes[1].inside), PORT))
         server, _ = listener.accept()
-        if os.fork() == 0:
+        if (sender := os.fork()) == 0:
             try:
                 client.sendall(os.urandom(1000) * (total // 1000))
             finally:
@@ -99,7 +99,7 @@ def test_stream_is_complete_while_control_requests_are_served(nodes: Nodes) -> N
                     began = time.monotonic()
                     sidecars[1].peers()
                     slowest_s = max(slowest_s, time.monotonic() - began)
-    os.wait()
+    os.waitpid(sender, 0)
     assert received == total
     assert slowest_s < 2
     for sidecar in sidecars:
