@@ -29,7 +29,8 @@ from cluster.api.engine.hijack import is_upgrade, pass_through
 from cluster.api.http.access import NODE_PATH, ROLE_HEADER, USER_HEADER, is_read_only
 from cluster.api.http.lookup import find_node
 from cluster.api.http.node_client import NodeCall, open_node_call
-from cluster.api.http.request import Route, require_manager
+from cluster.api.http.request import require_manager
+from cluster.api.http.routes import Route, RouteTable
 from cluster.api.http.streaming import abort_on_error, stream, while_connected
 from cluster.model.errors import InvalidArgumentError, NotFoundError, UnavailableError
 from cluster.model.node import Node, NodeState, node_name
@@ -61,37 +62,39 @@ _REQUEST_HEADERS = (
 )  # fmt: skip
 _RESPONSE_HEADERS = ("content-length", STAT_HEADER.lower())
 
+routes = RouteTable()
+
+
+@routes.route("*", NODE_PATH)
+async def forward_to_named_node(
+    backend: StoreLocalAndRemote, request: web.Request
+) -> web.StreamResponse:
+    """Forward a request to the node named in its path.
+
+    Raises:
+        NodeRoleError: If this node is not a manager.
+        NotFoundError: If the node does not exist.
+        InvalidArgumentError: If the request has already been forwarded once.
+        UnavailableError: If the node is down or unreachable.
+    """
+    require_manager(backend.membership())
+    node = find_node(backend.snapshot(), request.match_info["node"])
+    if PROXIED_HEADER in request.headers:
+        raise InvalidArgumentError(
+            "the request has already been forwarded: only one hop is allowed"
+        )
+    version = f"/v{request.match_info['version']}" if "version" in request.match_info else ""
+    # Strip the prefix by position, because any of its characters may be percent-encoded.
+    rest = request.rel_url.raw_path_qs.split("/", (version + NODE_PATH).count("/"))[-1]
+    return await _forward(backend, request, node, f"{version}/{rest}")
+
 
 class NodeProxy:
-    """Forwards requests to other nodes and relays their responses."""
+    """Wraps routes so that their requests reach other nodes, and limits the forwarded ones."""
 
     def __init__(self, backend: StoreLocalAndRemote) -> None:
         self._backend = backend
         self._readers = asyncio.Semaphore(READERS_MAX)
-
-    def routes(self) -> list[Route]:
-        """Return the route for `/hivewire/nodes/{node}/...`."""
-        return [Route("*", NODE_PATH, self.forward_to_named_node)]
-
-    async def forward_to_named_node(self, request: web.Request) -> web.StreamResponse:
-        """Forward a request to the node named in its path.
-
-        Raises:
-            NodeRoleError: If this node is not a manager.
-            NotFoundError: If the node does not exist.
-            InvalidArgumentError: If the request has already been forwarded once.
-            UnavailableError: If the node is down or unreachable.
-        """
-        require_manager(self._backend.membership())
-        node = find_node(self._backend.snapshot(), request.match_info["node"])
-        if PROXIED_HEADER in request.headers:
-            raise InvalidArgumentError(
-                "the request has already been forwarded: only one hop is allowed"
-            )
-        version = f"/v{request.match_info['version']}" if "version" in request.match_info else ""
-        # Strip the prefix by position, because any of its characters may be percent-encoded.
-        rest = request.rel_url.raw_path_qs.split("/", (version + NODE_PATH).count("/"))[-1]
-        return await self._forward(request, node, f"{version}/{rest}")
 
     def routed(self, route: Route) -> Route:
         """Wrap a container or exec route so that requests go to the node that has the container.
@@ -111,7 +114,7 @@ class NodeProxy:
             node = None if PROXIED_HEADER in request.headers else locate(request.match_info["id"])
             if node is None or node.id == self._backend.membership().node:
                 return await route.handler(request)
-            return await self._forward(request, node, request.rel_url.raw_path_qs)
+            return await _forward(self._backend, request, node, request.rel_url.raw_path_qs)
 
         return replace(route, handler=handler)
 
@@ -146,17 +149,20 @@ class NodeProxy:
         nodes = self._backend.snapshot().nodes.values()
         return next((node for node in nodes if exec_id.startswith(exec_id_prefix(node.id))), None)
 
-    async def _forward(self, request: web.Request, node: Node, target: str) -> web.StreamResponse:
-        if node.state is NodeState.DOWN:
-            raise UnavailableError(f"node {node_name(node)} is down")
-        async with open_node_call(self._backend, node.id) as call:
-            status, headers = await while_connected(request, _send_request(call, request, target))
-            kind = headers.get("content-type", "application/octet-stream")
-            if status == HTTPStatus.SWITCHING_PROTOCOLS:
-                return await pass_through(request, kind, call.body_untrusted(), call.writer)
-            passed = {name: headers[name] for name in _RESPONSE_HEADERS if name in headers}
-            body = abort_on_error(request, call.body_untrusted())
-            return await stream(request, kind, body, status=status, headers=passed)
+
+async def _forward(
+    backend: StoreLocalAndRemote, request: web.Request, node: Node, target: str
+) -> web.StreamResponse:
+    if node.state is NodeState.DOWN:
+        raise UnavailableError(f"node {node_name(node)} is down")
+    async with open_node_call(backend, node.id) as call:
+        status, headers = await while_connected(request, _send_request(call, request, target))
+        kind = headers.get("content-type", "application/octet-stream")
+        if status == HTTPStatus.SWITCHING_PROTOCOLS:
+            return await pass_through(request, kind, call.body_untrusted(), call.writer)
+        passed = {name: headers[name] for name in _RESPONSE_HEADERS if name in headers}
+        body = abort_on_error(request, call.body_untrusted())
+        return await stream(request, kind, body, status=status, headers=passed)
 
 
 def find_remote_task(snapshot: Snapshot, name: str) -> Task | None:

@@ -25,38 +25,47 @@ from aiohttp.typedefs import Handler
 
 from cluster.aio.connection import Connection
 from cluster.aio.task_group import TaskGroup
-from cluster.api.admin.addresses import AddressRoutes
-from cluster.api.admin.backups import BackupRoutes
-from cluster.api.admin.challenges import ChallengeRoutes
-from cluster.api.admin.doctor import DoctorRoutes
-from cluster.api.admin.gossip import GossipRoutes
-from cluster.api.admin.metrics import MetricsRoutes, RequestStats
-from cluster.api.admin.readiness import ReadinessRoutes
-from cluster.api.admin.shutdown import ShutdownRoutes
-from cluster.api.admin.users import UserRoutes
-from cluster.api.admin.volume_moves import VolumeMoveRoutes
-from cluster.api.admin.volume_transfers import VolumeTransferRoutes
-from cluster.api.backend.interfaces import Backend, StoreLocalAndRemote
-from cluster.api.dashboard.routes import DashboardRoutes
-from cluster.api.diagnose.routes import DiagnoseRoutes
-from cluster.api.engine.archives import ArchiveRoutes
-from cluster.api.engine.attach import AttachRoutes
-from cluster.api.engine.attachments import AttachmentRoutes
-from cluster.api.engine.containers.changes import ContainerChangeRoutes
-from cluster.api.engine.containers.create import ContainerCreateRoutes
-from cluster.api.engine.containers.networks import ContainerNetworkRoutes
-from cluster.api.engine.containers.routes import ContainerRoutes
-from cluster.api.engine.disk_usage import DiskUsageRoutes
-from cluster.api.engine.events import EventRoutes
-from cluster.api.engine.execs import ExecRoutes
-from cluster.api.engine.image_transfers import ImageTransferRoutes
-from cluster.api.engine.images import ImageRoutes
-from cluster.api.engine.port_forward import PortForwardRoutes
-from cluster.api.engine.pulls import PullRoutes
-from cluster.api.engine.stats import StatsRoutes
-from cluster.api.engine.system import OS_TYPE, SystemRoutes
-from cluster.api.engine.unsupported import UnsupportedRoutes
-from cluster.api.engine.volumes import VolumeRoutes
+from cluster.api import node_proxy
+from cluster.api.admin import (
+    addresses,
+    backups,
+    challenges,
+    doctor,
+    metrics,
+    readiness,
+    shutdown,
+    users,
+    volume_moves,
+    volume_transfers,
+)
+from cluster.api.admin import gossip as gossip_tables
+from cluster.api.admin.metrics import REQUEST_STATS, RequestStats
+from cluster.api.backend.interfaces import Backend
+from cluster.api.dashboard import routes as dashboard
+from cluster.api.dashboard.overview import Overview
+from cluster.api.diagnose import routes as diagnose
+from cluster.api.engine import (
+    archives,
+    attach,
+    attachments,
+    disk_usage,
+    events,
+    execs,
+    image_transfers,
+    images,
+    port_forward,
+    pulls,
+    stats,
+    system,
+    unsupported,
+    volumes,
+)
+from cluster.api.engine.containers import changes as container_changes
+from cluster.api.engine.containers import create as container_create
+from cluster.api.engine.containers import networks as container_networks
+from cluster.api.engine.containers import routes as containers
+from cluster.api.engine.events import EventHistory
+from cluster.api.engine.system import OS_TYPE
 from cluster.api.http.access import authorized
 from cluster.api.http.errors import PAGE_NOT_FOUND, message_of, status_of
 from cluster.api.http.forwarding import Forwarder, worker_readable_routes
@@ -67,26 +76,29 @@ from cluster.api.http.request import (
     HEADER_BYTES_MAX,
     HEADERS_MAX,
     REQUEST_LINE_BYTES_MAX,
-    Route,
     error_response,
     version_numbers,
 )
-from cluster.api.local_images.blobs import BlobRoutes
+from cluster.api.http.routes import SERVER_STATE, Route
+from cluster.api.local_images import blobs
 from cluster.api.node_proxy import NodeProxy
-from cluster.api.swarm.access_logs import AccessLogRoutes
-from cluster.api.swarm.cluster import SwarmRoutes
-from cluster.api.swarm.logs import LogRoutes
-from cluster.api.swarm.networks import NetworkRoutes
-from cluster.api.swarm.nodes import NodeRoutes
-from cluster.api.swarm.registries import RegistryRoutes
-from cluster.api.swarm.secrets_configs import SecretConfigRoutes
-from cluster.api.swarm.services import ServiceRoutes
-from cluster.api.swarm.tasks import TaskRoutes
-from cluster.api.swarm.tls_keys import TlsKeyRoutes
-from cluster.api.swarm.volume_bindings import VolumeBindingRoutes
+from cluster.api.swarm import (
+    access_logs,
+    logs,
+    networks,
+    node_logs,
+    nodes,
+    rebalance,
+    registries,
+    secrets_configs,
+    services,
+    tasks,
+    tls_keys,
+    volume_bindings,
+)
+from cluster.api.swarm import cluster as swarm
 from cluster.api.tcp_port import TcpPort
 from cluster.model.errors import ClusterError
-from cluster.model.secret_config import FileKind
 from gossip.connections import ConnectionLimit
 
 logger = logging.getLogger(__name__)
@@ -107,40 +119,54 @@ Streams such as `docker events` never end on their own, so they always use up th
 the daemon has stopped responding to gossip probes. With a long timeout, other nodes would declare
 this node dead while its daemon restarts for an upgrade.
 """
+_MODULES = (
+    system, swarm, nodes, networks, dashboard, services, rebalance, tasks, logs, node_logs,
+    access_logs, events, metrics, gossip_tables, doctor, diagnose, volumes, registries, images,
+    volume_bindings, volume_moves, volume_transfers, pulls, image_transfers, blobs, disk_usage,
+    secrets_configs, containers, stats, execs, attach, container_create, container_changes,
+    attachments, container_networks, backups, users, addresses, archives, port_forward, challenges,
+    tls_keys, shutdown, unsupported, node_proxy,
+)  # fmt: skip
+"""The modules that declare the routes of the complete API, in the order of matching."""
+_WORKER_MODULES = (nodes, services, tasks, networks, secrets_configs)
+"""The modules with routes that a manager serves to workers. See `forwarding.READABLE`."""
 
 
-def make_app(backend: Backend, events: EventRoutes, requests: RequestStats) -> web.Application:
+def make_app(backend: Backend, history: EventHistory, requests: RequestStats) -> web.Application:
     """Return the aiohttp application that serves a node's complete API.
 
     Args:
         backend: The node.
-        events: The event history. The caller must run `events.run`.
+        history: The event history. The caller must run `history.run`.
         requests: The counters that are updated for each request.
     """
     app = web.Application(
         client_max_size=BODY_BYTES_MAX, middlewares=[requests.count, _error_middleware]
     )
     app.on_response_prepare.append(_add_headers(backend.engine_info().version))
+    app[SERVER_STATE] = {}
+    app[REQUEST_STATS] = requests
+    app[events.HISTORY] = history
+    app[dashboard.OVERVIEW] = Overview(backend, history)
+    app[networks.SHOWS_CONTAINERS] = True
     forwarder, proxy = Forwarder(backend), NodeProxy(backend)
-    routes = [*_routes(backend, events, requests), *proxy.routes()]
+    routes = [route for module in _MODULES for route in module.routes.bind(backend)]
     routed = (proxy.routed(forwarder.forwarded(it)) for it in routes)
     _add_routes(app, (authorized(proxy.limited(it)) for it in routed))
     return app
 
 
-def make_worker_app(backend: StoreLocalAndRemote, events: EventRoutes) -> web.Application:
+def make_worker_app(backend: Backend, history: EventHistory) -> web.Application:
     """Return the application that serves the read-only part of a manager's API to workers.
 
-    The caller must run `events.run`.
+    The caller must run `history.run`.
     """
     app = web.Application(middlewares=[_error_middleware])
-    parts = (
-        NodeRoutes(backend), ServiceRoutes(backend), TaskRoutes(backend),
-        NetworkRoutes(backend, shows_containers=False),
-        SecretConfigRoutes(backend, FileKind.SECRET), SecretConfigRoutes(backend, FileKind.CONFIG),
-    )  # fmt: skip
-    _add_routes(app, worker_readable_routes(route for part in parts for route in part.routes()))
-    _add_routes(app, [Route("GET", "/events", events.stream_to_worker)])
+    app[SERVER_STATE] = {}
+    app[events.HISTORY] = history
+    app[networks.SHOWS_CONTAINERS] = False
+    routes = [route for module in _WORKER_MODULES for route in module.routes.bind(backend)]
+    _add_routes(app, [*worker_readable_routes(routes), *events.worker_routes.bind(backend)])
     return app
 
 
@@ -150,55 +176,6 @@ def _add_routes(app: web.Application, routes: Iterable[Route]) -> None:
         # HEAD routes.
         app.router.add_route(route.method, route.path, route.handler)
         app.router.add_route(route.method, r"/v{version:\d+\.\d+}" + route.path, route.handler)
-
-
-def _routes(backend: Backend, events: EventRoutes, requests: RequestStats) -> list[Route]:
-    parts = (
-        SystemRoutes(backend),
-        SwarmRoutes(backend),
-        NodeRoutes(backend),
-        NetworkRoutes(backend),
-        DashboardRoutes(backend, events),
-        ServiceRoutes(backend),
-        TaskRoutes(backend),
-        LogRoutes(backend),
-        AccessLogRoutes(backend),
-        events,
-        MetricsRoutes(backend, requests),
-        GossipRoutes(backend),
-        DoctorRoutes(backend),
-        DiagnoseRoutes(backend),
-        VolumeRoutes(backend),
-        RegistryRoutes(backend),
-        ImageRoutes(backend),
-        VolumeBindingRoutes(backend),
-        VolumeMoveRoutes(backend),
-        VolumeTransferRoutes(backend),
-        PullRoutes(backend),
-        ImageTransferRoutes(backend),
-        BlobRoutes(backend),
-        DiskUsageRoutes(backend),
-        SecretConfigRoutes(backend, FileKind.SECRET),
-        SecretConfigRoutes(backend, FileKind.CONFIG),
-        ContainerRoutes(backend),
-        StatsRoutes(backend),
-        ExecRoutes(backend),
-        AttachRoutes(backend),
-        ContainerCreateRoutes(backend),
-        ContainerChangeRoutes(backend),
-        AttachmentRoutes(backend),
-        ContainerNetworkRoutes(backend),
-        BackupRoutes(backend),
-        UserRoutes(backend),
-        AddressRoutes(backend),
-        ArchiveRoutes(backend),
-        PortForwardRoutes(backend),
-        ChallengeRoutes(),
-        TlsKeyRoutes(backend),
-        ShutdownRoutes(backend),
-        UnsupportedRoutes(),
-    )
-    return [route for part in parts for route in part.routes()]
 
 
 @asynccontextmanager
@@ -230,38 +207,44 @@ async def serve(
         OSError: If a socket cannot be created, or another daemon is listening on it.
     """
     await _remove_stale_socket(socket_path)
-    events, requests = EventRoutes(backend), RequestStats()
+    history, requests = EventHistory(backend), RequestStats()
     with _listening_socket(socket_path, group) as listener:
         async with AsyncExitStack() as stack:
-            app = make_app(backend, events, requests)
-            runner, loops = await _run(app, stack), [events.run, backend.volumes.delete_leftovers]
+            app = make_app(backend, history, requests)
+            runner, loops = await _run(app, stack), [history.run, backend.volumes.delete_leftovers]
             api = _limited(runner, connections_max, _peer_process)
             if api_listen is not None and runner.server is not None:
                 port = TcpPort(backend, runner.server, api_listen, api_names)
                 stack.callback(port.close)
                 loops.append(port.run)
             if metrics_listen is not None:
-                routes = MetricsRoutes(backend, requests).routes()
-                await _serve_public("metrics", routes, metrics_listen, stack)
+                routes = metrics.routes.bind(backend)
+                await _serve_public("metrics", routes, metrics_listen, requests, stack)
             if health_listen is not None:
-                routes = ReadinessRoutes(backend).routes()
-                await _serve_public("health", routes, health_listen, stack)
+                routes = readiness.routes.bind(backend)
+                await _serve_public("health", routes, health_listen, requests, stack)
             server = await asyncio.get_running_loop().create_unix_server(api, sock=listener)
             stack.callback(server.close)
             logger.info("API listening: socket=%s", socket_path)
-            async with TaskGroup() as tasks:
-                running = [tasks.create_task(loop()) for loop in loops]
+            async with TaskGroup() as task_group:
+                running = [task_group.create_task(loop()) for loop in loops]
                 yield
                 for task in running:
                     task.cancel()
 
 
 async def _serve_public(
-    name: str, routes: Iterable[Route], address: tuple[str, int], stack: AsyncExitStack
+    name: str,
+    routes: Iterable[Route],
+    address: tuple[str, int],
+    requests: RequestStats,
+    stack: AsyncExitStack,
 ) -> None:
     """Serve some routes on a TCP address, without authentication, until `stack` is closed."""
     host, port = address
     app = web.Application(middlewares=[_error_middleware])
+    app[SERVER_STATE] = {}
+    app[REQUEST_STATS] = requests
     for route in routes:
         app.router.add_route(route.method, route.path, route.handler)
     runner = await _run(app, stack, is_public=True)

@@ -14,7 +14,7 @@ from enum import StrEnum
 from pathlib import Path
 
 from cluster.api.admin.metrics import RequestStats
-from cluster.api.engine.events import EventRoutes
+from cluster.api.engine.events import EventHistory
 from cluster.api.http.filters import VALUES_MAX
 from cluster.api.http.request import (
     API_VERSION,
@@ -266,7 +266,7 @@ def docker_endpoints() -> Iterator[DockerEndpoint]:
 def _routes() -> set[str]:
     """Return the pattern of each route of the daemon, without the versioned duplicates."""
     backend = MemoryBackend()
-    router = make_app(backend, EventRoutes(backend), RequestStats()).router
+    router = make_app(backend, EventHistory(backend), RequestStats()).router
     return {
         _pattern(f"{route.method} {route.resource.canonical}")
         for route in router.routes()

@@ -21,13 +21,13 @@ from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.http.node_api import NodeApi
 from cluster.api.http.request import (
     DRY_RUN,
-    Route,
     fresh_snapshot,
     json_response,
     query_flag,
     read_body_untrusted,
     require_cluster,
 )
+from cluster.api.http.routes import PerServer, RouteTable
 from cluster.control.floating import exclusions, with_address
 from cluster.model.errors import (
     ClusterError,
@@ -55,129 +55,135 @@ REASONS_SHOWN_MAX = 5
 _States = Mapping[str, AddressStatus]
 _NO_RESPONSE = AddressStatus(AddressState.UNAVAILABLE, detail="the node does not respond")
 
+_CALLS = PerServer(lambda: asyncio.Semaphore(NODE_CALLS_MAX))
+routes = RouteTable()
 
-class AddressRoutes:
-    """Handlers that add, list and remove floating addresses."""
 
-    def __init__(self, backend: StoreLocalAndRemote) -> None:
-        self._backend = backend
-        self._calls = asyncio.Semaphore(NODE_CALLS_MAX)
+@routes.get(PATH)
+async def list_addresses(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
+    """Respond with all floating addresses, oldest first."""
+    snapshot = await fresh_snapshot(backend)
+    addresses = require_cluster(snapshot).floating_addresses
+    states = await _collect(backend, request, snapshot, snapshot.nodes if addresses else (), None)
+    return json_response([_view(it, snapshot, states) for it in addresses])
 
-    def routes(self) -> list[Route]:
-        """Return the routes of managers, and the two with which they query any node."""
-        return [
-            Route("GET", PATH, self.list),
-            Route("POST", f"{PATH}/create", self.create),
-            Route("GET", f"{PATH}/{{address}}", self.inspect),
-            Route("DELETE", f"{PATH}/{{address}}", self.remove),
-            Route("GET", STATES_PATH, self.states),
-            Route("GET", f"{STATES_PATH}/{{address}}", self.check),
-        ]
 
-    async def list(self, _request: web.Request) -> web.Response:
-        """Respond with all floating addresses, oldest first."""
-        snapshot = await fresh_snapshot(self._backend)
-        addresses = require_cluster(snapshot).floating_addresses
-        states = await self._collect(snapshot, snapshot.nodes if addresses else (), None)
-        return json_response([_view(it, snapshot, states) for it in addresses])
+@routes.get(f"{PATH}/{{address}}")
+async def inspect(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
+    """Respond with one floating address."""
+    snapshot = await fresh_snapshot(backend)
+    floating = _find(snapshot, request.match_info["address"])
+    states = await _collect(backend, request, snapshot, snapshot.nodes, None)
+    return json_response(_view(floating, snapshot, states))
 
-    async def inspect(self, request: web.Request) -> web.Response:
-        """Respond with one floating address."""
-        snapshot = await fresh_snapshot(self._backend)
-        floating = _find(snapshot, request.match_info["address"])
-        states = await self._collect(snapshot, snapshot.nodes, None)
-        return json_response(_view(floating, snapshot, states))
 
-    async def create(self, request: web.Request) -> web.Response:
-        """Add a floating address, after its candidates have verified that it is unused.
+@routes.post(f"{PATH}/create")
+async def create(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
+    """Add a floating address, after its candidates have verified that it is unused.
 
-        The request body has the fields `Address`, `Constraints`, `Interface` and `Hook`. A dry run
-        only performs the checks.
+    The request body has the fields `Address`, `Constraints`, `Interface` and `Hook`. A dry run
+    only performs the checks.
 
-        Raises:
-            InvalidArgumentError: If a field is invalid.
-            ConflictError: If the address exists, or belongs to a node or to another machine.
-            FailedPreconditionError: If no node can hold the address, or an upgrade is in progress.
-        """
-        body = Fields(await read_body_untrusted(request))
-        floating = FloatingAddress(
-            str(parse_address(body.text("Address"))),
-            body.texts("Constraints"),
-            body.text("Interface"),
-            uses_hook=body.flag("Hook"),
-        )
-        snapshot = await fresh_snapshot(self._backend)
-        require_upgraded(snapshot, [FLOATING_ADDRESSES])
-        with_address(require_cluster(snapshot), floating, snapshot)
-        candidates = [key for key, reason in exclusions(floating, snapshot).items() if not reason]
-        _check_usable(floating, snapshot, await self._collect(snapshot, candidates, floating))
-        if query_flag(request, DRY_RUN):
-            return json_response({"Address": floating.address})
-        snapshot = await fresh_snapshot(self._backend)  # the probes took a second
-        cluster = with_address(require_cluster(snapshot), floating, snapshot)
-        await self._backend.propose([PutCluster(cluster, expect=cluster.meta.version)])
-        return json_response({"Address": floating.address}, HTTPStatus.CREATED)
+    Raises:
+        InvalidArgumentError: If a field is invalid.
+        ConflictError: If the address exists, or belongs to a node or to another machine.
+        FailedPreconditionError: If no node can hold the address, or an upgrade is in progress.
+    """
+    body = Fields(await read_body_untrusted(request))
+    floating = FloatingAddress(
+        str(parse_address(body.text("Address"))),
+        body.texts("Constraints"),
+        body.text("Interface"),
+        uses_hook=body.flag("Hook"),
+    )
+    snapshot = await fresh_snapshot(backend)
+    require_upgraded(snapshot, [FLOATING_ADDRESSES])
+    with_address(require_cluster(snapshot), floating, snapshot)
+    candidates = [key for key, reason in exclusions(floating, snapshot).items() if not reason]
+    _check_usable(
+        floating, snapshot, await _collect(backend, request, snapshot, candidates, floating)
+    )
+    if query_flag(request, DRY_RUN):
+        return json_response({"Address": floating.address})
+    snapshot = await fresh_snapshot(backend)  # the probes took a second
+    cluster = with_address(require_cluster(snapshot), floating, snapshot)
+    await backend.propose([PutCluster(cluster, expect=cluster.meta.version)])
+    return json_response({"Address": floating.address}, HTTPStatus.CREATED)
 
-    async def remove(self, request: web.Request) -> web.Response:
-        """Remove a floating address."""
-        snapshot = await fresh_snapshot(self._backend)
-        floating, cluster = (
-            _find(snapshot, request.match_info["address"]),
-            require_cluster(snapshot),
-        )
-        others = tuple(it for it in cluster.floating_addresses if it is not floating)
-        changed = replace(cluster, floating_addresses=others)
-        await self._backend.propose([PutCluster(changed, expect=cluster.meta.version)])
-        return web.Response(status=HTTPStatus.NO_CONTENT)
 
-    async def states(self, _request: web.Request) -> web.Response:
-        """Respond with the state of each floating address on this node."""
-        return json_response(await self._local_states(None))
+@routes.delete(f"{PATH}/{{address}}")
+async def remove(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
+    """Remove a floating address."""
+    snapshot = await fresh_snapshot(backend)
+    floating, cluster = (
+        _find(snapshot, request.match_info["address"]),
+        require_cluster(snapshot),
+    )
+    others = tuple(it for it in cluster.floating_addresses if it is not floating)
+    changed = replace(cluster, floating_addresses=others)
+    await backend.propose([PutCluster(changed, expect=cluster.meta.version)])
+    return web.Response(status=HTTPStatus.NO_CONTENT)
 
-    async def check(self, request: web.Request) -> web.Response:
-        """Probe for an address, and respond with the state that it would have on this node."""
-        address = str(parse_address(request.match_info["address"]))
-        interface = request.query.get("interface", "")
-        check_interface(interface)
-        floating = FloatingAddress(address, (), interface, uses_hook=query_flag(request, "hook"))
-        return json_response(await self._local_states(floating))
 
-    async def _local_states(self, new: FloatingAddress | None) -> _States:
-        agent = self._backend.agent_view()
-        if agent is None:
-            raise UnavailableError("this node is not in a cluster, or is still starting")
-        if new is None:
-            return agent.floating.statuses()
-        return {new.address: await agent.floating.check(new)}
+@routes.get(STATES_PATH)
+async def list_states(backend: StoreLocalAndRemote, _request: web.Request) -> web.Response:
+    """Respond with the state of each floating address on this node."""
+    return json_response(await _local_states(backend, None))
 
-    async def _collect(
-        self, snapshot: Snapshot, nodes: Collection[NodeId], new: FloatingAddress | None
-    ) -> dict[NodeId, _States]:
-        """Return the nodes' states of all addresses, or their checks of a `new` address."""
-        up = (it for it in nodes if snapshot.nodes[it].state is not NodeState.DOWN)
-        async with TaskGroup() as group:
-            tasks = {node: group.create_task(self._ask(snapshot.nodes[node], new)) for node in up}
-        return {node: task.result() for node, task in tasks.items()}
 
-    async def _ask(self, node: Node, new: FloatingAddress | None) -> _States:
-        """Return one node's response, which is empty if the node fails to give a valid one."""
-        target = STATES_PATH
-        if new is not None:
-            query = urlencode({"interface": new.interface, "hook": new.uses_hook})
-            target = f"{STATES_PATH}/{new.address}?{query}"
-        api = NodeApi(self._backend, node, RESPONSE_BYTES_MAX)
-        try:
-            if node.id == self._backend.membership().node:
-                return await self._local_states(new)
-            async with (
-                self._calls,
-                asyncio.timeout(NODE_TIMEOUT_S),
-                api.request("GET", target) as body,
-            ):
-                return decode_states_untrusted(await api.read_untrusted(body))
-        except* (ClusterError, OSError):
-            pass
-        return {}
+@routes.get(f"{STATES_PATH}/{{address}}")
+async def check(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
+    """Probe for an address, and respond with the state that it would have on this node."""
+    address = str(parse_address(request.match_info["address"]))
+    interface = request.query.get("interface", "")
+    check_interface(interface)
+    floating = FloatingAddress(address, (), interface, uses_hook=query_flag(request, "hook"))
+    return json_response(await _local_states(backend, floating))
+
+
+async def _local_states(backend: StoreLocalAndRemote, new: FloatingAddress | None) -> _States:
+    agent = backend.agent_view()
+    if agent is None:
+        raise UnavailableError("this node is not in a cluster, or is still starting")
+    if new is None:
+        return agent.floating.statuses()
+    return {new.address: await agent.floating.check(new)}
+
+
+async def _collect(
+    backend: StoreLocalAndRemote,
+    request: web.Request,
+    snapshot: Snapshot,
+    nodes: Collection[NodeId],
+    new: FloatingAddress | None,
+) -> dict[NodeId, _States]:
+    """Return the nodes' states of all addresses, or their checks of a `new` address."""
+    calls = _CALLS.of(request)
+    up = (it for it in nodes if snapshot.nodes[it].state is not NodeState.DOWN)
+    async with TaskGroup() as group:
+        tasks = {
+            node: group.create_task(_ask(backend, calls, snapshot.nodes[node], new)) for node in up
+        }
+    return {node: task.result() for node, task in tasks.items()}
+
+
+async def _ask(
+    backend: StoreLocalAndRemote, calls: asyncio.Semaphore, node: Node, new: FloatingAddress | None
+) -> _States:
+    """Return one node's response, which is empty if the node fails to give a valid one."""
+    target = STATES_PATH
+    if new is not None:
+        query = urlencode({"interface": new.interface, "hook": new.uses_hook})
+        target = f"{STATES_PATH}/{new.address}?{query}"
+    api = NodeApi(backend, node, RESPONSE_BYTES_MAX)
+    try:
+        if node.id == backend.membership().node:
+            return await _local_states(backend, new)
+        async with calls, asyncio.timeout(NODE_TIMEOUT_S), api.request("GET", target) as body:
+            return decode_states_untrusted(await api.read_untrusted(body))
+    except* (ClusterError, OSError):
+        pass
+    return {}
 
 
 def decode_states_untrusted(body: bytes) -> _States:

@@ -8,27 +8,18 @@ from __future__ import annotations
 from aiohttp import web
 
 from cluster.api.backend.local_node import LocalNode
-from cluster.api.http.request import Route, json_response
+from cluster.api.http.request import json_response
+from cluster.api.http.routes import RouteTable
 
 PATH = "/hivewire/doctor"
 
+routes = RouteTable()
 
-class DoctorRoutes:
-    """The handler behind `hivewire doctor`."""
 
-    def __init__(self, backend: LocalNode) -> None:
-        self._backend = backend
-
-    def routes(self) -> list[Route]:
-        """Return the `/hivewire/doctor` route."""
-        return [Route("GET", PATH, self.run_diagnostics)]
-
-    async def run_diagnostics(self, _request: web.Request) -> web.Response:
-        """Run all diagnostic checks, and respond with the findings as a JSON list."""
-        found = await self._backend.run_diagnostics()
-        return json_response(
-            [
-                {"Node": f.node, "Check": f.check, "Severity": f.severity, "Text": f.text}
-                for f in found
-            ]
-        )
+@routes.get(PATH)
+async def run_diagnostics(backend: LocalNode, _request: web.Request) -> web.Response:
+    """Run all diagnostic checks, and respond with the findings as a JSON list."""
+    found = await backend.run_diagnostics()
+    return json_response(
+        [{"Node": f.node, "Check": f.check, "Severity": f.severity, "Text": f.text} for f in found]
+    )

@@ -15,7 +15,8 @@ from cluster.api.backend.node_context import LocalState
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp
 from cluster.api.http.errors import NOT_PART_OF_SWARM, NodeRoleError
-from cluster.api.http.request import Route, json_response
+from cluster.api.http.request import json_response
+from cluster.api.http.routes import RouteTable
 from cluster.model.errors import NotFoundError, UnavailableError
 from cluster.model.host_port import host_port
 
@@ -25,60 +26,54 @@ if TYPE_CHECKING:
 PREFIX = "/hivewire/gossip"
 _REMEDY = 'use "swarm init" or "swarm join" to create or join one'
 
+routes = RouteTable()
 
-class GossipRoutes:
-    """Handlers that show the gossip members and records known to this node."""
 
-    def __init__(self, backend: LocalNode) -> None:
-        self._backend = backend
+@routes.get(f"{PREFIX}/members")
+async def members(backend: LocalNode, _request: web.Request) -> web.Response:
+    """Respond with all gossip members known to this node, starting with itself."""
+    local = _local(backend)
+    return json_response([_member(view, local) for view in local.peer.members()])
 
-    def routes(self) -> list[Route]:
-        """Return the `/hivewire/gossip` routes."""
-        return [
-            Route("GET", f"{PREFIX}/members", self.members),
-            Route("GET", f"{PREFIX}/tables", self.tables),
-            Route("GET", f"{PREFIX}/tables/{{scope}}", self.records),
-        ]
 
-    async def members(self, _request: web.Request) -> web.Response:
-        """Respond with all gossip members known to this node, starting with itself."""
-        local = self._local()
-        return json_response([_member(view, local) for view in local.peer.members()])
+@routes.get(f"{PREFIX}/tables")
+async def tables(backend: LocalNode, _request: web.Request) -> web.Response:
+    """Respond with the version, size and record count of each gossip table on this node.
 
-    async def tables(self, _request: web.Request) -> web.Response:
-        """Respond with the version, size and record count of each gossip table on this node.
+    Nodes publish records, such as task addresses, to each other through gossip. The response
+    has one entry for each publishing node in each table. A table usually corresponds to one
+    network.
+    """
+    local = _local(backend)
+    return json_response([_log(view, local) for view in local.peer.logs()])
 
-        Nodes publish records, such as task addresses, to each other through gossip. The response
-        has one entry for each publishing node in each table. A table usually corresponds to one
-        network.
-        """
-        local = self._local()
-        return json_response([_log(view, local) for view in local.peer.logs()])
 
-    async def records(self, request: web.Request) -> web.Response:
-        """Respond with this node's copy of the records in one gossip table.
+@routes.get(f"{PREFIX}/tables/{{scope}}")
+async def records(backend: LocalNode, request: web.Request) -> web.Response:
+    """Respond with this node's copy of the records in one gossip table.
 
-        The path parameter `scope` selects the table, usually by the ID or name of its network.
+    The path parameter `scope` selects the table, usually by the ID or name of its network.
 
-        Raises:
-            NotFoundError: If this node has no such table.
-        """
-        local = self._local()
-        scope_or_name = request.match_info["scope"]
-        for scope in {view.scope for view in local.peer.logs()}:
-            if scope_or_name in (scope, local.names.get(scope)):
-                return json_response([_record(view, local) for view in local.peer.stored(scope)])
-        raise NotFoundError(f"gossip table {scope_or_name!r} not found on this node")
+    Raises:
+        NotFoundError: If this node has no such table.
+    """
+    local = _local(backend)
+    scope_or_name = request.match_info["scope"]
+    for scope in {view.scope for view in local.peer.logs()}:
+        if scope_or_name in (scope, local.names.get(scope)):
+            return json_response([_record(view, local) for view in local.peer.stored(scope)])
+    raise NotFoundError(f"gossip table {scope_or_name!r} not found on this node")
 
-    def _local(self) -> LocalGossip:
-        local = self._backend.gossip()
-        if local is not None:
-            return local
-        if self._backend.membership().state is LocalState.INACTIVE:
-            raise NodeRoleError(f"{NOT_PART_OF_SWARM}: {_REMEDY}")
-        raise UnavailableError(
-            "this node has not received the cluster configuration from a manager yet; try again"
-        )
+
+def _local(backend: LocalNode) -> LocalGossip:
+    local = backend.gossip()
+    if local is not None:
+        return local
+    if backend.membership().state is LocalState.INACTIVE:
+        raise NodeRoleError(f"{NOT_PART_OF_SWARM}: {_REMEDY}")
+    raise UnavailableError(
+        "this node has not received the cluster configuration from a manager yet; try again"
+    )
 
 
 def _member(view: MemberView, local: LocalGossip) -> Json:

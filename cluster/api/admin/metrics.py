@@ -12,10 +12,12 @@ from aiohttp.typedefs import Handler
 
 from cluster.api.backend.exposition import OPEN_METRICS, TEXT, Metric, MetricKind, collect, render
 from cluster.api.backend.local_node import LocalNode
-from cluster.api.http.request import Route
+from cluster.api.http.routes import RouteTable
 
 PATH = "/metrics"
 _METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "DELETE"})
+
+routes = RouteTable()
 
 
 class RequestStats:
@@ -41,6 +43,7 @@ class RequestStats:
             self.completed[method, code] += 1
 
 
+REQUEST_STATS = web.AppKey("request_stats", RequestStats)
 API: tuple[Metric[RequestStats], ...] = (
     Metric(
         MetricKind.COUNTER,
@@ -61,22 +64,12 @@ API: tuple[Metric[RequestStats], ...] = (
 )
 
 
-class MetricsRoutes:
-    """The handler of Prometheus scrapes."""
-
-    def __init__(self, backend: LocalNode, requests: RequestStats) -> None:
-        self._backend = backend
-        self._requests = requests
-
-    def routes(self) -> list[Route]:
-        """Return the `/metrics` route."""
-        return [Route("GET", PATH, self.metrics)]
-
-    async def metrics(self, request: web.Request) -> web.Response:
-        """Respond with all metrics, as OpenMetrics if the client accepts it, or else as text."""
-        is_openmetrics = "application/openmetrics-text" in request.headers.get("Accept", "")
-        families = [*await self._backend.metrics(), *collect(API, self._requests)]
-        return web.Response(
-            body=render(families, is_openmetrics=is_openmetrics).encode(),
-            headers={"Content-Type": OPEN_METRICS if is_openmetrics else TEXT},
-        )
+@routes.get(PATH)
+async def metrics(backend: LocalNode, request: web.Request) -> web.Response:
+    """Respond with all metrics, as OpenMetrics if the client accepts it, or else as text."""
+    is_openmetrics = "application/openmetrics-text" in request.headers.get("Accept", "")
+    families = [*await backend.metrics(), *collect(API, request.app[REQUEST_STATS])]
+    return web.Response(
+        body=render(families, is_openmetrics=is_openmetrics).encode(),
+        headers={"Content-Type": OPEN_METRICS if is_openmetrics else TEXT},
+    )

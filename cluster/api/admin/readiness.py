@@ -11,33 +11,31 @@ from http import HTTPStatus
 from aiohttp import web
 
 from cluster.api.backend.local_node import LocalNode
-from cluster.api.http.request import Route, is_true
+from cluster.api.http.request import is_true
+from cluster.api.http.routes import RouteTable
+
+routes = RouteTable()
 
 
-class ReadinessRoutes:
-    """The handler of health checks."""
+@routes.get("/ready")
+@routes.get("/ready/{service}")
+@routes.route("HEAD", "/ready")
+@routes.route("HEAD", "/ready/{service}")
+@routes.route("OPTIONS", "/ready")
+@routes.route("OPTIONS", "/ready/{service}")
+async def ready(backend: LocalNode, request: web.Request) -> web.Response:
+    """Respond with whether the node, and optionally a service on it, can take traffic.
 
-    def __init__(self, backend: LocalNode) -> None:
-        self._backend = backend
-
-    def routes(self) -> list[Route]:
-        """Return the routes, for each method that load balancers use by default."""
-        return [
-            Route(method, path, self.ready)
-            for method in ("GET", "HEAD", "OPTIONS")
-            for path in ("/ready", "/ready/{service}")
-        ]
-
-    async def ready(self, request: web.Request) -> web.Response:
-        """Respond with whether the node, and optionally a service on it, can take traffic."""
-        agent = self._backend.agent_view()
-        is_local = "local" in request.query and is_true(request.query["local"] or "true")
-        if agent is None:
-            problem = "the node is not an active cluster member"
-        else:
-            problem = agent.readiness_problem(request.match_info.get("service", ""), is_local)
-        return web.Response(
-            text=f"{problem or 'ready'}\n",
-            status=HTTPStatus.SERVICE_UNAVAILABLE if problem else HTTPStatus.OK,
-            headers={"Cache-Control": "no-store"},
-        )
+    There is a route for each method that load balancers use by default.
+    """
+    agent = backend.agent_view()
+    is_local = "local" in request.query and is_true(request.query["local"] or "true")
+    if agent is None:
+        problem = "the node is not an active cluster member"
+    else:
+        problem = agent.readiness_problem(request.match_info.get("service", ""), is_local)
+    return web.Response(
+        text=f"{problem or 'ready'}\n",
+        status=HTTPStatus.SERVICE_UNAVAILABLE if problem else HTTPStatus.OK,
+        headers={"Cache-Control": "no-store"},
+    )

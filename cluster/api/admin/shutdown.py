@@ -10,7 +10,8 @@ from aiohttp import web
 
 from cluster.api.backend.membership import MembershipControl
 from cluster.api.http.access import USER_HEADER
-from cluster.api.http.request import Route, query_integer
+from cluster.api.http.request import query_integer
+from cluster.api.http.routes import RouteTable
 from cluster.api.node_proxy import PROXIED_HEADER
 from cluster.model.errors import ForbiddenError, InvalidArgumentError
 
@@ -18,38 +19,33 @@ PATH = "/hivewire/shutdown"
 MOVE_TIMEOUT_S = 30
 MOVE_TIMEOUT_S_MAX = 600
 
+routes = RouteTable()
 
-class ShutdownRoutes:
-    """Handlers that prepare for and cancel a host shutdown, on workers and managers."""
 
-    def __init__(self, backend: MembershipControl) -> None:
-        self._backend = backend
+@routes.post(PATH)
+async def prepare(backend: MembershipControl, request: web.Request) -> web.Response:
+    """Stop this node's tasks, and respond once the host can be powered off.
 
-    def routes(self) -> list[Route]:
-        """Return the `/hivewire/shutdown` routes."""
-        return [Route("POST", PATH, self.prepare), Route("DELETE", PATH, self.cancel)]
+    Raises:
+        ForbiddenError: If the request did not come from the local socket.
+        InvalidArgumentError: If `moveTimeout`, in seconds, is out of range.
+    """
+    _require_local(request)
+    timeout_s = query_integer(request, "moveTimeout", MOVE_TIMEOUT_S)
+    if not 0 <= timeout_s <= MOVE_TIMEOUT_S_MAX:
+        raise InvalidArgumentError(
+            f"invalid move timeout '{timeout_s}s': expected 0 to {MOVE_TIMEOUT_S_MAX} seconds"
+        )
+    await backend.prepare_shutdown(timeout_s)
+    return web.Response(status=204)
 
-    async def prepare(self, request: web.Request) -> web.Response:
-        """Stop this node's tasks, and respond once the host can be powered off.
 
-        Raises:
-            ForbiddenError: If the request did not come from the local socket.
-            InvalidArgumentError: If `moveTimeout`, in seconds, is out of range.
-        """
-        _require_local(request)
-        timeout_s = query_integer(request, "moveTimeout", MOVE_TIMEOUT_S)
-        if not 0 <= timeout_s <= MOVE_TIMEOUT_S_MAX:
-            raise InvalidArgumentError(
-                f"invalid move timeout '{timeout_s}s': expected 0 to {MOVE_TIMEOUT_S_MAX} seconds"
-            )
-        await self._backend.prepare_shutdown(timeout_s)
-        return web.Response(status=204)
-
-    async def cancel(self, request: web.Request) -> web.Response:
-        """Cancel a prepared shutdown, so that the node runs tasks again."""
-        _require_local(request)
-        await self._backend.cancel_shutdown()
-        return web.Response(status=204)
+@routes.delete(PATH)
+async def cancel(backend: MembershipControl, request: web.Request) -> web.Response:
+    """Cancel a prepared shutdown, so that the node runs tasks again."""
+    _require_local(request)
+    await backend.cancel_shutdown()
+    return web.Response(status=204)
 
 
 def _require_local(request: web.Request) -> None:

@@ -16,12 +16,12 @@ from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.formats import timestamp
 from cluster.api.http.request import (
-    Route,
     fresh_snapshot,
     json_response,
     read_body_untrusted,
     require_cluster,
 )
+from cluster.api.http.routes import RouteTable
 from cluster.ca.errors import CertificateError
 from cluster.model.cluster import Cluster
 from cluster.model.errors import (
@@ -37,78 +37,71 @@ PATH = "/hivewire/users"
 VALIDITY_S_MAX = 10 * 365 * 24 * 3600.0
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.@-]{0,63}")
 
+routes = RouteTable()
 
-class UserRoutes:
-    """Handlers that add, list and remove API users."""
 
-    def __init__(self, backend: ClusterStore) -> None:
-        self._backend = backend
+@routes.get(PATH)
+async def list_users(backend: ClusterStore, _request: web.Request) -> web.Response:
+    """Respond with all users, oldest first."""
+    cluster = require_cluster(await fresh_snapshot(backend))
+    return json_response([_view(user) for user in cluster.users])
 
-    def routes(self) -> list[Route]:
-        """Return the `/hivewire/users` routes."""
-        return [
-            Route("GET", PATH, self.list),
-            Route("POST", f"{PATH}/create", self.create),
-            Route("DELETE", f"{PATH}/{{name}}", self.remove),
-        ]
 
-    async def list(self, _request: web.Request) -> web.Response:
-        """Respond with all users, oldest first."""
-        cluster = require_cluster(await fresh_snapshot(self._backend))
-        return json_response([_view(user) for user in cluster.users])
+@routes.post(f"{PATH}/create")
+async def create(backend: ClusterStore, request: web.Request) -> web.Response:
+    """Add a user, and respond with the signed client certificate and the CA certificate.
 
-    async def create(self, request: web.Request) -> web.Response:
-        """Add a user, and respond with the signed client certificate and the CA certificate.
+    The request body has the fields `Name`, `Role`, `Expiry` (a duration in nanoseconds) and
+    `CSR`.
 
-        The request body has the fields `Name`, `Role`, `Expiry` (a duration in nanoseconds) and
-        `CSR`.
+    Raises:
+        InvalidArgumentError: If a field is invalid.
+        ConflictError: If the user already exists.
+        FailedPreconditionError: If the user limit is reached, or an upgrade is in progress.
+    """
+    from cluster.ca import certificates  # noqa: PLC0415  (slow import)
 
-        Raises:
-            InvalidArgumentError: If a field is invalid.
-            ConflictError: If the user already exists.
-            FailedPreconditionError: If the user limit is reached, or an upgrade is in progress.
-        """
-        from cluster.ca import certificates  # noqa: PLC0415  (slow import)
+    body = Fields(await read_body_untrusted(request))
+    name, role, validity_s = _read_user(body)
+    snapshot = await fresh_snapshot(backend)
+    cluster, now = require_cluster(snapshot), backend.now()
+    if any(user.name == name for user in cluster.users):
+        raise ConflictError(
+            f"user {name} already exists: to issue a new certificate, run `hivewire user rm` first"
+        )
+    if len(cluster.users) >= USERS_MAX:
+        raise FailedPreconditionError(f"the cluster has reached the limit of {USERS_MAX} users")
+    root = cluster.user_ca or certificates.new_root_ca(now, "hivewire-user-ca")
+    try:
+        issued = certificates.issue_for_api(
+            root, body.text("CSR").encode(), name=name, now=now, validity_s=validity_s
+        )
+    except CertificateError as error:
+        raise InvalidArgumentError(str(error)) from error
+    user = User(name, role, certificates.certificate_digest_untrusted(issued), now + validity_s)
+    await _put(backend, replace(cluster, users=(*cluster.users, user), user_ca=root))
+    pems = {"Certificate": issued.decode(), "CACertificate": root.certificate.decode()}
+    return json_response(_view(user) | pems, 201)
 
-        body = Fields(await read_body_untrusted(request))
-        name, role, validity_s = _read_user(body)
-        snapshot = await fresh_snapshot(self._backend)
-        cluster, now = require_cluster(snapshot), self._backend.now()
-        if any(user.name == name for user in cluster.users):
-            raise ConflictError(
-                f"user {name} already exists: to issue a new certificate, run `hivewire user "
-                "rm` first"
-            )
-        if len(cluster.users) >= USERS_MAX:
-            raise FailedPreconditionError(f"the cluster has reached the limit of {USERS_MAX} users")
-        root = cluster.user_ca or certificates.new_root_ca(now, "hivewire-user-ca")
-        try:
-            issued = certificates.issue_for_api(
-                root, body.text("CSR").encode(), name=name, now=now, validity_s=validity_s
-            )
-        except CertificateError as error:
-            raise InvalidArgumentError(str(error)) from error
-        user = User(name, role, certificates.certificate_digest_untrusted(issued), now + validity_s)
-        await self._put(replace(cluster, users=(*cluster.users, user), user_ca=root))
-        pems = {"Certificate": issued.decode(), "CACertificate": root.certificate.decode()}
-        return json_response(_view(user) | pems, 201)
 
-    async def remove(self, request: web.Request) -> web.Response:
-        """Remove a user, which revokes the user's certificate.
+@routes.delete(f"{PATH}/{{name}}")
+async def remove(backend: ClusterStore, request: web.Request) -> web.Response:
+    """Remove a user, which revokes the user's certificate.
 
-        Raises:
-            NotFoundError: If the user does not exist.
-        """
-        cluster = require_cluster(await fresh_snapshot(self._backend))
-        name = request.match_info["name"]
-        users = tuple(user for user in cluster.users if user.name != name)
-        if users == cluster.users:
-            raise NotFoundError(f"user {name} not found")
-        await self._put(replace(cluster, users=users, user_ca=cluster.user_ca if users else None))
-        return web.Response(status=204)
+    Raises:
+        NotFoundError: If the user does not exist.
+    """
+    cluster = require_cluster(await fresh_snapshot(backend))
+    name = request.match_info["name"]
+    users = tuple(user for user in cluster.users if user.name != name)
+    if users == cluster.users:
+        raise NotFoundError(f"user {name} not found")
+    await _put(backend, replace(cluster, users=users, user_ca=cluster.user_ca if users else None))
+    return web.Response(status=204)
 
-    async def _put(self, cluster: Cluster) -> None:
-        await self._backend.propose([PutCluster(cluster, expect=cluster.meta.version)])
+
+async def _put(backend: ClusterStore, cluster: Cluster) -> None:
+    await backend.propose([PutCluster(cluster, expect=cluster.meta.version)])
 
 
 def _read_user(body: Fields) -> tuple[str, UserRole, float]:

@@ -28,7 +28,8 @@ from cluster.api.admin.volume_transfers import EXPORT_PATH, IMAGE_PATH, STAGING_
 from cluster.api.backend.interfaces import StoreAndRemote
 from cluster.api.http.lookup import find_node
 from cluster.api.http.node_api import NodeApi
-from cluster.api.http.request import Route, fresh_snapshot
+from cluster.api.http.request import fresh_snapshot
+from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import Write, stream_written
 from cluster.control.slots import is_live, should_run
 from cluster.control.volume_moves import LEASE_S, check_move, volume_group
@@ -59,6 +60,8 @@ The total timeout is this margin plus the longest stop grace period of those tas
 START_TIMEOUT_S = 120.0
 VOLUME_BYTES_MAX = 2**60
 
+routes = RouteTable()
+
 
 class MoveProgress(msgspec.Struct, rename="pascal", omit_defaults=True):
     """One JSON line of a volume move's response. The last line has `done` or `error` set."""
@@ -78,38 +81,29 @@ class _Listing(msgspec.Struct, rename="pascal"):
     volumes: list[_Named]
 
 
-class VolumeMoveRoutes:
-    """The handler that moves a volume from one node to another."""
+@routes.post("/hivewire/volume-moves")
+async def move_volume(backend: StoreAndRemote, request: web.Request) -> web.StreamResponse:
+    """Move a volume as given by the query parameters `volume`, `from` and `to`.
 
-    def __init__(self, backend: StoreAndRemote) -> None:
-        self._backend = backend
+    The response streams `MoveProgress` lines, which also report failures during the move.
 
-    def routes(self) -> list[Route]:
-        """Return the `/hivewire/volume-moves` route."""
-        return [Route("POST", "/hivewire/volume-moves", self.move)]
-
-    async def move(self, request: web.Request) -> web.StreamResponse:
-        """Move a volume as given by the query parameters `volume`, `from` and `to`.
-
-        The response streams `MoveProgress` lines, which also report failures during the move.
-
-        Raises:
-            InvalidArgumentError: If the volume name is invalid, or both nodes are the same.
-            NotFoundError: If a node does not exist.
-        """
-        snapshot = await fresh_snapshot(self._backend)
-        name = request.query.get("volume", "")
-        check_name(name)
-        source, target = (find_node(snapshot, request.query.get(it, "")) for it in ("from", "to"))
-        if source.id == target.id:
-            raise InvalidArgumentError(
-                f"cannot move volume {name}: the source and the target are the same node"
-            )
-        return await stream_written(
-            request,
-            {"Content-Type": "application/x-ndjson"},
-            lambda write: _Mover(self._backend, name, source, target, write).run(),
+    Raises:
+        InvalidArgumentError: If the volume name is invalid, or both nodes are the same.
+        NotFoundError: If a node does not exist.
+    """
+    snapshot = await fresh_snapshot(backend)
+    name = request.query.get("volume", "")
+    check_name(name)
+    source, target = (find_node(snapshot, request.query.get(it, "")) for it in ("from", "to"))
+    if source.id == target.id:
+        raise InvalidArgumentError(
+            f"cannot move volume {name}: the source and the target are the same node"
         )
+    return await stream_written(
+        request,
+        {"Content-Type": "application/x-ndjson"},
+        lambda write: _Mover(backend, name, source, target, write).run(),
+    )
 
 
 class _Mover:

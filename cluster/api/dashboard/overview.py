@@ -17,7 +17,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.backend.node_context import LocalState
 from cluster.api.dashboard import timeline
-from cluster.api.dashboard.collector import ReportCollector
+from cluster.api.dashboard.collector import CONNECTIONS_MAX, ReportCollector
 from cluster.api.dashboard.ingress import ingress_tables
 from cluster.api.dashboard.merge import measured_tables
 from cluster.api.dashboard.reports import NodeReport
@@ -25,7 +25,7 @@ from cluster.api.dashboard.rows import EventRow, NetworkRow, NodeRow, Source, Ta
 from cluster.api.dashboard.sampling import PERIOD_S, report_node
 from cluster.api.dashboard.state import ServiceRows, network_row, node_row
 from cluster.api.dashboard.worker_snapshot import worker_snapshot
-from cluster.api.engine.events import EventRoutes
+from cluster.api.engine.events import EventHistory
 from cluster.state.snapshot import Snapshot
 
 REPORT_PATH = "/hivewire/report"
@@ -88,17 +88,15 @@ class ClusterView:
 class Overview:
     """Computes the cluster's tables once, and distributes them to all viewers."""
 
-    def __init__(
-        self, backend: StoreLocalAndRemote, events: EventRoutes, connection_slots: asyncio.Semaphore
-    ) -> None:
+    def __init__(self, backend: StoreLocalAndRemote, events: EventHistory) -> None:
         """Create an overview, which stays idle until `watch` is called.
 
         Args:
             backend: The node that serves the dashboard.
             events: The event history, which feeds the timeline.
-            connection_slots: Limits the connections to other nodes. See `ReportCollector`.
         """
-        self._connection_slots = connection_slots
+        self.connection_slots = asyncio.Semaphore(CONNECTIONS_MAX)
+        """Limits the dashboard's connections to other nodes. See `ReportCollector`."""
         self._backend = backend
         self._events = events
         self._compute_lock = asyncio.Lock()
@@ -117,7 +115,7 @@ class Overview:
 
     async def _compute(self) -> None:
         async with self._compute_lock, TaskGroup() as group:
-            model = _Model(self._backend, self._events, self._connection_slots)
+            model = _Model(self._backend, self._events, self.connection_slots)
             group.create_task(model.collector.run())
             try:
                 while True:
@@ -143,7 +141,10 @@ class _Model:
     """The state that is kept between rounds, so that only changed rows are recomputed."""
 
     def __init__(
-        self, backend: StoreLocalAndRemote, events: EventRoutes, connection_slots: asyncio.Semaphore
+        self,
+        backend: StoreLocalAndRemote,
+        events: EventHistory,
+        connection_slots: asyncio.Semaphore,
     ) -> None:
         self._backend = backend
         self._events = events

@@ -19,14 +19,13 @@ from aiohttp import web
 
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.dashboard.actions import perform_untrusted
-from cluster.api.dashboard.collector import CONNECTIONS_MAX
 from cluster.api.dashboard.detail import watch_service
 from cluster.api.dashboard.overview import REPORT_PATH, Overview
 from cluster.api.dashboard.rows import Tables, Viewer, changes
 from cluster.api.dashboard.sampling import report_node, report_service
-from cluster.api.engine.events import EventRoutes
 from cluster.api.http.access import is_read_only
-from cluster.api.http.request import Route, json_response, read_body_untrusted
+from cluster.api.http.request import json_response, read_body_untrusted
+from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.http.streaming import Write, stream_written
 from cluster.model.errors import NotFoundError, UnavailableError
 from cluster.model.ids import ServiceId
@@ -59,112 +58,112 @@ _HEADERS = {
     "X-Accel-Buffering": "no",  # disables response buffering in nginx
 }
 
-
-class DashboardRoutes:
-    """Handlers for the dashboard's static files, event streams, actions and node reports."""
-
-    def __init__(self, backend: StoreLocalAndRemote, events: EventRoutes) -> None:
-        self._backend = backend
-        self._connection_slots = asyncio.Semaphore(CONNECTIONS_MAX)
-        self._overview = Overview(backend, events, self._connection_slots)
-        self._streams = Counter[str]()
-
-    def routes(self) -> list[Route]:
-        """Return the `/hivewire/ui/` and `/hivewire/report` routes."""
-        return [
-            *(Route("GET", f"{PREFIX}/{name}", partial(_file, name)) for name in _FILES),
-            Route("GET", f"{PREFIX}/live", self.cluster),
-            Route("GET", f"{PREFIX}/live/{{id}}", self.service),
-            Route("POST", f"{PREFIX}/actions", self.act),
-            Route("GET", REPORT_PATH, self.report),
-            Route("GET", f"{REPORT_PATH}/{{id}}", self.report),
-        ]
-
-    async def cluster(self, request: web.Request) -> web.StreamResponse:
-        """Stream the cluster's tables as server-sent events."""
-        may_act = self._backend.engine_info().allows_ui_actions and not is_read_only(request)
-        viewer = {"viewer": {"self": Viewer(may_act)}}
-
-        async def run(write: Write) -> None:
-            send = self._sender(write)
-            await self._overview.watch(lambda tables: send({**tables, **viewer}))
-
-        return await self._stream(request, "cluster", run)
-
-    async def service(self, request: web.Request) -> web.StreamResponse:
-        """Stream the detail tables of a service, given its full ID, as server-sent events.
-
-        Raises:
-            NotFoundError: If the ID is not alphanumeric.
-        """
-        service = ServiceId(request.match_info["id"])
-        if not (service.isascii() and service.isalnum()):  # it is used in URLs on other nodes
-            raise NotFoundError(f"service {service} not found")
-        watch = partial(watch_service, self._backend, self._connection_slots, service)
-        return await self._stream(request, "service", lambda write: watch(self._sender(write)))
-
-    async def act(self, request: web.Request) -> web.Response:
-        """Perform the dashboard action in the request body.
-
-        Requiring a JSON content type prevents cross-site request forgery.
-        """
-        await perform_untrusted(self._backend, await read_body_untrusted(request))
-        return json_response({})
-
-    async def report(self, request: web.Request) -> web.StreamResponse:
-        """Stream this node's measurements for the dashboard as JSON lines.
-
-        If the path names a service, the reports describe that service's tasks on this node.
-        Otherwise, they describe the node's load and traffic.
-        """
-
-        async def run(write: Write) -> None:
-            async def send(report: object) -> None:
-                await write(msgspec.json.encode(report) + b"\n")
-
-            if service := request.match_info.get("id"):
-                await report_service(self._backend, service, send)
-            else:
-                await report_node(self._backend, send)
-
-        return await self._stream(request, "report", run, "application/x-ndjson")
-
-    async def _stream(
-        self,
-        request: web.Request,
-        kind: str,
-        run: Callable[[Write], Awaitable[None]],
-        content_type: str = "text/event-stream",
-    ) -> web.StreamResponse:
-        limit = STREAMS_MAX[kind] - (ADMIN_STREAMS if is_read_only(request) else 0)
-        if self._streams[kind] >= limit:
-            raise UnavailableError(
-                f"too many dashboard views are open on this node ({self._streams[kind]}): "
-                "close one and try again"
-            )
-        self._streams[kind] += 1
-        try:
-            return await stream_written(request, _HEADERS | {"Content-Type": content_type}, run)
-        finally:
-            self._streams[kind] -= 1
-
-    def _sender(self, write: Write) -> Callable[[Tables], Awaitable[None]]:
-        """Return a function that writes the rows changed since its previous call as one event."""
-        clock = asyncio.get_running_loop().time
-        sent: Tables = {}
-        due_at = 0.0
-
-        async def send(tables: Tables) -> None:
-            nonlocal sent, due_at
-            found, sent = changes(sent, tables), tables
-            if found or clock() >= due_at:
-                due_at = clock() + HEARTBEAT_S
-                event = msgspec.json.encode({"now": self._backend.now(), "changes": found})
-                await write(b"data: " + event + b"\n\n")
-
-        return send
+OVERVIEW = web.AppKey("overview", Overview)
+_STREAMS = PerServer(Counter[str])
+"""The number of open streams of each kind."""
+routes = RouteTable()
 
 
-async def _file(name: str, _request: web.Request) -> web.Response:
+@routes.get(f"{PREFIX}/live")
+async def stream_cluster(backend: StoreLocalAndRemote, request: web.Request) -> web.StreamResponse:
+    """Stream the cluster's tables as server-sent events."""
+    may_act = backend.engine_info().allows_ui_actions and not is_read_only(request)
+    viewer = {"viewer": {"self": Viewer(may_act)}}
+
+    async def run(write: Write) -> None:
+        send = _sender(backend, write)
+        await request.app[OVERVIEW].watch(lambda tables: send({**tables, **viewer}))
+
+    return await _stream(request, "cluster", run)
+
+
+@routes.get(f"{PREFIX}/live/{{id}}")
+async def stream_service(backend: StoreLocalAndRemote, request: web.Request) -> web.StreamResponse:
+    """Stream the detail tables of a service, given its full ID, as server-sent events.
+
+    Raises:
+        NotFoundError: If the ID is not alphanumeric.
+    """
+    service = ServiceId(request.match_info["id"])
+    if not (service.isascii() and service.isalnum()):  # it is used in URLs on other nodes
+        raise NotFoundError(f"service {service} not found")
+    slots = request.app[OVERVIEW].connection_slots
+    watch = partial(watch_service, backend, slots, service)
+    return await _stream(request, "service", lambda write: watch(_sender(backend, write)))
+
+
+@routes.post(f"{PREFIX}/actions")
+async def act(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
+    """Perform the dashboard action in the request body.
+
+    Requiring a JSON content type prevents cross-site request forgery.
+    """
+    await perform_untrusted(backend, await read_body_untrusted(request))
+    return json_response({})
+
+
+@routes.get(REPORT_PATH)
+@routes.get(f"{REPORT_PATH}/{{id}}")
+async def stream_reports(backend: StoreLocalAndRemote, request: web.Request) -> web.StreamResponse:
+    """Stream this node's measurements for the dashboard as JSON lines.
+
+    If the path names a service, the reports describe that service's tasks on this node.
+    Otherwise, they describe the node's load and traffic.
+    """
+
+    async def run(write: Write) -> None:
+        async def send(report: object) -> None:
+            await write(msgspec.json.encode(report) + b"\n")
+
+        if service := request.match_info.get("id"):
+            await report_service(backend, service, send)
+        else:
+            await report_node(backend, send)
+
+    return await _stream(request, "report", run, "application/x-ndjson")
+
+
+async def _stream(
+    request: web.Request,
+    kind: str,
+    run: Callable[[Write], Awaitable[None]],
+    content_type: str = "text/event-stream",
+) -> web.StreamResponse:
+    streams = _STREAMS.of(request)
+    limit = STREAMS_MAX[kind] - (ADMIN_STREAMS if is_read_only(request) else 0)
+    if streams[kind] >= limit:
+        raise UnavailableError(
+            f"too many dashboard views are open on this node ({streams[kind]}): "
+            "close one and try again"
+        )
+    streams[kind] += 1
+    try:
+        return await stream_written(request, _HEADERS | {"Content-Type": content_type}, run)
+    finally:
+        streams[kind] -= 1
+
+
+def _sender(backend: StoreLocalAndRemote, write: Write) -> Callable[[Tables], Awaitable[None]]:
+    """Return a function that writes the rows changed since its previous call as one event."""
+    clock = asyncio.get_running_loop().time
+    sent: Tables = {}
+    due_at = 0.0
+
+    async def send(tables: Tables) -> None:
+        nonlocal sent, due_at
+        found, sent = changes(sent, tables), tables
+        if found or clock() >= due_at:
+            due_at = clock() + HEARTBEAT_S
+            event = msgspec.json.encode({"now": backend.now(), "changes": found})
+            await write(b"data: " + event + b"\n\n")
+
+    return send
+
+
+async def _file(name: str, _backend: StoreLocalAndRemote, _request: web.Request) -> web.Response:
     body = await asyncio.to_thread((_STATIC / (name or "index.html")).read_bytes)
     return web.Response(body=body, content_type=_FILES[name], charset="utf-8", headers=_HEADERS)
+
+
+for _name in _FILES:
+    routes.add("GET", f"{PREFIX}/{_name}", partial(_file, _name))

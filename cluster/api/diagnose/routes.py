@@ -23,7 +23,8 @@ from cluster.api.diagnose.evidence import Evidence, needs_doctor, suspects
 from cluster.api.diagnose.messages import DoctorFinding, ProbeRequest, ProbeResult, Step, StepResult
 from cluster.api.diagnose.probes import run_probes
 from cluster.api.http.node_api import NodeApi
-from cluster.api.http.request import Route, json_response, read_body_untrusted, require_manager
+from cluster.api.http.request import json_response, read_body_untrusted, require_manager
+from cluster.api.http.routes import PerServer, RouteTable
 from cluster.model.errors import (
     ClusterError,
     ConflictError,
@@ -50,131 +51,126 @@ RESPONSE_BYTES_MAX = 512 * 1024
 """Maximum size of a node's response, which the manager validates in its event loop."""
 _T = TypeVar("_T")
 
+_PROBES = PerServer(lambda: asyncio.Semaphore(PROBES_MAX))
+routes = RouteTable()
+
 
 class _Question(msgspec.Struct, rename="pascal"):
     source: str
     destination: str
 
 
-class DiagnoseRoutes:
-    """The handlers behind `hivewire network diagnose`."""
+@routes.post(DIAGNOSE_PATH)
+async def diagnose(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
+    """Check the path from `Source` to `Destination`, and respond with the `Steps`.
 
-    def __init__(self, backend: StoreLocalAndRemote) -> None:
-        self._backend = backend
-        self._probes = asyncio.Semaphore(PROBES_MAX)
+    This uses the manager's own copy of the state, so that it also works without a quorum.
 
-    def routes(self) -> list[Route]:
-        """Return the `/hivewire/diagnose` and `/hivewire/probes` routes."""
-        return [
-            Route("POST", DIAGNOSE_PATH, self.diagnose),
-            Route("POST", PROBE_PATH + "/{task}", self.probe),
-        ]
+    Raises:
+        NodeRoleError: If this node is not a manager.
+        ClusterError: If the request is invalid, or the source is not running or cannot be
+            probed.
+    """
+    question = await _read_untrusted(request, _Question)
+    require_manager(backend.membership())
+    target = parse_target_untrusted(question.destination)
+    case = resolve_case(backend.snapshot(), question.source, target)
+    report = {
+        "Source": display_name(case.source),
+        "Node": case.node_name(case.source),
+        "Steps": msgspec.to_builtins(await _steps(backend, case)),
+    }
+    return json_response(report)
 
-    async def diagnose(self, request: web.Request) -> web.Response:
-        """Check the path from `Source` to `Destination`, and respond with the `Steps`.
 
-        This uses the manager's own copy of the state, so that it also works without a quorum.
+@routes.post(PROBE_PATH + "/{task}")
+async def probe(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
+    """Run the probes of a `ProbeRequest` in a local task's namespace.
 
-        Raises:
-            NodeRoleError: If this node is not a manager.
-            ClusterError: If the request is invalid, or the source is not running or cannot be
-                probed.
-        """
-        question = await _read_untrusted(request, _Question)
-        require_manager(self._backend.membership())
-        target = parse_target_untrusted(question.destination)
-        case = resolve_case(self._backend.snapshot(), question.source, target)
-        report = {
-            "Source": display_name(case.source),
-            "Node": case.node_name(case.source),
-            "Steps": msgspec.to_builtins(await self._steps(case)),
-        }
-        return json_response(report)
+    Raises:
+        InvalidArgumentError: If the request is malformed.
+        NotFoundError: If the task has no network namespace on this node.
+        ConflictError: If the probes cannot be run.
+    """
+    probes = await _read_untrusted(request, ProbeRequest)
+    task = TaskId(request.match_info["task"])
+    local, view = backend.local_tasks(), backend.agent_view()
+    namespace = local.sandbox(task) if local else None
+    if namespace is None or view is None:
+        raise NotFoundError(f"task {task} has no network namespace on this node")
+    try:
+        async with _PROBES.of(request):
+            run = partial(run_probes, probes)
+            result = await asyncio.to_thread(run_in_namespace, namespace, run)
+        installed = await view.meter.backends([probes.vip] if probes.vip else [], task)
+    except (OSError, ValueError) as error:
+        raise ConflictError(f"failed to probe from task {task}: {error}") from error
+    backends = tuple(sorted(it for copy in installed.get(probes.vip, ()) for it in copy))
+    return json_response(msgspec.to_builtins(msgspec.structs.replace(result, backends=backends)))
 
-    async def probe(self, request: web.Request) -> web.Response:
-        """Run the probes of a `ProbeRequest` in a local task's namespace.
 
-        Raises:
-            InvalidArgumentError: If the request is malformed.
-            NotFoundError: If the task has no network namespace on this node.
-            ConflictError: If the probes cannot be run.
-        """
-        probes = await _read_untrusted(request, ProbeRequest)
-        task = TaskId(request.match_info["task"])
-        local, view = self._backend.local_tasks(), self._backend.agent_view()
-        namespace = local.sandbox(task) if local else None
-        if namespace is None or view is None:
-            raise NotFoundError(f"task {task} has no network namespace on this node")
-        try:
-            async with self._probes:
-                run = partial(run_probes, probes)
-                result = await asyncio.to_thread(run_in_namespace, namespace, run)
-            installed = await view.meter.backends([probes.vip] if probes.vip else [], task)
-        except (OSError, ValueError) as error:
-            raise ConflictError(f"failed to probe from task {task}: {error}") from error
-        backends = tuple(sorted(it for copy in installed.get(probes.vip, ()) for it in copy))
-        return json_response(
-            msgspec.to_builtins(msgspec.structs.replace(result, backends=backends))
-        )
+async def _steps(backend: StoreLocalAndRemote, case: Case) -> list[Step]:
+    first = steps.check_network(case)
+    if first.result is not StepResult.OK:
+        return [first]
+    if case.source.guest is not None:
+        return steps.explain_without_probes(case)
+    target, network = case.target, case.network
+    request = ProbeRequest(
+        name="" if target.is_address else target.host,
+        ping=(*case.replicas, *case.neighbors),
+        connect=(
+            *map(case.dialed, case.replicas),
+            *([target.host] if target.is_address else []),
+        ),
+        port=target.port,
+        protocol=target.protocol,
+        vip=vip_target(network.id, case.vip) if network and case.vip else "",
+    )
+    source = await _probe_from(backend, case, case.source, request)
+    replicas: dict[str, ProbeResult] = {}
+    findings: list[DoctorFinding] = []
 
-    async def _steps(self, case: Case) -> list[Step]:
-        first = steps.check_network(case)
-        if first.result is not StepResult.OK:
-            return [first]
-        if case.source.guest is not None:
-            return steps.explain_without_probes(case)
-        target, network = case.target, case.network
-        request = ProbeRequest(
-            name="" if target.is_address else target.host,
-            ping=(*case.replicas, *case.neighbors),
-            connect=(
-                *map(case.dialed, case.replicas),
-                *([target.host] if target.is_address else []),
-            ),
+    async def inspect(address: str, task: Task) -> None:
+        own = ProbeRequest(
+            ping=(case.address_of(case.source),) if task.node != case.source.node else (),
+            connect=(case.dialed(address),),
             port=target.port,
             protocol=target.protocol,
-            vip=vip_target(network.id, case.vip) if network and case.vip else "",
         )
-        source = await self._probe_from(case, case.source, request)
-        replicas: dict[str, ProbeResult] = {}
-        findings: list[DoctorFinding] = []
+        with suppress(ClusterError):
+            replicas[address] = await _probe_from(backend, case, task, own)
 
-        async def inspect(address: str, task: Task) -> None:
-            own = ProbeRequest(
-                ping=(case.address_of(case.source),) if task.node != case.source.node else (),
-                connect=(case.dialed(address),),
-                port=target.port,
-                protocol=target.protocol,
-            )
-            with suppress(ClusterError):
-                replicas[address] = await self._probe_from(case, task, own)
+    async def consult_doctor() -> None:
+        with suppress(ClusterError):
+            node = _node_of(backend, case, case.source)
+            findings.extend(await _response(node, node.get(doctor.PATH, list[DoctorFinding])))
 
-        async def consult_doctor() -> None:
-            with suppress(ClusterError):
-                node = self._node_of(case, case.source)
-                findings.extend(await _response(node, node.get(doctor.PATH, list[DoctorFinding])))
+    async with TaskGroup() as group:
+        for address in suspects(case, source)[:INSPECTED_NODES_MAX]:
+            group.create_task(inspect(address, case.replicas[address]))
+        if needs_doctor(case, source):
+            group.create_task(consult_doctor())
+    return steps.explain(case, Evidence(source, replicas, findings))
 
-        async with TaskGroup() as group:
-            for address in suspects(case, source)[:INSPECTED_NODES_MAX]:
-                group.create_task(inspect(address, case.replicas[address]))
-            if needs_doctor(case, source):
-                group.create_task(consult_doctor())
-        return steps.explain(case, Evidence(source, replicas, findings))
 
-    async def _probe_from(self, case: Case, task: Task, request: ProbeRequest) -> ProbeResult:
-        node = self._node_of(case, task)
-        return await _response(node, node.call(f"{PROBE_PATH}/{task.id}", request, ProbeResult))
+async def _probe_from(
+    backend: StoreLocalAndRemote, case: Case, task: Task, request: ProbeRequest
+) -> ProbeResult:
+    node = _node_of(backend, case, task)
+    return await _response(node, node.call(f"{PROBE_PATH}/{task.id}", request, ProbeResult))
 
-    def _node_of(self, case: Case, task: Task) -> NodeApi:
-        node = case.node(task.node)
-        if node is None or node.state is NodeState.DOWN:
-            raise UnavailableError(f"the node of {display_name(task)} is down")
-        if runs_release(node.description, PREVIOUS_RELEASE):
-            raise UnavailableError(
-                f"node {node_name(node)} runs release {PREVIOUS_RELEASE}, which cannot run probes: "
-                "upgrade it first"
-            )
-        return NodeApi(self._backend, node, RESPONSE_BYTES_MAX)
+
+def _node_of(backend: StoreLocalAndRemote, case: Case, task: Task) -> NodeApi:
+    node = case.node(task.node)
+    if node is None or node.state is NodeState.DOWN:
+        raise UnavailableError(f"the node of {display_name(task)} is down")
+    if runs_release(node.description, PREVIOUS_RELEASE):
+        raise UnavailableError(
+            f"node {node_name(node)} runs release {PREVIOUS_RELEASE}, which cannot run probes: "
+            "upgrade it first"
+        )
+    return NodeApi(backend, node, RESPONSE_BYTES_MAX)
 
 
 async def _response(node: NodeApi, call: Awaitable[_T]) -> _T:

@@ -15,7 +15,8 @@ from aiohttp import web
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.engine.containers.routes import find_container
 from cluster.api.engine.stats import first_pid
-from cluster.api.http.request import Route, query_flag
+from cluster.api.http.request import query_flag
+from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.http.streaming import abort_on_error, read_chunks, stream, while_connected
 from cluster.model.errors import ForbiddenError, InvalidArgumentError, NotFoundError
 from cluster.runtime.archiver import Verb, command
@@ -25,6 +26,9 @@ STAT_HEADER = "X-Docker-Container-Path-Stat"
 COPIES_MAX = 16
 """The maximum number of concurrent copies, each of which is a process. Further requests wait."""
 _ERRORS = {errno.ENOENT: NotFoundError, errno.EROFS: ForbiddenError, errno.EACCES: ForbiddenError}
+
+_COPIES = PerServer(lambda: asyncio.Semaphore(COPIES_MAX))
+routes = RouteTable()
 
 
 class _Archiver:
@@ -62,60 +66,53 @@ class _Archiver:
             )
 
 
-class ArchiveRoutes:
-    """Handlers that read and write files in this node's running containers."""
+@routes.route("HEAD", PATH)
+async def stat(backend: LocalNode, request: web.Request) -> web.Response:
+    """Respond with the metadata of a path in the `X-Docker-Container-Path-Stat` header."""
+    async with _archiver(backend, request, "stat") as archiver:
+        headers = await while_connected(request, archiver.headers())
+        await archiver.finish()
+    return web.Response(headers=headers)
 
-    def __init__(self, backend: LocalNode) -> None:
-        self._backend = backend
-        self._semaphore = asyncio.Semaphore(COPIES_MAX)
 
-    def routes(self) -> list[Route]:
-        """Return the `/containers/{id}/archive` routes."""
-        return [
-            Route("HEAD", PATH, self.stat),
-            Route("GET", PATH, self.download),
-            Route("PUT", PATH, self.upload),
-        ]
+@routes.get(PATH)
+async def download(backend: LocalNode, request: web.Request) -> web.StreamResponse:
+    """Stream a file or directory from a container as a tar archive."""
+    async with _archiver(backend, request, "pack") as archiver:
+        headers = await while_connected(request, archiver.headers())
+        chunks = abort_on_error(request, archiver.read())
+        return await stream(request, "application/x-tar", chunks, headers=headers)
 
-    async def stat(self, request: web.Request) -> web.Response:
-        """Respond with the metadata of a path in the `X-Docker-Container-Path-Stat` header."""
-        async with self._archiver(request, "stat") as archiver:
-            headers = await while_connected(request, archiver.headers())
-            await archiver.finish()
-        return web.Response(headers=headers)
 
-    async def download(self, request: web.Request) -> web.StreamResponse:
-        """Stream a file or directory from a container as a tar archive."""
-        async with self._archiver(request, "pack") as archiver:
-            headers = await while_connected(request, archiver.headers())
-            chunks = abort_on_error(request, archiver.read())
-            return await stream(request, "application/x-tar", chunks, headers=headers)
+@routes.put(PATH)
+async def upload(backend: LocalNode, request: web.Request) -> web.Response:
+    """Extract the tar archive in the request body into a directory of a container.
 
-    async def upload(self, request: web.Request) -> web.Response:
-        """Extract the tar archive in the request body into a directory of a container.
+    A directory never replaces a file, and a file never replaces a directory.
+    """
+    verb: Verb = "unpack-as-task" if query_flag(request, "copyUIDGID") else "unpack"
+    async with _archiver(backend, request, verb) as archiver:
+        await while_connected(request, archiver.write(request.content.iter_any()))
+    return web.Response()
 
-        A directory never replaces a file, and a file never replaces a directory.
-        """
-        verb: Verb = "unpack-as-task" if query_flag(request, "copyUIDGID") else "unpack"
-        async with self._archiver(request, verb) as archiver:
-            await while_connected(request, archiver.write(request.content.iter_any()))
-        return web.Response()
 
-    @asynccontextmanager
-    async def _archiver(self, request: web.Request, verb: Verb) -> AsyncGenerator[_Archiver]:
-        name, path = request.match_info["id"], request.query.get("path", "")
-        if not path or "\0" in path:
-            raise InvalidArgumentError(
-                f"invalid path {path!r}: expected a non-empty path without NUL characters"
-            )
-        async with self._semaphore:
-            pid = await first_pid(*find_container(self._backend, name))
-            process = await asyncio.create_subprocess_exec(
-                *command(pid, verb, path), stdin=PIPE, stdout=PIPE, stderr=PIPE, env={}
-            )
-            try:
-                yield _Archiver(process)
-            finally:
-                if process.returncode is None:
-                    process.kill()
-                await process.communicate()
+@asynccontextmanager
+async def _archiver(
+    backend: LocalNode, request: web.Request, verb: Verb
+) -> AsyncGenerator[_Archiver]:
+    name, path = request.match_info["id"], request.query.get("path", "")
+    if not path or "\0" in path:
+        raise InvalidArgumentError(
+            f"invalid path {path!r}: expected a non-empty path without NUL characters"
+        )
+    async with _COPIES.of(request):
+        pid = await first_pid(*find_container(backend, name))
+        process = await asyncio.create_subprocess_exec(
+            *command(pid, verb, path), stdin=PIPE, stdout=PIPE, stderr=PIPE, env={}
+        )
+        try:
+            yield _Archiver(process)
+        finally:
+            if process.returncode is None:
+                process.kill()
+            await process.communicate()

@@ -19,71 +19,64 @@ from cluster.api.engine.containers.events import emit
 from cluster.api.engine.containers.routes import find_container, wait_for_start
 from cluster.api.engine.execs import read_terminal_size
 from cluster.api.engine.hijack import attach_streams, is_upgrade
-from cluster.api.http.request import Route, query_flag
+from cluster.api.http.request import query_flag
+from cluster.api.http.routes import RouteTable
 from cluster.model.errors import ConflictError
 from cluster.model.logs import LogStream
 from cluster.model.task import Task, is_standalone
 from cluster.runtime.base import Streams, TaskRuntimeError
 
+routes = RouteTable()
 
-class AttachRoutes:
-    """Handlers that attach clients to this node's containers and resize their terminals."""
 
-    def __init__(self, backend: LocalNode) -> None:
-        self._backend = backend
-
-    def routes(self) -> list[Route]:
-        """Return the attach and resize routes of containers."""
-        return [
-            Route("POST", "/containers/{id}/attach", self.attach),
-            Route("POST", "/containers/{id}/resize", self.resize),
-        ]
-
-    async def attach(self, request: web.Request) -> web.StreamResponse:
-        """Attach a client to a container until the container exits or the client disconnects."""
-        local, task = find_container(self._backend, request.match_info["id"])
-        options = task.spec.options
-        since_ns = 0
-        state, wants_logs = container_state(task), query_flag(request, "logs")
-        # `docker start --attach` attaches before it starts the container again.
-        awaits_next = state is ContainerState.EXITED and is_standalone(task) and not wants_logs
-        awaits_next = awaits_next and query_flag(request, "stream")
-        if state is ContainerState.CREATED or awaits_next:
-            local.runtime.announce_client(task.id)
-        if state is not ContainerState.CREATED and not wants_logs:
-            since_ns = int(self._backend.now() * 1e9)
-        emit(self._backend, task, "attach")
-        attached = _ContainerStreams(
-            self._backend,
-            local,
-            task,
-            awaits_next=awaits_next,
-            since_ns=since_ns,
-            has_input=query_flag(request, "stdin") and is_upgrade(request),
+@routes.post("/containers/{id}/attach")
+async def attach(backend: LocalNode, request: web.Request) -> web.StreamResponse:
+    """Attach a client to a container until the container exits or the client disconnects."""
+    local, task = find_container(backend, request.match_info["id"])
+    options = task.spec.options
+    since_ns = 0
+    state, wants_logs = container_state(task), query_flag(request, "logs")
+    # `docker start --attach` attaches before it starts the container again.
+    awaits_next = state is ContainerState.EXITED and is_standalone(task) and not wants_logs
+    awaits_next = awaits_next and query_flag(request, "stream")
+    if state is ContainerState.CREATED or awaits_next:
+        local.runtime.announce_client(task.id)
+    if state is not ContainerState.CREATED and not wants_logs:
+        since_ns = int(backend.now() * 1e9)
+    emit(backend, task, "attach")
+    attached = _ContainerStreams(
+        backend,
+        local,
+        task,
+        awaits_next=awaits_next,
+        since_ns=since_ns,
+        has_input=query_flag(request, "stdin") and is_upgrade(request),
+    )
+    try:
+        return await attach_streams(
+            request, attached, is_raw=options.has_tty, wait_for_exit=attached.wait_for_exit
         )
-        try:
-            return await attach_streams(
-                request, attached, is_raw=options.has_tty, wait_for_exit=attached.wait_for_exit
-            )
-        finally:
-            await attached.close()
+    finally:
+        await attached.close()
 
-    async def resize(self, request: web.Request) -> web.Response:
-        """Resize a container's terminal, if it has one.
 
-        Raises:
-            ConflictError: If the container is not running.
-        """
-        local, task = find_container(self._backend, request.match_info["id"])
-        rows, columns = read_terminal_size(request)
-        if container_state(task) is not ContainerState.RUNNING:
-            raise ConflictError(f"container {request.match_info['id']} is not running")
-        with contextlib.suppress(TaskRuntimeError):  # no terminal, or it has just exited
-            console = await local.runtime.attach(task.id, is_watching=False)
-            console.resize(rows, columns)
-            await console.close()
-        emit(self._backend, task, "resize", height=str(rows), width=str(columns))
-        return web.Response(status=200)
+@routes.post("/containers/{id}/resize")
+async def resize(backend: LocalNode, request: web.Request) -> web.Response:
+    """Resize a container's terminal, if it has one.
+
+    Raises:
+        ConflictError: If the container is not running.
+    """
+    local, task = find_container(backend, request.match_info["id"])
+    rows, columns = read_terminal_size(request)
+    if container_state(task) is not ContainerState.RUNNING:
+        raise ConflictError(f"container {request.match_info['id']} is not running")
+    with contextlib.suppress(TaskRuntimeError):  # no terminal, or it has just exited
+        console = await local.runtime.attach(task.id, is_watching=False)
+        console.resize(rows, columns)
+        await console.close()
+    emit(backend, task, "resize", height=str(rows), width=str(columns))
+    return web.Response(status=200)
 
 
 class _ContainerStreams:

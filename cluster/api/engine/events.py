@@ -21,6 +21,7 @@ from aiohttp import web
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.interfaces import StoreLocalAndRemote
+from cluster.api.backend.node_context import NodeContext
 from cluster.api.docker_json.formats import read_time_ns_untrusted
 from cluster.api.engine.event_diff import (
     FILTERS,
@@ -32,7 +33,7 @@ from cluster.api.engine.event_diff import (
 )
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.forwarding import is_worker
-from cluster.api.http.request import Route
+from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import lines, stream
 from cluster.model.errors import ClusterError, ForbiddenError
 
@@ -55,8 +56,8 @@ DENIED_RETRY_S = 15.0
 """The delay instead if the managers deny access. Each attempt costs them a TLS handshake."""
 
 
-class EventRoutes:
-    """The handler of `docker events`, which keeps recent events and streams them to clients.
+class EventHistory:
+    """Keeps recent events and streams them to the clients of `docker events`.
 
     Events are collected only while the `run` method is running, so the server must start it.
     """
@@ -73,10 +74,6 @@ class EventRoutes:
         """Set while at least one client is streaming cluster events."""
         self._has_no_listeners = asyncio.Event()
         backend.local_events.subscribe(self._add_local)
-
-    def routes(self) -> list[Route]:
-        """Return the `/events` route."""
-        return [Route("GET", "/events", self.stream)]
 
     def after(self, number: int) -> list[tuple[int, Event]]:
         """Return the stored events whose sequence number is greater than `number`.
@@ -197,3 +194,21 @@ class EventRoutes:
                     await self._added.wait()
         except TimeoutError:
             return
+
+
+HISTORY = web.AppKey("event_history", EventHistory)
+routes = RouteTable()
+worker_routes = RouteTable()
+"""The routes that a manager serves to workers instead of `routes`."""
+
+
+@routes.get("/events")
+async def stream_events(_backend: NodeContext, request: web.Request) -> web.StreamResponse:
+    """Stream the events that a client selects."""
+    return await request.app[HISTORY].stream(request)
+
+
+@worker_routes.get("/events")
+async def stream_to_worker(_backend: NodeContext, request: web.Request) -> web.StreamResponse:
+    """Stream all cluster events to a worker."""
+    return await request.app[HISTORY].stream_to_worker(request)

@@ -29,7 +29,8 @@ from cluster.api.docker_json.request_keys import EXEC_START
 from cluster.api.engine.containers.events import emit
 from cluster.api.engine.containers.routes import find_container
 from cluster.api.engine.hijack import attach_streams, send_error_output
-from cluster.api.http.request import Route, json_response, query_integer, read_body_untrusted
+from cluster.api.http.request import json_response, query_integer, read_body_untrusted
+from cluster.api.http.routes import PerServer, RouteTable
 from cluster.model.errors import (
     ConflictError,
     InvalidArgumentError,
@@ -61,128 +62,121 @@ class _ExecInstance:
     code: int | None = None
 
 
-class ExecRoutes:
-    """Handlers that create, start, resize and inspect exec instances on this node."""
+_INSTANCES = PerServer(dict[str, _ExecInstance])
+routes = RouteTable()
 
-    def __init__(self, backend: LocalNode) -> None:
-        self._backend = backend
-        self._instances: dict[str, _ExecInstance] = {}
 
-    def routes(self) -> list[Route]:
-        """Return the exec routes."""
-        return [
-            Route("POST", "/containers/{id}/exec", self.create),
-            Route("POST", "/exec/{id}/start", self.start),
-            Route("POST", "/exec/{id}/resize", self.resize),
-            Route("GET", "/exec/{id}/json", self.inspect),
-        ]
+@routes.post("/containers/{id}/exec")
+async def create(backend: LocalNode, request: web.Request) -> web.Response:
+    """Create an exec instance without starting it, and respond with its ID.
 
-    async def create(self, request: web.Request) -> web.Response:
-        """Create an exec instance without starting it, and respond with its ID.
+    Raises:
+        ConflictError: If the container is not running.
+        UnavailableError: If `EXECS_MAX` exec processes are already running.
+    """
+    local, task = find_container(backend, request.match_info["id"])
+    options = read_exec(await read_body_untrusted(request))
+    if container_state(task) is not ContainerState.RUNNING:
+        raise ConflictError(f"container {container_id(task.id)} is not running")
+    instances = _INSTANCES.of(request)
+    _evict_if_full(instances)
+    exec_id = exec_id_prefix(task.node or "") + backend.rng.randbytes(24).hex()
+    instances[exec_id] = _ExecInstance(exec_id, local, task, options)
+    emit(backend, task, f"exec_create: {' '.join(options.spec.command)}", execID=exec_id)
+    return json_response({"Id": exec_id}, 201)
 
-        Raises:
-            ConflictError: If the container is not running.
-            UnavailableError: If `EXECS_MAX` exec processes are already running.
-        """
-        local, task = find_container(self._backend, request.match_info["id"])
-        options = read_exec(await read_body_untrusted(request))
-        if container_state(task) is not ContainerState.RUNNING:
-            raise ConflictError(f"container {container_id(task.id)} is not running")
-        self._evict_if_full()
-        exec_id = exec_id_prefix(task.node or "") + self._backend.rng.randbytes(24).hex()
-        self._instances[exec_id] = _ExecInstance(exec_id, local, task, options)
-        emit(self._backend, task, f"exec_create: {' '.join(options.spec.command)}", execID=exec_id)
-        return json_response({"Id": exec_id}, 201)
 
-    async def start(self, request: web.Request) -> web.StreamResponse:
-        """Start an exec instance, and attach the client to it unless `Detach` is set.
+@routes.post("/exec/{id}/start")
+async def start(backend: LocalNode, request: web.Request) -> web.StreamResponse:
+    """Start an exec instance, and attach the client to it unless `Detach` is set.
 
-        Raises:
-            ConflictError: If the instance has already been started.
-            InvalidArgumentError: If a detached process fails to start. An attached client receives
-                that error as output instead.
-        """
-        instance = self._find(request)
-        body = Fields(canonical(await read_body_untrusted(request), EXEC_START))
-        if instance.is_started:
-            raise ConflictError(f"exec {instance.id} has already been started")
-        instance.is_started = True
-        options, is_detached = instance.request, body.flag("Detach")
-        action = f"exec_start: {' '.join(options.spec.command)}"
-        emit(self._backend, instance.task, action, execID=instance.id)
-        try:
-            program = await instance.local.execute(instance.task.id, options.spec)
-        except TaskRuntimeError as error:
-            instance.code = _NOT_FOUND if "not found" in str(error) else _CANNOT_RUN
-            self._emit_exit(instance)
-            message = f"OCI runtime exec failed: {error}"
-            if is_detached:
-                raise InvalidArgumentError(message) from error
-            return await send_error_output(request, f"{message}\r\n", is_raw=options.spec.has_tty)
-        instance.program, instance.pid = program, program.pid
-        try:
-            rows, columns = max(options.size, read_console_size(body))
-            if rows and columns:
-                program.resize(rows, columns)
+    Raises:
+        ConflictError: If the instance has already been started.
+        InvalidArgumentError: If a detached process fails to start. An attached client receives
+            that error as output instead.
+    """
+    instance = _find(request)
+    body = Fields(canonical(await read_body_untrusted(request), EXEC_START))
+    if instance.is_started:
+        raise ConflictError(f"exec {instance.id} has already been started")
+    instance.is_started = True
+    options, is_detached = instance.request, body.flag("Detach")
+    action = f"exec_start: {' '.join(options.spec.command)}"
+    emit(backend, instance.task, action, execID=instance.id)
+    try:
+        program = await instance.local.execute(instance.task.id, options.spec)
+    except TaskRuntimeError as error:
+        instance.code = _NOT_FOUND if "not found" in str(error) else _CANNOT_RUN
+        _emit_exit(backend, instance)
+        message = f"OCI runtime exec failed: {error}"
+        if is_detached:
+            raise InvalidArgumentError(message) from error
+        return await send_error_output(request, f"{message}\r\n", is_raw=options.spec.has_tty)
+    instance.program, instance.pid = program, program.pid
+    try:
+        rows, columns = max(options.size, read_console_size(body))
+        if rows and columns:
+            program.resize(rows, columns)
 
-            async def wait_for_exit() -> None:
-                instance.code, instance.program = await program.wait(), None
+        async def wait_for_exit() -> None:
+            instance.code, instance.program = await program.wait(), None
 
-            if is_detached:
-                response = await _run_detached(request, program)
-                await wait_for_exit()
-                return response
-            return await attach_streams(
-                request, program, is_raw=options.spec.has_tty, wait_for_exit=wait_for_exit
-            )
-        finally:
-            await program.close()
-            instance.program = None
-            if instance.code is None:  # the client disconnected
-                instance.code = _KILLED
-            self._emit_exit(instance)
-
-    def _emit_exit(self, instance: _ExecInstance) -> None:
-        emit(
-            self._backend,
-            instance.task,
-            "exec_die",
-            execID=instance.id,
-            exitCode=str(instance.code),
+        if is_detached:
+            response = await _run_detached(request, program)
+            await wait_for_exit()
+            return response
+        return await attach_streams(
+            request, program, is_raw=options.spec.has_tty, wait_for_exit=wait_for_exit
         )
+    finally:
+        await program.close()
+        instance.program = None
+        if instance.code is None:  # the client disconnected
+            instance.code = _KILLED
+        _emit_exit(backend, instance)
 
-    async def resize(self, request: web.Request) -> web.Response:
-        """Resize the terminal of an exec process.
 
-        Raises:
-            ConflictError: If the process is not running.
-        """
-        program = self._find(request).program
-        if program is None:
-            raise ConflictError(f"exec {request.match_info['id']} is not running")
-        program.resize(*read_terminal_size(request))
-        return web.Response(status=200)
+def _emit_exit(backend: LocalNode, instance: _ExecInstance) -> None:
+    emit(backend, instance.task, "exec_die", execID=instance.id, exitCode=str(instance.code))
 
-    async def inspect(self, request: web.Request) -> web.Response:
-        """Respond with the state of an exec instance, including any exit code."""
-        return json_response(_view(self._find(request)))
 
-    def _find(self, request: web.Request) -> _ExecInstance:
-        exec_id = request.match_info["id"]
-        found = self._instances.get(exec_id)
-        if found is None:
-            raise NotFoundError(f"No such exec instance: {exec_id}")
-        return found
+@routes.post("/exec/{id}/resize")
+async def resize(_backend: LocalNode, request: web.Request) -> web.Response:
+    """Resize the terminal of an exec process.
 
-    def _evict_if_full(self) -> None:
-        if len(self._instances) >= EXECS_MAX:
-            idle = next((e for e in self._instances.values() if e.program is None), None)
-            if idle is None:
-                raise UnavailableError(
-                    f"too many exec processes on this node (limit: {EXECS_MAX}): stop some and "
-                    "try again"
-                )
-            del self._instances[idle.id]
+    Raises:
+        ConflictError: If the process is not running.
+    """
+    program = _find(request).program
+    if program is None:
+        raise ConflictError(f"exec {request.match_info['id']} is not running")
+    program.resize(*read_terminal_size(request))
+    return web.Response(status=200)
+
+
+@routes.get("/exec/{id}/json")
+async def inspect(_backend: LocalNode, request: web.Request) -> web.Response:
+    """Respond with the state of an exec instance, including any exit code."""
+    return json_response(_view(_find(request)))
+
+
+def _find(request: web.Request) -> _ExecInstance:
+    exec_id = request.match_info["id"]
+    found = _INSTANCES.of(request).get(exec_id)
+    if found is None:
+        raise NotFoundError(f"No such exec instance: {exec_id}")
+    return found
+
+
+def _evict_if_full(instances: dict[str, _ExecInstance]) -> None:
+    if len(instances) >= EXECS_MAX:
+        idle = next((e for e in instances.values() if e.program is None), None)
+        if idle is None:
+            raise UnavailableError(
+                f"too many exec processes on this node (limit: {EXECS_MAX}): stop some and "
+                "try again"
+            )
+        del instances[idle.id]
 
 
 def exec_id_prefix(node: str) -> str:

@@ -20,7 +20,8 @@ from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import read_until_filter_untrusted
 from cluster.api.docker_json.image import created_at, history_view, image_summaries, image_view
 from cluster.api.http.filters import Filters, read_filters_untrusted
-from cluster.api.http.request import Route, json_response, query_flag
+from cluster.api.http.request import json_response, query_flag
+from cluster.api.http.routes import RouteTable
 from cluster.api.local_images.tags import publish_tags, sync_tags
 from cluster.images.gc import GarbageCollector, RemovalResult
 from cluster.images.inventory import StoredImage, check_new_tag, find
@@ -31,109 +32,108 @@ from cluster.model.errors import InvalidArgumentError
 _FILTERS = frozenset({"before", "dangling", "label", "reference", "since", "until"})
 _PRUNE_FILTERS = frozenset({"dangling", "label", "label!", "until"})
 
+routes = RouteTable()
 
-class ImageRoutes:
-    """Handlers that list, inspect, tag and remove this node's images."""
 
-    def __init__(self, backend: StoreAndLocal) -> None:
-        self._backend = backend
+@routes.get("/images/json")
+async def list_images(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Respond with the images that match the filters, newest first."""
+    filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
+    dangling = filters.flag("dangling")
+    images = await _stored(backend)
+    older, newer = (
+        [created_at(find(images, name)) for name in filters.values(key)]
+        for key in ("before", "since")
+    )
+    is_listed = {
+        image.id: _matches(image, filters, backend.now())
+        and (dangling is None or dangling is not bool(image.tags))
+        and all(created_at(image) < at for at in older)
+        and all(created_at(image) > at for at in newer)
+        for image in images
+    }
+    summaries = await summarize(backend.images, images)
+    return json_response([it for it in summaries if is_listed[str(it["Id"])]])
 
-    def routes(self) -> list[Route]:
-        """Return the `/images` routes, except for pulls, which `PullRoutes` handles."""
-        return [
-            Route("GET", "/images/json", self.list),
-            Route("POST", "/images/prune", self.prune),
-            Route("GET", "/images/{name:.+}/json", self.inspect),
-            Route("GET", "/images/{name:.+}/history", self.history),
-            Route("POST", "/images/{name:.+}/tag", self.tag),
-            Route("DELETE", "/images/{name:.+}", self.delete),
-        ]
 
-    async def list(self, request: web.Request) -> web.Response:
-        """Respond with the images that match the filters, newest first."""
-        filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
-        dangling = filters.flag("dangling")
-        images = await self._stored()
-        older, newer = (
-            [created_at(find(images, name)) for name in filters.values(key)]
-            for key in ("before", "since")
-        )
-        is_listed = {
-            image.id: _matches(image, filters, self._backend.now())
-            and (dangling is None or dangling is not bool(image.tags))
-            and all(created_at(image) < at for at in older)
-            and all(created_at(image) > at for at in newer)
-            for image in images
+@routes.get("/images/{name:.+}/json")
+async def inspect(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Respond with the details of an image, for `docker image inspect`."""
+    return json_response(image_view(await _find(backend, request)))
+
+
+@routes.get("/images/{name:.+}/history")
+async def history(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Respond with the build history of an image, for `docker history`."""
+    return json_response(history_view(await _find(backend, request)))
+
+
+@routes.post("/images/{name:.+}/tag")
+async def add_tag(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Add a tag to an image.
+
+    Raises:
+        InvalidArgumentError: If the new name is invalid, has a digest or resembles an ID.
+    """
+    image = await _find(backend, request)
+    name = image_reference(request.query.get("repo", ""), request.query.get("tag", ""))
+    if name.digest:
+        raise InvalidArgumentError("refusing to create a tag with a digest reference")
+    check_new_tag(name)
+    await backend.images.tag(image, name)
+    emit_image_event(backend, "tag", image.id, name.familiar())
+    await publish_tags(backend, [name])
+    return web.Response(status=201)
+
+
+@routes.delete("/images/{name:.+}")
+async def delete(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Remove a tag, and delete the image if that was its last one."""
+    collector, name = GarbageCollector(backend.images), request.match_info["name"]
+    is_forced = query_flag(request, "force")
+    removed = await asyncio.to_thread(collector.remove, name, is_forced=is_forced)
+    _emit_removed(backend, removed)
+    await sync_tags(backend)
+    return json_response(_removed_view(removed))
+
+
+@routes.post("/images/prune")
+async def prune(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Delete unused images: only untagged ones, or all with the filter `dangling=false`."""
+    filters = read_filters_untrusted(request.query.get("filters", ""), _PRUNE_FILTERS)
+    is_all = filters.flag("dangling") is False
+    now = backend.now()
+
+    def is_prunable(image: StoredImage) -> bool:
+        labels = dict(image.description.config.labels)
+        is_selected = (is_all or not image.tags) and filters.prunes(labels)
+        return is_selected and _matches(image, filters, now)
+
+    removed = await asyncio.to_thread(GarbageCollector(backend.images).prune, is_prunable)
+    _emit_removed(backend, removed)
+    reclaimed = {"reclaimed": str(removed.freed_bytes)}
+    backend.local_events.emit("image", "prune", "", reclaimed)
+    await sync_tags(backend)
+    return json_response(
+        {
+            "ImagesDeleted": _removed_view(removed) or None,
+            "SpaceReclaimed": removed.freed_bytes,
         }
-        summaries = await summarize(self._backend.images, images)
-        return json_response([it for it in summaries if is_listed[str(it["Id"])]])
+    )
 
-    async def inspect(self, request: web.Request) -> web.Response:
-        """Respond with the details of an image, for `docker image inspect`."""
-        return json_response(image_view(await self._find(request)))
 
-    async def history(self, request: web.Request) -> web.Response:
-        """Respond with the build history of an image, for `docker history`."""
-        return json_response(history_view(await self._find(request)))
+def _emit_removed(backend: StoreAndLocal, removed: RemovalResult) -> None:
+    for action, images in (("untag", removed.untagged_ids), ("delete", removed.ids)):
+        for image in images:
+            emit_image_event(backend, action, image)
 
-    async def tag(self, request: web.Request) -> web.Response:
-        """Add a tag to an image.
 
-        Raises:
-            InvalidArgumentError: If the new name is invalid, has a digest or resembles an ID.
-        """
-        image = await self._find(request)
-        name = image_reference(request.query.get("repo", ""), request.query.get("tag", ""))
-        if name.digest:
-            raise InvalidArgumentError("refusing to create a tag with a digest reference")
-        check_new_tag(name)
-        await self._backend.images.tag(image, name)
-        emit_image_event(self._backend, "tag", image.id, name.familiar())
-        await publish_tags(self._backend, [name])
-        return web.Response(status=201)
+async def _find(backend: StoreAndLocal, request: web.Request) -> StoredImage:
+    return find(await _stored(backend), request.match_info["name"])
 
-    async def delete(self, request: web.Request) -> web.Response:
-        """Remove a tag, and delete the image if that was its last one."""
-        collector, name = GarbageCollector(self._backend.images), request.match_info["name"]
-        is_forced = query_flag(request, "force")
-        removed = await asyncio.to_thread(collector.remove, name, is_forced=is_forced)
-        self._emit_removed(removed)
-        await sync_tags(self._backend)
-        return json_response(_removed_view(removed))
 
-    async def prune(self, request: web.Request) -> web.Response:
-        """Delete unused images: only untagged ones, or all with the filter `dangling=false`."""
-        filters = read_filters_untrusted(request.query.get("filters", ""), _PRUNE_FILTERS)
-        is_all = filters.flag("dangling") is False
-        now = self._backend.now()
-
-        def is_prunable(image: StoredImage) -> bool:
-            labels = dict(image.description.config.labels)
-            is_selected = (is_all or not image.tags) and filters.prunes(labels)
-            return is_selected and _matches(image, filters, now)
-
-        removed = await asyncio.to_thread(GarbageCollector(self._backend.images).prune, is_prunable)
-        self._emit_removed(removed)
-        reclaimed = {"reclaimed": str(removed.freed_bytes)}
-        self._backend.local_events.emit("image", "prune", "", reclaimed)
-        await sync_tags(self._backend)
-        return json_response(
-            {
-                "ImagesDeleted": _removed_view(removed) or None,
-                "SpaceReclaimed": removed.freed_bytes,
-            }
-        )
-
-    def _emit_removed(self, removed: RemovalResult) -> None:
-        for action, images in (("untag", removed.untagged_ids), ("delete", removed.ids)):
-            for image in images:
-                emit_image_event(self._backend, action, image)
-
-    async def _find(self, request: web.Request) -> StoredImage:
-        return find(await self._stored(), request.match_info["name"])
-
-    async def _stored(self) -> Sequence[StoredImage]:
-        return await asyncio.to_thread(self._backend.images.stored)
+async def _stored(backend: StoreAndLocal) -> Sequence[StoredImage]:
+    return await asyncio.to_thread(backend.images.stored)
 
 
 def emit_image_event(backend: LocalNode, action: str, actor: str, name: str = "") -> None:

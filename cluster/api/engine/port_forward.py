@@ -19,7 +19,8 @@ from cluster.api.backend.local_node import LocalNode
 from cluster.api.engine.containers.routes import find_container
 from cluster.api.engine.hijack import is_upgrade, pass_through
 from cluster.api.engine.stats import first_pid
-from cluster.api.http.request import DRY_RUN, Route, query_flag, query_integer
+from cluster.api.http.request import DRY_RUN, query_flag, query_integer
+from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import read_chunks
 from cluster.model.errors import ConflictError, InvalidArgumentError
 from cluster.model.task import task_name
@@ -28,45 +29,36 @@ from dataplane.kernel.netns import run_in_namespace
 CONNECT_S = 5.0
 _PORTS = range(1, 2**16)
 
+routes = RouteTable()
 
-class PortForwardRoutes:
-    """The handler that forwards one TCP connection per request to a container's port."""
 
-    def __init__(self, backend: LocalNode) -> None:
-        self._backend = backend
+@routes.post("/containers/{id}/port-forward")
+async def forward(backend: LocalNode, request: web.Request) -> web.StreamResponse:
+    """Relay data until the container closes the connection or the client disconnects.
 
-    def routes(self) -> list[Route]:
-        """Return the `/containers/{id}/port-forward` route."""
-        return [Route("POST", "/containers/{id}/port-forward", self.forward)]
-
-    async def forward(self, request: web.Request) -> web.StreamResponse:
-        """Relay data until the container closes the connection or the client disconnects.
-
-        Raises:
-            InvalidArgumentError: If the port is invalid or the `Upgrade` header is missing.
-            ConflictError: If the container is not running or does not accept the connection.
-        """
-        local, task = find_container(self._backend, request.match_info["id"])
-        if query_flag(request, DRY_RUN):  # do not connect: a debugger accepts only once
-            return web.Response(status=204)
-        port = query_integer(request, "port")
-        if port not in _PORTS or not is_upgrade(request):
-            raise InvalidArgumentError(
-                "invalid port forwarding request: expected a port from 1 to 65535 and the "
-                "header `Upgrade: tcp`"
-            )
-        namespace = Path(f"/proc/{await first_pid(local, task)}/ns/net")
-        hosts = ("127.0.0.1", "::1", *(it.address for it in task.attachments))
-        connection = await _connect(namespace, hosts, port)
-        if connection is None:
-            raise ConflictError(f"no process is listening on port {port} of {task_name(task)}")
-        reader, writer = await asyncio.open_connection(sock=connection)
-        try:
-            return await pass_through(
-                request, "application/octet-stream", read_chunks(reader), writer
-            )
-        finally:
-            writer.transport.abort()
+    Raises:
+        InvalidArgumentError: If the port is invalid or the `Upgrade` header is missing.
+        ConflictError: If the container is not running or does not accept the connection.
+    """
+    local, task = find_container(backend, request.match_info["id"])
+    if query_flag(request, DRY_RUN):  # do not connect: a debugger accepts only once
+        return web.Response(status=204)
+    port = query_integer(request, "port")
+    if port not in _PORTS or not is_upgrade(request):
+        raise InvalidArgumentError(
+            "invalid port forwarding request: expected a port from 1 to 65535 and the "
+            "header `Upgrade: tcp`"
+        )
+    namespace = Path(f"/proc/{await first_pid(local, task)}/ns/net")
+    hosts = ("127.0.0.1", "::1", *(it.address for it in task.attachments))
+    connection = await _connect(namespace, hosts, port)
+    if connection is None:
+        raise ConflictError(f"no process is listening on port {port} of {task_name(task)}")
+    reader, writer = await asyncio.open_connection(sock=connection)
+    try:
+        return await pass_through(request, "application/octet-stream", read_chunks(reader), writer)
+    finally:
+        writer.transport.abort()
 
 
 async def _connect(namespace: Path, hosts: tuple[str, ...], port: int) -> socket.socket | None:

@@ -10,7 +10,7 @@ from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.docker_json.fields import Json
 from cluster.api.engine.images import emit_image_event, image_reference
 from cluster.api.engine.progress import Report, layer_message, stream_progress
-from cluster.api.http.request import Route
+from cluster.api.http.routes import RouteTable
 from cluster.api.local_images.pinning import check_pullable
 from cluster.api.local_images.tags import publish_pull
 from cluster.api.swarm.registries import api_error_for, registry_auth
@@ -19,64 +19,59 @@ from cluster.images.reference import Reference
 from cluster.model.errors import NotFoundError, UnimplementedError
 from cluster.model.node import go_architecture
 
+routes = RouteTable()
 
-class PullRoutes:
-    """The handler that pulls an image and streams the progress to the client."""
 
-    def __init__(self, backend: StoreAndLocal) -> None:
-        self._backend = backend
+@routes.post("/images/create")
+async def create(backend: StoreAndLocal, request: web.Request) -> web.StreamResponse:
+    """Pull an image and stream the progress. The pull is canceled if the client disconnects.
 
-    def routes(self) -> list[Route]:
-        """Return the `/images/create` route."""
-        return [Route("POST", "/images/create", self.create)]
+    Raises:
+        NotFoundError: If the image does not exist or access to it is denied.
+        ConflictError: If the name belongs to a local image on another manager.
+        UnimplementedError: If the request is an import, or is for all tags or another platform.
+    """
+    query = request.query
+    if "fromSrc" in query:
+        raise UnimplementedError(
+            "`docker import` is not supported: build an image and use `docker load`"
+        )
+    source = query.get("fromImage", "")
+    name = image_reference(source, query.get("tag", ""))
+    if not query.get("tag") and ":" not in source.rpartition("/")[2]:
+        raise UnimplementedError("`docker pull --all-tags` is not supported: specify a tag")
+    _check_platform(backend, query.get("platform", ""))
+    check_pullable(backend, name)
+    return await stream_progress(request, partial(_pull, backend, name, registry_auth(request)))
 
-    async def create(self, request: web.Request) -> web.StreamResponse:
-        """Pull an image and stream the progress. The pull is canceled if the client disconnects.
 
-        Raises:
-            NotFoundError: If the image does not exist or access to it is denied.
-            ConflictError: If the name belongs to a local image on another manager.
-            UnimplementedError: If the request is an import, or is for all tags or another platform.
-        """
-        query = request.query
-        if "fromSrc" in query:
-            raise UnimplementedError(
-                "`docker import` is not supported: build an image and use `docker load`"
-            )
-        source = query.get("fromImage", "")
-        name = image_reference(source, query.get("tag", ""))
-        if not query.get("tag") and ":" not in source.rpartition("/")[2]:
-            raise UnimplementedError("`docker pull --all-tags` is not supported: specify a tag")
-        self._check_platform(query.get("platform", ""))
-        check_pullable(self._backend, name)
-        return await stream_progress(request, partial(self._pull, name, registry_auth(request)))
+def _check_platform(backend: StoreAndLocal, platform: str) -> None:
+    own = f"linux/{go_architecture(backend.engine_info().architecture)}"
+    if platform and platform != own and not platform.startswith(f"{own}/"):
+        raise UnimplementedError(
+            f"platform {platform} is not supported: this node runs {own} images"
+        )
 
-    def _check_platform(self, platform: str) -> None:
-        own = f"linux/{go_architecture(self._backend.engine_info().architecture)}"
-        if platform and platform != own and not platform.startswith(f"{own}/"):
-            raise UnimplementedError(
-                f"platform {platform} is not supported: this node runs {own} images"
-            )
 
-    async def _pull(self, name: Reference, auth: str, report: Report) -> None:
-        images = self._backend.images
-        before = images.find(str(name))
+async def _pull(backend: StoreAndLocal, name: Reference, auth: str, report: Report) -> None:
+    images = backend.images
+    before = images.find(str(name))
 
-        def on_progress(progress: Progress) -> None:
-            report(_progress_line(progress, name))
+    def on_progress(progress: Progress) -> None:
+        report(_progress_line(progress, name))
 
-        try:
-            image = await images.pull(name, auth, on_progress)
-        except ImageNotFoundError as failure:  # as in Docker, also if access is denied
-            raise NotFoundError(str(failure)) from failure
-        except ImageError as failure:
-            raise api_error_for(failure) from failure
-        emit_image_event(self._backend, "pull", name.familiar(), name.familiar_name)
-        await publish_pull(self._backend, name)
-        is_new = before is None or before.digest != image.digest
-        status = "Downloaded newer image" if is_new else "Image is up to date"
-        report({"status": f"Digest: {image.digest}"})
-        report({"status": f"Status: {status} for {name.familiar()}"})
+    try:
+        image = await images.pull(name, auth, on_progress)
+    except ImageNotFoundError as failure:  # as in Docker, also if access is denied
+        raise NotFoundError(str(failure)) from failure
+    except ImageError as failure:
+        raise api_error_for(failure) from failure
+    emit_image_event(backend, "pull", name.familiar(), name.familiar_name)
+    await publish_pull(backend, name)
+    is_new = before is None or before.digest != image.digest
+    status = "Downloaded newer image" if is_new else "Image is up to date"
+    report({"status": f"Digest: {image.digest}"})
+    report({"status": f"Status: {status} for {name.familiar()}"})
 
 
 def _progress_line(progress: Progress, name: Reference) -> Json:

@@ -16,7 +16,8 @@ from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp
 from cluster.api.engine.containers.routes import find_container
-from cluster.api.http.request import Route, json_response, query_flag
+from cluster.api.http.request import json_response, query_flag
+from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import stream
 from cluster.model.errors import ConflictError, InvalidArgumentError
 from cluster.model.task import Task, container_id, task_name
@@ -26,76 +27,69 @@ SAMPLE_PERIOD_S = 1.0
 _TITLES = ["UID", "PID", "PPID", "C", "STIME", "TTY", "TIME", "CMD"]
 _PS_ARGUMENTS = ("", "-ef", "ef")
 
+routes = RouteTable()
 
-class StatsRoutes:
-    """Handlers that report the processes and resource usage of this node's containers."""
 
-    def __init__(self, backend: LocalNode) -> None:
-        self._backend = backend
+@routes.get("/containers/{id}/top")
+async def top(backend: LocalNode, request: web.Request) -> web.Response:
+    """Respond with a container's processes, in the columns of `ps -ef`.
 
-    def routes(self) -> list[Route]:
-        """Return the top and stats routes of containers."""
-        return [
-            Route("GET", "/containers/{id}/top", self.top),
-            Route("GET", "/containers/{id}/stats", self.stats),
-        ]
+    Raises:
+        InvalidArgumentError: If `ps_args` is anything other than `-ef`.
+        ConflictError: If the container is not running.
+    """
+    local, task = find_container(backend, request.match_info["id"])
+    if request.query.get("ps_args", "") not in _PS_ARGUMENTS:
+        raise InvalidArgumentError("unsupported ps options: only -ef is supported")
+    if container_state(task) is not ContainerState.RUNNING:
+        raise ConflictError(f"container {container_id(task.id)} is not running")
+    found = await asyncio.to_thread(processes_of, local.runtime.pid(task.id))
+    now = backend.now()
+    return json_response(
+        {"Titles": _TITLES, "Processes": [_row(process, now) for process in found]}
+    )
 
-    async def top(self, request: web.Request) -> web.Response:
-        """Respond with a container's processes, in the columns of `ps -ef`.
 
-        Raises:
-            InvalidArgumentError: If `ps_args` is anything other than `-ef`.
-            ConflictError: If the container is not running.
-        """
-        local, task = find_container(self._backend, request.match_info["id"])
-        if request.query.get("ps_args", "") not in _PS_ARGUMENTS:
-            raise InvalidArgumentError("unsupported ps options: only -ef is supported")
-        if container_state(task) is not ContainerState.RUNNING:
-            raise ConflictError(f"container {container_id(task.id)} is not running")
-        found = await asyncio.to_thread(processes_of, local.runtime.pid(task.id))
-        now = self._backend.now()
-        return json_response(
-            {"Titles": _TITLES, "Processes": [_row(process, now) for process in found]}
-        )
+@routes.get("/containers/{id}/stats")
+async def stats(backend: LocalNode, request: web.Request) -> web.StreamResponse:
+    """Stream a container's resource usage every second, or send it once if `stream` is off."""
+    local, task = find_container(backend, request.match_info["id"])
+    is_stream = query_flag(request, "stream") or "stream" not in request.query
+    samples = _samples(backend, local, task, is_stream=is_stream)
+    if query_flag(request, "one-shot") or container_state(task) is not ContainerState.RUNNING:
+        return json_response(await anext(samples))
+    await anext(samples)  # skip the first sample, because CPU percentages need two
+    views = (msgspec.json.encode(sample) + b"\n" async for sample in samples)
+    return await stream(request, "application/json", views)
 
-    async def stats(self, request: web.Request) -> web.StreamResponse:
-        """Stream a container's resource usage every second, or send it once if `stream` is off."""
-        local, task = find_container(self._backend, request.match_info["id"])
-        is_stream = query_flag(request, "stream") or "stream" not in request.query
-        samples = self._samples(local, task, is_stream=is_stream)
-        if query_flag(request, "one-shot") or container_state(task) is not ContainerState.RUNNING:
-            return json_response(await anext(samples))
-        await anext(samples)  # skip the first sample, because CPU percentages need two
-        views = (msgspec.json.encode(sample) + b"\n" async for sample in samples)
-        return await stream(request, "application/json", views)
 
-    async def _samples(
-        self, local: LocalTasks, task: Task, *, is_stream: bool
-    ) -> AsyncIterator[Json]:
-        """Yield two samples, or with `is_stream`, samples until the container exits."""
-        memory_max = task.spec.limits.memory_bytes or self._backend.engine_info().memory_bytes
-        earlier: Json = {}
-        count = 0
-        while pid := local.runtime.pid(task.id):
-            usage = await asyncio.to_thread(usage_of, pid)
-            read_at = timestamp(self._backend.now())
-            cpu_stats = _cpu_stats(usage, host_cpu_s(), self._backend.engine_info().cpus)
-            yield {
-                "id": container_id(task.id),
-                "name": f"/{task_name(task)}",
-                "read": read_at,
-                "preread": earlier.get("read", timestamp(0)),
-                "cpu_stats": cpu_stats,
-                "precpu_stats": earlier.get("cpu_stats", {}),
-                **_view(usage, memory_max),
-            }
-            count += 1
-            if count > 1 and not is_stream:
-                return
-            earlier = {"read": read_at, "cpu_stats": cpu_stats}
-            await asyncio.sleep(SAMPLE_PERIOD_S)
-        if not count:
-            yield {"id": container_id(task.id), "name": f"/{task_name(task)}", "read": timestamp(0)}
+async def _samples(
+    backend: LocalNode, local: LocalTasks, task: Task, *, is_stream: bool
+) -> AsyncIterator[Json]:
+    """Yield two samples, or with `is_stream`, samples until the container exits."""
+    memory_max = task.spec.limits.memory_bytes or backend.engine_info().memory_bytes
+    earlier: Json = {}
+    count = 0
+    while pid := local.runtime.pid(task.id):
+        usage = await asyncio.to_thread(usage_of, pid)
+        read_at = timestamp(backend.now())
+        cpu_stats = _cpu_stats(usage, host_cpu_s(), backend.engine_info().cpus)
+        yield {
+            "id": container_id(task.id),
+            "name": f"/{task_name(task)}",
+            "read": read_at,
+            "preread": earlier.get("read", timestamp(0)),
+            "cpu_stats": cpu_stats,
+            "precpu_stats": earlier.get("cpu_stats", {}),
+            **_view(usage, memory_max),
+        }
+        count += 1
+        if count > 1 and not is_stream:
+            return
+        earlier = {"read": read_at, "cpu_stats": cpu_stats}
+        await asyncio.sleep(SAMPLE_PERIOD_S)
+    if not count:
+        yield {"id": container_id(task.id), "name": f"/{task_name(task)}", "read": timestamp(0)}
 
 
 async def first_pid(local: LocalTasks, task: Task) -> int:

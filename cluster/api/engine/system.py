@@ -18,7 +18,8 @@ from cluster.api.docker_json.generic_resources import generic_resources_view
 from cluster.api.docker_json.ignored_settings import ignored_cluster_warnings
 from cluster.api.docker_json.log_driver import SUPPORTED_DRIVERS
 from cluster.api.docker_json.node import PLUGINS
-from cluster.api.http.request import API_VERSION, API_VERSION_MIN, Route, json_response
+from cluster.api.http.request import API_VERSION, API_VERSION_MIN, json_response
+from cluster.api.http.routes import RouteTable
 from cluster.api.swarm.tls_info import desired_tls_info
 from cluster.model.node import Feature, Role, go_architecture
 from cluster.model.version import docker_version
@@ -40,141 +41,137 @@ _BUILD: Json = {
 _SECCOMP, _ROOTLESS = "name=seccomp,profile=builtin", "name=rootless"
 """Docker's `SecurityOptions` entries for the default seccomp profile and for rootless mode."""
 
+routes = RouteTable()
 
-class SystemRoutes:
-    """Handlers that report the daemon's availability, version and general information."""
 
-    def __init__(self, backend: StoreAndLocal) -> None:
-        self._backend = backend
+@routes.get("/_ping")
+@routes.route("HEAD", "/_ping")
+async def ping(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Respond with `OK`, and report the membership state and role in the `Swarm` header."""
+    return web.Response(
+        text="" if request.method == "HEAD" else "OK",
+        headers={
+            "Cache-Control": "no-cache, no-store, must-revalidate",
+            "Pragma": "no-cache",
+            "Builder-Version": "1",
+            "Swarm": _swarm_header(backend),
+        },
+    )
 
-    def routes(self) -> list[Route]:
-        """Return the `/_ping`, `/version` and `/info` routes."""
-        return [
-            Route("GET", "/_ping", self.ping),
-            Route("HEAD", "/_ping", self.ping),
-            Route("GET", "/version", self.version),
-            Route("GET", "/info", self.info),
-        ]
 
-    async def ping(self, request: web.Request) -> web.Response:
-        """Respond with `OK`, and report the membership state and role in the `Swarm` header."""
-        return web.Response(
-            text="" if request.method == "HEAD" else "OK",
-            headers={
-                "Cache-Control": "no-cache, no-store, must-revalidate",
-                "Pragma": "no-cache",
-                "Builder-Version": "1",
-                "Swarm": self._swarm_header(),
-            },
-        )
+def _swarm_header(backend: StoreAndLocal) -> str:
+    membership = backend.membership()
+    if membership.state is LocalState.ACTIVE:
+        return f"active/{'manager' if membership.is_manager else 'worker'}"
+    return membership.state.value
 
-    def _swarm_header(self) -> str:
-        membership = self._backend.membership()
-        if membership.state is LocalState.ACTIVE:
-            return f"active/{'manager' if membership.is_manager else 'worker'}"
-        return membership.state.value
 
-    async def version(self, _request: web.Request) -> web.Response:
-        """Respond with the daemon, API and kernel versions, for `docker version`."""
-        facts = self._backend.engine_info()
-        architecture, version = go_architecture(facts.architecture), docker_version(facts.version)
-        details: Json = {
+@routes.get("/version")
+async def get_version(backend: StoreAndLocal, _request: web.Request) -> web.Response:
+    """Respond with the daemon, API and kernel versions, for `docker version`."""
+    facts = backend.engine_info()
+    architecture, version = go_architecture(facts.architecture), docker_version(facts.version)
+    details: Json = {
+        "ApiVersion": API_VERSION,
+        "MinAPIVersion": API_VERSION_MIN,
+        "Os": OS_TYPE,
+        "Arch": architecture,
+        "KernelVersion": facts.kernel_version,
+        "Experimental": "false",
+        **_BUILD,
+    }
+    return json_response(
+        {
+            "Platform": {"Name": "hivewire"},
+            "Components": [
+                {"Name": "Engine", "Version": version, "Details": details},
+                {"Name": "hivewire", "Version": facts.version},
+            ],
+            "Version": version,
             "ApiVersion": API_VERSION,
             "MinAPIVersion": API_VERSION_MIN,
             "Os": OS_TYPE,
             "Arch": architecture,
             "KernelVersion": facts.kernel_version,
-            "Experimental": "false",
             **_BUILD,
         }
-        return json_response(
-            {
-                "Platform": {"Name": "hivewire"},
-                "Components": [
-                    {"Name": "Engine", "Version": version, "Details": details},
-                    {"Name": "hivewire", "Version": facts.version},
-                ],
-                "Version": version,
-                "ApiVersion": API_VERSION,
-                "MinAPIVersion": API_VERSION_MIN,
-                "Os": OS_TYPE,
-                "Arch": architecture,
-                "KernelVersion": facts.kernel_version,
-                **_BUILD,
-            }
-        )
+    )
 
-    async def info(self, _request: web.Request) -> web.Response:
-        """Respond with the node's details for `docker info`, without waiting for a quorum."""
-        facts = self._backend.engine_info()
-        labels = [f"{name}={value}" for name, value in facts.labels.items()]
-        warnings = list(await self._backend.warnings())
-        swarm = self._swarm()
-        if swarm.get("Managers") == 2:  # noqa: PLR2004
-            warnings.append(TWO_MANAGERS)
-        if (cluster := self._backend.snapshot().cluster) is not None:
-            warnings += ignored_cluster_warnings(cluster.spec)
-        has_limits = Feature.LIMITS in facts.features
-        has_root = Feature.CLEAR_NETWORKS in facts.features
-        runtime = "crun" if Feature.IMAGES in facts.features else "process"
-        images = await asyncio.to_thread(self._backend.images.stored)
-        return json_response(
-            {
-                **_constant_info(),
-                **self._containers(),
-                "Images": len(images),
-                "Runtimes": {runtime: {"path": runtime}},
-                "DefaultRuntime": runtime,
-                "CgroupDriver": "cgroupfs" if has_limits else "none",
-                "MemoryLimit": has_limits,
-                "PidsLimit": has_limits,
-                "CpuCfsPeriod": has_limits,
-                "CpuCfsQuota": has_limits,
-                "ID": facts.engine_id,
-                "Name": facts.hostname,
-                "ServerVersion": docker_version(facts.version),
-                "OperatingSystem": facts.operating_system,
-                "OSType": OS_TYPE,
-                "Architecture": facts.architecture,
-                "KernelVersion": facts.kernel_version,
-                "NCPU": facts.cpus,
-                "MemTotal": facts.memory_bytes,
-                **generic_resources_view(facts.generic_resources),
-                "DockerRootDir": facts.data_root,
-                "SecurityOptions": [_SECCOMP, *([] if has_root else [_ROOTLESS])],
-                "Labels": labels,
-                "APIListen": dict(zip(("Host", "Port"), facts.api_listen or (), strict=False)),
-                "SystemTime": timestamp(self._backend.now()),
-                "Swarm": swarm,
-                "Warnings": warnings or None,
-            }
-        )
 
-    def _containers(self) -> Json:
-        local = self._backend.local_tasks()
-        tasks = () if local is None else local.assignment.tasks.values()
-        counts = Counter(map(container_state, tasks))
-        running = counts[ContainerState.RUNNING]
-        stopped = counts[ContainerState.CREATED] + counts[ContainerState.EXITED]
-        return {
-            "Containers": running + stopped,
-            "ContainersRunning": running,
-            "ContainersPaused": 0,
-            "ContainersStopped": stopped,
+@routes.get("/info")
+async def get_info(backend: StoreAndLocal, _request: web.Request) -> web.Response:
+    """Respond with the node's details for `docker info`, without waiting for a quorum."""
+    facts = backend.engine_info()
+    labels = [f"{name}={value}" for name, value in facts.labels.items()]
+    warnings = list(await backend.warnings())
+    swarm = _swarm(backend)
+    if swarm.get("Managers") == 2:  # noqa: PLR2004
+        warnings.append(TWO_MANAGERS)
+    if (cluster := backend.snapshot().cluster) is not None:
+        warnings += ignored_cluster_warnings(cluster.spec)
+    has_limits = Feature.LIMITS in facts.features
+    has_root = Feature.CLEAR_NETWORKS in facts.features
+    runtime = "crun" if Feature.IMAGES in facts.features else "process"
+    images = await asyncio.to_thread(backend.images.stored)
+    return json_response(
+        {
+            **_constant_info(),
+            **_containers(backend),
+            "Images": len(images),
+            "Runtimes": {runtime: {"path": runtime}},
+            "DefaultRuntime": runtime,
+            "CgroupDriver": "cgroupfs" if has_limits else "none",
+            "MemoryLimit": has_limits,
+            "PidsLimit": has_limits,
+            "CpuCfsPeriod": has_limits,
+            "CpuCfsQuota": has_limits,
+            "ID": facts.engine_id,
+            "Name": facts.hostname,
+            "ServerVersion": docker_version(facts.version),
+            "OperatingSystem": facts.operating_system,
+            "OSType": OS_TYPE,
+            "Architecture": facts.architecture,
+            "KernelVersion": facts.kernel_version,
+            "NCPU": facts.cpus,
+            "MemTotal": facts.memory_bytes,
+            **generic_resources_view(facts.generic_resources),
+            "DockerRootDir": facts.data_root,
+            "SecurityOptions": [_SECCOMP, *([] if has_root else [_ROOTLESS])],
+            "Labels": labels,
+            "APIListen": dict(zip(("Host", "Port"), facts.api_listen or (), strict=False)),
+            "SystemTime": timestamp(backend.now()),
+            "Swarm": swarm,
+            "Warnings": warnings or None,
         }
+    )
 
-    def _swarm(self) -> Json:
-        membership = self._backend.membership()
-        view = membership_view(membership)
-        if not membership.is_manager:
-            return view
-        snapshot = self._backend.snapshot()
-        roles = [node.spec.role for node in snapshot.nodes.values()]
-        view |= {"Nodes": len(roles), "Managers": sum(r is Role.MANAGER for r in roles)}
-        if snapshot.cluster is not None:
-            tls = desired_tls_info(snapshot.cluster)
-            view["Cluster"] = cluster_view(snapshot.cluster, tls)
+
+def _containers(backend: StoreAndLocal) -> Json:
+    local = backend.local_tasks()
+    tasks = () if local is None else local.assignment.tasks.values()
+    counts = Counter(map(container_state, tasks))
+    running = counts[ContainerState.RUNNING]
+    stopped = counts[ContainerState.CREATED] + counts[ContainerState.EXITED]
+    return {
+        "Containers": running + stopped,
+        "ContainersRunning": running,
+        "ContainersPaused": 0,
+        "ContainersStopped": stopped,
+    }
+
+
+def _swarm(backend: StoreAndLocal) -> Json:
+    membership = backend.membership()
+    view = membership_view(membership)
+    if not membership.is_manager:
         return view
+    snapshot = backend.snapshot()
+    roles = [node.spec.role for node in snapshot.nodes.values()]
+    view |= {"Nodes": len(roles), "Managers": sum(r is Role.MANAGER for r in roles)}
+    if snapshot.cluster is not None:
+        tls = desired_tls_info(snapshot.cluster)
+        view["Cluster"] = cluster_view(snapshot.cluster, tls)
+    return view
 
 
 def _constant_info() -> Json:

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from cluster.api.http.request import Handler, Route, json_response
+from cluster.api.backend.node_context import NodeContext
+from cluster.api.http.request import json_response
+from cluster.api.http.routes import RouteTable
 from cluster.model.errors import NotFoundError, UnimplementedError
 
-_MISSING = (("/plugins/{id:.+}/json", 'plugin "{}" not found'),)
-_EMPTY = ("/plugins",)
 _BUILD = (
     "use `build:` in a Compose file with `hivewire stack deploy`, or build on your computer (for "
     "example with `podman build`) and upload the image with `docker load`"
@@ -36,34 +36,32 @@ _UNSUPPORTED = (
         for verb in ("enable", "disable", "upgrade", "push", "set")
     ),
     ("PUT", "/volumes/{id}", "volume update", "create a new volume instead"),
+    ("GET", "/containers/{id}/changes", "diff", "inspect files with `docker exec`"),
+    ("GET", "/containers/{id}/export", "export", "copy files with `docker cp`"),
+    ("POST", "/containers/{id}/pause", "pause", "use `docker stop`"),
+    ("POST", "/containers/{id}/unpause", "unpause", "use `docker start`"),
 )
 """The method, path, Docker CLI command and suggested alternative of each unsupported route."""
 
+routes = RouteTable()
 
-class UnsupportedRoutes:
-    """Handlers for plugins and builds, which are not supported."""
 
-    def routes(self) -> list[Route]:
-        """Return the routes of the unsupported features."""
-        routes = [Route("GET", path, self.empty_list) for path in _EMPTY]
-        routes += [Route("GET", path, _not_found_handler(text)) for path, text in _MISSING]
-        routes += [
-            Route(
-                method, path, _unsupported_handler(f"`docker {verb}` is not supported: {instead}")
-            )
-            for method, path, verb, instead in _UNSUPPORTED
-        ]
-        routes.append(Route("GET", "/containers/{id}/attach/ws", _unsupported_handler(_WEBSOCKET)))
-        routes.append(Route("POST", "/build/prune", self.nothing_pruned))
-        return routes
+@routes.get("/plugins")
+async def list_plugins(_backend: NodeContext, _request: web.Request) -> web.Response:
+    """Respond with an empty JSON list."""
+    return json_response([])
 
-    async def empty_list(self, _request: web.Request) -> web.Response:
-        """Respond with an empty JSON list."""
-        return json_response([])
 
-    async def nothing_pruned(self, _request: web.Request) -> web.Response:
-        """Respond that no build cache was pruned, so that `docker system prune` succeeds."""
-        return json_response({"CachesDeleted": [], "SpaceReclaimed": 0})
+@routes.get("/plugins/{id:.+}/json")
+async def inspect_plugin(_backend: NodeContext, request: web.Request) -> web.Response:
+    """Respond that the plugin does not exist."""
+    raise NotFoundError(f'plugin "{request.match_info["id"]}" not found')
+
+
+@routes.post("/build/prune")
+async def nothing_pruned(_backend: NodeContext, _request: web.Request) -> web.Response:
+    """Respond that no build cache was pruned, so that `docker system prune` succeeds."""
+    return json_response({"CachesDeleted": [], "SpaceReclaimed": 0})
 
 
 def reject_builder(container_name: str) -> None:
@@ -78,15 +76,13 @@ def reject_builder(container_name: str) -> None:
         raise UnimplementedError(f"`docker build` is not supported: {_BUILD}")
 
 
-def _unsupported_handler(text: str) -> Handler:
-    async def handler(_request: web.Request) -> web.Response:
-        raise UnimplementedError(text)
+def _reject(method: str, path: str, message: str) -> None:
+    async def handler(_backend: NodeContext, _request: web.Request) -> web.Response:
+        raise UnimplementedError(message)
 
-    return handler
+    routes.add(method, path, handler)
 
 
-def _not_found_handler(text: str) -> Handler:
-    async def handler(request: web.Request) -> web.Response:
-        raise NotFoundError(text.format(request.match_info["id"]))
-
-    return handler
+for _method, _path, _verb, _instead in _UNSUPPORTED:
+    _reject(_method, _path, f"`docker {_verb}` is not supported: {_instead}")
+_reject("GET", "/containers/{id}/attach/ws", _WEBSOCKET)

@@ -14,13 +14,8 @@ from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.formats import timestamp
 from cluster.api.docker_json.request_keys import VOLUME_CREATE
 from cluster.api.http.filters import read_filters_untrusted
-from cluster.api.http.request import (
-    Route,
-    client_version,
-    json_response,
-    query_flag,
-    read_body_untrusted,
-)
+from cluster.api.http.request import client_version, json_response, query_flag, read_body_untrusted
+from cluster.api.http.routes import RouteTable
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
 from cluster.model.errors import (
     ClusterError,
@@ -39,133 +34,131 @@ _PRUNE_FILTERS = frozenset({"label", "label!", "all"})
 _NAMED_KEPT_SINCE = (1, 42)
 """The API version from which `prune` keeps named volumes by default, as in Docker."""
 
+routes = RouteTable()
 
-class VolumeRoutes:
-    """Handlers that list, inspect, create and delete this node's volumes."""
 
-    def __init__(self, backend: LocalNode) -> None:
-        self._backend = backend
+@routes.get("/volumes")
+async def list_volumes(backend: LocalNode, request: web.Request) -> web.Response:
+    """Respond with the volumes that match the filters."""
+    filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
+    dangling = filters.flag("dangling")
+    found = [
+        volume_view(backend.volumes, volume)
+        for volume in await backend.volumes.volumes()
+        if filters.pattern("name", volume.name)
+        and filters.exact("driver", DRIVER)
+        and filters.labels("label", volume.labels)
+        and (dangling is None or dangling is not await _is_used(backend, volume))
+    ]
+    return json_response({"Volumes": found, "Warnings": None})
 
-    def routes(self) -> list[Route]:
-        """Return the `/volumes` routes."""
-        return [
-            Route("GET", "/volumes", self.list),
-            Route("POST", "/volumes/create", self.create),
-            Route("POST", "/volumes/prune", self.prune),
-            Route("GET", "/volumes/{id}", self.inspect),
-            Route("DELETE", "/volumes/{id}", self.delete),
-        ]
 
-    async def list(self, request: web.Request) -> web.Response:
-        """Respond with the volumes that match the filters."""
-        filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
-        dangling = filters.flag("dangling")
-        found = [
-            volume_view(self._backend.volumes, volume)
-            for volume in await self._backend.volumes.volumes()
-            if filters.pattern("name", volume.name)
-            and filters.exact("driver", DRIVER)
-            and filters.labels("label", volume.labels)
-            and (dangling is None or dangling is not await self._is_used(volume))
-        ]
-        return json_response({"Volumes": found, "Warnings": None})
+@routes.get("/volumes/{id}")
+async def inspect(backend: LocalNode, request: web.Request) -> web.Response:
+    """Respond with the details of a volume, for `docker volume inspect`."""
+    volume = await backend.volumes.find(request.match_info["id"])
+    return json_response(volume_view(backend.volumes, volume))
 
-    async def inspect(self, request: web.Request) -> web.Response:
-        """Respond with the details of a volume, for `docker volume inspect`."""
-        volume = await self._backend.volumes.find(request.match_info["id"])
-        return json_response(volume_view(self._backend.volumes, volume))
 
-    async def create(self, request: web.Request) -> web.Response:
-        """Create a volume, or return the existing volume of that name unchanged.
+@routes.post("/volumes/create")
+async def create(backend: LocalNode, request: web.Request) -> web.Response:
+    """Create a volume, or return the existing volume of that name unchanged.
 
-        Raises:
-            UnimplementedError: If the request is for a cluster volume or an unsupported driver.
-        """
-        sent = await read_body_untrusted(request)
-        body = Fields(canonical(sent, VOLUME_CREATE))
-        if body.has("ClusterVolumeSpec"):
-            raise UnimplementedError(
-                "cluster volumes (CSI) are not supported: each volume is local to one node"
-            )
-        check_driver(body.text("Driver"))
-        volume = await self._backend.volumes.create(
-            body.text("Name"), body.text_map("Labels"), body.text_map("DriverOpts")
+    Raises:
+        UnimplementedError: If the request is for a cluster volume or an unsupported driver.
+    """
+    sent = await read_body_untrusted(request)
+    body = Fields(canonical(sent, VOLUME_CREATE))
+    if body.has("ClusterVolumeSpec"):
+        raise UnimplementedError(
+            "cluster volumes (CSI) are not supported: each volume is local to one node"
         )
-        ignored = (
-            f"{key} has no effect: volume {volume.name} already exists"
-            for key, kept in (("Labels", volume.labels), ("DriverOpts", volume.options))
-            if not body.text_map(key).items() <= kept.items()
-        )
-        warnings = warnings_field(sent, VOLUME_CREATE, ignored)
-        return json_response({**volume_view(self._backend.volumes, volume), **warnings}, 201)
+    check_driver(body.text("Driver"))
+    volume = await backend.volumes.create(
+        body.text("Name"), body.text_map("Labels"), body.text_map("DriverOpts")
+    )
+    ignored = (
+        f"{key} has no effect: volume {volume.name} already exists"
+        for key, kept in (("Labels", volume.labels), ("DriverOpts", volume.options))
+        if not body.text_map(key).items() <= kept.items()
+    )
+    warnings = warnings_field(sent, VOLUME_CREATE, ignored)
+    return json_response({**volume_view(backend.volumes, volume), **warnings}, 201)
 
-    async def delete(self, request: web.Request) -> web.Response:
-        """Delete a volume that no task or service uses.
 
-        With the query parameter `offline`, the check with the managers is skipped.
+@routes.delete("/volumes/{id}")
+async def delete(backend: LocalNode, request: web.Request) -> web.Response:
+    """Delete a volume that no task or service uses.
 
-        Raises:
-            NotFoundError: If the volume does not exist and `force` is not set.
-            ConflictError: If the volume is in use.
-            UnavailableError: If the managers cannot be reached.
-        """
-        try:
-            await self._remove(request.match_info["id"], is_offline=query_flag(request, "offline"))
-        except NotFoundError:
-            if not query_flag(request, "force"):
-                raise
-        return web.Response(status=204)
+    With the query parameter `offline`, the check with the managers is skipped.
 
-    async def prune(self, request: web.Request) -> web.Response:
-        """Delete unused volumes: only anonymous ones, or all with the filter `all=true`."""
-        filters = read_filters_untrusted(request.query.get("filters", ""), _PRUNE_FILTERS)
-        is_all = filters.flag("all") or client_version(request) < _NAMED_KEPT_SINCE
-        candidates = [
-            volume
-            for volume in await self._backend.volumes.volumes()
-            if (is_all or ANONYMOUS in volume.labels) and filters.prunes(volume.labels)
-        ]
-        return json_response(await self._delete_unused(candidates))
-
-    async def _delete_unused(self, candidates: Sequence[Volume]) -> Json:
-        deleted: list[str] = []
-        reclaimed = 0
-        for volume in candidates:
-            size = await self._backend.volumes.size_bytes(volume.name)
-            try:
-                await self._remove(volume.name)
-            except (ConflictError, NotFoundError):
-                continue
-            deleted.append(volume.name)
-            reclaimed += size
-        self._backend.local_events.emit("volume", "prune", "", {"reclaimed": str(reclaimed)})
-        return {"VolumesDeleted": deleted or None, "SpaceReclaimed": reclaimed}
-
-    async def _remove(self, name: str, *, is_offline: bool = False) -> None:
-        backend = self._backend
-        skips_managers = is_offline or backend.membership().state is LocalState.INACTIVE
-        if skips_managers or not (await self._permit(name)).is_stale:
-            await backend.volumes.remove(name)
-            return
-        # The tasks that the move stopped remain in the service's history.
-        history = {task.id for task in ended_tasks(backend) if not is_standalone(task)}
-        with suppress(NotFoundError):
-            await backend.volumes.remove(name, history)
-        await backend.request_removal(VolumeRemoval(name, is_done=True))
-
-    async def _permit(self, name: str) -> RemovalPermit:
-        try:
-            return await self._backend.request_removal(VolumeRemoval(name))
-        except ConflictError:
+    Raises:
+        NotFoundError: If the volume does not exist and `force` is not set.
+        ConflictError: If the volume is in use.
+        UnavailableError: If the managers cannot be reached.
+    """
+    try:
+        await _remove(backend, request.match_info["id"], is_offline=query_flag(request, "offline"))
+    except NotFoundError:
+        if not query_flag(request, "force"):
             raise
-        except ClusterError as error:
-            raise UnavailableError(
-                f"failed to check with the managers whether a service uses volume {name}: "
-                f"{error}. To delete it anyway, run `hivewire volume rm --offline {name}`"
-            ) from error
+    return web.Response(status=204)
 
-    async def _is_used(self, volume: Volume) -> bool:
-        return bool(await self._backend.volumes.users(volume.name))
+
+@routes.post("/volumes/prune")
+async def prune(backend: LocalNode, request: web.Request) -> web.Response:
+    """Delete unused volumes: only anonymous ones, or all with the filter `all=true`."""
+    filters = read_filters_untrusted(request.query.get("filters", ""), _PRUNE_FILTERS)
+    is_all = filters.flag("all") or client_version(request) < _NAMED_KEPT_SINCE
+    candidates = [
+        volume
+        for volume in await backend.volumes.volumes()
+        if (is_all or ANONYMOUS in volume.labels) and filters.prunes(volume.labels)
+    ]
+    return json_response(await _delete_unused(backend, candidates))
+
+
+async def _delete_unused(backend: LocalNode, candidates: Sequence[Volume]) -> Json:
+    deleted: list[str] = []
+    reclaimed = 0
+    for volume in candidates:
+        size = await backend.volumes.size_bytes(volume.name)
+        try:
+            await _remove(backend, volume.name)
+        except (ConflictError, NotFoundError):
+            continue
+        deleted.append(volume.name)
+        reclaimed += size
+    backend.local_events.emit("volume", "prune", "", {"reclaimed": str(reclaimed)})
+    return {"VolumesDeleted": deleted or None, "SpaceReclaimed": reclaimed}
+
+
+async def _remove(backend: LocalNode, name: str, *, is_offline: bool = False) -> None:
+    skips_managers = is_offline or backend.membership().state is LocalState.INACTIVE
+    if skips_managers or not (await _permit(backend, name)).is_stale:
+        await backend.volumes.remove(name)
+        return
+    # The tasks that the move stopped remain in the service's history.
+    history = {task.id for task in ended_tasks(backend) if not is_standalone(task)}
+    with suppress(NotFoundError):
+        await backend.volumes.remove(name, history)
+    await backend.request_removal(VolumeRemoval(name, is_done=True))
+
+
+async def _permit(backend: LocalNode, name: str) -> RemovalPermit:
+    try:
+        return await backend.request_removal(VolumeRemoval(name))
+    except ConflictError:
+        raise
+    except ClusterError as error:
+        raise UnavailableError(
+            f"failed to check with the managers whether a service uses volume {name}: "
+            f"{error}. To delete it anyway, run `hivewire volume rm --offline {name}`"
+        ) from error
+
+
+async def _is_used(backend: LocalNode, volume: Volume) -> bool:
+    return bool(await backend.volumes.users(volume.name))
 
 
 def ended_tasks(backend: LocalNode) -> list[Task]:

@@ -18,7 +18,7 @@ from dataclasses import replace
 from aiohttp import web
 
 from cluster.api.http.forwarding import READABLE, redact_private_fields
-from cluster.api.http.request import Route
+from cluster.api.http.routes import Route
 from cluster.model.errors import ForbiddenError
 from cluster.model.user import UserRole
 

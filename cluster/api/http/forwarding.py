@@ -22,7 +22,7 @@ from aiohttp import web
 from cluster.api.backend.node_context import LocalState, Membership
 from cluster.api.backend.remote_nodes import RemoteNodes
 from cluster.api.docker_json.fields import as_list, as_object
-from cluster.api.http.request import Handler, Route
+from cluster.api.http.routes import Handler, Route
 from cluster.api.http.streaming import stream
 from cluster.model.errors import ForbiddenError, NotFoundError
 

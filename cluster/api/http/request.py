@@ -6,9 +6,6 @@ charset parameter, the Docker CLI would print the raw JSON.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
-
 import msgspec
 from aiohttp import http_exceptions, web
 
@@ -52,17 +49,6 @@ dockerode repeats a service's spec in the query string, and other clients filter
 HEADER_BYTES_MAX = 256 * 1024
 """The size limit of one header. dockerode also repeats a service's spec in `X-Registry-Auth`."""
 HEADERS_MAX = 64
-
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-
-
-@dataclass(frozen=True, slots=True)
-class Route:
-    """An API endpoint, which is served both with and without a version prefix."""
-
-    method: str
-    path: str
-    handler: Handler
 
 
 def json_response(value: object, status: int = 200) -> web.Response:

@@ -1,6 +1,6 @@
 """Serves the blobs of stored images to managers, and relays them to other nodes.
 
-    node ── control port ──► manager (`BlobRelay`) ── reverse tunnel ──► source (`BlobRoutes`)
+    node ── control port ──► manager (`BlobRelay`) ── reverse tunnel ──► source (`read_blob`)
 
 Invariant: a blob is served only as part of an image that contains it. The manager checks that the
 image is assigned to the node (`cluster.dispatch.handlers`), and the node verifies the content.
@@ -19,7 +19,8 @@ from aiohttp import web
 
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.http.node_api import NodeApi
-from cluster.api.http.request import Route, json_response, read_body_untrusted
+from cluster.api.http.request import json_response, read_body_untrusted
+from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import Write, stream_written, while_connected
 from cluster.dispatch.connections import IMAGE_CONNECTIONS_MAX, NODE_DIAL_BACKS_MAX
 from cluster.images.peers.holdings import complete_images, open_blob
@@ -40,6 +41,8 @@ RELAYS_PER_SOURCE_MAX = NODE_DIAL_BACKS_MAX // 2
 STALLED_S = 60.0
 """Time after which a download ends if the receiver accepts no data."""
 
+routes = RouteTable()
+
 
 class CopyCheck(msgspec.Struct):
     """The digests of the images to check, or in the response, of those that are stored."""
@@ -47,38 +50,31 @@ class CopyCheck(msgspec.Struct):
     images: list[str]
 
 
-class BlobRoutes:
-    """The routes through which managers read and check this node's images."""
+@routes.get(BLOB_PATH)
+async def read_blob(backend: StoreLocalAndRemote, request: web.Request) -> web.StreamResponse:
+    """Send one blob of an image.
 
-    def __init__(self, backend: StoreLocalAndRemote) -> None:
-        self._backend = backend
+    Raises:
+        NotFoundError: If the image is not stored, or the blob is not part of it.
+    """
+    image, blob = request.match_info["image"], request.match_info["blob"]
+    async with _read_stored(backend, image, blob) as chunks:
+        return await _send(request, chunks)
 
-    def routes(self) -> list[Route]:
-        """Return the `/hivewire/image-copies` routes."""
-        return [Route("GET", BLOB_PATH, self.blob), Route("POST", CHECK_PATH, self.check)]
 
-    async def blob(self, request: web.Request) -> web.StreamResponse:
-        """Send one blob of an image.
+@routes.post(CHECK_PATH)
+async def check(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
+    """Respond with those images of a `CopyCheck` whose blobs are all stored.
 
-        Raises:
-            NotFoundError: If the image is not stored, or the blob is not part of it.
-        """
-        image, blob = request.match_info["image"], request.match_info["blob"]
-        async with _read_stored(self._backend, image, blob) as chunks:
-            return await _send(request, chunks)
-
-    async def check(self, request: web.Request) -> web.Response:
-        """Respond with those images of a `CopyCheck` whose blobs are all stored.
-
-        Raises:
-            InvalidArgumentError: If the body is not a `CopyCheck`.
-        """
-        try:
-            asked = msgspec.convert(await read_body_untrusted(request), CopyCheck)
-        except msgspec.ValidationError as error:
-            raise InvalidArgumentError(f"invalid image check: {error}") from error
-        found = await asyncio.to_thread(complete_images, self._backend.images, asked.images)
-        return json_response({"images": sorted(found)})
+    Raises:
+        InvalidArgumentError: If the body is not a `CopyCheck`.
+    """
+    try:
+        asked = msgspec.convert(await read_body_untrusted(request), CopyCheck)
+    except msgspec.ValidationError as error:
+        raise InvalidArgumentError(f"invalid image check: {error}") from error
+    found = await asyncio.to_thread(complete_images, backend.images, asked.images)
+    return json_response({"images": sorted(found)})
 
 
 class BlobRelay:

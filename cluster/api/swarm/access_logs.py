@@ -27,7 +27,8 @@ from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp_ns
 from cluster.api.http.lookup import find_service
 from cluster.api.http.node_api import NodeApi
-from cluster.api.http.request import Route, fresh_snapshot
+from cluster.api.http.request import fresh_snapshot
+from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.http.streaming import stream
 from cluster.api.swarm.log_collector import POLL_PERIOD_S, READ_TIMEOUT_S
 from cluster.api.swarm.log_follow import unavailable_nodes
@@ -62,6 +63,9 @@ _TIME_S_MAX = 2**32
 _UNPRINTABLE = re.compile(r"[^!-~]")
 _ENTRIES_PER_CHUNK = 200
 
+_SLOTS = PerServer(lambda: asyncio.Semaphore(QUERIES_MAX))
+routes = RouteTable()
+
 
 @dataclass(frozen=True, slots=True)
 class AccessQuery:
@@ -75,48 +79,37 @@ class AccessQuery:
     tail: Annotated[int, msgspec.Meta(ge=0, le=ENTRIES_MAX)] = ENTRIES_MAX
 
 
-class AccessLogRoutes:
-    """Handles the requests for access logs, from clients and from managers."""
+@routes.get(PATH)
+async def service_log(backend: StoreLocalAndRemote, request: web.Request) -> web.StreamResponse:
+    """Stream a service's access log. The parameters are `follow`, `tail` and `since`.
 
-    def __init__(self, backend: StoreLocalAndRemote) -> None:
-        self._backend = backend
-        self._slots = asyncio.Semaphore(QUERIES_MAX)
+    Raises:
+        FailedPreconditionError: If the service does not record its requests.
+    """
+    service = find_service(await fresh_snapshot(backend), request.match_info["id"])
+    https = service.spec.https
+    if https is None or https.routing is None or not https.routing.options.is_logged:
+        raise FailedPreconditionError(
+            f"service {service.spec.name} has no access log: set the label {LABEL}.log=true"
+        )
+    options = read_options_untrusted({**request.query, "stdout": "1"})
+    merger = _Merger(backend, _SLOTS.of(request), service.id, options)
+    return await stream(request, "application/x-ndjson", merger.chunks())
 
-    def routes(self) -> list[Route]:
-        """Return the route for a service's merged log, and the one for this node's part of it."""
-        return [
-            Route("GET", PATH, self.service_log),
-            Route("POST", NODE_ACCESS_LOG_PATH, self.node_log),
-        ]
 
-    async def service_log(self, request: web.Request) -> web.StreamResponse:
-        """Stream a service's access log. The parameters are `follow`, `tail` and `since`.
+@routes.post(NODE_ACCESS_LOG_PATH)
+async def node_log(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
+    """Respond to a manager's `AccessQuery` with an `AccessPage`.
 
-        Raises:
-            FailedPreconditionError: If the service does not record its requests.
-        """
-        service = find_service(await fresh_snapshot(self._backend), request.match_info["id"])
-        https = service.spec.https
-        if https is None or https.routing is None or not https.routing.options.is_logged:
-            raise FailedPreconditionError(
-                f"service {service.spec.name} has no access log: set the label {LABEL}.log=true"
-            )
-        options = read_options_untrusted({**request.query, "stdout": "1"})
-        merger = _Merger(self._backend, self._slots, service.id, options)
-        return await stream(request, "application/x-ndjson", merger.chunks())
-
-    async def node_log(self, request: web.Request) -> web.Response:
-        """Respond to a manager's `AccessQuery` with an `AccessPage`.
-
-        Raises:
-            InvalidArgumentError: If the request body is not a valid query.
-        """
-        try:
-            query = msgspec.json.decode(await request.read(), type=AccessQuery)
-        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            raise InvalidArgumentError(f"invalid access log query: {error}") from error
-        page = await _read_local(self._backend, query)
-        return web.Response(body=msgspec.json.encode(page), content_type="application/json")
+    Raises:
+        InvalidArgumentError: If the request body is not a valid query.
+    """
+    try:
+        query = msgspec.json.decode(await request.read(), type=AccessQuery)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise InvalidArgumentError(f"invalid access log query: {error}") from error
+    page = await _read_local(backend, query)
+    return web.Response(body=msgspec.json.encode(page), content_type="application/json")
 
 
 def validated_page(page: AccessPage) -> AccessPage:

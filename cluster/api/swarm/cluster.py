@@ -25,7 +25,6 @@ from cluster.api.docker_json.ignored_settings import ignored_cluster_warnings
 from cluster.api.docker_json.request_keys import SWARM_SPEC, SWARM_UNLOCK
 from cluster.api.http.errors import ALREADY_IN_SWARM, NOT_PART_OF_SWARM, NodeRoleError
 from cluster.api.http.request import (
-    Route,
     check_version,
     fresh_snapshot,
     json_response,
@@ -35,6 +34,7 @@ from cluster.api.http.request import (
     require_cluster,
     require_manager,
 )
+from cluster.api.http.routes import RouteTable
 from cluster.api.swarm.hostnames import check_acme
 from cluster.api.swarm.tls_info import desired_tls_info
 from cluster.api.swarm.tls_keys import check_tls_node_remains
@@ -52,180 +52,180 @@ LEAVE_WARNING = (
     "`--force-new-cluster`. Use `--force` to suppress this message."
 )
 
+routes = RouteTable()
 
-class SwarmRoutes:
-    """Handles requests about this node's cluster membership and the cluster-wide settings."""
 
-    def __init__(self, backend: StoreAndMembership) -> None:
-        self._backend = backend
+@routes.get("/swarm")
+async def inspect(backend: StoreAndMembership, _request: web.Request) -> web.Response:
+    """Handle `GET /swarm`: return the cluster's settings and join tokens."""
+    cluster = require_cluster(await fresh_snapshot(backend))
+    view = cluster_view(cluster, desired_tls_info(cluster))
+    # Unlike `/info`, Swarm includes the default address pool in this response.
+    pools = list(cluster.address_pool)
+    tokens = tokens_view(cluster.join_tokens)
+    return json_response({**view, "DefaultAddrPool": pools, "JoinTokens": tokens})
 
-    def routes(self) -> list[Route]:
-        """Return the `/swarm` routes."""
-        return [
-            Route("GET", "/swarm", self.inspect),
-            Route("POST", "/swarm/init", self.init),
-            Route("POST", "/swarm/join", self.join),
-            Route("POST", "/swarm/leave", self.leave),
-            Route("POST", "/swarm/update", self.update),
-            Route("GET", "/swarm/unlockkey", self.unlock_key),
-            Route("POST", "/swarm/unlock", self.unlock),
-        ]
 
-    async def inspect(self, _request: web.Request) -> web.Response:
-        """Handle `GET /swarm`: return the cluster's settings and join tokens."""
-        cluster = require_cluster(await fresh_snapshot(self._backend))
-        view = cluster_view(cluster, desired_tls_info(cluster))
-        # Unlike `/info`, Swarm includes the default address pool in this response.
-        pools = list(cluster.address_pool)
-        tokens = tokens_view(cluster.join_tokens)
-        return json_response({**view, "DefaultAddrPool": pools, "JoinTokens": tokens})
+@routes.post("/swarm/init")
+async def init(backend: StoreAndMembership, request: web.Request) -> web.Response:
+    """Handle `POST /swarm/init`: create a cluster with this node as its manager.
 
-    async def init(self, request: web.Request) -> web.Response:
-        """Handle `POST /swarm/init`: create a cluster with this node as its manager.
+    Raises:
+        NodeRoleError: If the node is already in a cluster or cannot create one in its current
+            state.
+        InvalidArgumentError: If an option is invalid, or would not apply to a forced cluster.
+    """
+    body = await read_body_untrusted(request)
+    parsed = read_init(body)
+    if parsed.is_forced and backend.membership().state is LocalState.INACTIVE:
+        # As in Docker. Ansible's `force` sends the option regardless of the node's state.
+        logger.warning("no cluster state to recover, creating an empty cluster")
+        parsed = replace(parsed, is_forced=False)
+    if parsed.is_forced:
+        _check_forced(backend, body)
+    else:
+        _require_inactive(backend)
+    try:
+        node = await backend.swarm_init(parsed)
+    except FailedPreconditionError as error:
+        raise NodeRoleError(str(error)) from None
+    if parsed.is_forced and parsed.spec.autolock:
+        await _enable_autolock(backend)
+    return json_response(node)
 
-        Raises:
-            NodeRoleError: If the node is already in a cluster or cannot create one in its current
-                state.
-            InvalidArgumentError: If an option is invalid, or would not apply to a forced cluster.
-        """
-        body = await read_body_untrusted(request)
-        parsed = read_init(body)
-        if parsed.is_forced and self._backend.membership().state is LocalState.INACTIVE:
-            # As in Docker. Ansible's `force` sends the option regardless of the node's state.
-            logger.warning("no cluster state to recover, creating an empty cluster")
-            parsed = replace(parsed, is_forced=False)
-        if parsed.is_forced:
-            self._check_forced(body)
-        else:
-            self._require_inactive()
-        try:
-            node = await self._backend.swarm_init(parsed)
-        except FailedPreconditionError as error:
-            raise NodeRoleError(str(error)) from None
-        if parsed.is_forced and parsed.spec.autolock:
-            await self._enable_autolock()
-        return json_response(node)
 
-    def _check_forced(self, body: Json) -> None:
-        """Check the options against the local state. Without one, the backend rejects the call."""
-        snapshot, node_id = self._backend.snapshot(), self._backend.membership().node
-        node = snapshot.nodes.get(node_id) if node_id else None
-        if snapshot.cluster is not None and node is not None:
-            check_forced_init(body, snapshot.cluster, node.spec.availability)
+def _check_forced(backend: StoreAndMembership, body: Json) -> None:
+    """Check the options against the local state. Without one, the backend rejects the call."""
+    snapshot, node_id = backend.snapshot(), backend.membership().node
+    node = snapshot.nodes.get(node_id) if node_id else None
+    if snapshot.cluster is not None and node is not None:
+        check_forced_init(body, snapshot.cluster, node.spec.availability)
 
-    async def _enable_autolock(self) -> None:
-        """Enable autolock in a recovered cluster, which otherwise keeps its settings."""
-        cluster = require_cluster(await self._backend.fresh_snapshot())
-        if not cluster.spec.autolock:
-            locked = replace(
-                cluster,
-                spec=replace(cluster.spec, autolock=True),
-                unlock_key=self._backend.rng.randbytes(KEY_BYTES),
-                meta=replace(cluster.meta, updated_at=self._backend.now()),
-            )
-            await self._backend.propose([PutCluster(locked, expect=cluster.meta.version)])
 
-    async def join(self, request: web.Request) -> web.Response:
-        """Handle `POST /swarm/join`: join an existing cluster.
-
-        Raises:
-            NodeRoleError: If the node is already in a cluster or cannot join in its current state.
-        """
-        parsed = read_join(await read_body_untrusted(request))
-        self._require_inactive()
-        try:
-            await self._backend.swarm_join(parsed)
-        except FailedPreconditionError as error:
-            raise NodeRoleError(str(error)) from None
-        return web.Response()
-
-    async def leave(self, request: web.Request) -> web.Response:
-        """Handle `POST /swarm/leave`: remove this node from its cluster.
-
-        Raises:
-            NodeRoleError: If the node is not in a cluster, or is a manager and `force` is not set.
-        """
-        force = query_flag(request, "force")
-        membership = self._backend.membership()
-        if membership.state is LocalState.INACTIVE:
-            raise NodeRoleError(NOT_PART_OF_SWARM)
-        if membership.is_manager and not force:
-            raise NodeRoleError(leave_warning(self._backend.raft_view()))
-        await self._backend.swarm_leave(force=force)
-        return web.Response()
-
-    async def update(self, request: web.Request) -> web.Response:
-        """Handle `POST /swarm/update`: change settings, or rotate tokens, the CA or the unlock key.
-
-        Raises:
-            FailedPreconditionError: If a CA rotation is already in progress, or the new settings
-                would break HTTPS services.
-        """
-        require_manager(self._backend.membership())
-        version = query_version(request, "swarm")
-        body = await read_body_untrusted(request)
-        snapshot = await fresh_snapshot(self._backend)
-        cluster = require_cluster(snapshot)
-        check_version(cluster.meta, version)
-        spec = read_cluster_spec(body, cluster.spec)
-        require_upgraded(snapshot, {*cluster_features(spec)} - {*cluster_features(cluster.spec)})
-        check_acme(spec, snapshot)
-        if spec.tls_constraints != cluster.spec.tls_constraints:
-            check_tls_node_remains(snapshot, replace(snapshot, cluster=replace(cluster, spec=spec)))
-        tokens = cluster.join_tokens
-        if query_flag(request, "rotateWorkerToken"):
-            tokens = JoinTokens(self._backend.new_join_token(cluster), tokens.manager)
-        if query_flag(request, "rotateManagerToken"):
-            tokens = JoinTokens(tokens.worker, self._backend.new_join_token(cluster))
-        next_ca = cluster.next_ca
-        if (parsed := read_ca_rotation(body)) is not None:
-            if next_ca is not None:
-                raise FailedPreconditionError(
-                    "a root CA rotation is already in progress. If a node that is down is "
-                    "blocking it, wait for that node or remove it with `docker node rm "
-                    "--force`"
-                )
-            next_ca = next_root(parsed.certificate, parsed.key, self._backend.now())
-        unlock_key = cluster.unlock_key
-        if not unlock_key or query_flag(request, "rotateManagerUnlockKey"):
-            unlock_key = self._backend.rng.randbytes(KEY_BYTES)
-        changed = replace(
+async def _enable_autolock(backend: StoreAndMembership) -> None:
+    """Enable autolock in a recovered cluster, which otherwise keeps its settings."""
+    cluster = require_cluster(await backend.fresh_snapshot())
+    if not cluster.spec.autolock:
+        locked = replace(
             cluster,
-            spec=spec,
-            unlock_key=unlock_key if spec.autolock else b"",
-            join_tokens=tokens,
-            next_ca=next_ca,
-            meta=replace(cluster.meta, updated_at=self._backend.now()),
+            spec=replace(cluster.spec, autolock=True),
+            unlock_key=backend.rng.randbytes(KEY_BYTES),
+            meta=replace(cluster.meta, updated_at=backend.now()),
         )
-        await self._backend.propose([PutCluster(changed, expect=version)])
-        warnings = warnings_field(body, SWARM_SPEC, ignored_cluster_warnings(spec))
-        return json_response(warnings) if warnings else web.Response()
+        await backend.propose([PutCluster(locked, expect=cluster.meta.version)])
 
-    async def unlock_key(self, _request: web.Request) -> web.Response:
-        """Handle `GET /swarm/unlockkey`: return the unlock key, empty if autolock is off."""
-        key = require_cluster(await fresh_snapshot(self._backend)).unlock_key
-        return json_response({"UnlockKey": format_unlock_key(key) if key else ""})
 
-    async def unlock(self, request: web.Request) -> web.Response:
-        """Handle `POST /swarm/unlock`: unlock a manager that started with autolock enabled.
+@routes.post("/swarm/join")
+async def join(backend: StoreAndMembership, request: web.Request) -> web.Response:
+    """Handle `POST /swarm/join`: join an existing cluster.
 
-        Raises:
-            NodeRoleError: If the node is not in a cluster.
-            ConflictError: If the node is not locked.
-        """
-        key = Fields(canonical(await read_body_untrusted(request), SWARM_UNLOCK)).text("UnlockKey")
-        match self._backend.membership().state:
-            case LocalState.INACTIVE:
-                raise NodeRoleError(NOT_PART_OF_SWARM)
-            case LocalState.LOCKED:
-                await self._backend.swarm_unlock(key)
-                return web.Response()
-            case _:
-                raise ConflictError("swarm is not locked")
+    Raises:
+        NodeRoleError: If the node is already in a cluster or cannot join in its current state.
+    """
+    parsed = read_join(await read_body_untrusted(request))
+    _require_inactive(backend)
+    try:
+        await backend.swarm_join(parsed)
+    except FailedPreconditionError as error:
+        raise NodeRoleError(str(error)) from None
+    return web.Response()
 
-    def _require_inactive(self) -> None:
-        if self._backend.membership().state is not LocalState.INACTIVE:
-            raise NodeRoleError(ALREADY_IN_SWARM)
+
+@routes.post("/swarm/leave")
+async def leave(backend: StoreAndMembership, request: web.Request) -> web.Response:
+    """Handle `POST /swarm/leave`: remove this node from its cluster.
+
+    Raises:
+        NodeRoleError: If the node is not in a cluster, or is a manager and `force` is not set.
+    """
+    force = query_flag(request, "force")
+    membership = backend.membership()
+    if membership.state is LocalState.INACTIVE:
+        raise NodeRoleError(NOT_PART_OF_SWARM)
+    if membership.is_manager and not force:
+        raise NodeRoleError(leave_warning(backend.raft_view()))
+    await backend.swarm_leave(force=force)
+    return web.Response()
+
+
+@routes.post("/swarm/update")
+async def update(backend: StoreAndMembership, request: web.Request) -> web.Response:
+    """Handle `POST /swarm/update`: change settings, or rotate tokens, the CA or the unlock key.
+
+    Raises:
+        FailedPreconditionError: If a CA rotation is already in progress, or the new settings
+            would break HTTPS services.
+    """
+    require_manager(backend.membership())
+    version = query_version(request, "swarm")
+    body = await read_body_untrusted(request)
+    snapshot = await fresh_snapshot(backend)
+    cluster = require_cluster(snapshot)
+    check_version(cluster.meta, version)
+    spec = read_cluster_spec(body, cluster.spec)
+    require_upgraded(snapshot, {*cluster_features(spec)} - {*cluster_features(cluster.spec)})
+    check_acme(spec, snapshot)
+    if spec.tls_constraints != cluster.spec.tls_constraints:
+        check_tls_node_remains(snapshot, replace(snapshot, cluster=replace(cluster, spec=spec)))
+    tokens = cluster.join_tokens
+    if query_flag(request, "rotateWorkerToken"):
+        tokens = JoinTokens(backend.new_join_token(cluster), tokens.manager)
+    if query_flag(request, "rotateManagerToken"):
+        tokens = JoinTokens(tokens.worker, backend.new_join_token(cluster))
+    next_ca = cluster.next_ca
+    if (parsed := read_ca_rotation(body)) is not None:
+        if next_ca is not None:
+            raise FailedPreconditionError(
+                "a root CA rotation is already in progress. If a node that is down is "
+                "blocking it, wait for that node or remove it with `docker node rm "
+                "--force`"
+            )
+        next_ca = next_root(parsed.certificate, parsed.key, backend.now())
+    unlock_key = cluster.unlock_key
+    if not unlock_key or query_flag(request, "rotateManagerUnlockKey"):
+        unlock_key = backend.rng.randbytes(KEY_BYTES)
+    changed = replace(
+        cluster,
+        spec=spec,
+        unlock_key=unlock_key if spec.autolock else b"",
+        join_tokens=tokens,
+        next_ca=next_ca,
+        meta=replace(cluster.meta, updated_at=backend.now()),
+    )
+    await backend.propose([PutCluster(changed, expect=version)])
+    warnings = warnings_field(body, SWARM_SPEC, ignored_cluster_warnings(spec))
+    return json_response(warnings) if warnings else web.Response()
+
+
+@routes.get("/swarm/unlockkey")
+async def get_unlock_key(backend: StoreAndMembership, _request: web.Request) -> web.Response:
+    """Handle `GET /swarm/unlockkey`: return the unlock key, empty if autolock is off."""
+    key = require_cluster(await fresh_snapshot(backend)).unlock_key
+    return json_response({"UnlockKey": format_unlock_key(key) if key else ""})
+
+
+@routes.post("/swarm/unlock")
+async def unlock(backend: StoreAndMembership, request: web.Request) -> web.Response:
+    """Handle `POST /swarm/unlock`: unlock a manager that started with autolock enabled.
+
+    Raises:
+        NodeRoleError: If the node is not in a cluster.
+        ConflictError: If the node is not locked.
+    """
+    key = Fields(canonical(await read_body_untrusted(request), SWARM_UNLOCK)).text("UnlockKey")
+    match backend.membership().state:
+        case LocalState.INACTIVE:
+            raise NodeRoleError(NOT_PART_OF_SWARM)
+        case LocalState.LOCKED:
+            await backend.swarm_unlock(key)
+            return web.Response()
+        case _:
+            raise ConflictError("swarm is not locked")
+
+
+def _require_inactive(backend: StoreAndMembership) -> None:
+    if backend.membership().state is not LocalState.INACTIVE:
+        raise NodeRoleError(ALREADY_IN_SWARM)
 
 
 def leave_warning(raft: RaftView) -> str:

@@ -11,7 +11,6 @@ unavailable.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from functools import partial
 
 from aiohttp import web
 
@@ -20,11 +19,11 @@ from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.docker_json.formats import read_time_ns_untrusted, timestamp_ns
 from cluster.api.http.lookup import find_service, find_task
-from cluster.api.http.request import Route, client_version, fresh_snapshot, is_true, query_flag
+from cluster.api.http.request import client_version, fresh_snapshot, is_true, query_flag
+from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.http.streaming import stream
 from cluster.api.swarm.log_collector import LogCollector, LogSlots
 from cluster.api.swarm.log_follow import LogFollower, has_output, unavailable_nodes
-from cluster.api.swarm.node_logs import NODE_LOGS_PATH, serve_node_logs
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.logs import LogOptions, LogStream
@@ -41,69 +40,66 @@ OMITTED_SHOWN_MAX = 20
 TAIL_MAX = 1_000_000
 """Upper bound for the `tail` parameter; no task's log retains this many lines."""
 
+_SLOTS = PerServer(LogSlots)
+routes = RouteTable()
 
-class LogRoutes:
-    """Handles requests that stream the logs of services and tasks."""
 
-    def __init__(self, backend: StoreLocalAndRemote) -> None:
-        self._backend = backend
-        self._slots = LogSlots()
+@routes.get("/services/{id}/logs")
+async def service_logs(backend: StoreLocalAndRemote, request: web.Request) -> web.StreamResponse:
+    """Stream the logs of a service's tasks. With `follow`, include tasks that start later."""
+    snapshot = await fresh_snapshot(backend)
+    service = find_service(snapshot, request.match_info["id"])
+    options = read_options_untrusted(request.query)
+    if options.follow:
+        return await _follow(backend, request, service.id, options)
+    tasks = [t for t in snapshot.tasks.values() if t.service == service.id]
+    return await _read(backend, request, service.id, tasks, options)
 
-    def routes(self) -> list[Route]:
-        """Return the routes for service logs, task logs and node-to-manager log transfers."""
-        return [
-            Route("GET", "/services/{id}/logs", self.service_logs),
-            Route("GET", "/tasks/{id}/logs", self.task_logs),
-            Route("POST", NODE_LOGS_PATH, partial(serve_node_logs, self._backend)),
-        ]
 
-    async def service_logs(self, request: web.Request) -> web.StreamResponse:
-        """Stream the logs of a service's tasks. With `follow`, include tasks that start later."""
-        snapshot = await fresh_snapshot(self._backend)
-        service = find_service(snapshot, request.match_info["id"])
-        options = read_options_untrusted(request.query)
-        if options.follow:
-            return await self._follow(request, service.id, options)
-        tasks = [t for t in snapshot.tasks.values() if t.service == service.id]
-        return await self._read(request, service.id, tasks, options)
+@routes.get("/tasks/{id}/logs")
+async def task_logs(backend: StoreLocalAndRemote, request: web.Request) -> web.StreamResponse:
+    """Handle `GET /tasks/{id}/logs`: stream the logs of one task."""
+    snapshot = await fresh_snapshot(backend)
+    task = find_task(snapshot, request.match_info["id"])
+    options = read_options_untrusted(request.query)
+    return await _read(backend, request, task.service, [task], options)
 
-    async def task_logs(self, request: web.Request) -> web.StreamResponse:
-        """Handle `GET /tasks/{id}/logs`: stream the logs of one task."""
-        snapshot = await fresh_snapshot(self._backend)
-        task = find_task(snapshot, request.match_info["id"])
-        options = read_options_untrusted(request.query)
-        return await self._read(request, task.service, [task], options)
 
-    async def _read(
-        self, request: web.Request, service: ServiceId, tasks: Sequence[Task], options: LogOptions
-    ) -> web.StreamResponse:
-        collector = LogCollector(self._backend, self._slots, retries=False)
+async def _read(
+    backend: StoreLocalAndRemote,
+    request: web.Request,
+    service: ServiceId,
+    tasks: Sequence[Task],
+    options: LogOptions,
+) -> web.StreamResponse:
+    collector = LogCollector(backend, _SLOTS.of(request), retries=False)
 
-        async def collect() -> None:
-            async with collector.collecting():
-                collector.add(filter(has_output, tasks), options)
+    async def collect() -> None:
+        async with collector.collecting():
+            collector.add(filter(has_output, tasks), options)
 
-        def error() -> str:
-            nodes = self._backend.snapshot().nodes.values()
-            causes = {node.id: f"{node_name(node)} is unavailable" for node in nodes}
-            return _omissions(collector.failed, causes | unavailable_nodes(self._backend))
+    def error() -> str:
+        nodes = backend.snapshot().nodes.values()
+        causes = {node.id: f"{node_name(node)} is unavailable" for node in nodes}
+        return _omissions(collector.failed, causes | unavailable_nodes(backend))
 
-        async with TaskGroup() as group:
-            reading = group.create_task(collect())
-            response = await _stream(request, collector.lines(), service, error)
-            reading.cancel()
-        return response
+    async with TaskGroup() as group:
+        reading = group.create_task(collect())
+        response = await _stream(request, collector.lines(), service, error)
+        reading.cancel()
+    return response
 
-    async def _follow(
-        self, request: web.Request, service: ServiceId, options: LogOptions
-    ) -> web.StreamResponse:
-        collector = LogCollector(self._backend, self._slots, retries=True)
-        follower = LogFollower(self._backend, collector, service, options)
-        async with TaskGroup() as group:
-            reading = group.create_task(follower.run())
-            response = await _stream(request, collector.lines(), service)
-            reading.cancel()
-        return response
+
+async def _follow(
+    backend: StoreLocalAndRemote, request: web.Request, service: ServiceId, options: LogOptions
+) -> web.StreamResponse:
+    collector = LogCollector(backend, _SLOTS.of(request), retries=True)
+    follower = LogFollower(backend, collector, service, options)
+    async with TaskGroup() as group:
+        reading = group.create_task(follower.run())
+        response = await _stream(request, collector.lines(), service)
+        reading.cancel()
+    return response
 
 
 def _omissions(tasks: Sequence[Task], unavailable: Mapping[NodeId, str]) -> str:

@@ -39,13 +39,13 @@ from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_network
 from cluster.api.http.request import (
     DRY_RUN,
-    Route,
     fresh_snapshot,
     json_response,
     query_flag,
     read_body_untrusted,
     require_manager,
 )
+from cluster.api.http.routes import PerServer, RouteTable
 from cluster.control.admission import validate_network
 from cluster.model.container import NodeNetwork
 from cluster.model.errors import (
@@ -69,207 +69,205 @@ STOPPING_TASKS_TIMEOUT_S = 20.0
 _FILTERS = frozenset({"driver", "id", "label", "name", "scope", "type", "dangling"})
 _PRUNE_FILTERS = frozenset({"label", "label!", "until"})
 
+SHOWS_CONTAINERS = web.AppKey("shows_containers", bool)
+"""False for the server whose requests come from other nodes."""
+_BARRIER = PerServer(lambda: FaultBarrier("networks"))
+routes = RouteTable()
 
-class NetworkRoutes:
-    """Handles requests to list, inspect, create and delete networks.
 
-    Args:
-        backend: The node.
-        shows_containers: False if the requests come from other nodes.
+@routes.get("/networks")
+async def list_networks(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Handle `GET /networks`: list the matching networks. A worker knows only its own."""
+    filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
+    filters.flag("dangling")
+    if unknown := set(filters.values("type")) - {"builtin", "custom"}:
+        raise InvalidArgumentError(
+            f"invalid filter 'type={min(unknown)}': expected builtin or custom"
+        )
+    views = [
+        node_network_view(network)
+        for network in NodeNetwork
+        if _node_network_matches(network, filters)
+    ]
+    snapshot = await _visible(backend)
+    views += _BARRIER.of(request).map(
+        lambda network: network_view(network, snapshot),
+        (it for it in snapshot.networks.values() if _matches(backend, it, snapshot, filters)),
+    )
+    return json_response(views)
+
+
+async def _visible(backend: StoreAndLocal) -> Snapshot:
+    """Return the cluster state or, on a worker, a snapshot with only the networks it knows."""
+    if backend.membership().is_manager:
+        return await fresh_snapshot(backend)
+    local, agent = backend.local_tasks(), backend.agent_view()
+    if local is None:
+        return Snapshot()
+    return Snapshot(networks=known_networks(local.with_guests, agent.info if agent else None))
+
+
+def _matches(
+    backend: StoreAndLocal, network: Network, snapshot: Snapshot, filters: Filters
+) -> bool:
+    dangling, is_manager = filters.flag("dangling"), backend.membership().is_manager
+    return (
+        filters.contains("id", network.id)
+        and filters.pattern("name", network.spec.name)
+        and filters.exact("driver", network.spec.driver)
+        and filters.exact("scope", "swarm", "global")
+        and filters.exact("type", "custom")
+        and filters.labels("label", network.spec.labels)
+        and (dangling is None or dangling is (is_manager and _is_dangling(network, snapshot)))
+    )
+
+
+@routes.get("/networks/{id}")
+async def inspect(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Handle `GET /networks/{id}`: return one network, with this node's containers on it.
+
+    Raises:
+        NotFoundError: If the network does not exist, or this worker has no task on it.
     """
+    name = request.match_info["id"]
+    if own := find_node_network(name):
+        containers = containers_view(_containers(backend, request), NODE_NETWORK_IDS[own])
+        return json_response({**node_network_view(own), "Containers": containers})
+    snapshot = await _visible(backend)
+    network = find_network(snapshot, name)
+    if request.query.get("scope", "swarm") not in ("", "swarm", "global"):
+        raise NotFoundError(f"network {name} not found")
+    verbose = query_flag(request, "verbose")
+    tunnels = await backend.tunnels() if verbose and network.spec.is_encrypted else None
+    view = network_view(network, snapshot, detail=True, verbose=verbose, tunnels=tunnels)
+    if not backend.membership().is_manager:
+        view |= _gossiped(backend, network, tunnels, verbose=verbose)
+    containers = containers_view(
+        _containers(backend, request), network.id, is_ingress=network.spec.ingress
+    )
+    if attachments := _attachments(backend, request, network):
+        view["Attachments"] = attachments
+    return json_response({**view, "Containers": containers})
 
-    def __init__(self, backend: StoreAndLocal, *, shows_containers: bool = True) -> None:
-        self._backend = backend
-        self._shows_containers = shows_containers
-        self._barrier = FaultBarrier("networks")
 
-    def routes(self) -> list[Route]:
-        """Return the `/networks` routes."""
-        return [
-            Route("GET", "/networks", self.list),
-            Route("POST", "/networks/create", self.create),
-            Route("POST", "/networks/prune", self.prune),
-            Route("GET", "/networks/{id}", self.inspect),
-            Route("DELETE", "/networks/{id}", self.delete),
-        ]
+def _attachments(backend: StoreAndLocal, request: web.Request, network: Network) -> Sequence[Json]:
+    """Return this node's attachments to a network."""
+    local = backend.local_tasks() if request.app[SHOWS_CONTAINERS] else None
+    tasks = () if local is None else local.with_guests.tasks.values()
+    hostname = backend.engine_info().hostname
+    return [
+        attachment_view(task, task.guest, {network.id: network}, hostname)
+        for task in tasks
+        if task.guest is not None and task.spec.networks[0].target == network.id
+    ]
 
-    async def list(self, request: web.Request) -> web.Response:
-        """Handle `GET /networks`: list the matching networks. A worker knows only its own."""
-        filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
-        filters.flag("dangling")
-        if unknown := set(filters.values("type")) - {"builtin", "custom"}:
-            raise InvalidArgumentError(
-                f"invalid filter 'type={min(unknown)}': expected builtin or custom"
-            )
-        views = [
-            node_network_view(network)
-            for network in NodeNetwork
-            if _node_network_matches(network, filters)
-        ]
-        snapshot = await self._visible()
-        views += self._barrier.map(
-            lambda network: network_view(network, snapshot),
-            (it for it in snapshot.networks.values() if self._matches(it, snapshot, filters)),
-        )
-        return json_response(views)
 
-    async def _visible(self) -> Snapshot:
-        """Return the cluster state or, on a worker, a snapshot with only the networks it knows."""
-        if self._backend.membership().is_manager:
-            return await fresh_snapshot(self._backend)
-        local, agent = self._backend.local_tasks(), self._backend.agent_view()
-        if local is None:
-            return Snapshot()
-        return Snapshot(networks=known_networks(local.with_guests, agent.info if agent else None))
+def _containers(backend: StoreAndLocal, request: web.Request) -> Iterable[Container]:
+    local = backend.local_tasks() if request.app[SHOWS_CONTAINERS] else None
+    return [container_of(local, it) for it in local.assignment.tasks.values()] if local else ()
 
-    def _matches(self, network: Network, snapshot: Snapshot, filters: Filters) -> bool:
-        dangling, is_manager = filters.flag("dangling"), self._backend.membership().is_manager
-        return (
-            filters.contains("id", network.id)
-            and filters.pattern("name", network.spec.name)
-            and filters.exact("driver", network.spec.driver)
-            and filters.exact("scope", "swarm", "global")
-            and filters.exact("type", "custom")
-            and filters.labels("label", network.spec.labels)
-            and (dangling is None or dangling is (is_manager and _is_dangling(network, snapshot)))
-        )
 
-    async def inspect(self, request: web.Request) -> web.Response:
-        """Handle `GET /networks/{id}`: return one network, with this node's containers on it.
+def _gossiped(
+    backend: StoreAndLocal, network: Network, tunnels: LocalTunnels | None, *, verbose: bool
+) -> Json:
+    """Return the `Peers` and `Services` of a network as a worker knows them."""
+    local, agent = backend.local_tasks(), backend.agent_view()
+    if local is None or agent is None:
+        return {}
+    announced = [*own_announcements(local.with_guests), *agent.endpoints()]
+    view: Json = {"Peers": peers_view(peer_nodes(network, agent.info, announced), tunnels)}
+    if verbose:
+        view["Services"] = services_view(network, local.assignment, agent.info, announced)
+    return view
 
-        Raises:
-            NotFoundError: If the network does not exist, or this worker has no task on it.
-        """
-        name = request.match_info["id"]
-        if own := find_node_network(name):
-            containers = containers_view(self._containers(), NODE_NETWORK_IDS[own])
-            return json_response({**node_network_view(own), "Containers": containers})
-        snapshot = await self._visible()
-        network = find_network(snapshot, name)
-        if request.query.get("scope", "swarm") not in ("", "swarm", "global"):
-            raise NotFoundError(f"network {name} not found")
-        verbose = query_flag(request, "verbose")
-        tunnels = await self._backend.tunnels() if verbose and network.spec.is_encrypted else None
-        view = network_view(network, snapshot, detail=True, verbose=verbose, tunnels=tunnels)
-        if not self._backend.membership().is_manager:
-            view |= self._gossiped(network, tunnels, verbose=verbose)
-        containers = containers_view(
-            self._containers(), network.id, is_ingress=network.spec.ingress
-        )
-        if attachments := self._attachments(network):
-            view["Attachments"] = attachments
-        return json_response({**view, "Containers": containers})
 
-    def _attachments(self, network: Network) -> Sequence[Json]:
-        """Return this node's attachments to a network."""
-        local = self._backend.local_tasks() if self._shows_containers else None
-        tasks = () if local is None else local.with_guests.tasks.values()
-        hostname = self._backend.engine_info().hostname
-        return [
-            attachment_view(task, task.guest, {network.id: network}, hostname)
-            for task in tasks
-            if task.guest is not None and task.spec.networks[0].target == network.id
-        ]
+@routes.post("/networks/create")
+async def create(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Handle `POST /networks/create`: create an overlay network, unless this is a dry run.
 
-    def _containers(self) -> Iterable[Container]:
-        local = self._backend.local_tasks() if self._shows_containers else None
-        return [container_of(local, it) for it in local.assignment.tasks.values()] if local else ()
+    Raises:
+        ForbiddenError: If this node is not a manager.
+        UnimplementedError: If the request is for another kind of network.
+    """
+    body = await read_body_untrusted(request)
+    if not backend.membership().is_manager:
+        check_network_driver(body, is_manager=False)
+    try:
+        require_manager(backend.membership())
+    except NodeRoleError as error:
+        raise ForbiddenError(str(error)) from None  # Docker responds with 403 here
+    snapshot = await fresh_snapshot(backend)
+    must_encrypt = snapshot.cluster is not None and snapshot.cluster.encrypts_networks
+    spec = read_network_spec(body, must_encrypt=must_encrypt, is_over_ipv6=has_ipv6_nodes(snapshot))
+    require_upgraded(snapshot, network_features(spec))
+    _check_network(spec, snapshot)
+    if query_flag(request, DRY_RUN):
+        return json_response({"Warning": network_warning(body)})
+    now = backend.now()
+    network = Network(
+        id=NetworkId(new_id(backend.rng)),
+        spec=spec,
+        meta=Meta(created_at=now, updated_at=now),
+        # The label that exempts a task cannot be set until the upgrade is complete.
+        has_anti_spoofing=is_upgraded(snapshot),
+    )
+    await backend.propose([PutNetwork(network, expect=ABSENT)])
+    return json_response({"Id": network.id, "Warning": network_warning(body)}, 201)
 
-    def _gossiped(self, network: Network, tunnels: LocalTunnels | None, *, verbose: bool) -> Json:
-        """Return the `Peers` and `Services` of a network as a worker knows them."""
-        local, agent = self._backend.local_tasks(), self._backend.agent_view()
-        if local is None or agent is None:
-            return {}
-        announced = [*own_announcements(local.with_guests), *agent.endpoints()]
-        view: Json = {"Peers": peers_view(peer_nodes(network, agent.info, announced), tunnels)}
-        if verbose:
-            view["Services"] = services_view(network, local.assignment, agent.info, announced)
-        return view
 
-    async def create(self, request: web.Request) -> web.Response:
-        """Handle `POST /networks/create`: create an overlay network, unless this is a dry run.
+@routes.delete("/networks/{id}")
+async def delete(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Handle `DELETE /networks/{id}`: delete an unused network.
 
-        Raises:
-            ForbiddenError: If this node is not a manager.
-            UnimplementedError: If the request is for another kind of network.
-        """
-        body = await read_body_untrusted(request)
-        if not self._backend.membership().is_manager:
-            check_network_driver(body, is_manager=False)
-        try:
-            require_manager(self._backend.membership())
-        except NodeRoleError as error:
-            raise ForbiddenError(str(error)) from None  # Docker responds with 403 here
-        snapshot = await fresh_snapshot(self._backend)
-        must_encrypt = snapshot.cluster is not None and snapshot.cluster.encrypts_networks
-        spec = read_network_spec(
-            body, must_encrypt=must_encrypt, is_over_ipv6=has_ipv6_nodes(snapshot)
-        )
-        require_upgraded(snapshot, network_features(spec))
-        _check_network(spec, snapshot)
-        if query_flag(request, DRY_RUN):
-            return json_response({"Warning": network_warning(body)})
-        now = self._backend.now()
-        network = Network(
-            id=NetworkId(new_id(self._backend.rng)),
-            spec=spec,
-            meta=Meta(created_at=now, updated_at=now),
-            # The label that exempts a task cannot be set until the upgrade is complete.
-            has_anti_spoofing=is_upgraded(snapshot),
-        )
-        await self._backend.propose([PutNetwork(network, expect=ABSENT)])
-        return json_response({"Id": network.id, "Warning": network_warning(body)}, 201)
+    This first waits for tasks that are being stopped, because `docker stack rm` deletes a
+    stack's networks immediately after its services.
+    """
+    snapshot = await fresh_snapshot(backend)
+    network = find_network(snapshot, request.match_info["id"])
+    await _wait_for_stopping_tasks(backend, [network.id])
+    await backend.propose([_deletion(backend.snapshot(), network.id)])
+    return web.Response(status=204)
 
-    async def delete(self, request: web.Request) -> web.Response:
-        """Handle `DELETE /networks/{id}`: delete an unused network.
 
-        This first waits for tasks that are being stopped, because `docker stack rm` deletes a
-        stack's networks immediately after its services.
-        """
-        snapshot = await fresh_snapshot(self._backend)
-        network = find_network(snapshot, request.match_info["id"])
-        await self._wait_for_stopping_tasks([network.id])
-        await self._backend.propose([_deletion(self._backend.snapshot(), network.id)])
-        return web.Response(status=204)
+async def _wait_for_stopping_tasks(backend: StoreAndLocal, networks: Sequence[NetworkId]) -> None:
+    """Wait, with a timeout, until no stopping task blocks the deletion of the networks."""
+    with contextlib.suppress(TimeoutError), backend.watch() as changed:
+        async with asyncio.timeout(STOPPING_TASKS_TIMEOUT_S):
+            while any(_is_used_only_by_stopping_tasks(backend.snapshot(), n) for n in networks):
+                await changed.wait()
+                changed.clear()
 
-    async def _wait_for_stopping_tasks(self, networks: Sequence[NetworkId]) -> None:
-        """Wait, with a timeout, until no stopping task blocks the deletion of the networks."""
-        with contextlib.suppress(TimeoutError), self._backend.watch() as changed:
-            async with asyncio.timeout(STOPPING_TASKS_TIMEOUT_S):
-                while any(
-                    _is_used_only_by_stopping_tasks(self._backend.snapshot(), n) for n in networks
-                ):
-                    await changed.wait()
-                    changed.clear()
 
-    async def prune(self, request: web.Request) -> web.Response:
-        """Handle `POST /networks/prune`: delete all unused networks except ingress.
+@routes.post("/networks/prune")
+async def prune(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Handle `POST /networks/prune`: delete all unused networks except ingress.
 
-        Like `delete`, this first waits for tasks that are being stopped.
-        """
-        filters = read_filters_untrusted(request.query.get("filters", ""), _PRUNE_FILTERS)
-        now = self._backend.now()
-        before = [read_until_filter_untrusted(text, now) for text in filters.values("until")]
-        if not self._backend.membership().is_manager:
-            return json_response({"NetworksDeleted": None})
-        snapshot = await fresh_snapshot(self._backend)
-        selected = [
-            network
-            for network in snapshot.networks.values()
-            if not network.spec.ingress
-            and filters.prunes(network.spec.labels)
-            and all(network.meta.created_at < moment for moment in before)
-        ]
-        await self._wait_for_stopping_tasks([network.id for network in selected])
-        deleted = [n.spec.name for n in selected if await self._delete_if_unused(n.id)]
-        return json_response({"NetworksDeleted": deleted or None})
+    Like `delete`, this first waits for tasks that are being stopped.
+    """
+    filters = read_filters_untrusted(request.query.get("filters", ""), _PRUNE_FILTERS)
+    now = backend.now()
+    before = [read_until_filter_untrusted(text, now) for text in filters.values("until")]
+    if not backend.membership().is_manager:
+        return json_response({"NetworksDeleted": None})
+    snapshot = await fresh_snapshot(backend)
+    selected = [
+        network
+        for network in snapshot.networks.values()
+        if not network.spec.ingress
+        and filters.prunes(network.spec.labels)
+        and all(network.meta.created_at < moment for moment in before)
+    ]
+    await _wait_for_stopping_tasks(backend, [network.id for network in selected])
+    deleted = [n.spec.name for n in selected if await _delete_if_unused(backend, n.id)]
+    return json_response({"NetworksDeleted": deleted or None})
 
-    async def _delete_if_unused(self, network_id: NetworkId) -> bool:
-        try:
-            await self._backend.propose([_deletion(self._backend.snapshot(), network_id)])
-        except (FailedPreconditionError, NotFoundError):
-            return False
-        return True
+
+async def _delete_if_unused(backend: StoreAndLocal, network_id: NetworkId) -> bool:
+    try:
+        await backend.propose([_deletion(backend.snapshot(), network_id)])
+    except (FailedPreconditionError, NotFoundError):
+        return False
+    return True
 
 
 def _check_encryption(spec: NetworkSpec, snapshot: Snapshot) -> None:

@@ -27,6 +27,7 @@ from aiohttp import web
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.http.node_client import open_node_call
+from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import Write, lines, stream_written
 from cluster.model.errors import InvalidArgumentError, NotFoundError, UnavailableError
 from cluster.model.ids import NodeId, TaskId
@@ -48,6 +49,8 @@ _TIME_NS_MAX = 2**32 * 10**9
 _FRAME_HEADER_BYTES = 8
 _FRAME_STREAMS = {1: LogStream.STDOUT, 2: LogStream.STDERR}
 _TIMESTAMP = re.compile(rb"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)\.(\d{9})Z ")
+
+routes = RouteTable()
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +87,7 @@ class LogReceiver(Protocol):
         ...
 
 
+@routes.post(NODE_LOGS_PATH)
 async def serve_node_logs(backend: StoreLocalAndRemote, request: web.Request) -> web.StreamResponse:
     """Respond to a manager's `NodeLogQuery` with the logs that this node stores.
 

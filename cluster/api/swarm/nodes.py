@@ -15,7 +15,6 @@ from cluster.api.docker_json.request_keys import NODE_SPEC
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_node
 from cluster.api.http.request import (
-    Route,
     check_version,
     fresh_snapshot,
     json_response,
@@ -24,6 +23,7 @@ from cluster.api.http.request import (
     read_body_untrusted,
     require_cluster,
 )
+from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.swarm.tls_info import node_tls_info
 from cluster.api.swarm.tls_keys import check_tls_node_remains, node_removal_warnings
 from cluster.api.swarm.volume_bindings import bound_volume_warnings, check_unforced_removal
@@ -46,108 +46,102 @@ logger = logging.getLogger(__name__)
 
 _FILTERS = frozenset({"id", "label", "node.label", "membership", "name", "role"})
 
+_BARRIER = PerServer(lambda: FaultBarrier("nodes"))
+routes = RouteTable()
 
-class NodeRoutes:
-    """Handles requests to list, inspect, update and remove nodes."""
 
-    def __init__(self, backend: ClusterStore) -> None:
-        self._backend = backend
-        self._barrier = FaultBarrier("nodes")
+@routes.get("/nodes")
+async def list_nodes(backend: ClusterStore, request: web.Request) -> web.Response:
+    """Handle `GET /nodes`: list the nodes that match the filters."""
+    filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
+    snapshot = await fresh_snapshot(backend)
+    cluster = require_cluster(snapshot)
+    raft = backend.raft_view()
+    return json_response(
+        _BARRIER.of(request).map(
+            lambda node: node_view(node, raft, node_tls_info(cluster, node.description)),
+            (node for _, node in sorted(snapshot.nodes.items()) if _matches(node, filters)),
+        )
+    )
 
-    def routes(self) -> list[Route]:
-        """Return the `/nodes` routes."""
-        return [
-            Route("GET", "/nodes", self.list),
-            Route("GET", "/nodes/{id}", self.inspect),
-            Route("POST", "/nodes/{id}/update", self.update),
-            Route("DELETE", "/nodes/{id}", self.delete),
-        ]
 
-    async def list(self, request: web.Request) -> web.Response:
-        """Handle `GET /nodes`: list the nodes that match the filters."""
-        filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
-        snapshot = await fresh_snapshot(self._backend)
+@routes.get("/nodes/{id}")
+async def inspect(backend: ClusterStore, request: web.Request) -> web.Response:
+    """Handle `GET /nodes/{id}`: return one node."""
+    snapshot = await fresh_snapshot(backend)
+    node = find_node(snapshot, request.match_info["id"])
+    tls = node_tls_info(require_cluster(snapshot), node.description)
+    return json_response(node_view(node, backend.raft_view(), tls))
+
+
+@routes.post("/nodes/{id}/update")
+async def update(backend: ClusterStore, request: web.Request) -> web.Response:
+    """Handle `POST /nodes/{id}/update`: change a node's name, labels, availability or role."""
+    version = query_version(request, "node")
+    body = await read_body_untrusted(request)
+    snapshot = await fresh_snapshot(backend)
+    node = find_node(snapshot, request.match_info["id"])
+    check_version(node.meta, version)
+    changed = replace(
+        node,
+        spec=_with_restore_guard(read_node_spec(body, node.spec), node.spec),
+        meta=replace(node.meta, updated_at=backend.now()),
+    )
+    nodes = {**snapshot.nodes, node.id: changed}
+    check_tls_node_remains(snapshot, replace(snapshot, nodes=nodes))
+    changes: list[Change] = [PutNode(changed, expect=version)]
+    if changed.spec.role is not node.spec.role:
+        if changed.spec.role is Role.WORKER:
+            check_demotion(snapshot, backend.raft_view(), node.id)
+        else:
+            check_release(changed.description)
         cluster = require_cluster(snapshot)
-        raft = self._backend.raft_view()
-        return json_response(
-            self._barrier.map(
-                lambda node: node_view(node, raft, node_tls_info(cluster, node.description)),
-                (node for _, node in sorted(snapshot.nodes.items()) if _matches(node, filters)),
+        # The cluster version serializes role changes, so that concurrent demotions cannot
+        # remove all managers.
+        changes.append(PutCluster(cluster, expect=cluster.meta.version))
+    await backend.propose(changes)
+    warnings = unknown_key_warnings(body, NODE_SPEC)
+    if changed.spec.availability is Availability.DRAIN:
+        consequence = "a drain does not move or stop their tasks"
+        for warning in bound_volume_warnings(snapshot, node, consequence):
+            warnings.append(warning)
+            # The Docker CLI ignores the response body.
+            logger.warning("node drained: node=%s advice=%s", node.id, warning)
+    return json_response({"Warnings": warnings}) if warnings else web.Response()
+
+
+@routes.delete("/nodes/{id}")
+async def delete(backend: ClusterStore, request: web.Request) -> web.Response:
+    """Handle `DELETE /nodes/{id}`: remove a node from the cluster.
+
+    Without `force`, the node must be down and must not be a Raft member. With `force`, any
+    worker and any manager that is down can be removed.
+
+    Raises:
+        FailedPreconditionError: If these conditions are not met, or the removal would endanger
+            the quorum or the data of a stateful service.
+    """
+    snapshot = await fresh_snapshot(backend)
+    node = find_node(snapshot, request.match_info["id"])
+    raft = backend.raft_view()
+    if node.spec.role is Role.MANAGER and node.id in raft.reachability:
+        if node.state is not NodeState.DOWN or not query_flag(request, "force"):
+            raise FailedPreconditionError(
+                f"node {node.id} is a cluster manager and is a member of the raft cluster. It "
+                "must be demoted to worker before removal"
             )
-        )
-
-    async def inspect(self, request: web.Request) -> web.Response:
-        """Handle `GET /nodes/{id}`: return one node."""
-        snapshot = await fresh_snapshot(self._backend)
-        node = find_node(snapshot, request.match_info["id"])
-        tls = node_tls_info(require_cluster(snapshot), node.description)
-        return json_response(node_view(node, self._backend.raft_view(), tls))
-
-    async def update(self, request: web.Request) -> web.Response:
-        """Handle `POST /nodes/{id}/update`: change a node's name, labels, availability or role."""
-        version = query_version(request, "node")
-        body = await read_body_untrusted(request)
-        snapshot = await fresh_snapshot(self._backend)
-        node = find_node(snapshot, request.match_info["id"])
-        check_version(node.meta, version)
-        changed = replace(
-            node,
-            spec=_with_restore_guard(read_node_spec(body, node.spec), node.spec),
-            meta=replace(node.meta, updated_at=self._backend.now()),
-        )
-        nodes = {**snapshot.nodes, node.id: changed}
-        check_tls_node_remains(snapshot, replace(snapshot, nodes=nodes))
-        changes: list[Change] = [PutNode(changed, expect=version)]
-        if changed.spec.role is not node.spec.role:
-            if changed.spec.role is Role.WORKER:
-                check_demotion(snapshot, self._backend.raft_view(), node.id)
-            else:
-                check_release(changed.description)
-            cluster = require_cluster(snapshot)
-            # The cluster version serializes role changes, so that concurrent demotions cannot
-            # remove all managers.
-            changes.append(PutCluster(cluster, expect=cluster.meta.version))
-        await self._backend.propose(changes)
-        warnings = unknown_key_warnings(body, NODE_SPEC)
-        if changed.spec.availability is Availability.DRAIN:
-            consequence = "a drain does not move or stop their tasks"
-            for warning in bound_volume_warnings(snapshot, node, consequence):
-                warnings.append(warning)
-                # The Docker CLI ignores the response body.
-                logger.warning("node drained: node=%s advice=%s", node.id, warning)
-        return json_response({"Warnings": warnings}) if warnings else web.Response()
-
-    async def delete(self, request: web.Request) -> web.Response:
-        """Handle `DELETE /nodes/{id}`: remove a node from the cluster.
-
-        Without `force`, the node must be down and must not be a Raft member. With `force`, any
-        worker and any manager that is down can be removed.
-
-        Raises:
-            FailedPreconditionError: If these conditions are not met, or the removal would endanger
-                the quorum or the data of a stateful service.
-        """
-        snapshot = await fresh_snapshot(self._backend)
-        node = find_node(snapshot, request.match_info["id"])
-        raft = self._backend.raft_view()
-        if node.spec.role is Role.MANAGER and node.id in raft.reachability:
-            if node.state is not NodeState.DOWN or not query_flag(request, "force"):
-                raise FailedPreconditionError(
-                    f"node {node.id} is a cluster manager and is a member of the raft cluster. It "
-                    "must be demoted to worker before removal"
-                )
-            check_demotion(snapshot, raft, node.id)
-        if node.state is not NodeState.DOWN and not query_flag(request, "force"):
-            raise FailedPreconditionError(f"node {node.id} is not down and can't be removed")
-        if not query_flag(request, "force"):
-            check_unforced_removal(snapshot, node)
-        await self._backend.propose([DeleteNode(node.id, timestamp=self._backend.now())])
-        warnings = node_removal_warnings(snapshot) + bound_volume_warnings(
-            snapshot, node, "their tasks stay pending until you run `hivewire volume release`"
-        )
-        for warning in warnings:  # the Docker CLI ignores the response body
-            logger.warning("node removed: node=%s advice=%s", node.id, warning)
-        return json_response({"Warnings": warnings}) if warnings else web.Response()
+        check_demotion(snapshot, raft, node.id)
+    if node.state is not NodeState.DOWN and not query_flag(request, "force"):
+        raise FailedPreconditionError(f"node {node.id} is not down and can't be removed")
+    if not query_flag(request, "force"):
+        check_unforced_removal(snapshot, node)
+    await backend.propose([DeleteNode(node.id, timestamp=backend.now())])
+    warnings = node_removal_warnings(snapshot) + bound_volume_warnings(
+        snapshot, node, "their tasks stay pending until you run `hivewire volume release`"
+    )
+    for warning in warnings:  # the Docker CLI ignores the response body
+        logger.warning("node removed: node=%s advice=%s", node.id, warning)
+    return json_response({"Warnings": warnings}) if warnings else web.Response()
 
 
 def _with_restore_guard(new: NodeSpec, old: NodeSpec) -> NodeSpec:

@@ -14,6 +14,7 @@ from cluster.api.http.request import (
     json_response,
     query_flag,
 )
+from cluster.api.http.routes import RouteTable
 from cluster.control import rebalance
 from cluster.control.rollout import is_paused, is_updating
 from cluster.model.errors import FailedPreconditionError
@@ -25,7 +26,10 @@ from cluster.state.changes import PutService
 TIMEOUT_S_MIN = 300.0
 """Minimum time allowed for a rebalance. A longer drain timeout on the service extends it."""
 
+routes = RouteTable()
 
+
+@routes.post("/hivewire/services/{id}/rebalance")
 async def start_rebalance(backend: ClusterStore, request: web.Request) -> web.Response:
     """Plan a rebalance, start it unless this is a dry run, and respond with its moves and timeout.
 

@@ -16,7 +16,8 @@ from cluster.api.docker_json.container_spec import read_image
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.request_keys import AUTH_CONFIG
 from cluster.api.http.errors import UnauthorizedError
-from cluster.api.http.request import Route, json_response, read_body_untrusted
+from cluster.api.http.request import json_response, read_body_untrusted
+from cluster.api.http.routes import RouteTable
 from cluster.api.local_images.pinning import find_local
 from cluster.images.image import (
     AccessDeniedError,
@@ -39,83 +40,72 @@ from cluster.model.service import Platform
 
 _AUTH_HEADER = "X-Registry-Auth"
 
+routes = RouteTable()
 
-class RegistryRoutes:
-    """Handles requests that query an image registry on behalf of the client."""
 
-    def __init__(self, backend: StoreAndLocal) -> None:
-        self._backend = backend
+@routes.get("/distribution/{name:.+}/json")
+async def distribution(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Handle `GET /distribution/{name}/json`: return an image's current digest and platforms.
 
-    def routes(self) -> list[Route]:
-        """Return the routes for image resolution, registry login and image search."""
-        return [
-            Route("GET", "/distribution/{name:.+}/json", self.distribution),
-            Route("POST", "/auth", self.login),
-            Route("GET", "/images/search", self.search),
-        ]
+    Raises:
+        NotFoundError: If the name is `host` or a directory, or the registry has no such image.
+        ClusterError: If the registry denies access or cannot be reached.
+    """
+    name = request.match_info["name"]
+    if not is_container_image(read_image(name)):  # the client warns and continues
+        raise NotFoundError(f"{name} is not a registry image: its tasks run programs from the host")
+    reference = parse_reference(name)
+    store, local = backend.images, await find_local(backend, reference)
+    if local is not None and not store.local(local.reference):  # only other nodes have it
+        return _distribution_response({"digest": local.reference.digest}, local.platforms)
+    try:
+        if local is None:
+            offer = await store.registry.describe(reference, registry_auth(request))
+        else:
+            offer = await store.resolve(local.reference)
+    except ImageError as failure:
+        raise api_error_for(failure) from failure
+    descriptor: Json = {
+        "mediaType": offer.media_type,
+        "digest": offer.digest,
+        "size": offer.size_bytes,
+    }
+    return _distribution_response(descriptor, offer.platforms)
 
-    async def distribution(self, request: web.Request) -> web.Response:
-        """Handle `GET /distribution/{name}/json`: return an image's current digest and platforms.
 
-        Raises:
-            NotFoundError: If the name is `host` or a directory, or the registry has no such image.
-            ClusterError: If the registry denies access or cannot be reached.
-        """
-        name = request.match_info["name"]
-        if not is_container_image(read_image(name)):  # the client warns and continues
-            raise NotFoundError(
-                f"{name} is not a registry image: its tasks run programs from the host"
-            )
-        reference = parse_reference(name)
-        store, local = self._backend.images, await find_local(self._backend, reference)
-        if local is not None and not store.local(local.reference):  # only other nodes have it
-            return _distribution_response({"digest": local.reference.digest}, local.platforms)
-        try:
-            if local is None:
-                offer = await store.registry.describe(reference, registry_auth(request))
-            else:
-                offer = await store.resolve(local.reference)
-        except ImageError as failure:
-            raise api_error_for(failure) from failure
-        descriptor: Json = {
-            "mediaType": offer.media_type,
-            "digest": offer.digest,
-            "size": offer.size_bytes,
-        }
-        return _distribution_response(descriptor, offer.platforms)
+@routes.post("/auth")
+async def login(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Handle `POST /auth`: verify credentials with a registry. The node does not store them.
 
-    async def login(self, request: web.Request) -> web.Response:
-        """Handle `POST /auth`: verify credentials with a registry. The node does not store them.
-
-        Raises:
-            UnimplementedError: If the request has no username.
-            UnauthorizedError: If the registry rejects the credentials.
-            UnavailableError: If the registry cannot be reached.
-        """
-        body = Fields(canonical(await read_body_untrusted(request), AUTH_CONFIG))
-        credentials = Credentials(body.text("username"), body.text("password"))
-        if not credentials.username:
-            raise UnimplementedError(
-                "login with an identity token is not supported: provide a username and password"
-            )
-        domain = _domain(body.text("serveraddress"))
-        try:
-            await self._backend.images.registry.login(domain, credentials)
-        except LoginRequiredError as failure:
-            raise UnauthorizedError(str(failure)) from failure
-        except ImageError as failure:
-            raise UnavailableError(str(failure)) from failure
-        return json_response({"Status": "Login Succeeded", "IdentityToken": ""})
-
-    async def search(self, _request: web.Request) -> web.Response:
-        """Reject `GET /images/search`.
-
-        Raises:
-            UnimplementedError: Always, because searching a registry is not supported.
-        """
+    Raises:
+        UnimplementedError: If the request has no username.
+        UnauthorizedError: If the registry rejects the credentials.
+        UnavailableError: If the registry cannot be reached.
+    """
+    body = Fields(canonical(await read_body_untrusted(request), AUTH_CONFIG))
+    credentials = Credentials(body.text("username"), body.text("password"))
+    if not credentials.username:
         raise UnimplementedError(
-            "'docker search' is not supported: see https://hub.docker.com/search"
+            "login with an identity token is not supported: provide a username and password"
         )
+    domain = _domain(body.text("serveraddress"))
+    try:
+        await backend.images.registry.login(domain, credentials)
+    except LoginRequiredError as failure:
+        raise UnauthorizedError(str(failure)) from failure
+    except ImageError as failure:
+        raise UnavailableError(str(failure)) from failure
+    return json_response({"Status": "Login Succeeded", "IdentityToken": ""})
+
+
+@routes.get("/images/search")
+async def search(_backend: StoreAndLocal, _request: web.Request) -> web.Response:
+    """Reject `GET /images/search`.
+
+    Raises:
+        UnimplementedError: Always, because searching a registry is not supported.
+    """
+    raise UnimplementedError("'docker search' is not supported: see https://hub.docker.com/search")
 
 
 def _distribution_response(descriptor: Json, platforms: Iterable[Platform]) -> web.Response:

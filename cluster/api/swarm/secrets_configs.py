@@ -26,7 +26,6 @@ from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_file
 from cluster.api.http.request import (
     DRY_RUN,
-    Route,
     check_version,
     fresh_snapshot,
     json_response,
@@ -35,6 +34,7 @@ from cluster.api.http.request import (
     read_body_untrusted,
     require_manager,
 )
+from cluster.api.http.routes import RouteTable
 from cluster.api.swarm import rotation
 from cluster.api.swarm.hostnames import check_new_secret
 from cluster.api.swarm.https_commit import commit_file
@@ -47,135 +47,151 @@ from cluster.state.changes import DeleteFile, PutFile, RelabelFile
 from cluster.state.https import secrets_by_name
 from cluster.state.snapshot import Snapshot
 
-PREFIX = "/hivewire"
 _FILTERS = frozenset({"id", "label", "name", "names"})
 
+routes = RouteTable()
 
-class SecretConfigRoutes:
-    """Handles the requests for one kind of object: either secrets or configs."""
 
-    def __init__(self, backend: ClusterStore, kind: FileKind) -> None:
-        self._backend = backend
-        self._kind = kind
+@routes.get("/secrets")
+@routes.get("/configs")
+async def list_files(backend: ClusterStore, request: web.Request) -> web.Response:
+    """List the secrets or configs that match the request's filters, sorted by name."""
+    kind = _kind(request)
+    filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
+    files = (await fresh_snapshot(backend)).files.values()
+    selected = [file for file in files if file.kind is kind and _matches(file, filters)]
+    return json_response([file_view(file) for file in sorted(selected, key=lambda file: file.name)])
 
-    def routes(self) -> list[Route]:
-        """Return the `/secrets` or `/configs` routes, including those for rotation and rollback."""
-        path = f"/{self._kind}s"
-        return [
-            Route("GET", path, self.list),
-            Route("POST", f"{path}/create", self.create),
-            Route("GET", f"{path}/{{id}}", self.inspect),
-            Route("DELETE", f"{path}/{{id}}", self.delete),
-            Route("POST", f"{path}/{{id}}/update", self.update),
-            Route("POST", f"{PREFIX}{path}/{{id}}/replace", self.replace),
-            Route("POST", f"{PREFIX}{path}/{{id}}/rollback", self.rollback),
-        ]
 
-    async def list(self, request: web.Request) -> web.Response:
-        """List the secrets or configs that match the request's filters, sorted by name."""
-        filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
-        files = (await fresh_snapshot(self._backend)).files.values()
-        selected = [file for file in files if file.kind is self._kind and _matches(file, filters)]
-        return json_response(
-            [file_view(file) for file in sorted(selected, key=lambda file: file.name)]
+@routes.get("/secrets/{id}")
+@routes.get("/configs/{id}")
+async def inspect(backend: ClusterStore, request: web.Request) -> web.Response:
+    """Return one secret or config. The response includes the data only for a config."""
+    return json_response(file_view(await _find(backend, request)))
+
+
+@routes.post("/secrets/create")
+@routes.post("/configs/create")
+async def create(backend: ClusterStore, request: web.Request) -> web.Response:
+    """Create a secret or config, or only validate the request in a dry run."""
+    kind = _kind(request)
+    require_manager(backend.membership())
+    body = await read_body_untrusted(request)
+    spec = read_file_spec(kind, body)
+    check_file_name(spec.name)
+    snapshot = await fresh_snapshot(backend)
+    file = _new(backend, kind, spec, snapshot)
+    if file.name not in secrets_by_name(snapshot):  # a duplicate is rejected as a conflict
+        check_new_secret(file, snapshot, backend.now())
+    if query_flag(request, DRY_RUN):
+        return json_response({})
+    await commit_file(backend, snapshot, file, [PutFile(file)])
+    warnings = warnings_field(body, SECRET_CONFIG_SPEC, ignored_file_warnings(body))
+    return json_response({"ID": file.id, **warnings}, 201)
+
+
+@routes.post("/secrets/{id}/update")
+@routes.post("/configs/{id}/update")
+async def update(backend: ClusterStore, request: web.Request) -> web.Response:
+    """Update the labels of a secret or config. Clients may resend the other fields unchanged.
+
+    Raises:
+        InvalidArgumentError: If the request changes the name or the data.
+    """
+    kind = _kind(request)
+    version = query_version(request, kind)
+    body = await read_body_untrusted(request)
+    spec = read_file_spec(kind, body)
+    file = await _find(backend, request)
+    check_version(file.meta, version)
+    if spec.name != file.name or (spec.data and spec.data != file.data):
+        raise InvalidArgumentError(
+            "rpc error: code = InvalidArgument desc = only updates to Labels are allowed"
         )
+    if query_flag(request, DRY_RUN):
+        return json_response({})
+    change = RelabelFile(
+        file.id, file.name, spec.labels, backend.now(), file.replaced, expect=version
+    )
+    await backend.propose([change])
+    ignored = ignored_file_warnings(body)
+    if spec.is_template and not file.is_template:
+        ignored.append("Templating has no effect: an update changes only the labels")
+    warnings = warnings_field(body, SECRET_CONFIG_SPEC, ignored)
+    return json_response(warnings) if warnings else web.Response()
 
-    async def inspect(self, request: web.Request) -> web.Response:
-        """Return one secret or config. The response includes the data only for a config."""
-        return json_response(file_view(await self._find(request)))
 
-    async def create(self, request: web.Request) -> web.Response:
-        """Create a secret or config, or only validate the request in a dry run."""
-        require_manager(self._backend.membership())
-        body = await read_body_untrusted(request)
-        spec = read_file_spec(self._kind, body)
-        check_file_name(spec.name)
-        snapshot = await fresh_snapshot(self._backend)
-        file = self._new(spec, snapshot)
-        if file.name not in secrets_by_name(snapshot):  # a duplicate is rejected as a conflict
-            check_new_secret(file, snapshot, self._backend.now())
-        if query_flag(request, DRY_RUN):
-            return json_response({})
-        await commit_file(self._backend, snapshot, file, [PutFile(file)])
-        warnings = warnings_field(body, SECRET_CONFIG_SPEC, ignored_file_warnings(body))
-        return json_response({"ID": file.id, **warnings}, 201)
+@routes.post("/hivewire/secrets/{id}/replace")
+@routes.post("/hivewire/configs/{id}/replace")
+async def replace_data(backend: ClusterStore, request: web.Request) -> web.Response:
+    """Rotate the data of a secret or config, and return the IDs of the updated services."""
+    kind = _kind(request)
+    sent = read_file_spec(kind, await read_body_untrusted(request))
+    snapshot = await fresh_snapshot(backend)
+    old = find_file(snapshot, kind, request.match_info["id"])
+    _check_current(old)
+    is_template = sent.is_template or old.is_template
+    new = _new(
+        backend, kind, SecretConfigSpec(old.name, old.labels, sent.data, is_template), snapshot
+    )
+    check_new_secret(new, snapshot, backend.now())
+    changes = rotation.update(snapshot, old, new, backend.now())
+    await commit_file(backend, snapshot, new, changes)
+    return _replaced(new, rotation.users(snapshot, old))
 
-    async def update(self, request: web.Request) -> web.Response:
-        """Update the labels of a secret or config. Clients may resend the other fields unchanged.
 
-        Raises:
-            InvalidArgumentError: If the request changes the name or the data.
-        """
-        version = query_version(request, self._kind)
-        body = await read_body_untrusted(request)
-        spec = read_file_spec(self._kind, body)
-        file = await self._find(request)
-        check_version(file.meta, version)
-        if spec.name != file.name or (spec.data and spec.data != file.data):
-            raise InvalidArgumentError(
-                "rpc error: code = InvalidArgument desc = only updates to Labels are allowed"
-            )
-        if query_flag(request, DRY_RUN):
-            return json_response({})
-        change = RelabelFile(
-            file.id, file.name, spec.labels, self._backend.now(), file.replaced, expect=version
-        )
-        await self._backend.propose([change])
-        ignored = ignored_file_warnings(body)
-        if spec.is_template and not file.is_template:
-            ignored.append("Templating has no effect: an update changes only the labels")
-        warnings = warnings_field(body, SECRET_CONFIG_SPEC, ignored)
-        return json_response(warnings) if warnings else web.Response()
+@routes.post("/hivewire/secrets/{id}/rollback")
+@routes.post("/hivewire/configs/{id}/rollback")
+async def rollback(backend: ClusterStore, request: web.Request) -> web.Response:
+    """Restore the previous version of a secret or config in all services that use it."""
+    snapshot = await fresh_snapshot(backend)
+    current = find_file(snapshot, _kind(request), request.match_info["id"])
+    _check_current(current)
+    last, changes = rotation.rollback(snapshot, current, backend.now())
+    restored = replace(last, name=current.name)
+    check_new_secret(restored, snapshot, backend.now())
+    await commit_file(backend, snapshot, restored, changes)
+    return _replaced(last, rotation.users(snapshot, current))
 
-    async def replace(self, request: web.Request) -> web.Response:
-        """Rotate the data of a secret or config, and return the IDs of the updated services."""
-        sent = read_file_spec(self._kind, await read_body_untrusted(request))
-        snapshot = await fresh_snapshot(self._backend)
-        old = find_file(snapshot, self._kind, request.match_info["id"])
-        _check_current(old)
-        is_template = sent.is_template or old.is_template
-        new = self._new(SecretConfigSpec(old.name, old.labels, sent.data, is_template), snapshot)
-        check_new_secret(new, snapshot, self._backend.now())
-        changes = rotation.update(snapshot, old, new, self._backend.now())
-        await commit_file(self._backend, snapshot, new, changes)
-        return _replaced(new, rotation.users(snapshot, old))
 
-    async def rollback(self, request: web.Request) -> web.Response:
-        """Restore the previous version of a secret or config in all services that use it."""
-        snapshot = await fresh_snapshot(self._backend)
-        current = find_file(snapshot, self._kind, request.match_info["id"])
-        _check_current(current)
-        last, changes = rotation.rollback(snapshot, current, self._backend.now())
-        restored = replace(last, name=current.name)
-        check_new_secret(restored, snapshot, self._backend.now())
-        await commit_file(self._backend, snapshot, restored, changes)
-        return _replaced(last, rotation.users(snapshot, current))
+@routes.delete("/secrets/{id}")
+@routes.delete("/configs/{id}")
+async def delete(backend: ClusterStore, request: web.Request) -> web.Response:
+    """Delete a secret or config that no service uses."""
+    await backend.propose([DeleteFile((await _find(backend, request)).id)])
+    return web.Response(status=204)
 
-    async def delete(self, request: web.Request) -> web.Response:
-        """Delete a secret or config that no service uses."""
-        await self._backend.propose([DeleteFile((await self._find(request)).id)])
-        return web.Response(status=204)
 
-    def _new(self, spec: SecretConfigSpec, snapshot: Snapshot) -> SecretOrConfig:
-        """Validate the size and template of a spec, and build a new object from it."""
-        check_file_size(self._kind, spec.data)
-        if spec.is_template:
-            check_template(self._kind, spec.data)
-        now = self._backend.now()
-        return SecretOrConfig(
-            id=FileId(new_id(self._backend.rng)),
-            kind=self._kind,
-            name=spec.name,
-            data=spec.data,
-            labels=spec.labels,
-            is_template=spec.is_template,
-            revision=rotation.next_revision(snapshot, self._kind, spec.name),
-            meta=Meta(created_at=now, updated_at=now),
-        )
+def _kind(request: web.Request) -> FileKind:
+    """Return the kind of object that the request's route is for."""
+    resource = request.match_info.route.resource
+    is_config = resource is not None and "/configs" in resource.canonical
+    return FileKind.CONFIG if is_config else FileKind.SECRET
 
-    async def _find(self, request: web.Request) -> SecretOrConfig:
-        snapshot = await fresh_snapshot(self._backend)
-        return find_file(snapshot, self._kind, request.match_info["id"])
+
+def _new(
+    backend: ClusterStore, kind: FileKind, spec: SecretConfigSpec, snapshot: Snapshot
+) -> SecretOrConfig:
+    """Validate the size and template of a spec, and build a new object from it."""
+    check_file_size(kind, spec.data)
+    if spec.is_template:
+        check_template(kind, spec.data)
+    now = backend.now()
+    return SecretOrConfig(
+        id=FileId(new_id(backend.rng)),
+        kind=kind,
+        name=spec.name,
+        data=spec.data,
+        labels=spec.labels,
+        is_template=spec.is_template,
+        revision=rotation.next_revision(snapshot, kind, spec.name),
+        meta=Meta(created_at=now, updated_at=now),
+    )
+
+
+async def _find(backend: ClusterStore, request: web.Request) -> SecretOrConfig:
+    snapshot = await fresh_snapshot(backend)
+    return find_file(snapshot, _kind(request), request.match_info["id"])
 
 
 def _check_current(file: SecretOrConfig) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 
 from aiohttp import web
 
@@ -24,7 +23,6 @@ from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_network, find_service
 from cluster.api.http.request import (
     DRY_RUN,
-    Route,
     check_version,
     fresh_snapshot,
     json_response,
@@ -33,6 +31,7 @@ from cluster.api.http.request import (
     read_body_untrusted,
     require_manager,
 )
+from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.local_images.pinning import with_local_image
 from cluster.api.swarm.access_warnings import access_warnings
 from cluster.api.swarm.capability_warnings import capability_warnings
@@ -40,7 +39,6 @@ from cluster.api.swarm.hostnames import certificate_warnings, check_hostnames
 from cluster.api.swarm.http_routing import routing_warnings
 from cluster.api.swarm.https_commit import commit_service
 from cluster.api.swarm.port_checks import check_reachable, port_warnings, without_wildcard_addresses
-from cluster.api.swarm.rebalance import start_rebalance
 from cluster.api.swarm.registries import registry_auth
 from cluster.api.swarm.traefik import traefik_warnings
 from cluster.api.swarm.volume_bindings import (
@@ -69,116 +67,108 @@ from cluster.state.snapshot import Snapshot
 
 _FILTERS = frozenset({"id", "label", "mode", "name", "runtime"})
 
+_BARRIER = PerServer(lambda: FaultBarrier("services"))
+routes = RouteTable()
 
-class ServiceRoutes:
-    """Handles requests to list, inspect, create, update and delete services."""
 
-    def __init__(self, backend: StoreAndLocal) -> None:
-        self._backend = backend
-        self._barrier = FaultBarrier("services")
-
-    def routes(self) -> list[Route]:
-        """Return the `/services` routes and the rebalance route."""
-        return [
-            Route("GET", "/services", self.list),
-            Route("POST", "/services/create", self.create),
-            Route("GET", "/services/{id}", self.inspect),
-            Route("POST", "/services/{id}/update", self.update),
-            Route("DELETE", "/services/{id}", self.delete),
-            Route(
-                "POST", "/hivewire/services/{id}/rebalance", partial(start_rebalance, self._backend)
+@routes.get("/services")
+async def list_services(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Handle `GET /services`: list the services that match the filters."""
+    filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
+    snapshot = await fresh_snapshot(backend)
+    statuses = service_statuses(snapshot) if query_flag(request, "status") else {}
+    return json_response(
+        _BARRIER.of(request).map(
+            lambda service: service_view(service, snapshot, status=statuses.get(service.id)),
+            (
+                service
+                for _, service in sorted(snapshot.services.items())
+                if _matches(service, filters)
             ),
-        ]
-
-    async def list(self, request: web.Request) -> web.Response:
-        """Handle `GET /services`: list the services that match the filters."""
-        filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
-        snapshot = await fresh_snapshot(self._backend)
-        statuses = service_statuses(snapshot) if query_flag(request, "status") else {}
-        return json_response(
-            self._barrier.map(
-                lambda service: service_view(service, snapshot, status=statuses.get(service.id)),
-                (
-                    service
-                    for _, service in sorted(snapshot.services.items())
-                    if _matches(service, filters)
-                ),
-            )
         )
+    )
 
-    async def inspect(self, request: web.Request) -> web.Response:
-        """Handle `GET /services/{id}`: return one service."""
-        insert_defaults = query_flag(request, "insertDefaults")
-        snapshot = await fresh_snapshot(self._backend)
-        service = find_service(snapshot, request.match_info["id"])
-        return json_response(service_view(service, snapshot, insert_defaults=insert_defaults))
 
-    async def create(self, request: web.Request) -> web.Response:
-        """Handle `POST /services/create`: create a service, or only validate it in a dry run."""
-        require_manager(self._backend.membership())
-        body = await read_body_untrusted(request)
-        service_id = ServiceId(new_id(self._backend.rng))
-        name = next((key for key in body if key.lower() == "name"), "Name")
-        if not body.get(name):
-            body[name] = f"service-{service_id[:8]}"
-        snapshot = await fresh_snapshot(self._backend)
-        body, warnings = without_wildcard_addresses(body, snapshot)
-        spec = _resolve(read_service_spec(body), snapshot)
-        spec = with_local_image(spec, snapshot, self._backend.images)
-        spec = _with_auth(spec, registry_auth(request))
-        is_dry_run = query_flag(request, DRY_RUN)
-        _check(spec, service_id, snapshot, self._backend.now(), is_dry_run=is_dry_run)
-        warnings += _warnings(spec, snapshot, self._backend.engine_info())
-        warnings += unknown_key_warnings(body, SERVICE_SPEC)
-        if is_dry_run:
-            return _dry_run_response(spec, warnings)
-        now = self._backend.now()
-        service = Service(id=service_id, spec=spec, meta=Meta(created_at=now, updated_at=now))
-        await commit_service(self._backend, snapshot, PutService(service, expect=ABSENT))
-        return json_response({"ID": service_id, "Warnings": warnings or None}, 201)
+@routes.get("/services/{id}")
+async def inspect(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Handle `GET /services/{id}`: return one service."""
+    insert_defaults = query_flag(request, "insertDefaults")
+    snapshot = await fresh_snapshot(backend)
+    service = find_service(snapshot, request.match_info["id"])
+    return json_response(service_view(service, snapshot, insert_defaults=insert_defaults))
 
-    async def update(self, request: web.Request) -> web.Response:
-        """Handle `POST /services/{id}/update`: replace a service's spec, or roll it back.
 
-        Raises:
-            InvalidArgumentError: If the spec or the `rollback` parameter is invalid.
-        """
-        require_manager(self._backend.membership())
-        version = query_version(request, "service")
-        rollback = request.query.get("rollback", "")
-        if rollback not in ("", "none", "previous"):  # Docker 29 sends "none" for an update
-            raise InvalidArgumentError('unrecognized rollback option "' + rollback + '"')
-        auth, auth_from = registry_auth(request), request.query.get("registryAuthFrom", "")
-        body = await read_body_untrusted(request)
-        snapshot = await fresh_snapshot(self._backend)
-        service = find_service(snapshot, request.match_info["id"])
-        check_version(service.meta, version)
-        body, warnings = without_wildcard_addresses(body, snapshot)
-        is_dry_run = query_flag(request, DRY_RUN)
-        change = update_change(
-            service,
-            None if rollback == "previous" else body,
-            snapshot,
-            self._backend.now(),
-            auth=auth,
-            auth_from=auth_from,
-            is_dry_run=is_dry_run,
-            images=self._backend.images,
-        )
-        spec = change.service.spec
-        warnings += _warnings(spec, snapshot, self._backend.engine_info())
-        warnings += unknown_key_warnings(body, SERVICE_SPEC)
-        if is_dry_run:
-            return _dry_run_response(spec, warnings)
-        await commit_service(self._backend, snapshot, change)
-        return json_response({"Warnings": warnings or None})
+@routes.post("/services/create")
+async def create(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Handle `POST /services/create`: create a service, or only validate it in a dry run."""
+    require_manager(backend.membership())
+    body = await read_body_untrusted(request)
+    service_id = ServiceId(new_id(backend.rng))
+    name = next((key for key in body if key.lower() == "name"), "Name")
+    if not body.get(name):
+        body[name] = f"service-{service_id[:8]}"
+    snapshot = await fresh_snapshot(backend)
+    body, warnings = without_wildcard_addresses(body, snapshot)
+    spec = _resolve(read_service_spec(body), snapshot)
+    spec = with_local_image(spec, snapshot, backend.images)
+    spec = _with_auth(spec, registry_auth(request))
+    is_dry_run = query_flag(request, DRY_RUN)
+    _check(spec, service_id, snapshot, backend.now(), is_dry_run=is_dry_run)
+    warnings += _warnings(spec, snapshot, backend.engine_info())
+    warnings += unknown_key_warnings(body, SERVICE_SPEC)
+    if is_dry_run:
+        return _dry_run_response(spec, warnings)
+    now = backend.now()
+    service = Service(id=service_id, spec=spec, meta=Meta(created_at=now, updated_at=now))
+    await commit_service(backend, snapshot, PutService(service, expect=ABSENT))
+    return json_response({"ID": service_id, "Warnings": warnings or None}, 201)
 
-    async def delete(self, request: web.Request) -> web.Response:
-        """Handle `DELETE /services/{id}`: delete a service. Its tasks stop asynchronously."""
-        snapshot = await fresh_snapshot(self._backend)
-        service = find_service(snapshot, request.match_info["id"])
-        await self._backend.propose([DeleteService(service.id)])
-        return web.Response()
+
+@routes.post("/services/{id}/update")
+async def update(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Handle `POST /services/{id}/update`: replace a service's spec, or roll it back.
+
+    Raises:
+        InvalidArgumentError: If the spec or the `rollback` parameter is invalid.
+    """
+    require_manager(backend.membership())
+    version = query_version(request, "service")
+    rollback = request.query.get("rollback", "")
+    if rollback not in ("", "none", "previous"):  # Docker 29 sends "none" for an update
+        raise InvalidArgumentError('unrecognized rollback option "' + rollback + '"')
+    auth, auth_from = registry_auth(request), request.query.get("registryAuthFrom", "")
+    body = await read_body_untrusted(request)
+    snapshot = await fresh_snapshot(backend)
+    service = find_service(snapshot, request.match_info["id"])
+    check_version(service.meta, version)
+    body, warnings = without_wildcard_addresses(body, snapshot)
+    is_dry_run = query_flag(request, DRY_RUN)
+    change = update_change(
+        service,
+        None if rollback == "previous" else body,
+        snapshot,
+        backend.now(),
+        auth=auth,
+        auth_from=auth_from,
+        is_dry_run=is_dry_run,
+        images=backend.images,
+    )
+    spec = change.service.spec
+    warnings += _warnings(spec, snapshot, backend.engine_info())
+    warnings += unknown_key_warnings(body, SERVICE_SPEC)
+    if is_dry_run:
+        return _dry_run_response(spec, warnings)
+    await commit_service(backend, snapshot, change)
+    return json_response({"Warnings": warnings or None})
+
+
+@routes.delete("/services/{id}")
+async def delete(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Handle `DELETE /services/{id}`: delete a service. Its tasks stop asynchronously."""
+    snapshot = await fresh_snapshot(backend)
+    service = find_service(snapshot, request.match_info["id"])
+    await backend.propose([DeleteService(service.id)])
+    return web.Response()
 
 
 def update_change(

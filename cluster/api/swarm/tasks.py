@@ -15,7 +15,8 @@ from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.docker_json.task import TaskViews, desired_state, state_name, task_view
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_node, find_service, find_task
-from cluster.api.http.request import Route, fresh_snapshot, json_response
+from cluster.api.http.request import fresh_snapshot, json_response
+from cluster.api.http.routes import RouteTable
 from cluster.control.slots import is_outdated
 from cluster.model.errors import InvalidArgumentError, NotFoundError
 from cluster.model.ids import NodeId, ServiceId
@@ -33,37 +34,29 @@ _FILTERS = frozenset({
 _BARRIER = FaultBarrier("tasks")
 _DESIRED_STATES = frozenset({"running", "shutdown", "accepted", "ready", "complete", "remove"})
 
+routes = RouteTable()
 
-class TaskRoutes:
-    """Handles requests to list and inspect tasks."""
 
-    def __init__(self, backend: ClusterStore) -> None:
-        self._backend = backend
+@routes.get("/tasks")
+async def list_matching(backend: ClusterStore, request: web.Request) -> web.Response:
+    """Handle `GET /tasks`: list the tasks that match the filters.
 
-    def routes(self) -> list[Route]:
-        """Return the `/tasks` routes."""
-        return [
-            Route("GET", "/tasks", self.list),
-            Route("GET", "/tasks/{id}", self.inspect),
-        ]
+    Raises:
+        InvalidArgumentError: If a filter is unknown or has an invalid value.
+    """
+    filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
+    for state in filters.values("desired-state"):
+        if state not in _DESIRED_STATES:
+            raise InvalidArgumentError(f"invalid filter 'desired-state={state}'")
+    filters.flag("_up-to-date")
+    return await list_tasks(await fresh_snapshot(backend), filters)
 
-    async def list(self, request: web.Request) -> web.Response:
-        """Handle `GET /tasks`: list the tasks that match the filters.
 
-        Raises:
-            InvalidArgumentError: If a filter is unknown or has an invalid value.
-        """
-        filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
-        for state in filters.values("desired-state"):
-            if state not in _DESIRED_STATES:
-                raise InvalidArgumentError(f"invalid filter 'desired-state={state}'")
-        filters.flag("_up-to-date")
-        return await list_tasks(await fresh_snapshot(self._backend), filters)
-
-    async def inspect(self, request: web.Request) -> web.Response:
-        """Handle `GET /tasks/{id}`: return one task."""
-        snapshot = await fresh_snapshot(self._backend)
-        return json_response(task_view(find_task(snapshot, request.match_info["id"]), snapshot))
+@routes.get("/tasks/{id}")
+async def inspect(backend: ClusterStore, request: web.Request) -> web.Response:
+    """Handle `GET /tasks/{id}`: return one task."""
+    snapshot = await fresh_snapshot(backend)
+    return json_response(task_view(find_task(snapshot, request.match_info["id"]), snapshot))
 
 
 async def list_tasks(snapshot: Snapshot, filters: Filters) -> web.Response:

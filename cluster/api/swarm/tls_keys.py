@@ -7,7 +7,8 @@ from dataclasses import replace
 from aiohttp import web
 
 from cluster.api.backend.cluster_store import ClusterStore
-from cluster.api.http.request import Route, fresh_snapshot, json_response
+from cluster.api.http.request import fresh_snapshot, json_response
+from cluster.api.http.routes import RouteTable
 from cluster.control.certificates.tls_nodes import terminates_tls
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.https import Https
@@ -15,31 +16,24 @@ from cluster.model.node import Availability, NodeState
 from cluster.state.changes import PutCertificate
 from cluster.state.snapshot import Snapshot
 
+routes = RouteTable()
 
-class TlsKeyRoutes:
-    """Handles `/hivewire/tls-keys`."""
 
-    def __init__(self, backend: ClusterStore) -> None:
-        self._backend = backend
+@routes.post("/hivewire/tls-keys/rotate")
+async def rotate(backend: ClusterStore, _request: web.Request) -> web.Response:
+    """Replace the private keys of all ACME certificates by scheduling their immediate renewal.
 
-    def routes(self) -> list[Route]:
-        """Return the route that rotates the keys of ACME certificates."""
-        return [Route("POST", "/hivewire/tls-keys/rotate", self.rotate)]
-
-    async def rotate(self, _request: web.Request) -> web.Response:
-        """Replace the private keys of all ACME certificates by scheduling their immediate renewal.
-
-        Every renewal generates a new key. An unused certificate is renewed only when a service uses
-        it again.
-        """
-        snapshot = await fresh_snapshot(self._backend)
-        for key in sorted(snapshot.certificates):
-            if (current := self._backend.snapshot().certificates.get(key)) is not None:
-                due = replace(current, renew_at=0.0, retry_at=0.0, order=None)
-                await self._backend.propose([PutCertificate(due, expect=current.meta.version)])
-        sites = _sites(snapshot)
-        names = sorted({name for site in sites if site.is_automatic for name in site.names})
-        return json_response({"Names": names, "Warnings": _secret_warnings(sites)})
+    Every renewal generates a new key. An unused certificate is renewed only when a service uses
+    it again.
+    """
+    snapshot = await fresh_snapshot(backend)
+    for key in sorted(snapshot.certificates):
+        if (current := backend.snapshot().certificates.get(key)) is not None:
+            due = replace(current, renew_at=0.0, retry_at=0.0, order=None)
+            await backend.propose([PutCertificate(due, expect=current.meta.version)])
+    sites = _sites(snapshot)
+    names = sorted({name for site in sites if site.is_automatic for name in site.names})
+    return json_response({"Names": names, "Warnings": _secret_warnings(sites)})
 
 
 def check_tls_node_remains(before: Snapshot, after: Snapshot) -> None:

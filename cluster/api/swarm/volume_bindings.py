@@ -10,7 +10,8 @@ from aiohttp import web
 
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.docker_json.fields import Json
-from cluster.api.http.request import Route, fresh_snapshot, json_response
+from cluster.api.http.request import fresh_snapshot, json_response
+from cluster.api.http.routes import RouteTable
 from cluster.control.replacement import down_node
 from cluster.control.slots import is_live
 from cluster.model.errors import FailedPreconditionError, NotFoundError
@@ -32,58 +33,48 @@ from cluster.state.volumes import (
     service_labels,
 )
 
+routes = RouteTable()
 
-class VolumeBindingRoutes:
-    """Handles requests to list and delete volume bindings.
 
-    A binding keeps a service's tasks on the node that holds their volume.
+@routes.get("/hivewire/volume-bindings")
+async def list_bindings(backend: ClusterStore, _: web.Request) -> web.Response:
+    """Handle `GET /hivewire/volume-bindings`: list service volumes and their nodes."""
+    snapshot = await fresh_snapshot(backend)
+    return json_response([_view(snapshot, binding) for binding in all_bindings(snapshot)])
+
+
+@routes.get("/hivewire/stale-volumes")
+async def list_stale(backend: ClusterStore, _: web.Request) -> web.Response:
+    """Handle `GET /hivewire/stale-volumes`: list the outdated copies left by volume moves."""
+    snapshot = await fresh_snapshot(backend)
+    copies = [
+        {"Name": volume, "NodeID": node, "Node": node_name(snapshot.nodes[node])}
+        for volume, nodes in snapshot.stale_copies.items()
+        for node in nodes
+        if node in snapshot.nodes
+    ]
+    return json_response(copies)
+
+
+@routes.delete("/hivewire/volume-bindings")
+async def release(backend: ClusterStore, request: web.Request) -> web.Response:
+    """Unbind a volume from a node, so that the tasks that use it can be scheduled elsewhere.
+
+    The query parameters are `volume` (a name) and `node` (an ID).
+
+    Raises:
+        FailedPreconditionError: If the volume is being moved or is in use on a live node.
+        NotFoundError: If the volume is not bound to the node.
     """
-
-    def __init__(self, backend: ClusterStore) -> None:
-        self._backend = backend
-
-    def routes(self) -> list[Route]:
-        """Return the `/hivewire/volume-bindings` and `/hivewire/stale-volumes` routes."""
-        return [
-            Route("GET", "/hivewire/volume-bindings", self.list),
-            Route("DELETE", "/hivewire/volume-bindings", self.release),
-            Route("GET", "/hivewire/stale-volumes", self.list_stale),
-        ]
-
-    async def list(self, _: web.Request) -> web.Response:
-        """Handle `GET /hivewire/volume-bindings`: list service volumes and their nodes."""
-        snapshot = await fresh_snapshot(self._backend)
-        return json_response([_view(snapshot, binding) for binding in all_bindings(snapshot)])
-
-    async def list_stale(self, _: web.Request) -> web.Response:
-        """Handle `GET /hivewire/stale-volumes`: list the outdated copies left by volume moves."""
-        snapshot = await fresh_snapshot(self._backend)
-        copies = [
-            {"Name": volume, "NodeID": node, "Node": node_name(snapshot.nodes[node])}
-            for volume, nodes in snapshot.stale_copies.items()
-            for node in nodes
-            if node in snapshot.nodes
-        ]
-        return json_response(copies)
-
-    async def release(self, request: web.Request) -> web.Response:
-        """Unbind a volume from a node, so that the tasks that use it can be scheduled elsewhere.
-
-        The query parameters are `volume` (a name) and `node` (an ID).
-
-        Raises:
-            FailedPreconditionError: If the volume is being moved or is in use on a live node.
-            NotFoundError: If the volume is not bound to the node.
-        """
-        volume, node = request.query.get("volume", ""), NodeId(request.query.get("node", ""))
-        snapshot = await fresh_snapshot(self._backend)
-        if node in locked_nodes(snapshot, volume):
-            raise FailedPreconditionError(f"failed to release volume {volume}: it is being moved")
-        is_stale = node in snapshot.stale_copies.get(volume, {})
-        if not is_stale and all(it.node != node for it in bindings_of(snapshot, volume)):
-            raise NotFoundError(f"volume {volume!r} is not bound to node {node!r}")
-        await self._backend.propose(release_changes(snapshot, volume, node))
-        return web.Response(status=204)
+    volume, node = request.query.get("volume", ""), NodeId(request.query.get("node", ""))
+    snapshot = await fresh_snapshot(backend)
+    if node in locked_nodes(snapshot, volume):
+        raise FailedPreconditionError(f"failed to release volume {volume}: it is being moved")
+    is_stale = node in snapshot.stale_copies.get(volume, {})
+    if not is_stale and all(it.node != node for it in bindings_of(snapshot, volume)):
+        raise NotFoundError(f"volume {volume!r} is not bound to node {node!r}")
+    await backend.propose(release_changes(snapshot, volume, node))
+    return web.Response(status=204)
 
 
 def release_changes(snapshot: Snapshot, volume: str, node: NodeId) -> list[Change]:

@@ -13,7 +13,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.cluster_store import RaftView, Reachability
 from cluster.api.backend.interfaces import Backend
 from cluster.api.docker_json.run.spec import validate_container
-from cluster.api.engine.events import EventRoutes
+from cluster.api.engine.events import EventHistory
 from cluster.api.local_images.blobs import BlobRelay
 from cluster.api.local_images.tags import keep_tags_current
 from cluster.api.server import make_worker_app
@@ -182,7 +182,7 @@ class Manager:
             reporting=self.sessions.reporting,
             hand_over=self.raft.transfer_leadership,
         )
-        self._events = EventRoutes(backend)
+        self._events = EventHistory(backend)
         self._backend = backend
         self._blobs = BlobRelay(backend)
         tunnel_broker = TunnelBroker(self.sessions.request_tunnel)

@@ -13,7 +13,7 @@ import msgspec
 from aiohttp.test_utils import TestClient, TestServer
 
 from cluster.api.admin.metrics import RequestStats
-from cluster.api.engine.events import EventRoutes
+from cluster.api.engine.events import EventHistory
 from cluster.api.server import make_app
 from deploy.demo.registry.server import PASSWORD, USER
 from tests.fakes.backend import MemoryBackend
@@ -24,7 +24,7 @@ HOST_IMAGE = "host"
 class Caller:
     """An API client that asserts the status of each response and decodes its JSON body."""
 
-    def __init__(self, client: TestClient[Any, Any], events: EventRoutes) -> None:
+    def __init__(self, client: TestClient[Any, Any], events: EventHistory) -> None:
         self.client = client
         self.events = events
 
@@ -70,7 +70,7 @@ class Caller:
 @asynccontextmanager
 async def serving(backend: MemoryBackend) -> AsyncGenerator[Caller]:
     """Serve a node's API on the loopback interface."""
-    events = EventRoutes(backend)
+    events = EventHistory(backend)
     async with TestClient(TestServer(make_app(backend, events, RequestStats()))) as client:
         yield Caller(client, events)
 

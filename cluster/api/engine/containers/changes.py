@@ -24,7 +24,8 @@ from cluster.api.engine.containers.routes import (
     stop_container,
     stop_signal,
 )
-from cluster.api.http.request import Route, json_response, read_body_untrusted
+from cluster.api.http.request import json_response, read_body_untrusted
+from cluster.api.http.routes import RouteTable
 from cluster.control.standalone import RunContainer, StartContainer, UpdateContainer
 from cluster.model.errors import ForbiddenError, InvalidArgumentError, UnavailableError
 from cluster.model.standalone import ContainerSettings
@@ -36,125 +37,119 @@ START_TIMEOUT_S = 60.0
 UPDATE_TIMEOUT_S = 10.0
 """Maximum wait for a committed change to reach this node."""
 
+routes = RouteTable()
 
-class ContainerChangeRoutes:
-    """Handlers that start, restart, rename and update the containers on this node."""
 
-    def __init__(self, backend: LocalNode) -> None:
-        self._backend = backend
+@routes.post("/containers/{id}/start")
+async def start_container(backend: LocalNode, request: web.Request) -> web.Response:
+    """Start a created or exited container, or respond with 304 if it is already running.
 
-    def routes(self) -> list[Route]:
-        """Return the start, restart, rename and update routes of containers."""
-        return [
-            Route("POST", "/containers/{id}/start", self.start),
-            Route("POST", "/containers/{id}/restart", self.restart),
-            Route("POST", "/containers/{id}/rename", self.rename),
-            Route("POST", "/containers/{id}/update", self.update),
-        ]
+    Raises:
+        ClusterError: If the container cannot start, for example because its port is in use.
+    """
+    _, task = find_container(backend, request.match_info["id"])
+    if is_active(task):
+        return web.Response(status=304)
+    await _start(backend, _standalone(task, "`docker service update --force`"))
+    return web.Response(status=204)
 
-    async def start(self, request: web.Request) -> web.Response:
-        """Start a created or exited container, or respond with 304 if it is already running.
 
-        Raises:
-            ClusterError: If the container cannot start, for example because its port is in use.
-        """
-        _, task = find_container(self._backend, request.match_info["id"])
-        if is_active(task):
-            return web.Response(status=304)
-        await self._start(_standalone(task, "`docker service update --force`"))
-        return web.Response(status=204)
+@routes.post("/containers/{id}/restart")
+async def restart_container(backend: LocalNode, request: web.Request) -> web.Response:
+    """Stop a container if it is running, and start it again.
 
-    async def restart(self, request: web.Request) -> web.Response:
-        """Stop a container if it is running, and start it again.
+    A service's task is only stopped, because the service starts a replacement.
+    """
+    local, task = find_container(backend, request.match_info["id"])
+    if not is_standalone(task):
+        return await stop_container(backend, request)
+    signal, grace_s = read_stop_options(request, task)
+    if is_active(task):
+        emit(backend, task, "kill", signal=signal or stop_signal(local, task))
+        await local.containers.restart(task.id, signal, grace_s)
+        task = find_container(backend, request.match_info["id"])[1]
+        if task.status.state is TaskState.FAILED:
+            raise InvalidArgumentError(task.status.error)
+    else:
+        await _start(backend, task)
+    emit(backend, task, "restart")
+    return web.Response(status=204)
 
-        A service's task is only stopped, because the service starts a replacement.
-        """
-        local, task = find_container(self._backend, request.match_info["id"])
-        if not is_standalone(task):
-            return await stop_container(self._backend, request)
-        signal, grace_s = read_stop_options(request, task)
-        if is_active(task):
-            emit(self._backend, task, "kill", signal=signal or stop_signal(local, task))
-            await local.containers.restart(task.id, signal, grace_s)
-            task = find_container(self._backend, request.match_info["id"])[1]
-            if task.status.state is TaskState.FAILED:
-                raise InvalidArgumentError(task.status.error)
-        else:
-            await self._start(task)
-        emit(self._backend, task, "restart")
-        return web.Response(status=204)
 
-    async def rename(self, request: web.Request) -> web.Response:
-        """Rename a standalone container. Its DNS name follows.
+@routes.post("/containers/{id}/rename")
+async def rename_container(backend: LocalNode, request: web.Request) -> web.Response:
+    """Rename a standalone container. Its DNS name follows.
 
-        Raises:
-            ClusterError: If the name is invalid or in use.
-        """
-        _, task = find_container(self._backend, request.match_info["id"])
-        name = request.query.get("name", "").removeprefix("/")
-        check_dns_name("container name", name)
-        if name == _standalone(task, "a new service").service_name:
-            raise InvalidArgumentError(
-                "Renaming a container with the same name as its current name"
-            )
-        renamed = await self._change(task, UpdateContainer(task.id, name))
-        emit(self._backend, renamed, "rename", oldName=f"/{task.service_name}")
-        return web.Response(status=204)
+    Raises:
+        ClusterError: If the name is invalid or in use.
+    """
+    _, task = find_container(backend, request.match_info["id"])
+    name = request.query.get("name", "").removeprefix("/")
+    check_dns_name("container name", name)
+    if name == _standalone(task, "a new service").service_name:
+        raise InvalidArgumentError("Renaming a container with the same name as its current name")
+    renamed = await _change(backend, task, UpdateContainer(task.id, name))
+    emit(backend, renamed, "rename", oldName=f"/{task.service_name}")
+    return web.Response(status=204)
 
-    async def update(self, request: web.Request) -> web.Response:
-        """Change a standalone container's restart policy.
 
-        Raises:
-            UnimplementedError: If the request changes a resource limit.
-        """
-        _, task = find_container(self._backend, request.match_info["id"])
-        restart, warnings = read_update(await read_body_untrusted(request))
-        _standalone(task, "`docker service update`")
-        if restart is not None:
-            await self._change(task, UpdateContainer(task.id, restart=restart))
-        emit(self._backend, task, "update")
-        return json_response({"Warnings": warnings})
+@routes.post("/containers/{id}/update")
+async def update_container(backend: LocalNode, request: web.Request) -> web.Response:
+    """Change a standalone container's restart policy.
 
-    async def _change(self, task: Task, update: UpdateContainer) -> Task:
-        """Commit a change, and return the container once this node has received it."""
-        await self._backend.change_container(update)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(UPDATE_TIMEOUT_S):
-                while (latest := local_task(self._backend, task.id)) is not None:
-                    restart = (latest.container or ContainerSettings()).restart
-                    if update.name in ("", latest.service_name) and update.restart in (
-                        None,
-                        restart,
-                    ):
-                        return latest
-                    await asyncio.sleep(POLL_S)
-        return task
+    Raises:
+        UnimplementedError: If the request changes a resource limit.
+    """
+    _, task = find_container(backend, request.match_info["id"])
+    restart, warnings = read_update(await read_body_untrusted(request))
+    _standalone(task, "`docker service update`")
+    if restart is not None:
+        await _change(backend, task, UpdateContainer(task.id, restart=restart))
+    emit(backend, task, "update")
+    return json_response({"Warnings": warnings})
 
-    async def _start(self, task: Task) -> None:
-        run = task.status.run
-        if container_state(task) is ContainerState.CREATED and not claims_at_start(task):
-            await self._backend.change_container(StartContainer(task.id))
-        elif is_idle(task):
-            if (local := self._backend.local_tasks()) is not None:
-                await local.containers.wait_for_managers()
-            await self._backend.change_container(RunContainer(task.id, run))
-            run += 1
-        latest: Task | None = task
-        try:
-            async with asyncio.timeout(START_TIMEOUT_S):
-                while (latest := local_task(self._backend, task.id)) is not None:  # see `--rm`
-                    status = latest.status
-                    if status.run >= run and container_state(latest) is not ContainerState.CREATED:
-                        if status.state is TaskState.FAILED and status.message == "starting":
-                            raise InvalidArgumentError(status.error)
-                        return
-                    await asyncio.sleep(POLL_S)
-        except TimeoutError:
-            status = (latest or task).status
-            raise UnavailableError(
-                f"the container has not started after {START_TIMEOUT_S:g} s: "
-                f"{status.error or status.message}"
-            ) from None
+
+async def _change(backend: LocalNode, task: Task, update: UpdateContainer) -> Task:
+    """Commit a change, and return the container once this node has received it."""
+    await backend.change_container(update)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(UPDATE_TIMEOUT_S):
+            while (latest := local_task(backend, task.id)) is not None:
+                restart = (latest.container or ContainerSettings()).restart
+                if update.name in ("", latest.service_name) and update.restart in (
+                    None,
+                    restart,
+                ):
+                    return latest
+                await asyncio.sleep(POLL_S)
+    return task
+
+
+async def _start(backend: LocalNode, task: Task) -> None:
+    run = task.status.run
+    if container_state(task) is ContainerState.CREATED and not claims_at_start(task):
+        await backend.change_container(StartContainer(task.id))
+    elif is_idle(task):
+        if (local := backend.local_tasks()) is not None:
+            await local.containers.wait_for_managers()
+        await backend.change_container(RunContainer(task.id, run))
+        run += 1
+    latest: Task | None = task
+    try:
+        async with asyncio.timeout(START_TIMEOUT_S):
+            while (latest := local_task(backend, task.id)) is not None:  # see `--rm`
+                status = latest.status
+                if status.run >= run and container_state(latest) is not ContainerState.CREATED:
+                    if status.state is TaskState.FAILED and status.message == "starting":
+                        raise InvalidArgumentError(status.error)
+                    return
+                await asyncio.sleep(POLL_S)
+    except TimeoutError:
+        status = (latest or task).status
+        raise UnavailableError(
+            f"the container has not started after {START_TIMEOUT_S:g} s: "
+            f"{status.error or status.message}"
+        ) from None
 
 
 def _standalone(task: Task, alternative: str) -> Task:

@@ -21,7 +21,8 @@ from cluster.api.docker_json.run.spec import read_endpoint
 from cluster.api.engine.containers.events import emit_network
 from cluster.api.engine.containers.routes import POLL_S, find_container
 from cluster.api.http.lookup import find_network
-from cluster.api.http.request import Route, fresh_snapshot, read_body_untrusted
+from cluster.api.http.request import fresh_snapshot, read_body_untrusted
+from cluster.api.http.routes import RouteTable
 from cluster.control.standalone import ConnectContainer, DisconnectContainer
 from cluster.model.container import NodeNetwork
 from cluster.model.errors import (
@@ -40,120 +41,121 @@ from cluster.state.task_networks import BRIDGE, is_on_bridge
 APPLY_TIMEOUT_S = 30.0
 """The time allowed for allocating an address and changing the container's interfaces."""
 
+routes = RouteTable()
 
-class ContainerNetworkRoutes:
-    """Handlers that connect standalone containers to networks, and disconnect them."""
 
-    def __init__(self, backend: StoreAndLocal) -> None:
-        self._backend = backend
+@routes.post("/networks/{id}/connect")
+async def connect(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Connect a container to an attachable network or to `bridge`.
 
-    def routes(self) -> list[Route]:
-        """Return the connect and disconnect routes of networks."""
-        return [
-            Route("POST", "/networks/{id}/connect", self.connect),
-            Route("POST", "/networks/{id}/disconnect", self.disconnect),
-        ]
+    Raises:
+        UnavailableError: If the interface is not ready in time. The connect is then undone.
+        ClusterError: If the request is invalid, or the managers reject it.
+    """
+    body, task, network = await _read(backend, request)
+    requested = read_endpoint(network, body.fields("EndpointConfig"))
+    before = _endpoints(backend, task.id)
+    await backend.change_container(ConnectContainer(task.id, requested))
+    try:
+        await _wait(backend, task.id, network, is_connected=True)
+    except UnavailableError:
+        with contextlib.suppress(ClusterError):
+            await backend.change_container(DisconnectContainer(task.id, network))
+        raise
+    _emit(backend, task, before)
+    return web.Response()
 
-    async def connect(self, request: web.Request) -> web.Response:
-        """Connect a container to an attachable network or to `bridge`.
 
-        Raises:
-            UnavailableError: If the interface is not ready in time. The connect is then undone.
-            ClusterError: If the request is invalid, or the managers reject it.
-        """
-        body, task, network = await self._read(request)
-        requested = read_endpoint(network, body.fields("EndpointConfig"))
-        before = self._endpoints(task.id)
-        await self._backend.change_container(ConnectContainer(task.id, requested))
-        try:
-            await self._wait(task.id, network, is_connected=True)
-        except UnavailableError:
-            with contextlib.suppress(ClusterError):
-                await self._backend.change_container(DisconnectContainer(task.id, network))
-            raise
-        self._emit(task, before)
-        return web.Response()
+@routes.post("/networks/{id}/disconnect")
+async def disconnect(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Disconnect a container from a network.
 
-    async def disconnect(self, request: web.Request) -> web.Response:
-        """Disconnect a container from a network.
+    `Force` changes nothing, because an endpoint never outlives its container.
 
-        `Force` changes nothing, because an endpoint never outlives its container.
+    Raises:
+        UnavailableError: If the interface is not removed in time.
+        ClusterError: If the request is invalid, or the managers reject it.
+    """
+    _, task, network = await _read(backend, request)
+    before = _endpoints(backend, task.id)
+    await backend.change_container(DisconnectContainer(task.id, network))
+    await _wait(backend, task.id, network, is_connected=False)
+    _emit(backend, task, before)
+    return web.Response()
 
-        Raises:
-            UnavailableError: If the interface is not removed in time.
-            ClusterError: If the request is invalid, or the managers reject it.
-        """
-        _, task, network = await self._read(request)
-        before = self._endpoints(task.id)
-        await self._backend.change_container(DisconnectContainer(task.id, network))
-        await self._wait(task.id, network, is_connected=False)
-        self._emit(task, before)
-        return web.Response()
 
-    def _endpoints(self, task_id: TaskId) -> set[tuple[str, str]]:
-        """Return the (ID, name) pairs of a container's networks."""
-        local = self._backend.local_tasks()
-        if local is None or (task := local.assignment.tasks.get(task_id)) is None:
-            return set()
-        endpoints = endpoints_of(container_of(local, task))
-        return {(str(it["NetworkID"]), name) for name, it in endpoints.items() if name != "none"}
+def _endpoints(backend: StoreAndLocal, task_id: TaskId) -> set[tuple[str, str]]:
+    """Return the (ID, name) pairs of a container's networks."""
+    local = backend.local_tasks()
+    if local is None or (task := local.assignment.tasks.get(task_id)) is None:
+        return set()
+    endpoints = endpoints_of(container_of(local, task))
+    return {(str(it["NetworkID"]), name) for name, it in endpoints.items() if name != "none"}
 
-    def _emit(self, task: Task, before: set[tuple[str, str]]) -> None:
-        for network in sorted(before ^ self._endpoints(task.id)) if is_active(task) else ():
-            action = "disconnect" if network in before else "connect"
-            emit_network(self._backend.local_events, task, action, *network)
 
-    async def _read(self, request: web.Request) -> tuple[Fields, Task, str]:
-        """Return the request's body, its container, and the ID or else the name of its network."""
-        body = Fields(canonical(await read_body_untrusted(request), NETWORK_CONNECT))
-        local, task = find_container(self._backend, body.text("Container"))
-        if not is_standalone(task):
-            raise ForbiddenError(
-                f"container {task_name(task)} is a task of a service: use `docker service update "
-                "--network-add` or `--network-rm`"
-            )
-        network: str = find_node_network(request.match_info["id"]) or request.match_info["id"]
-        if network in (NodeNetwork.HOST, NodeNetwork.NONE):
-            raise InvalidArgumentError(
-                f"network {network} cannot be connected or disconnected: choose it with `docker "
-                "run --network`"
-            )
-        # A stopped container can name a network that has been deleted.
-        if network == BRIDGE or any(it.target == network for it in task.spec.networks):
-            return body, task, network
-        if self._backend.membership().is_manager:
-            return body, task, find_network(await fresh_snapshot(self._backend), network).id
-        # A worker knows only the networks of its tasks, so a shorter ID prefix may really be the
-        # name of another network. The managers resolve names and full IDs.
-        if len(network) >= SHORT_ID_LENGTH:
-            with contextlib.suppress(NotFoundError):
-                network = find_network(Snapshot(networks=local.assignment.networks), network).id
+def _emit(backend: StoreAndLocal, task: Task, before: set[tuple[str, str]]) -> None:
+    for network in sorted(before ^ _endpoints(backend, task.id)) if is_active(task) else ():
+        action = "disconnect" if network in before else "connect"
+        emit_network(backend.local_events, task, action, *network)
+
+
+async def _read(backend: StoreAndLocal, request: web.Request) -> tuple[Fields, Task, str]:
+    """Return the request's body, its container, and the ID or else the name of its network."""
+    body = Fields(canonical(await read_body_untrusted(request), NETWORK_CONNECT))
+    local, task = find_container(backend, body.text("Container"))
+    if not is_standalone(task):
+        raise ForbiddenError(
+            f"container {task_name(task)} is a task of a service: use `docker service update "
+            "--network-add` or `--network-rm`"
+        )
+    network: str = find_node_network(request.match_info["id"]) or request.match_info["id"]
+    if network in (NodeNetwork.HOST, NodeNetwork.NONE):
+        raise InvalidArgumentError(
+            f"network {network} cannot be connected or disconnected: choose it with `docker "
+            "run --network`"
+        )
+    # A stopped container can name a network that has been deleted.
+    if network == BRIDGE or any(it.target == network for it in task.spec.networks):
         return body, task, network
+    if backend.membership().is_manager:
+        return body, task, find_network(await fresh_snapshot(backend), network).id
+    # A worker knows only the networks of its tasks, so a shorter ID prefix may really be the
+    # name of another network. The managers resolve names and full IDs.
+    if len(network) >= SHORT_ID_LENGTH:
+        with contextlib.suppress(NotFoundError):
+            network = find_network(Snapshot(networks=local.assignment.networks), network).id
+    return body, task, network
 
-    async def _wait(self, task_id: TaskId, network: str, *, is_connected: bool) -> None:
-        try:
-            async with asyncio.timeout(APPLY_TIMEOUT_S):
-                while not self._is_applied(task_id, network, is_connected=is_connected):  # noqa: ASYNC110
-                    await asyncio.sleep(POLL_S)
-        except TimeoutError:
-            raise UnavailableError(
-                f"the container's interfaces have not changed after {APPLY_TIMEOUT_S:g} s: see "
-                "the daemon's log"
-            ) from None
 
-    def _is_applied(self, task_id: TaskId, network: str, *, is_connected: bool) -> bool:
-        local = self._backend.local_tasks()
-        task = None if local is None else local.assignment.tasks.get(task_id)
-        if local is None or task is None:
-            return True  # it was removed in the meantime
-        # These networks get their address when the container starts.
-        deferred = [it.target for it in task.spec.networks if it.address and is_idle(task)]
-        ids = [*deferred, *(it.network for it in task.attachments)]
-        if is_ended(task.status.state):
-            ids = [it.target for it in task.spec.networks]
-        known = map(local.assignment.networks.get, ids)
-        names = {name for it in known if it is not None for name in (it.id, it.spec.name)}
-        is_listed = is_on_bridge(task) if network == BRIDGE else network in names
-        if is_ended(task.status.state):
-            return is_listed == is_connected
-        return is_listed == is_connected and local.has_networks(task)
+async def _wait(
+    backend: StoreAndLocal, task_id: TaskId, network: str, *, is_connected: bool
+) -> None:
+    try:
+        async with asyncio.timeout(APPLY_TIMEOUT_S):
+            while not _is_applied(backend, task_id, network, is_connected=is_connected):  # noqa: ASYNC110
+                await asyncio.sleep(POLL_S)
+    except TimeoutError:
+        raise UnavailableError(
+            f"the container's interfaces have not changed after {APPLY_TIMEOUT_S:g} s: see "
+            "the daemon's log"
+        ) from None
+
+
+def _is_applied(
+    backend: StoreAndLocal, task_id: TaskId, network: str, *, is_connected: bool
+) -> bool:
+    local = backend.local_tasks()
+    task = None if local is None else local.assignment.tasks.get(task_id)
+    if local is None or task is None:
+        return True  # it was removed in the meantime
+    # These networks get their address when the container starts.
+    deferred = [it.target for it in task.spec.networks if it.address and is_idle(task)]
+    ids = [*deferred, *(it.network for it in task.attachments)]
+    if is_ended(task.status.state):
+        ids = [it.target for it in task.spec.networks]
+    known = map(local.assignment.networks.get, ids)
+    names = {name for it in known if it is not None for name in (it.id, it.spec.name)}
+    is_listed = is_on_bridge(task) if network == BRIDGE else network in names
+    if is_ended(task.status.state):
+        return is_listed == is_connected
+    return is_listed == is_connected and local.has_networks(task)

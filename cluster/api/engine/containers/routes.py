@@ -27,7 +27,8 @@ from cluster.api.docker_json.formats import read_time_ns_untrusted, signal_name
 from cluster.api.engine.containers.events import emit
 from cluster.api.engine.containers.filters import FILTERS, ContainerFilter
 from cluster.api.http.filters import read_filters_untrusted
-from cluster.api.http.request import Handler, Route, json_response, query_flag, query_integer
+from cluster.api.http.request import json_response, query_flag, query_integer
+from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import stream
 from cluster.api.swarm.logs import FRAME_HEADER_BYTES, content_type, frame, read_options_untrusted
 from cluster.control.standalone import RemoveContainer
@@ -47,200 +48,178 @@ KILL_GRACE_S = 10.0
 REMOVAL_TIMEOUT_S = 10.0
 POLL_S = 0.02
 """The polling interval while waiting for a container's state to change."""
-_UNSUPPORTED = {
-    ("GET", "changes"): "`docker diff` is not supported: inspect files with `docker exec`",
-    ("GET", "export"): "`docker export` is not supported: copy files with `docker cp`",
-    ("POST", "pause"): "`docker pause` is not supported: use `docker stop`",
-    ("POST", "unpause"): "`docker unpause` is not supported: use `docker start`",
-}
+
+routes = RouteTable()
 
 
-class ContainerRoutes:
-    """Handlers that list, inspect, stop and remove this node's containers."""
+@routes.get("/containers/json")
+async def list_containers(backend: LocalNode, request: web.Request) -> web.Response:
+    """Respond with the containers that match the filters, newest first."""
+    filters = read_filters_untrusted(request.query.get("filters", ""), FILTERS)
+    selection = ContainerFilter(filters, lambda text: find_container(backend, text)[1])
+    limit = query_integer(request, "limit")
+    local = backend.local_tasks()
+    if local is None:
+        return json_response([])
+    is_all = query_flag(request, "all") or limit > 0 or bool(filters.values("status"))
+    tasks = [task for task in local.assignment.tasks.values() if _is_listed(task, is_all=is_all)]
+    tasks.sort(key=lambda task: task.meta.created_at, reverse=True)
+    found = [it for it in (container_of(local, task) for task in tasks) if selection.matches(it)]
+    now = backend.now()
+    return json_response(
+        [container_summary(it, now) for it in found[: limit if limit > 0 else None]]
+    )
 
-    def __init__(self, backend: LocalNode) -> None:
-        self._backend = backend
 
-    def routes(self) -> list[Route]:
-        """Return the container routes, including those that report an unsupported operation."""
-        return [
-            Route("GET", "/containers/json", self.list),
-            Route("GET", "/containers/{id}/json", self.inspect),
-            Route("GET", "/containers/{id}/logs", self.logs),
-            Route("POST", "/containers/{id}/wait", self.wait),
-            Route("POST", "/containers/{id}/stop", self.stop),
-            Route("POST", "/containers/{id}/kill", self.kill),
-            Route("DELETE", "/containers/{id}", self.remove),
-            *(
-                Route(method, f"/containers/{{id}}/{verb}", _unsupported_handler(message))
-                for (method, verb), message in _UNSUPPORTED.items()
-            ),
-        ]
+@routes.get("/containers/{id}/json")
+async def inspect(backend: LocalNode, request: web.Request) -> web.Response:
+    """Respond with the details of a container, for `docker inspect`."""
+    local, task = _find(backend, request)
+    pid = await local.runtime.main_pid(task.id) if is_active(task) else 0
+    return json_response(container_view(container_of(local, task), pid))
 
-    async def list(self, request: web.Request) -> web.Response:
-        """Respond with the containers that match the filters, newest first."""
-        filters = read_filters_untrusted(request.query.get("filters", ""), FILTERS)
-        selection = ContainerFilter(filters, lambda text: find_container(self._backend, text)[1])
-        limit = query_integer(request, "limit")
-        local = self._backend.local_tasks()
-        if local is None:
-            return json_response([])
-        is_all = query_flag(request, "all") or limit > 0 or bool(filters.values("status"))
-        tasks = [
-            task for task in local.assignment.tasks.values() if _is_listed(task, is_all=is_all)
-        ]
-        tasks.sort(key=lambda task: task.meta.created_at, reverse=True)
-        found = [
-            it for it in (container_of(local, task) for task in tasks) if selection.matches(it)
-        ]
-        now = self._backend.now()
-        return json_response(
-            [container_summary(it, now) for it in found[: limit if limit > 0 else None]]
+
+@routes.get("/containers/{id}/logs")
+async def logs(backend: LocalNode, request: web.Request) -> web.StreamResponse:
+    """Stream a container's logs, for `docker logs`."""
+    local, task = _find(backend, request)
+    options = read_options_untrusted(request.query)
+    until_ns = read_time_ns_untrusted(request.query.get("until", ""))
+    timestamps, is_raw = query_flag(request, "timestamps"), task.spec.options.has_tty
+
+    async def frames() -> AsyncIterator[bytes]:
+        lines = local.runtime.logs(
+            task.id, follow=options.follow, tail=options.tail, since_ns=options.since_ns
         )
+        async for line in lines:
+            if until_ns and line.written_at_ns > until_ns:
+                return
+            if options.has(line.stream):
+                shown = TaskLogLine(task.id, NodeId(""), line)
+                framed = frame(shown, ServiceId(""), timestamps=timestamps)
+                yield framed[FRAME_HEADER_BYTES:] if is_raw else framed
 
-    async def inspect(self, request: web.Request) -> web.Response:
-        """Respond with the details of a container, for `docker inspect`."""
-        local, task = self._find(request)
-        pid = await local.runtime.main_pid(task.id) if is_active(task) else 0
-        return json_response(container_view(container_of(local, task), pid))
+    return await stream(request, content_type(request, is_raw=is_raw), frames())
 
-    async def logs(self, request: web.Request) -> web.StreamResponse:
-        """Stream a container's logs, for `docker logs`."""
-        local, task = self._find(request)
-        options = read_options_untrusted(request.query)
-        until_ns = read_time_ns_untrusted(request.query.get("until", ""))
-        timestamps, is_raw = query_flag(request, "timestamps"), task.spec.options.has_tty
 
-        async def frames() -> AsyncIterator[bytes]:
-            lines = local.runtime.logs(
-                task.id, follow=options.follow, tail=options.tail, since_ns=options.since_ns
-            )
-            async for line in lines:
-                if until_ns and line.written_at_ns > until_ns:
+@routes.post("/containers/{id}/wait")
+async def wait(backend: LocalNode, request: web.Request) -> web.StreamResponse:
+    """Send the response headers immediately, and the exit code once the container exits."""
+    local, task = _find(backend, request)
+
+    condition = request.query.get("condition")
+    awaits_next = condition == "next-exit" and is_standalone(task)
+
+    async def outcome() -> AsyncIterator[bytes]:
+        await wait_for_start(backend, task, awaits_next=awaits_next)
+        latest = local_task(backend, task.id) or task
+        code = latest.status.exit_code
+        if container_state(latest) is not ContainerState.EXITED:
+            try:
+                started_at = local.containers.history(task.id).started_at
+                code = (await local.runtime.wait(task.id)).code
+                if started_at and is_standalone(task):
+                    await _wait_until_recorded(backend, local, task.id, started_at)
+            except TaskRuntimeError as error:
+                seen = local_task(backend, task.id)
+                code = 0 if seen is None else seen.status.exit_code
+                if not code and (seen is None or not is_active(seen)):
+                    message = {"StatusCode": 125, "Error": {"Message": str(error)}}
+                    yield msgspec.json.encode(message)
                     return
-                if options.has(line.stream):
-                    shown = TaskLogLine(task.id, NodeId(""), line)
-                    framed = frame(shown, ServiceId(""), timestamps=timestamps)
-                    yield framed[FRAME_HEADER_BYTES:] if is_raw else framed
+        if condition == "removed":
+            await wait_until_removed(backend, task.id)
+        yield msgspec.json.encode({"StatusCode": code})
 
-        return await stream(request, content_type(request, is_raw=is_raw), frames())
-
-    async def wait(self, request: web.Request) -> web.StreamResponse:
-        """Send the response headers immediately, and the exit code once the container exits."""
-        local, task = self._find(request)
-
-        condition = request.query.get("condition")
-        awaits_next = condition == "next-exit" and is_standalone(task)
-
-        async def outcome() -> AsyncIterator[bytes]:
-            await wait_for_start(self._backend, task, awaits_next=awaits_next)
-            latest = local_task(self._backend, task.id) or task
-            code = latest.status.exit_code
-            if container_state(latest) is not ContainerState.EXITED:
-                try:
-                    started_at = local.containers.history(task.id).started_at
-                    code = (await local.runtime.wait(task.id)).code
-                    if started_at and is_standalone(task):
-                        await self._wait_until_recorded(local, task.id, started_at)
-                except TaskRuntimeError as error:
-                    seen = local_task(self._backend, task.id)
-                    code = 0 if seen is None else seen.status.exit_code
-                    if not code and (seen is None or not is_active(seen)):
-                        message = {"StatusCode": 125, "Error": {"Message": str(error)}}
-                        yield msgspec.json.encode(message)
-                        return
-            if condition == "removed":
-                await wait_until_removed(self._backend, task.id)
-            yield msgspec.json.encode({"StatusCode": code})
-
-        return await stream(request, "application/json", outcome())
-
-    async def _wait_until_recorded(
-        self, local: LocalTasks, task_id: TaskId, started_at: float
-    ) -> None:
-        """Wait until a container's status shows the exit of the process that began at `started_at`.
-
-        A client that starts or removes the container next must not find it running.
-        """
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(REMOVAL_TIMEOUT_S):
-                while (task := local_task(self._backend, task_id)) is not None:
-                    is_same = local.containers.history(task_id).started_at == started_at
-                    if not is_same or container_state(task) is not ContainerState.RUNNING:
-                        return
-                    await asyncio.sleep(POLL_S)
-
-    async def stop(self, request: web.Request) -> web.Response:
-        """Stop a container gracefully, by default with its stop signal and grace period."""
-        return await stop_container(self._backend, request)
-
-    async def kill(self, request: web.Request) -> web.Response:
-        """Send a signal to a container, by default SIGKILL.
-
-        As in Docker, SIGKILL and the container's stop signal suspend its restart policy.
-
-        Raises:
-            ConflictError: If the container is not running.
-            UnimplementedError: If the signal is SIGSTOP.
-        """
-        local, task = self._find(request)
-        if not is_active(task):
-            raise ConflictError(f"cannot kill container: {request.match_info['id']}: container "
-                           f"{container_id(task.id)} is not running")  # fmt: skip
-        signal = signal_name(request.query.get("signal") or "SIGKILL")
-        if signal == "SIGSTOP":
-            raise UnimplementedError("SIGSTOP is not supported: containers cannot be paused")
-        emit(self._backend, task, "kill", signal=signal)
-        if signal == "SIGKILL":
-            await local.containers.stop(task.id, signal, KILL_GRACE_S)
-        else:
-            if signal == stop_signal(local, task):
-                await local.containers.cancel_restarts(task.id)
-            local.runtime.send_signal(task.id, signal)
-        return web.Response(status=204)
-
-    async def remove(self, request: web.Request) -> web.Response:
-        """Kill a container, and delete it if it is standalone.
-
-        The files and logs of a service's container are deleted later, together with its task. A
-        standalone container's anonymous volumes are deleted only with the parameter `v` or `--rm`.
-
-        Raises:
-            ConflictError: If the container is running and `force` is not set, or if it is an exited
-                task of a service.
-        """
-        local, task = self._find(request)
-        is_running = is_active(task)
-        if not is_running and not is_standalone(task):
-            raise ConflictError(
-                f"cannot remove container {task_name(task)}: it is part of the task history "
-                f"of service {task.service_name}. See `docker swarm update "
-                "--task-history-limit`"
-            )
-        if is_running and not query_flag(request, "force"):
-            raise ConflictError(
-                f'cannot remove container "/{task_name(task)}": container is running: stop the '
-                "container before removing or force remove"
-            )
-        if is_running:
-            emit(self._backend, task, "kill", signal="SIGKILL")
-            await local.containers.stop(task.id, "SIGKILL", KILL_GRACE_S)
-        if is_standalone(task):
-            deletes_volumes = query_flag(request, "v") or task.is_removed_at_end
-            await remove_container(self._backend, task.id, deletes_volumes=deletes_volumes)
-            await wait_until_removed(self._backend, task.id)
-        return web.Response(status=204)
-
-    def _find(self, request: web.Request) -> tuple[LocalTasks, Task]:
-        """Return the local tasks, and the task of the container named in the request's path."""
-        return find_container(self._backend, request.match_info["id"])
+    return await stream(request, "application/json", outcome())
 
 
-def _unsupported_handler(message: str) -> Handler:
-    async def handler(_request: web.Request) -> web.Response:
-        raise UnimplementedError(message)
+async def _wait_until_recorded(
+    backend: LocalNode, local: LocalTasks, task_id: TaskId, started_at: float
+) -> None:
+    """Wait until a container's status shows the exit of the process that began at `started_at`.
 
-    return handler
+    A client that starts or removes the container next must not find it running.
+    """
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(REMOVAL_TIMEOUT_S):
+            while (task := local_task(backend, task_id)) is not None:
+                is_same = local.containers.history(task_id).started_at == started_at
+                if not is_same or container_state(task) is not ContainerState.RUNNING:
+                    return
+                await asyncio.sleep(POLL_S)
+
+
+@routes.post("/containers/{id}/stop")
+async def stop(backend: LocalNode, request: web.Request) -> web.Response:
+    """Stop a container gracefully, by default with its stop signal and grace period."""
+    return await stop_container(backend, request)
+
+
+@routes.post("/containers/{id}/kill")
+async def kill(backend: LocalNode, request: web.Request) -> web.Response:
+    """Send a signal to a container, by default SIGKILL.
+
+    As in Docker, SIGKILL and the container's stop signal suspend its restart policy.
+
+    Raises:
+        ConflictError: If the container is not running.
+        UnimplementedError: If the signal is SIGSTOP.
+    """
+    local, task = _find(backend, request)
+    if not is_active(task):
+        raise ConflictError(f"cannot kill container: {request.match_info['id']}: container "
+                       f"{container_id(task.id)} is not running")  # fmt: skip
+    signal = signal_name(request.query.get("signal") or "SIGKILL")
+    if signal == "SIGSTOP":
+        raise UnimplementedError("SIGSTOP is not supported: containers cannot be paused")
+    emit(backend, task, "kill", signal=signal)
+    if signal == "SIGKILL":
+        await local.containers.stop(task.id, signal, KILL_GRACE_S)
+    else:
+        if signal == stop_signal(local, task):
+            await local.containers.cancel_restarts(task.id)
+        local.runtime.send_signal(task.id, signal)
+    return web.Response(status=204)
+
+
+@routes.delete("/containers/{id}")
+async def remove(backend: LocalNode, request: web.Request) -> web.Response:
+    """Kill a container, and delete it if it is standalone.
+
+    The files and logs of a service's container are deleted later, together with its task. A
+    standalone container's anonymous volumes are deleted only with the parameter `v` or `--rm`.
+
+    Raises:
+        ConflictError: If the container is running and `force` is not set, or if it is an exited
+            task of a service.
+    """
+    local, task = _find(backend, request)
+    is_running = is_active(task)
+    if not is_running and not is_standalone(task):
+        raise ConflictError(
+            f"cannot remove container {task_name(task)}: it is part of the task history "
+            f"of service {task.service_name}. See `docker swarm update "
+            "--task-history-limit`"
+        )
+    if is_running and not query_flag(request, "force"):
+        raise ConflictError(
+            f'cannot remove container "/{task_name(task)}": container is running: stop the '
+            "container before removing or force remove"
+        )
+    if is_running:
+        emit(backend, task, "kill", signal="SIGKILL")
+        await local.containers.stop(task.id, "SIGKILL", KILL_GRACE_S)
+    if is_standalone(task):
+        deletes_volumes = query_flag(request, "v") or task.is_removed_at_end
+        await remove_container(backend, task.id, deletes_volumes=deletes_volumes)
+        await wait_until_removed(backend, task.id)
+    return web.Response(status=204)
+
+
+def _find(backend: LocalNode, request: web.Request) -> tuple[LocalTasks, Task]:
+    """Return the local tasks, and the task of the container named in the request's path."""
+    return find_container(backend, request.match_info["id"])
 
 
 def read_stop_options(request: web.Request, task: Task) -> tuple[str, float]:

@@ -12,7 +12,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.node_context import LocalState, ManagerPeer, Membership
-from cluster.api.engine.events import EventRoutes
+from cluster.api.engine.events import EventHistory
 from cluster.api.http.forwarding import FORWARDED_REQUESTS_MAX
 from cluster.api.server import make_worker_app
 from cluster.dispatch.connections import API_CONNECTIONS_MAX
@@ -37,7 +37,7 @@ async def worker(
 ) -> AsyncGenerator[Caller]:
     """Yield a client for a worker whose manager is the node behind `api`."""
     del api
-    events = EventRoutes(backend)
+    events = EventHistory(backend)
     async with (
         TestClient(TestServer(make_worker_app(backend, events))) as worker_backend.managers,
         serving(worker_backend) as caller,

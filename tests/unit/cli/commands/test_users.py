@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from cluster.api.admin.metrics import RequestStats
-from cluster.api.engine.events import EventRoutes
+from cluster.api.engine.events import EventHistory
 from cluster.api.http.access import READ_ONLY, ROLE_HEADER
 from cluster.api.http.request import API_VERSION
 from cluster.api.server import make_app, serve
@@ -85,7 +85,7 @@ async def test_read_only_user_can_stream_dashboard(site: Site) -> None:
 
 
 async def test_read_only_user_is_denied_other_routes_despite_role_header(site: Site) -> None:
-    routes = make_app(site.backend, EventRoutes(site.backend), RequestStats()).router.routes()
+    routes = make_app(site.backend, EventHistory(site.backend), RequestStats()).router.routes()
     calls = {
         (it.method.replace("*", "POST"), it.resource.canonical) for it in routes if it.resource
     }
