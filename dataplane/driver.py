@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Annotated, Protocol, TypeVar
 
 from dataplane.guests import GuestStatus, GuestTarget
 from dataplane.listener import Listener
@@ -41,20 +41,37 @@ class ApplyResult:
 class DriverStats:
     """Counters of a data-plane driver since the daemon started."""
 
-    applications: int = 0
-    operations: int = 0
-    """Total number of changes made to the node's network configuration."""
-    failures: int = 0
-    observations: int = 0
-    """Number of times the driver read the current state back from the kernel."""
+    applications: Annotated[
+        int,
+        "hivewire_driver_applications_total",
+        "Times that the network driver reconciled the kernel with the desired state.",
+    ] = 0
+    operations: Annotated[
+        int,
+        "hivewire_driver_operations_total",
+        "Changes that the network driver made to the kernel's state.",
+    ] = 0
+    failures: Annotated[
+        int, "hivewire_driver_failures_total", "Network changes that the kernel rejected."
+    ] = 0
+    observations: Annotated[
+        int,
+        "hivewire_driver_observations_total",
+        "Times that the network driver read the current state from the kernel.",
+    ] = 0
     last_apply_ms: float = 0.0
-    flushed_flows: int = 0
-    """Number of conntrack flush requests sent to the kernel. Each one scans the whole table."""
-    dropped: int = 0
-    """Number of conntrack cleanups that were discarded because the queue of pending ones was full.
-
-    Each would have reset connections to tasks that no longer exist.
-    """
+    flushed_flows: Annotated[
+        int,
+        "hivewire_driver_flushed_flows_total",
+        "Conntrack deletion requests. Each one makes the kernel scan the whole table.",
+    ] = 0
+    dropped: Annotated[
+        int,
+        "hivewire_driver_dropped_flows_total",
+        "Conntrack deletions for removed endpoints that were skipped because too many were "
+        "pending.",
+    ] = 0
+    """Each skipped deletion would have reset connections to tasks that no longer exist."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,12 +162,28 @@ class NamespaceCounters:
 class FilteredPackets:
     """The packets that were filtered out. The counts restart when the rules are replaced."""
 
-    denied: Mapping[str, int] = field(default_factory=dict[str, int])
-    """Packets that an access policy refused or dropped, by the ID of the destination sandbox."""
-    spoofed: Mapping[str, int] = field(default_factory=dict[str, int])
-    """Frames that the anti-spoofing rules dropped, by network name."""
-    restricted: Mapping[str, int] = field(default_factory=dict[str, int])
-    """Packets from outside a published port's source ranges, by port (see `port_target`)."""
+    denied: Annotated[
+        Mapping[str, int],
+        "hivewire_policy_denied_packets_total",
+        "Packets that the access policy of a task on this node refused or dropped.",
+        "task",
+    ] = field(default_factory=dict[str, int])
+    """Keyed by the ID of the destination sandbox."""
+    spoofed: Annotated[
+        Mapping[str, int],
+        "hivewire_policy_spoofed_packets_total",
+        "Packets that were dropped because a task on this node sent them from another address.",
+        "network",
+    ] = field(default_factory=dict[str, int])
+    """Keyed by network name."""
+    restricted: Annotated[
+        Mapping[str, int],
+        "hivewire_port_denied_packets_total",
+        "Packets that the kernel dropped because their sender is outside a published port's source "
+        "ranges. The proxy counts its own under `hivewire_proxy_failures_total`.",
+        "port",
+    ] = field(default_factory=dict[str, int])
+    """Keyed by `port_target`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from dataclasses import dataclass, field
+from typing import Annotated
 
 from gossip.messages import MemberState
 
@@ -156,10 +157,24 @@ class LagHistogram:
 class Counters:
     """The cumulative event counters of one gossip protocol instance."""
 
-    datagrams_in: int = 0
-    datagrams_out: int = 0
-    bytes_in: int = 0
-    bytes_out: int = 0
+    datagrams_in: Annotated[
+        int,
+        "hivewire_gossip_packets_received_total",
+        "Gossip datagrams received, including invalid ones.",
+    ] = 0
+    datagrams_out: Annotated[
+        int, "hivewire_gossip_packets_sent_total", "Gossip datagrams sent."
+    ] = 0
+    bytes_in: Annotated[
+        int,
+        "hivewire_gossip_received_bytes_total",
+        "Bytes received in gossip datagrams and streams, excluding IP, UDP and TCP headers.",
+    ] = 0
+    bytes_out: Annotated[
+        int,
+        "hivewire_gossip_sent_bytes_total",
+        "Bytes sent in gossip datagrams, excluding IP and UDP headers. Streams are not counted.",
+    ] = 0
     malformed: int = 0
     unauthentic: int = 0
     unknown_senders: int = 0
@@ -169,14 +184,37 @@ class Counters:
     not asked to relay it.
     """
     replayed: int = 0
-    probes: int = 0
-    probes_failed: int = 0
-    probes_relayed: int = 0
-    """Probes that were acknowledged only through a relay."""
-    suspicions: int = 0
-    deaths: int = 0
-    stalls: int = 0
-    """Number of times that timers ran more than one probe interval late."""
+    probes: Annotated[
+        int, "hivewire_gossip_probes_total", "Failure detection probes sent to other members."
+    ] = 0
+    probes_failed: Annotated[
+        int,
+        "hivewire_gossip_probes_failed_total",
+        "Probes that received neither a direct nor an indirect acknowledgment.",
+    ] = 0
+    probes_relayed: Annotated[
+        int,
+        "hivewire_gossip_probes_relayed_total",
+        "Probes that were acknowledged only through another member, because the direct path "
+        "failed.",
+    ] = 0
+    suspicions: Annotated[
+        int,
+        "hivewire_gossip_suspicions_total",
+        "Times that this node marked a member as suspect, after its own probe or another node's "
+        "report.",
+    ] = 0
+    deaths: Annotated[
+        int,
+        "hivewire_gossip_deaths_total",
+        "Members that this node declared dead after the suspicion timeout.",
+    ] = 0
+    stalls: Annotated[
+        int,
+        "hivewire_gossip_stalls_total",
+        "Times that gossip timers fired more than one probe interval late, because the daemon was "
+        "paused or overloaded.",
+    ] = 0
     updates_new: int = 0
     updates_known: int = 0
     updates_refused: int = 0
@@ -185,8 +223,11 @@ class Counters:
     The causes are an unknown publishing node, a scope that this node has not joined, a size limit,
     or a signature that was not verified.
     """
-    oversized: int = 0
-    """Messages that were too large for a datagram. Anti-entropy sends their data over a stream."""
+    oversized: Annotated[
+        int,
+        "hivewire_gossip_oversized_total",
+        "Gossip messages too large for a datagram. Anti-entropy delivers them over a stream.",
+    ] = 0
     signed: int = 0
     """Number of signatures created."""
     checked: int = 0
@@ -196,20 +237,29 @@ class Counters:
 
     The affected records are dropped, and are fetched again by the periodic comparison with peers.
     """
-    responses_deferred: int = 0
-    """Responses withheld because the requester exceeded its rate limit."""
+    responses_deferred: Annotated[
+        int,
+        "hivewire_gossip_responses_deferred_total",
+        "Gossip responses withheld because a member or host exceeded its rate limit. Anti-entropy "
+        "sends the data later.",
+    ] = 0
     refused_forged: int = 0
     """Number of records and checksums rejected for lack of a valid signature from their publisher.
     """
     refused_quota: int = 0
     """Records rejected because their log has reached a size limit."""
-    identity_conflicts: int = 0
-    """Number of times that two hosts were detected using the same node ID.
-
-    The sign is that a member appears to restart, and then its previous daemon run answers again.
-    """
-    clocks_ahead: int = 0
-    """Records whose timestamp was more than ten seconds ahead of the local clock."""
+    identity_conflicts: Annotated[
+        int,
+        "hivewire_gossip_identity_conflicts_total",
+        "Times that a node's previous daemon process responded after a newer one had replaced it. "
+        "This indicates that two hosts run with copies of the same data root.",
+    ] = 0
+    clocks_ahead: Annotated[
+        int,
+        "hivewire_gossip_clocks_ahead_total",
+        "Gossip records with a timestamp more than ten seconds in the future, which indicates "
+        "clock skew.",
+    ] = 0
     lag_eager: LagHistogram = field(default_factory=LagHistogram)
     """Replication delay of new records that arrived by broadcast."""
     lag_repaired: LagHistogram = field(default_factory=LagHistogram)
@@ -217,16 +267,46 @@ class Counters:
 
     Records that arrived as part of a full copy are not counted.
     """
-    syncs: int = 0
-    syncs_repeated: int = 0
-    """Anti-entropy rounds that were started because the previous one received no response."""
-    syncs_equal: int = 0
-    deltas_in: int = 0
-    repairs: int = 0
-    """Number of batches from periodic record comparisons that contained records this node lacked.
-    """
-    deltas_refused: int = 0
-    snapshots_in: int = 0
+    syncs: Annotated[
+        int,
+        "hivewire_gossip_digest_rounds_total",
+        "Periodic syncs of gossip records with another node (anti-entropy) that this node started.",
+    ] = 0
+    syncs_repeated: Annotated[
+        int,
+        "hivewire_gossip_digest_rounds_repeated_total",
+        "Syncs of gossip records (anti-entropy) started because the previous one received no "
+        "response.",
+    ] = 0
+    syncs_equal: Annotated[
+        int,
+        "hivewire_gossip_digest_rounds_equal_total",
+        "Periodic syncs of gossip records (anti-entropy) in which both nodes already had the same "
+        "data.",
+    ] = 0
+    deltas_in: Annotated[
+        int,
+        "hivewire_gossip_deltas_received_total",
+        "Batches of gossip records (deltas) received in periodic syncs with other nodes "
+        "(anti-entropy).",
+    ] = 0
+    repairs: Annotated[
+        int,
+        "hivewire_gossip_digest_repairs_total",
+        "Batches of gossip records from periodic syncs (anti-entropy) that contained records "
+        "missing on this node.",
+    ] = 0
+    deltas_refused: Annotated[
+        int,
+        "hivewire_gossip_deltas_refused_total",
+        "Batches of gossip records from periodic syncs (anti-entropy) that were rejected as "
+        "outdated, from an unknown node, or for a network that this node has not joined.",
+    ] = 0
+    snapshots_in: Annotated[
+        int,
+        "hivewire_gossip_snapshots_received_total",
+        "Full copies of a node's gossip records received in periodic syncs (anti-entropy).",
+    ] = 0
     streams_out: int = 0
     streams_failed: int = 0
 
@@ -240,21 +320,37 @@ class GossipStats:
     suspect: int
     dead: int
     left: int
-    relay_only: int
-    """Number of members that respond only to indirect probes."""
-    scopes: int
-    """Number of scopes (groups of records, usually networks) that this node has joined."""
-    records: int
-    """Number of stored records, including tombstones."""
-    queued: int
-    """Number of messages waiting to be broadcast."""
-    queue_dropped: int
-    health: int
-    """Score that rises while this node itself seems slow or poorly connected (see the Lifeguard
-    paper).
-
-    Zero is healthy. Higher values make this node probe less often and wait longer for replies.
-    """
+    relay_only: Annotated[
+        int,
+        "hivewire_gossip_members_relay_only",
+        "Members that respond only to indirect probes, which indicates a wrong address or a "
+        "blocked network path.",
+    ]
+    scopes: Annotated[
+        int,
+        "hivewire_gossip_scopes",
+        "Networks for which this node exchanges gossip records with other nodes.",
+    ]
+    records: Annotated[
+        int,
+        "hivewire_gossip_records",
+        "Gossip records stored on this node, including deleted and hidden ones.",
+    ]
+    queued: Annotated[
+        int, "hivewire_gossip_queue_length", "Gossip updates waiting to be broadcast."
+    ]
+    queue_dropped: Annotated[
+        int,
+        "hivewire_gossip_queue_dropped_total",
+        "Gossip updates dropped because the queue was full. Anti-entropy delivers them later.",
+    ]
+    health: Annotated[
+        int,
+        "hivewire_gossip_health_score",
+        "Local health score of this node (Lifeguard), from 0 (healthy) to 7 (overloaded or "
+        "isolated).",
+    ]
+    """Higher values make this node probe less often and wait longer for replies."""
     counters: Counters
     """A copy of the cumulative counters at the time of the snapshot."""
 

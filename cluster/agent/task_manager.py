@@ -19,6 +19,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Network
 from pathlib import Path
+from typing import Annotated
 
 from cluster.agent.endpoints.gossip_view import DecodedRecords
 from cluster.agent.endpoints.host_probe import HostProbe
@@ -80,15 +81,29 @@ class TaskManagerStats:
     """The task counts by state, and the counters since the daemon started."""
 
     tasks: Mapping[TaskState, int]
-    adopted: int
-    """The number of tasks that were already running when the agent started."""
-    drains: int
-    drains_timed_out: int
+    adopted: Annotated[
+        int,
+        "hivewire_worker_adopted_total",
+        "Tasks that were already running when the daemon started.",
+    ]
+    drains: Annotated[
+        int,
+        "hivewire_worker_drains_total",
+        "Tasks removed from load balancing before they were stopped.",
+    ]
+    drains_timed_out: Annotated[
+        int,
+        "hivewire_worker_drains_timed_out_total",
+        "Tasks stopped before all nodes had confirmed their removal from load balancing.",
+    ]
     plan: PlanStats
     guests: Mapping[str, int] = field(default_factory=dict[str, int])
     """The number of attachments, by `guest_state`."""
-    restarting: int = 0
-    """The number of standalone containers that wait for a restart by their policy."""
+    restarting: Annotated[
+        int,
+        "hivewire_worker_containers_restarting",
+        "Standalone containers that have exited and wait for a restart by their policy.",
+    ] = 0
 
 
 class _SavedTasks:

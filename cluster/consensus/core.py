@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from random import Random
-from typing import Any
+from typing import Annotated, Any
 
 from cluster.consensus.adapters import to_message
 from cluster.consensus.apply import apply_entry
@@ -59,18 +59,46 @@ _NEVER = float("inf")
 class CoreStats:
     """A manager's current Raft state, and counters since it started."""
 
-    term: int
-    commit_index: int
-    applied_index: int
-    log_entries: int
-    log_bytes: int
-    snapshot_index: int
-    syncs: int
-    sync_seconds: float
+    term: Annotated[
+        int,
+        "hivewire_raft_term",
+        "Current Raft term. Continuous growth indicates repeated elections.",
+    ]
+    commit_index: Annotated[
+        int, "hivewire_raft_commit_index", "Index of the last Raft log entry known to be committed."
+    ]
+    applied_index: Annotated[
+        int,
+        "hivewire_raft_applied_index",
+        "Index of the last Raft log entry applied to this manager's state.",
+    ]
+    log_entries: Annotated[int, "hivewire_raft_log_entries", "Entries in the Raft log on disk."]
+    log_bytes: Annotated[
+        int, "hivewire_raft_log_bytes", "Total size of the entries in the Raft log on disk."
+    ]
+    snapshot_index: Annotated[
+        int,
+        "hivewire_raft_snapshot_index",
+        "Index of the last entry in the Raft snapshot on disk, or 0 if there is no snapshot.",
+    ]
+    syncs: Annotated[
+        int, "hivewire_raft_syncs_total", "Times that the Raft log was flushed to disk."
+    ]
+    sync_seconds: Annotated[
+        float, "hivewire_raft_sync_seconds_total", "Time spent flushing the Raft log to disk."
+    ]
     ticks: int
-    elections_won: int
-    prevotes_started: int
-    snapshots_installed: int
+    elections_won: Annotated[
+        int, "hivewire_raft_elections_won_total", "Elections that this manager won."
+    ]
+    prevotes_started: Annotated[
+        int, "hivewire_raft_prevotes_started_total", "Raft pre-vote rounds started by this manager."
+    ]
+    snapshots_installed: Annotated[
+        int,
+        "hivewire_raft_snapshots_installed_total",
+        "Snapshots received from the leader because this manager was behind the compacted log.",
+    ]
 
 
 class RaftCore:

@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
-from typing import TypeVar
+from typing import Annotated, TypeVar
 
 import msgspec
 
@@ -67,9 +67,13 @@ class _StoppedError(Exception):
 class NodeStats:
     """A manager's Raft status, with its log and connection statistics."""
 
-    is_leader: bool
+    is_leader: Annotated[
+        bool, "hivewire_raft_leader", "1 if this manager is the Raft leader, otherwise 0."
+    ]
     leader_id: str | None
-    members: int
+    members: Annotated[
+        int, "hivewire_raft_members", "Voting managers in this manager's Raft configuration."
+    ]
     disk_id: str
     """Random ID of this manager's log. A wiped manager has a new ID and counts as a new member."""
     core: CoreStats

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
-from typing import Protocol
+from typing import Annotated, Protocol
 
 from cluster.aio.task_group import TaskGroup
 from cluster.dispatch.assignments import managers_in
@@ -88,10 +88,20 @@ class ClientStats:
 
     manager: NodeId | None
     """The manager of the current session, or None if the node is disconnected."""
-    sessions: int
-    failures: int
+    sessions: Annotated[
+        int, "hivewire_session_started_total", "Sessions that a manager accepted from this node."
+    ]
+    failures: Annotated[
+        int,
+        "hivewire_session_failures_total",
+        "Sessions with a manager that ended or failed to open.",
+    ]
     last_error: str
-    statuses_waiting: int
+    statuses_waiting: Annotated[
+        int,
+        "hivewire_session_statuses_waiting",
+        "Task statuses that no manager has acknowledged yet.",
+    ]
 
 
 @dataclass(slots=True)

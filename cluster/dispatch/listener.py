@@ -18,6 +18,7 @@ import ssl
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import Annotated
 
 from aiohttp import web
 
@@ -54,16 +55,33 @@ ProtocolFactory = Callable[[], asyncio.Protocol]
 class PortStats:
     """Current connection counts of the control port, and counters since the daemon started."""
 
-    connections: int
-    accepted: int
-    handshakes: int
-    """TLS handshakes in progress."""
-    handshakes_failed: int
-    """TLS handshakes that failed because of invalid data, an untrusted certificate or a timeout."""
-    shed: int
-    """Connections closed by a connection limit before they completed the TLS handshake."""
-    refused: int
-    """Connections closed after the handshake, by a limit or because the peer may not use Raft."""
+    connections: Annotated[
+        int, "hivewire_control_connections", "Open connections to the control port (2377)."
+    ]
+    accepted: Annotated[
+        int, "hivewire_control_accepted_total", "TCP connections accepted on the control port."
+    ]
+    handshakes: Annotated[
+        int, "hivewire_control_handshakes", "TLS handshakes in progress on the control port."
+    ]
+    handshakes_failed: Annotated[
+        int,
+        "hivewire_control_handshakes_failed_total",
+        "TLS handshakes on the control port that failed because of invalid data, an untrusted "
+        "certificate or a timeout.",
+    ]
+    shed: Annotated[
+        int,
+        "hivewire_control_shed_total",
+        "Connections closed because too many handshakes were pending. The oldest one from the "
+        "busiest address is closed first.",
+    ]
+    refused: Annotated[
+        int,
+        "hivewire_control_refused_total",
+        "Connections closed after the handshake because of a per-node or total limit, or because "
+        "the peer may not use Raft.",
+    ]
 
 
 class ControlPort:

@@ -13,6 +13,7 @@ import socket
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import Random
+from typing import Annotated
 
 from dataplane.dns.forwarder import Forwarder
 from dataplane.dns.listener import Counters, Listener
@@ -28,17 +29,37 @@ Sockets = tuple[socket.socket, socket.socket]
 class DnsStats:
     """Counters of the DNS server since it started, and its current load."""
 
-    sandboxes: int = 0
-    queries: int = 0
-    answered: int = 0
-    """Number of queries that were answered locally instead of being forwarded."""
-    forwarded: int = 0
-    malformed: int = 0
-    upstream_failures: int = 0
-    in_flight: int = 0
-    dhcp_replies: int = 0
-    """Like `dhcp_malformed`, this is a counter of the DHCP server in the same sidecar."""
-    dhcp_malformed: int = 0
+    sandboxes: Annotated[
+        int,
+        "hivewire_dns_sandboxes",
+        "Task network namespaces in which the embedded DNS server (127.0.0.11) listens.",
+    ] = 0
+    queries: Annotated[int, "hivewire_dns_queries_total", "DNS queries received from tasks."] = 0
+    answered: Annotated[
+        int, "hivewire_dns_answered_total", "DNS queries answered from the cluster's own records."
+    ] = 0
+    forwarded: Annotated[
+        int, "hivewire_dns_forwarded_total", "DNS queries forwarded to upstream resolvers."
+    ] = 0
+    malformed: Annotated[
+        int, "hivewire_dns_malformed_total", "Packets that were not valid DNS queries."
+    ] = 0
+    upstream_failures: Annotated[
+        int,
+        "hivewire_dns_upstream_failures_total",
+        "Failed DNS exchanges with an upstream resolver.",
+    ] = 0
+    in_flight: Annotated[
+        int, "hivewire_dns_in_flight", "Forwarded DNS queries that are waiting for a response."
+    ] = 0
+    dhcp_replies: Annotated[
+        int, "hivewire_dhcp_replies_total", "DHCP replies sent to attached VMs."
+    ] = 0
+    dhcp_malformed: Annotated[
+        int,
+        "hivewire_dhcp_malformed_total",
+        "Packets from attached VMs that were not valid DHCP requests.",
+    ] = 0
 
 
 class DnsServer:

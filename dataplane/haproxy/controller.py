@@ -17,7 +17,7 @@ from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Annotated, TypeVar
 
 from dataplane.haproxy import runtime_api
 from dataplane.haproxy.client import LOG, SOCKET, Channel, CollectorClient
@@ -55,15 +55,32 @@ InNamespace = Callable[[Callable[[], Generation]], Generation]
 class HaproxyStats:
     """The state of HAProxy at the last check, and counters since the daemon started."""
 
-    is_running: bool = False
-    reloads: int = 0
-    """Number of processes that were started, including the first."""
-    failures: int = 0
-    """Number of times that HAProxy exited unexpectedly, hung or failed to start."""
-    old_processes: int = 0
-    """Number of replaced processes that still have connections."""
-    evictions: int = 0
-    """Number of replaced processes that were killed because of `OLD_PROCESSES_MAX`."""
+    is_running: Annotated[
+        bool,
+        "hivewire_haproxy_running",
+        "1 if HAProxy is running, otherwise 0. It runs only while a hostname uses it.",
+    ] = False
+    reloads: Annotated[
+        int,
+        "hivewire_haproxy_reloads_total",
+        "HAProxy processes that were started with a new configuration.",
+    ] = 0
+    failures: Annotated[
+        int,
+        "hivewire_haproxy_failures_total",
+        "Times that HAProxy exited unexpectedly, hung or failed to start.",
+    ] = 0
+    old_processes: Annotated[
+        int,
+        "hivewire_haproxy_old_processes",
+        "HAProxy processes with an earlier configuration that still serve open connections.",
+    ] = 0
+    evictions: Annotated[
+        int,
+        "hivewire_haproxy_evictions_total",
+        "Old HAProxy processes that were killed with open connections, to limit their number.",
+    ] = 0
+    """The limit is `OLD_PROCESSES_MAX`."""
 
 
 class HaproxyController(SidecarController):

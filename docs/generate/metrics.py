@@ -33,10 +33,11 @@ def blocks() -> Iterator[str]:
     """Yield the blocks of the page."""
     yield _INTRODUCTION
     for subject, metrics in (*CATALOG, ("API", API)):
+        by_name = sorted(metrics, key=lambda it: it.name)
         yield f"## {subject}"
         yield table(
             ("Metric", "Type", "Labels", "Description"),
-            ((f"`{it.name}`", it.kind, code_list(it.labels), escape(it.help)) for it in metrics),
+            ((f"`{it.name}`", it.kind, code_list(it.labels), escape(it.help)) for it in by_name),
         )
     yield _DEPRECATED
     yield table(

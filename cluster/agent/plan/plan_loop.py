@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
+from typing import Annotated, Protocol
 
 from cluster.agent.endpoints.drain import ScopeMember, unacknowledged
 from cluster.agent.endpoints.drain_acks import APPLIED_KEY, KNOWN_KEY, encode_applied
@@ -120,35 +120,77 @@ class LocalState:
 class PlanStats:
     """Counters and current state of data plane reconciliation."""
 
-    plans: int
-    """The number of times that the node's desired network configuration was applied."""
-    failures: int
-    """The number of attempts to apply the network configuration that failed entirely or in part."""
-    broken: int
-    """The number of task network namespaces whose latest configuration attempt failed."""
+    plans: Annotated[
+        int,
+        "hivewire_worker_plans_total",
+        "Times that this node applied its desired network state (plan).",
+    ]
+    failures: Annotated[
+        int,
+        "hivewire_worker_plan_failures_total",
+        "Attempts to apply the desired network state that failed fully or partly. They are "
+        "retried.",
+    ]
+    broken: Annotated[
+        int,
+        "hivewire_worker_sandboxes_broken",
+        "Task network namespaces that could not be configured.",
+    ]
     last_apply_ms: float
-    records: int
-    """The number of gossip records that this node currently publishes."""
-    refused: int
-    """The number of record publications and subscriptions that the local gossip layer rejected."""
-    malformed: int
-    """The number of other nodes' records that could not be decoded in the last refresh."""
-    unsigned: int
-    """The number of other nodes' records without a valid manager signature in the last refresh."""
-    conflicts: int
-    """The number of addresses, names, VIPs and ports that several tasks or services claim."""
-    live_nodes: int
-    """The number of live nodes other than this one."""
-    ipv4_only: int
-    """The number of tasks on dual-stack networks that listen on some port only over IPv4."""
-    restricted: int
-    """The number of sandboxes that have an access policy."""
-    sticky: int
-    """The number of VIPs and published ports that select a replica by client address."""
-    start_timeouts: int
-    """The number of tasks that started before all access policies were known to include them."""
-    restricted_ports: int = 0
-    """The number of published ports in the applied plan that have an address or source range."""
+    records: Annotated[
+        int,
+        "hivewire_worker_records_published",
+        "Gossip records, such as task addresses, that this node publishes to other nodes.",
+    ]
+    refused: Annotated[
+        int,
+        "hivewire_worker_records_refused_total",
+        "Gossip records, such as task addresses, that this node failed to publish because its own "
+        "gossip component rejected them.",
+    ]
+    malformed: Annotated[
+        int,
+        "hivewire_worker_records_malformed",
+        "Gossip records from other nodes that cannot be decoded.",
+    ]
+    unsigned: Annotated[
+        int,
+        "hivewire_worker_records_unsigned",
+        "Gossip records from other nodes that claim an address or name without a valid signature "
+        "from the managers.",
+    ]
+    conflicts: Annotated[
+        int,
+        "hivewire_worker_conflicts",
+        "IP addresses, DNS names, VIPs and ports that more than one gossip record claims.",
+    ]
+    live_nodes: Annotated[
+        int, "hivewire_worker_live_nodes", "Other nodes that the data plane considers reachable."
+    ]
+    ipv4_only: Annotated[
+        int,
+        "hivewire_worker_tasks_ipv4_only",
+        "Tasks on dual-stack networks that have no AAAA records, because they listen on a port "
+        "only over IPv4.",
+    ]
+    restricted: Annotated[
+        int, "hivewire_policy_tasks", "Tasks on this node that have an access policy."
+    ]
+    sticky: Annotated[
+        int,
+        "hivewire_worker_client_ip_balancers",
+        "VIPs and published ports on this node that select a replica by the client's address.",
+    ]
+    start_timeouts: Annotated[
+        int,
+        "hivewire_policy_start_timeouts_total",
+        "Tasks that started before all nodes had confirmed that their access policies know them.",
+    ]
+    restricted_ports: Annotated[
+        int,
+        "hivewire_worker_restricted_ports",
+        "Published ports that this node serves only at certain addresses or to certain clients.",
+    ] = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,9 +1,9 @@
 """Metric definitions and their encoding for Prometheus (pure).
 
-A `Metric` describes a metric and how to read its value from a component's statistics. `collect`
-reads the values, and `render` encodes them with prometheus_client, as text format 0.0.4 or as
-OpenMetrics 1.0. Because the definitions exist without running components, tests can check the
-documentation against them.
+A `Metric` describes a metric and how to read its value from a component's statistics. `metrics_of`
+creates one for each field that declares it. `collect` reads the values, and `render` encodes them
+with prometheus_client, as text format 0.0.4 or as OpenMetrics 1.0. Because the definitions exist
+without running components, tests can check the documentation against them.
 
 Sources: https://prometheus.io/docs/instrumenting/exposition_formats and
 https://prometheus.io/docs/practices/naming.
@@ -14,10 +14,11 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, is_dataclass
 from enum import StrEnum
 from itertools import accumulate
-from typing import Generic, TypeVar
+from operator import attrgetter
+from typing import Annotated, Any, Generic, TypeVar, get_args, get_origin, get_type_hints
 
 from prometheus_client import exposition as text_format
 from prometheus_client import metrics_core
@@ -91,6 +92,21 @@ class MetricFamily:
     """(labels, value) pairs, where the labels are (name, value) pairs."""
 
 
+def metrics_of(stats: type[S], *computed: Metric[S]) -> tuple[Metric[S], ...]:
+    """Return the metrics that the fields of a statistics class declare, followed by `computed`.
+
+    A field declares a metric with the type `Annotated[int, NAME, HELP]`. The metric is a counter if
+    its name ends in `_total`, and otherwise a gauge. A mapping also names its labels, as in
+    `Annotated[Mapping[str, int], NAME, HELP, LABEL]`. Nested dataclasses are searched too.
+
+    Declarations are plain strings because `gossip` and `dataplane` cannot import this module.
+
+    Raises:
+        ValueError: If a declaration is incomplete or has an invalid name.
+    """
+    return (*_declared(stats, ""), *computed)
+
+
 def collect(metrics: Iterable[Metric[S]], numbers: S) -> list[MetricFamily]:
     """Read the current samples of each metric from a component's statistics."""
     return [
@@ -107,6 +123,16 @@ def render(families: Iterable[MetricFamily], *, is_openmetrics: bool = False) ->
     """
     encode = openmetrics_format.generate_latest if is_openmetrics else text_format.generate_latest
     return encode(_Collector(families)).decode()
+
+
+def _declared(stats: type, prefix: str) -> Iterator[Metric[Any]]:
+    for field, hint in get_type_hints(stats, include_extras=True).items():
+        if get_origin(hint) is Annotated:
+            _, name, help_text, *labels = get_args(hint)
+            kind = MetricKind.COUNTER if name.endswith("_total") else MetricKind.GAUGE
+            yield Metric(kind, name, help_text, attrgetter(prefix + field), tuple(labels))
+        elif isinstance(hint, type) and is_dataclass(hint):
+            yield from _declared(hint, f"{prefix}{field}.")
 
 
 def _samples(

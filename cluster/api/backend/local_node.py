@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from ipaddress import IPv4Network
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Annotated, Protocol
 
 from cluster.aio.local_events import LocalEvents
 from cluster.api.backend.agent_view import AgentView
@@ -158,14 +158,23 @@ class LocalTunnels:
 
     read_at: float
     """The Unix time at which the status was read."""
-    is_kernel: bool
-    """True for kernel WireGuard, and False for the userspace WireGuard sidecar."""
+    is_kernel: Annotated[
+        bool,
+        "hivewire_tunnel_by_kernel",
+        "1 if this node uses kernel WireGuard, 0 if it uses the slower userspace implementation.",
+    ]
     by_node: Mapping[NodeId, Tunnel] = field(default_factory=dict[NodeId, Tunnel])
     """The tunnels to nodes that share an encrypted network with this one, sorted by node ID."""
     names: Mapping[NodeId, str] = field(default_factory=dict[NodeId, str])
     """The hostname of each node in `by_node`."""
-    dropped: Mapping[str, int] = field(default_factory=dict[str, int])
-    """The number of dropped packets by reason. See `TunnelStats`."""
+    dropped: Annotated[
+        Mapping[str, int],
+        "hivewire_tunnel_dropped_total",
+        "Packets dropped by userspace WireGuard, by reason. Kernel WireGuard does not report "
+        "drops.",
+        "reason",
+    ] = field(default_factory=dict[str, int])
+    """See `TunnelStats`."""
 
     def state(self, node: NodeId) -> TunnelState:
         """Return the state of the tunnel to a node, which must be in `by_node`."""

@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from random import Random
-from typing import Protocol
+from typing import Annotated, Protocol
 
 from cluster.aio.task_group import TaskGroup
 from cluster.consensus.members import Address, Member
@@ -81,8 +81,14 @@ class MeshStats:
 
     sessions_out: tuple[str, ...]
     sessions_in: tuple[str, ...]
-    dials_failed: int
-    malformed: int
+    dials_failed: Annotated[
+        int, "hivewire_raft_dials_failed_total", "Failed attempts to connect to another manager."
+    ]
+    malformed: Annotated[
+        int,
+        "hivewire_raft_malformed_total",
+        "Raft messages from other managers that could not be decoded.",
+    ]
     refused: Mapping[str, int]
     """Number of rejected connections by reason. `CERTIFICATE` counts rejections before the
     handshake.

@@ -15,7 +15,7 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from random import Random
-from typing import assert_never
+from typing import Annotated, assert_never
 
 from cluster.aio.task_group import TaskGroup
 from cluster.ca.certificates import PeerIdentity
@@ -84,11 +84,27 @@ class SessionClosedError(Exception):
 class ServerStats:
     """A manager's current number of node sessions, and counters since the daemon started."""
 
-    sessions: int
-    begun: int
-    malformed: int
-    silent: int
-    assignments_sent: int
+    sessions: Annotated[
+        int, "hivewire_dispatch_sessions", "Nodes that have a session with this manager."
+    ]
+    begun: Annotated[
+        int, "hivewire_dispatch_sessions_started_total", "Node sessions that this manager accepted."
+    ]
+    malformed: Annotated[
+        int,
+        "hivewire_dispatch_malformed_total",
+        "Sessions closed because the node sent an invalid message.",
+    ]
+    silent: Annotated[
+        int,
+        "hivewire_dispatch_silent_total",
+        "Sessions closed because the node's heartbeats timed out.",
+    ]
+    assignments_sent: Annotated[
+        int,
+        "hivewire_dispatch_assignments_sent_total",
+        "Full and incremental task assignments sent to nodes.",
+    ]
     statuses: StatusStats
 
 

@@ -12,6 +12,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from typing import Annotated
 
 from cluster.dispatch.messages import STATUSES_MAX, StatusReport
 from cluster.model.errors import ClusterError, UnavailableError
@@ -31,10 +32,26 @@ WAITING_MAX = 10_000
 class StatusStats:
     """The number of queued task statuses, and batching counters since the daemon started."""
 
-    proposals: int
-    statuses: int
-    retries: int
-    waiting: int
+    proposals: Annotated[
+        int,
+        "hivewire_dispatch_status_proposals_total",
+        "Raft proposals made to commit task status updates.",
+    ]
+    statuses: Annotated[
+        int,
+        "hivewire_dispatch_statuses_total",
+        "Task status updates from nodes that were committed to the cluster state.",
+    ]
+    retries: Annotated[
+        int,
+        "hivewire_dispatch_status_retries_total",
+        "Raft proposals of task status updates that were retried.",
+    ]
+    waiting: Annotated[
+        int,
+        "hivewire_dispatch_statuses_waiting",
+        "Task status updates waiting to be proposed to Raft.",
+    ]
 
 
 @dataclass(eq=False, slots=True)

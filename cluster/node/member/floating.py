@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
+from typing import Annotated
 
 from cluster.aio.task_group import TaskGroup
 from cluster.model.assignment import ClusterInfo
@@ -42,10 +43,19 @@ class FloatingStats:
     """The state of the floating addresses on this node."""
 
     statuses: Mapping[str, AddressStatus] = field(default_factory=dict[str, AddressStatus])
-    takeovers: int = 0
-    hook_failures: int = 0
-    is_ready: bool = False
-    """Whether `/ready` tells external load balancers to use this node."""
+    takeovers: Annotated[
+        int,
+        "hivewire_floating_takeovers_total",
+        "Floating addresses that this node has taken in an election.",
+    ] = 0
+    hook_failures: Annotated[
+        int, "hivewire_floating_hook_failures_total", "Failed runs of the `--address-hook` program."
+    ] = 0
+    is_ready: Annotated[
+        bool,
+        "hivewire_node_ready",
+        "1 if `/ready` tells external load balancers to use this node, otherwise 0.",
+    ] = False
 
 
 class FloatingAddresses:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from typing import Annotated
 
 from cluster.model.assignment import ClusterInfo
 from cluster.model.ids import NodeId
@@ -24,8 +25,11 @@ class RoutingStats:
     traffic: Mapping[str, ServiceTraffic] = field(default_factory=dict[str, ServiceTraffic])
     """The counters by service name. The empty name has the requests that matched no service."""
     haproxy: HaproxyStats = field(default_factory=HaproxyStats)
-    lacks_haproxy: bool = False
-    """Whether the node would serve a hostname with HAProxy if it were installed."""
+    lacks_haproxy: Annotated[
+        bool,
+        "hivewire_haproxy_missing",
+        "1 if this node terminates TLS and a hostname uses HAProxy, but it is not installed.",
+    ] = False
 
 
 def routing_stats(

@@ -14,6 +14,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import Annotated
 
 from cluster.acme.crypto import validity
 from cluster.agent.plan.https_routes import HttpsRoutes, credentials, secrets_named
@@ -63,7 +64,11 @@ class ProxyStats:
     routes: tuple[RouteStats, ...] = ()
     expiries: Mapping[str, float] = field(default_factory=dict[str, float])
     """Expiry of each hostname's certificate, in Unix seconds."""
-    processes: int = 0
+    processes: Annotated[
+        int,
+        "hivewire_proxy_processes",
+        "Processes of the HTTPS proxy. More than the configured minimum indicates sustained load.",
+    ] = 0
 
 
 class HttpsProxy:

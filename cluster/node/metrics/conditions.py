@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from cluster.api.backend.exposition import Metric, MetricKind
+from cluster.api.backend.exposition import Metric, MetricKind, metrics_of
 from cluster.model.conditions import Condition
 from cluster.node.member.conditions import ConditionStats
 
-CONDITIONS: tuple[Metric[ConditionStats], ...] = (
+CONDITIONS = metrics_of(
+    ConditionStats,
     Metric(
         MetricKind.GAUGE,
         "hivewire_node_condition",

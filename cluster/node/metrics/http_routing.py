@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from cluster.api.backend.exposition import Histogram, Metric, MetricKind
+from cluster.api.backend.exposition import Histogram, Metric, MetricKind, metrics_of
 from cluster.node.member.http_routing import RoutingStats
 from dataplane.haproxy.traffic import LATENCY_BOUNDS_MS, ServiceTraffic
 
@@ -36,7 +36,8 @@ def _latencies(stats: RoutingStats) -> dict[str, Histogram]:
     }
 
 
-HTTP_ROUTING: tuple[Metric[RoutingStats], ...] = (
+HTTP_ROUTING = metrics_of(
+    RoutingStats,
     Metric(
         MetricKind.COUNTER,
         "hivewire_http_requests_total",
@@ -51,41 +52,5 @@ HTTP_ROUTING: tuple[Metric[RoutingStats], ...] = (
         "Time from a request to the headers of its response, by service.",
         _latencies,
         ("service",),
-    ),
-    Metric(
-        MetricKind.GAUGE,
-        "hivewire_haproxy_missing",
-        "1 if this node terminates TLS and a hostname uses HAProxy, but it is not installed.",
-        lambda s: int(s.lacks_haproxy),
-    ),
-    Metric(
-        MetricKind.GAUGE,
-        "hivewire_haproxy_running",
-        "1 if HAProxy is running, otherwise 0. It runs only while a hostname uses it.",
-        lambda s: int(s.haproxy.is_running),
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_haproxy_reloads_total",
-        "HAProxy processes that were started with a new configuration.",
-        lambda s: s.haproxy.reloads,
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_haproxy_failures_total",
-        "Times that HAProxy exited unexpectedly, hung or failed to start.",
-        lambda s: s.haproxy.failures,
-    ),
-    Metric(
-        MetricKind.GAUGE,
-        "hivewire_haproxy_old_processes",
-        "HAProxy processes with an earlier configuration that still serve open connections.",
-        lambda s: s.haproxy.old_processes,
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_haproxy_evictions_total",
-        "Old HAProxy processes that were killed with open connections, to limit their number.",
-        lambda s: s.haproxy.evictions,
     ),
 )

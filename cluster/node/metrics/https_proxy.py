@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
-from cluster.api.backend.exposition import Metric, MetricKind
+from cluster.api.backend.exposition import Metric, MetricKind, metrics_of
 from cluster.node.member.https_proxy import ProxyStats
 from dataplane.ingress.messages import RouteStats
 
@@ -48,7 +48,8 @@ def _expiries(stats: ProxyStats) -> dict[str, float]:
     return ends
 
 
-HTTPS_PROXY: tuple[Metric[ProxyStats], ...] = (
+HTTPS_PROXY = metrics_of(
+    ProxyStats,
     Metric(
         MetricKind.COUNTER,
         "hivewire_proxy_connections_total",
@@ -78,11 +79,5 @@ HTTPS_PROXY: tuple[Metric[ProxyStats], ...] = (
         "Expiry of the certificate that this node serves for a hostname, as Unix time.",
         _expiries,
         ("name",),
-    ),
-    Metric(
-        MetricKind.GAUGE,
-        "hivewire_proxy_processes",
-        "Processes of the HTTPS proxy. More than the configured minimum indicates sustained load.",
-        lambda s: s.processes,
     ),
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from cluster.api.backend.exposition import Metric, MetricKind
+from cluster.api.backend.exposition import Metric, MetricKind, metrics_of
 from cluster.consensus.node import NodeStats
 from cluster.dispatch.listener import PortStats
 from cluster.dispatch.sessions.server import ServerStats
@@ -50,90 +50,13 @@ def _degraded(state: Snapshot) -> int:
     return count
 
 
-RAFT: tuple[Metric[NodeStats], ...] = (
-    Metric(
-        MetricKind.GAUGE,
-        "hivewire_raft_leader",
-        "1 if this manager is the Raft leader, otherwise 0.",
-        lambda s: int(s.is_leader),
-    ),
+RAFT = metrics_of(
+    NodeStats,
     Metric(
         MetricKind.GAUGE,
         "hivewire_raft_leader_known",
         "1 if this manager knows the current Raft leader, otherwise 0.",
         lambda s: int(s.leader_id is not None),
-    ),
-    Metric(
-        MetricKind.GAUGE,
-        "hivewire_raft_members",
-        "Voting managers in this manager's Raft configuration.",
-        lambda s: s.members,
-    ),
-    Metric(
-        MetricKind.GAUGE,
-        "hivewire_raft_term",
-        "Current Raft term. Continuous growth indicates repeated elections.",
-        lambda s: s.core.term,
-    ),
-    Metric(
-        MetricKind.GAUGE,
-        "hivewire_raft_commit_index",
-        "Index of the last Raft log entry known to be committed.",
-        lambda s: s.core.commit_index,
-    ),
-    Metric(
-        MetricKind.GAUGE,
-        "hivewire_raft_applied_index",
-        "Index of the last Raft log entry applied to this manager's state.",
-        lambda s: s.core.applied_index,
-    ),
-    Metric(
-        MetricKind.GAUGE,
-        "hivewire_raft_snapshot_index",
-        "Index of the last entry in the Raft snapshot on disk, or 0 if there is no snapshot.",
-        lambda s: s.core.snapshot_index,
-    ),
-    Metric(
-        MetricKind.GAUGE,
-        "hivewire_raft_log_entries",
-        "Entries in the Raft log on disk.",
-        lambda s: s.core.log_entries,
-    ),
-    Metric(
-        MetricKind.GAUGE,
-        "hivewire_raft_log_bytes",
-        "Total size of the entries in the Raft log on disk.",
-        lambda s: s.core.log_bytes,
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_raft_syncs_total",
-        "Times that the Raft log was flushed to disk.",
-        lambda s: s.core.syncs,
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_raft_sync_seconds_total",
-        "Time spent flushing the Raft log to disk.",
-        lambda s: s.core.sync_seconds,
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_raft_elections_won_total",
-        "Elections that this manager won.",
-        lambda s: s.core.elections_won,
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_raft_prevotes_started_total",
-        "Raft pre-vote rounds started by this manager.",
-        lambda s: s.core.prevotes_started,
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_raft_snapshots_installed_total",
-        "Snapshots received from the leader because this manager was behind the compacted log.",
-        lambda s: s.core.snapshots_installed,
     ),
     Metric(
         MetricKind.GAUGE,
@@ -144,18 +67,6 @@ RAFT: tuple[Metric[NodeStats], ...] = (
     ),
     Metric(
         MetricKind.COUNTER,
-        "hivewire_raft_dials_failed_total",
-        "Failed attempts to connect to another manager.",
-        lambda s: s.mesh.dials_failed,
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_raft_malformed_total",
-        "Raft messages from other managers that could not be decoded.",
-        lambda s: s.mesh.malformed,
-    ),
-    Metric(
-        MetricKind.COUNTER,
         "hivewire_raft_refused_total",
         "Raft connections that were rejected, by reason.",
         lambda s: {str(reason).lower(): n for reason, n in s.mesh.refused.items()},
@@ -163,104 +74,9 @@ RAFT: tuple[Metric[NodeStats], ...] = (
     ),
 )
 
-PORT: tuple[Metric[PortStats], ...] = (
-    Metric(
-        MetricKind.GAUGE,
-        "hivewire_control_connections",
-        "Open connections to the control port (2377).",
-        lambda s: s.connections,
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_control_accepted_total",
-        "TCP connections accepted on the control port.",
-        lambda s: s.accepted,
-    ),
-    Metric(
-        MetricKind.GAUGE,
-        "hivewire_control_handshakes",
-        "TLS handshakes in progress on the control port.",
-        lambda s: s.handshakes,
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_control_shed_total",
-        "Connections closed because too many handshakes were pending. The oldest one from the "
-        "busiest address is closed first.",
-        lambda s: s.shed,
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_control_handshakes_failed_total",
-        "TLS handshakes on the control port that failed because of invalid data, an untrusted "
-        "certificate or a timeout.",
-        lambda s: s.handshakes_failed,
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_control_refused_total",
-        "Connections closed after the handshake because of a per-node or total limit, or because "
-        "the peer may not use Raft.",
-        lambda s: s.refused,
-    ),
-)
+PORT = metrics_of(PortStats)
 
-SESSIONS: tuple[Metric[ServerStats], ...] = (
-    Metric(
-        MetricKind.GAUGE,
-        "hivewire_dispatch_sessions",
-        "Nodes that have a session with this manager.",
-        lambda s: s.sessions,
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_dispatch_sessions_started_total",
-        "Node sessions that this manager accepted.",
-        lambda s: s.begun,
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_dispatch_malformed_total",
-        "Sessions closed because the node sent an invalid message.",
-        lambda s: s.malformed,
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_dispatch_silent_total",
-        "Sessions closed because the node's heartbeats timed out.",
-        lambda s: s.silent,
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_dispatch_assignments_sent_total",
-        "Full and incremental task assignments sent to nodes.",
-        lambda s: s.assignments_sent,
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_dispatch_statuses_total",
-        "Task status updates from nodes that were committed to the cluster state.",
-        lambda s: s.statuses.statuses,
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_dispatch_status_proposals_total",
-        "Raft proposals made to commit task status updates.",
-        lambda s: s.statuses.proposals,
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_dispatch_status_retries_total",
-        "Raft proposals of task status updates that were retried.",
-        lambda s: s.statuses.retries,
-    ),
-    Metric(
-        MetricKind.GAUGE,
-        "hivewire_dispatch_statuses_waiting",
-        "Task status updates waiting to be proposed to Raft.",
-        lambda s: s.statuses.waiting,
-    ),
-)
+SESSIONS = metrics_of(ServerStats)
 
 CLUSTER: tuple[Metric[Snapshot], ...] = (
     Metric(

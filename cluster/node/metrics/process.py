@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
+from typing import Annotated
 
 import psutil
 
-from cluster.api.backend.exposition import Metric, MetricKind
+from cluster.api.backend.exposition import Metric, MetricKind, metrics_of
 from cluster.model.version import VERSION
 
 
@@ -15,11 +16,18 @@ from cluster.model.version import VERSION
 class ProcessStats:
     """Resource usage of the daemon process."""
 
-    cpu_s: float
-    resident_bytes: int
-    started_at: float
-    """Start time of the process, in Unix seconds."""
-    open_files: int
+    cpu_s: Annotated[
+        float,
+        "process_cpu_seconds_total",
+        "User and system CPU time of the daemon, excluding its tasks.",
+    ]
+    resident_bytes: Annotated[
+        int, "process_resident_memory_bytes", "Resident memory size (RSS) of the daemon."
+    ]
+    started_at: Annotated[
+        float, "process_start_time_seconds", "Start time of the daemon, as Unix time."
+    ]
+    open_files: Annotated[int, "process_open_fds", "Open file descriptors of the daemon."]
 
 
 def read_process() -> ProcessStats:
@@ -33,36 +41,13 @@ def read_process() -> ProcessStats:
     )
 
 
-PROCESS: tuple[Metric[ProcessStats], ...] = (
+PROCESS = metrics_of(
+    ProcessStats,
     Metric(
         MetricKind.INFO,
         "hivewire_build_info",
         "Version of the daemon, in the `version` label.",
         lambda _: {VERSION: 1},
         ("version",),
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "process_cpu_seconds_total",
-        "User and system CPU time of the daemon, excluding its tasks.",
-        lambda s: s.cpu_s,
-    ),
-    Metric(
-        MetricKind.GAUGE,
-        "process_resident_memory_bytes",
-        "Resident memory size (RSS) of the daemon.",
-        lambda s: s.resident_bytes,
-    ),
-    Metric(
-        MetricKind.GAUGE,
-        "process_start_time_seconds",
-        "Start time of the daemon, as Unix time.",
-        lambda s: s.started_at,
-    ),
-    Metric(
-        MetricKind.GAUGE,
-        "process_open_fds",
-        "Open file descriptors of the daemon.",
-        lambda s: s.open_files,
     ),
 )

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import islice
 
-from cluster.api.backend.exposition import Metric, MetricKind
+from cluster.api.backend.exposition import Metric, MetricKind, metrics_of
 from cluster.api.backend.local_node import LocalTunnels
 from dataplane.driver import Tunnel
 
@@ -28,7 +28,8 @@ def _each(
     return read_all
 
 
-TUNNELS: tuple[Metric[LocalTunnels], ...] = (
+TUNNELS = metrics_of(
+    LocalTunnels,
     Metric(
         MetricKind.GAUGE,
         "hivewire_tunnel_nodes",
@@ -61,19 +62,5 @@ TUNNELS: tuple[Metric[LocalTunnels], ...] = (
         "Bytes sent to a node through its tunnel, including WireGuard headers and handshakes.",
         _each(lambda tunnel: tunnel.sent_bytes),
         _LABELS,
-    ),
-    Metric(
-        MetricKind.GAUGE,
-        "hivewire_tunnel_by_kernel",
-        "1 if this node uses kernel WireGuard, 0 if it uses the slower userspace implementation.",
-        lambda s: int(s.is_kernel),
-    ),
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_tunnel_dropped_total",
-        "Packets dropped by userspace WireGuard, by reason. Kernel WireGuard does not report "
-        "drops.",
-        lambda s: dict(s.dropped),
-        ("reason",),
     ),
 )

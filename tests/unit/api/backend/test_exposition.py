@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Annotated
 
 import pytest
 from hypothesis import given
@@ -12,7 +14,15 @@ from prometheus_client.metrics_core import Metric as Parsed
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_open
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 
-from cluster.api.backend.exposition import Histogram, Metric, MetricKind, Values, collect, render
+from cluster.api.backend.exposition import (
+    Histogram,
+    Metric,
+    MetricKind,
+    Values,
+    collect,
+    metrics_of,
+    render,
+)
 
 Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 
@@ -144,3 +154,32 @@ def test_metric_with_two_labels_round_trips() -> None:
 def test_unconventional_metric_name_is_rejected(kind: MetricKind, name: str) -> None:
     with pytest.raises(ValueError, match=f"invalid {kind} name"):
         metric(kind, name, 0)
+
+
+@dataclass(frozen=True)
+class QueueStats:
+    dropped: Annotated[Mapping[str, int], "x_dropped_total", "Drops.", "reason"]
+    ticks: int = 0
+
+
+@dataclass(frozen=True)
+class SenderStats:
+    is_up: Annotated[bool, "x_up", "Up."]
+    queue: QueueStats
+
+
+def test_annotated_fields_declare_metrics_also_in_nested_classes() -> None:
+    metrics = metrics_of(
+        SenderStats, Metric(MetricKind.GAUGE, "x_reasons", "It.", lambda s: len(s.queue.dropped))
+    )
+    assert render(collect(metrics, SenderStats(True, QueueStats({"full": 2})))).splitlines() == [
+        "# HELP x_up Up.",
+        "# TYPE x_up gauge",
+        "x_up 1.0",
+        "# HELP x_dropped_total Drops.",
+        "# TYPE x_dropped_total counter",
+        'x_dropped_total{reason="full"} 2.0',
+        "# HELP x_reasons It.",
+        "# TYPE x_reasons gauge",
+        "x_reasons 1.0",
+    ]

@@ -140,7 +140,7 @@ def test_every_counter_is_exported() -> None:
     series = {round(value) for value in values(everything(fill)).values()}
     in_ms = {number for number, name in fill.numbers.items() if name.endswith("_ms")}
     missing = {fill.numbers[n] for n in fill.numbers.keys() - series - in_ms}
-    assert not missing, "add them to cluster/node/metrics"
+    assert not missing, "see docs/development/extending.md"
 
 
 def test_both_formats_parse_and_agree() -> None:
