@@ -6,11 +6,11 @@ import ast
 import re
 import subprocess
 from collections.abc import Iterator
+from functools import cache
 from itertools import takewhile
 from pathlib import Path
 
 import click
-import pytest
 
 import cluster
 import dataplane
@@ -36,21 +36,23 @@ def texts(path: Path) -> Iterator[str]:
             yield value
 
 
-def advice() -> list[str]:
-    """Return the commands in all messages."""
-    modules = (path for root in ROOTS for path in root.rglob("*.py"))
-    return sorted({found for path in modules for t in texts(path) for found in QUOTED.findall(t)})
+@cache
+def source_strings() -> list[str]:
+    """Return the product's string literals. This takes seconds, so collection must not call it."""
+    return [text for root in ROOTS for path in root.rglob("*.py") for text in texts(path)]
 
 
-ADVICE = advice()
+def advice(program: str) -> list[str]:
+    """Return the commands of `program` in all messages."""
+    commands = {found for text in source_strings() for found in QUOTED.findall(text)}
+    return sorted(command for command in commands if command.startswith(program))
 
 
 def options(words: list[str]) -> list[str]:
     return [word for word in words if word.startswith("--")]
 
 
-@pytest.mark.parametrize("command", [each for each in ADVICE if each.startswith("hivewire")])
-def test_recommended_hivewire_command_exists(command: str) -> None:
+def assert_hivewire_command_exists(command: str) -> None:
     found: click.Command = main
     words = command.split()[1:]
     context = click.Context(main)
@@ -62,14 +64,20 @@ def test_recommended_hivewire_command_exists(command: str) -> None:
     assert known.issuperset(options(words)), command
 
 
+def test_recommended_hivewire_commands_exist() -> None:
+    for command in advice("hivewire"):
+        assert_hivewire_command_exists(command)
+
+
 @requires(DOCKER)
-@pytest.mark.parametrize("command", [each for each in ADVICE if each.startswith("docker")])
-def test_recommended_docker_command_exists(command: str) -> None:
-    verbs = list(takewhile(re.compile("[a-z]+").fullmatch, command.split()))
-    shown = subprocess.run([*verbs, "--help"], capture_output=True, text=True, check=False)
-    assert f"Usage:  {' '.join(verbs)}" in shown.stdout, command
-    assert all(option in shown.stdout for option in options(command.split())), command
+def test_recommended_docker_commands_exist() -> None:
+    for command in advice("docker"):
+        verbs = list(takewhile(re.compile("[a-z]+").fullmatch, command.split()))
+        shown = subprocess.run([*verbs, "--help"], capture_output=True, text=True, check=False)
+        assert f"Usage:  {' '.join(verbs)}" in shown.stdout, command
+        assert all(option in shown.stdout for option in options(command.split())), command
 
 
 def test_scan_finds_known_recommendations() -> None:
-    assert {"docker node demote", "hivewire swarm init --encrypt"} <= set(ADVICE)
+    assert "docker node demote" in advice("docker")
+    assert "hivewire swarm init --encrypt" in advice("hivewire")

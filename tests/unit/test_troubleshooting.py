@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import re
-from functools import cache
 from pathlib import Path
 
 import pytest
 
-from tests.unit.test_advice import ROOTS, texts
+from tests.unit.test_advice import source_strings
 
 GUIDE = Path(__file__).parents[2] / "docs/guides/troubleshooting.md"
 QUOTED = re.compile(r"^(?:###|\|) `([^`]+)`", re.MULTILINE)
@@ -16,12 +15,6 @@ QUOTED = re.compile(r"^(?:###|\|) `([^`]+)`", re.MULTILINE)
 PLACEHOLDER = re.compile(r"\b(?!(?:CA|CPU|IP|MTU|NAT|VXLAN)\b)[A-Z]{2,}\b")
 """A word in capitals that stands for a variable part of a message."""
 MESSAGES: list[str] = QUOTED.findall(GUIDE.read_text())
-
-
-@cache
-def source_strings() -> list[str]:
-    """Return the product's string literals, without docstrings."""
-    return [text for root in ROOTS for path in root.rglob("*.py") for text in texts(path)]
 
 
 def exists_in_source(message: str) -> bool:

@@ -51,7 +51,7 @@ def test_generated_commands_exist_in_cli(tmp_path: Path) -> None:
     assert "network create --ingress --subnet 10.0.0.0/24" in script
     commands = re.findall(r"(?:  |[`(]|\| |then )(hivewire [a-z][^`\n)]*)", guide + script)
     for command in commands:
-        test_advice.test_recommended_hivewire_command_exists(command.partition(" -- ")[0])
+        test_advice.assert_hivewire_command_exists(command.partition(" -- ")[0])
 
 
 def test_nothing_is_written_without_a_swarm(tmp_path: Path) -> None:

@@ -77,7 +77,7 @@ def test_every_alert_names_commands_that_exist() -> None:
         commands = test_advice.QUOTED.findall(rule.at("annotations").at("description").text())
         assert commands, rule.at("alert").text()
         for command in commands:
-            test_advice.test_recommended_hivewire_command_exists(command)
+            test_advice.assert_hivewire_command_exists(command)
 
 
 @pytest.mark.parametrize(
