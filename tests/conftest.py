@@ -25,6 +25,8 @@ settings.load_profile("hivewire")
 # directories from an unprivileged user's PATH.
 os.environ["PATH"] += f":{sys.prefix}/bin:/usr/sbin:/sbin"
 
+gc.set_threshold(10_000)  # as in the daemon; the default of 700 slows down imports and simulations
+
 
 def pytest_collection_finish() -> None:
     gc.freeze()  # modules and test items stay alive, so later collections need not scan them

@@ -7,12 +7,19 @@ from collections.abc import Generator
 from pathlib import Path
 
 import pytest
+from aiohttp import web_app
 
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.images.store import ImageStore
 from deploy.demo.registry.server import Registry, running_registry, write_registries_conf
 from tests.prerequisites import NAMESPACES, require
 from tests.throwaway_root import throwaway_root
+
+
+def pytest_runtest_teardown() -> None:
+    # aiohttp caches 1,024 handlers with their applications. Those of earlier tests would add up to
+    # millions of objects, and each full garbage collection would pause a test for seconds.
+    web_app._cached_build_middleware.cache_clear()  # pyright: ignore[reportPrivateUsage]
 
 
 @pytest.fixture(scope="module")
