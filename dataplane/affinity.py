@@ -13,6 +13,7 @@ linux/jhash.h; net/netfilter/nft_hash.c.
 from __future__ import annotations
 
 import struct
+from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import blake2b
 from ipaddress import IPv4Address, IPv6Address
@@ -25,6 +26,21 @@ _TABLES_MAX = 256
 _MASK = 0xFFFFFFFF
 _JHASH_INITVAL = 0xDEADBEEF
 _BLOCK = struct.Struct("<III")
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Balancing:
+    """The way in which a VIP, a published port or a proxy route selects a backend.
+
+    Plans and messages pass it on whole. During an update, the replicas of a service can announce
+    different values, of which the greatest applies.
+    """
+
+    is_sticky: bool = False
+    """Whether the client's address selects the backend, instead of round robin."""
+
+
+ROUND_ROBIN = Balancing()
 
 
 def score(key: int, backend: IPv4Address | IPv6Address) -> bytes:

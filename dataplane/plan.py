@@ -15,6 +15,7 @@ from ipaddress import IPv4Network, IPv6Network
 
 from dataplane.access import OPEN, Access
 from dataplane.addressing import GATEWAY_POOL, Address
+from dataplane.affinity import ROUND_ROBIN, Balancing
 from dataplane.dual_stack import SubnetPair
 from dataplane.guests import Guest
 from dataplane.policy import Policy, SourceCheck
@@ -146,8 +147,7 @@ class VirtualService:
     vip: Address
     backends: tuple[Address, ...]
     """Endpoint addresses in sorted order, excluding those that are draining or unhealthy."""
-    is_sticky: bool = False
-    """Whether each sandbox always uses the same backend, instead of all in round-robin order."""
+    balancing: Balancing = ROUND_ROBIN
 
     def to_ipv6(self, pair: SubnetPair) -> VirtualService:
         """Return the service's IPv6 counterpart on a dual-stack network."""
@@ -291,8 +291,7 @@ class PublishedPort:
     port: int
     backends: tuple[IngressBackend, ...]
     """Replicas in sorted order. If there are none, connections are refused."""
-    is_sticky: bool = False
-    """Whether the client's address selects the backend (see `affinity`), instead of round robin."""
+    balancing: Balancing = ROUND_ROBIN
     access: Access = OPEN
     """The node's addresses at which the port is served, and the clients that may connect."""
     is_dual_stack: bool = False

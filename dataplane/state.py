@@ -403,7 +403,7 @@ class _ServicesByNetworks:
         self._previous = previous.sandboxes
         self._known: dict[object, tuple[VirtualService, ...]] = {}
         self._sticky = {
-            key: [it for it in network.services if it.is_sticky and it.backends]
+            key: [it for it in network.services if it.balancing.is_sticky and it.backends]
             for key, network in networks.items()
         }
 
@@ -418,7 +418,9 @@ class _ServicesByNetworks:
         key = (networks, sandbox.has_ipv6, *chosen.values())
         if key not in self._known:
             services = tuple(
-                replace(it, backends=(chosen[it.vip],)) if it.is_sticky and it.backends else it
+                replace(it, backends=(chosen[it.vip],))
+                if it.balancing.is_sticky and it.backends
+                else it
                 for network in networks
                 for it in self._networks[network].services
             )

@@ -49,7 +49,7 @@ class Connector:
         if client.target.route.mode is ProtocolMode.ROUTED:
             self._hand_over(client)
             return
-        address = client.ends.client if client.target.route.is_sticky else ""
+        address = client.ends.client if client.target.route.balancing.is_sticky else ""
         candidates = client.target.candidates(monotonic(), address)
         if client.target.route.mode is ProtocolMode.FORWARD and self.transparency is not None:
             source = ip_address(client.sock.getpeername()[0])

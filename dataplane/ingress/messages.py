@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from ipaddress import IPv4Address, IPv4Network, ip_network
 from typing import Any
 
 from dataplane.access import Access
+from dataplane.affinity import Balancing
 from dataplane.ingress.routes import (
     ONE_PROCESS,
     Credential,
@@ -257,7 +258,7 @@ def _plain(route: ProxyRoute) -> dict[str, object]:
         "mode": route.mode,
         "credential": route.credential,
         "proxy_protocol": route.proxy_protocol,
-        "sticky": route.is_sticky,
+        "balancing": asdict(route.balancing),
         "access": [route.access.addresses, route.access.sources],
     }
 
@@ -289,6 +290,6 @@ def _route(plain: Any) -> ProxyRoute:  # noqa: ANN401  (JSON from `_plain`)
         ProtocolMode(plain["mode"]),
         plain["credential"],
         plain["proxy_protocol"],
-        is_sticky=plain.get("sticky", False),
+        balancing=Balancing(**plain["balancing"]),
         access=Access(*map(tuple, plain.get("access", ()))),
     )

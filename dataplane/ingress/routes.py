@@ -13,6 +13,7 @@ from ipaddress import IPv4Address, IPv4Network
 
 from dataplane.access import IPV4, IPV6, OPEN, Access, IpNetwork
 from dataplane.addressing import Address, is_ingress_address
+from dataplane.affinity import ROUND_ROBIN, Balancing
 
 _DIGEST_BYTES = 16
 UDP = 1 << 16
@@ -106,15 +107,14 @@ class ProxyRoute:
     - `:8080/udp` names the only route of a PLAIN port.
     """
     backends: tuple[ProxyBackend, ...]
-    """Backends in sorted order. New connections use them in turn, unless `is_sticky`."""
+    """Backends in sorted order."""
     mode: ProtocolMode
     credential: str = ""
     """Digest of the `Credential` to terminate TLS with. Empty if the route does not terminate TLS.
     """
     proxy_protocol: int = 0
     """Version of the PROXY protocol header to send to replicas, or 0 to send none."""
-    is_sticky: bool = False
-    """Whether the client's address selects the backend (see `dataplane.affinity`)."""
+    balancing: Balancing = ROUND_ROBIN
     access: Access = OPEN
     """The clients that may use the route, and the node's addresses at which they may."""
 

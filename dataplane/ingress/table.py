@@ -66,7 +66,7 @@ class Target:
             usable = tuple(replica for replica in usable if replica not in self._ejected) or usable
         if not usable:
             return ()
-        if self.route.is_sticky:
+        if self.route.balancing.is_sticky:
             bucket = bucket_of(ip_address(client))
             return tuple(sorted(usable, key=lambda it: score(bucket, it.address))[:TRIES_MAX])
         self._cursor = (self._cursor + 1) % len(usable)

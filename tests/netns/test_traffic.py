@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from dataplane.addressing import endpoint_mac
-from dataplane.affinity import bucket_of, bucket_table
+from dataplane.affinity import Balancing, bucket_of, bucket_table
 from dataplane.kernel import netns
 from dataplane.plan import Interface, Network, NodePlan, Protocol, VirtualService
 from tests.netns.lab import Lab, connection, count, lab, ping, tcp_request, udp_count
@@ -319,8 +319,8 @@ async def test_ingress_works_on_minimal_kernel(tmp_path: Path) -> None:
 def sticky_plan(world: World, node: int) -> NodePlan:
     plan = world.plan(node)
     (network,) = plan.networks
-    services = tuple(replace(it, is_sticky=True) for it in network.services)
-    ports = tuple(replace(it, is_sticky=True) for it in plan.ports)
+    services = tuple(replace(it, balancing=Balancing(is_sticky=True)) for it in network.services)
+    ports = tuple(replace(it, balancing=Balancing(is_sticky=True)) for it in plan.ports)
     return replace(plan, networks=(replace(network, services=services),), ports=ports)
 
 

@@ -29,6 +29,7 @@ from cluster.allocation.records import (
 from cluster.allocation.tokens import Verifier
 from cluster.model.balance import Balance
 from cluster.model.ids import NodeId
+from dataplane.affinity import Balancing
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,11 +76,6 @@ class Endpoint:
     def is_backend(self) -> bool:
         """Whether load balancers send new connections to this endpoint."""
         return self.record.phase is Phase.SERVING and not (self.is_avoided or self.is_passed_over)
-
-    @property
-    def is_sticky(self) -> bool:
-        """Whether its service sends all connections from one address to the same replica."""
-        return self.record.balance is Balance.CLIENT_IP
 
 
 @dataclass(frozen=True, slots=True)
@@ -446,3 +442,8 @@ class RecordReader:
         for raw in gossip_view.records.get(scope, ()):
             if raw.owner != self._own and raw.owner in gossip_view.live:
                 yield raw
+
+
+def balancing_of(record: EndpointRecord) -> Balancing:
+    """Return the data plane's form of the traffic settings that a replica announces."""
+    return Balancing(is_sticky=record.balance is Balance.CLIENT_IP)

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network
 
-from cluster.agent.endpoints.gossip_view import Endpoint
+from cluster.agent.endpoints.gossip_view import Endpoint, balancing_of
 from cluster.agent.plan.traffic import TrafficStatus
 from cluster.allocation.records import PUBLISHED_BY_HOSTNAME
 from cluster.model.assignment import ClusterInfo, FileContent, HttpsInfo, NodeInfo, PathInfo
@@ -16,6 +16,7 @@ from cluster.model.ids import FileId, NodeId, ServiceId
 from cluster.model.node import NodeState
 from dataplane.access import IPV4, IPV6, Access, IpNetwork, networks, of_family
 from dataplane.addressing import ingress_address
+from dataplane.affinity import ROUND_ROBIN, Balancing
 from dataplane.haproxy.sites import Affinity, Hsts, PathRule, RateLimit, Site, Upstream
 from dataplane.ingress.routes import (
     UDP,
@@ -176,7 +177,7 @@ def _plain_port(port: PublishedPort, version: int) -> ProxyPort:
     number = port.port + UDP * (port.protocol is Protocol.UDP) + V6 * (version == IPV6)
     name, access = f":{port.port}/{port.protocol}", port.access
     route = ProxyRoute(
-        name, _backends(port), ProtocolMode.PLAIN, is_sticky=port.is_sticky, access=access
+        name, _backends(port), ProtocolMode.PLAIN, balancing=port.balancing, access=access
     )
     # Binding one address leaves the port closed, and free for other programs, on all others.
     match of_family(access.addresses, version):
@@ -248,7 +249,7 @@ def _route(
         return forward
     mode, credential = ProtocolMode(https.backend_protocol), credential_of(https)
     return ProxyRoute(
-        "", replicas.backends, mode, credential, https.proxy_protocol, replicas.is_sticky
+        "", replicas.backends, mode, credential, https.proxy_protocol, replicas.balancing
     )
 
 
@@ -296,23 +297,21 @@ class Replicas:
     """The tasks of one service that accept new connections from the HTTPS proxy."""
 
     backends: tuple[ProxyBackend, ...] = ()
-    is_sticky: bool = False
-    """Whether the client's address selects the backend."""
+    balancing: Balancing = ROUND_ROBIN
 
 
 def replicas_by_service(endpoints: Iterable[Endpoint]) -> dict[ServiceId, Replicas]:
     """Return the replicas of each service that has any, given the ingress scope's endpoints."""
     backends = defaultdict[ServiceId, set[ProxyBackend]](set)
-    sticky = set[ServiceId]()
+    balancing = defaultdict[ServiceId, Balancing](Balancing)
     for endpoint in (it for it in endpoints if it.is_backend):
         record = endpoint.record
-        if endpoint.is_sticky:
-            sticky.add(record.service)
+        balancing[record.service] = max(balancing[record.service], balancing_of(record))
         if isinstance(address := record.gateway_address, IPv4Address):
             for port in record.ports:
                 if port.published == PUBLISHED_BY_HOSTNAME:
                     backends[record.service].add(ProxyBackend(address, port.target))
-    return {key: Replicas(tuple(sorted(found)), key in sticky) for key, found in backends.items()}
+    return {key: Replicas(tuple(sorted(found)), balancing[key]) for key, found in backends.items()}
 
 
 def plan_sites(
@@ -348,7 +347,7 @@ def plan_sites(
 
 def _upstream(path: PathInfo, replicas: Replicas) -> Upstream:
     options, limit = path.options, path.options.rate_limit
-    affinity = Affinity.SOURCE if replicas.is_sticky else Affinity.NONE
+    affinity = Affinity.SOURCE if replicas.balancing.is_sticky else Affinity.NONE
     return Upstream(
         path.service,
         replicas.backends,

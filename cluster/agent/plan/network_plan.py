@@ -8,17 +8,17 @@ from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network, IPv6Network
 
 from cluster.agent.endpoints.conflicts import ResolvedEndpoints
-from cluster.agent.endpoints.gossip_view import Endpoint
+from cluster.agent.endpoints.gossip_view import Endpoint, balancing_of
 from cluster.allocation.records import (
     EndpointRecord,
     Phase,
 )
 from cluster.model import network as model
-from cluster.model.balance import Balance
 from cluster.model.ids import NodeId
 from cluster.model.service import EndpointMode
 from cluster.model.task import short_id
 from dataplane.addressing import Address, endpoint_mac
+from dataplane.affinity import Balancing
 from dataplane.plan import (
     Name,
     Network,
@@ -101,14 +101,14 @@ def _services(
     vips |= {it.vip for it in resolved.reserved if it.vip is not None}
     vips = {vip for vip in vips if _is_assignable(vip, subnets)}
     backends: dict[Address, list[Address]] = {vip: [] for vip in sorted(vips)}
+    balancing = defaultdict[Address | None, Balancing](Balancing)
     for address, record in serving.items():
+        balancing[record.vip] = max(balancing[record.vip], balancing_of(record))
         vip = resolved.vip_of(record)
         if vip is not None and vip in backends:
             backends[vip].append(address)
-    sticky = {it.vip for it in serving.values() if it.balance is Balance.CLIENT_IP}
     return tuple(
-        VirtualService(vip, tuple(found), is_sticky=vip in sticky)
-        for vip, found in backends.items()
+        VirtualService(vip, tuple(found), balancing[vip]) for vip, found in backends.items()
     )
 
 

@@ -519,7 +519,8 @@ class PlanLoop:
             ipv4_only=sum(bool(it.ipv4_only) for it in self._listeners.ports.values()),
             live_nodes=len(self._watcher.reading.live),
             restricted=sum(it.policy is not None for it in plan.sandboxes),
-            sticky=sum(it.is_sticky for it in plan.ports) + sum(it.is_sticky for it in vips),
+            sticky=sum(it.balancing.is_sticky for it in plan.ports)
+            + sum(it.balancing.is_sticky for it in vips),
             start_timeouts=self._start_waits.timeouts,
             restricted_ports=sum(it.access.is_restricted for it in (self.plan or NodePlan()).ports),
         )

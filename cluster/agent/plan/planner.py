@@ -25,7 +25,7 @@ from cluster.agent.endpoints.dual_stack import (
     pool6,
     with_ipv6_dnat,
 )
-from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
+from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint, balancing_of
 from cluster.agent.endpoints.local_records import endpoint_records
 from cluster.agent.endpoints.start_gate import starting_tasks
 from cluster.agent.plan import access_plan
@@ -49,6 +49,7 @@ from cluster.model.service import PublishMode
 from cluster.model.task import Attachment, Task, can_use_ipv6, is_standalone
 from cluster.state.containers import is_container
 from dataplane.addressing import Address, endpoint_mac, gateway_subnet, wireguard_address
+from dataplane.affinity import ROUND_ROBIN, Balancing
 from dataplane.listener import Listener
 from dataplane.plan import (
     EncryptedPeer,
@@ -441,7 +442,7 @@ class _Offer(NamedTuple):
     node_index: int
     gateway_address: Address
     is_serving: bool
-    is_sticky: bool = False
+    balancing: Balancing = ROUND_ROBIN
 
 
 def _ports(node: _Node, pool: IPv4Network, cache: PlanCache) -> tuple[PublishedPort, ...]:
@@ -471,19 +472,19 @@ def _with_backends(
     own: Iterable[RecordPort], offers: Iterable[_Offer]
 ) -> tuple[PublishedPort, ...]:
     found = {(port.protocol, port.published): set[IngressBackend]() for port in own}
-    sticky = set[tuple[Protocol, int]]()
-    for port, index, address, is_serving, is_sticky in offers:
-        backends = found.setdefault((port.protocol, port.published), set())
+    balancing = defaultdict[tuple[Protocol, int], Balancing](Balancing)
+    for port, index, address, is_serving, announced_balancing in offers:
+        key = (port.protocol, port.published)
+        backends = found.setdefault(key, set())
         if is_serving:
             backends.add(IngressBackend(index, address, port.target))
-            if is_sticky:
-                sticky.add((port.protocol, port.published))
+            balancing[key] = max(balancing[key], announced_balancing)
     return tuple(
         PublishedPort(
             protocol,
             number,
             tuple(sorted(backends, key=_backend_order)),
-            is_sticky=(protocol, number) in sticky,
+            balancing[protocol, number],
         )
         for (protocol, number), backends in sorted(found.items())
     )
@@ -507,7 +508,7 @@ def _ingress_offers(
             continue  # a node may publish only addresses in its own subnet
         offers += (
             _Offer(
-                port, owner.index, record.gateway_address, endpoint.is_backend, endpoint.is_sticky
+                port, owner.index, record.gateway_address, endpoint.is_backend, balancing_of(record)
             )
             for port in record.ports
             if port.published != PUBLISHED_BY_HOSTNAME and ingress.resolved.has_port(record, port)

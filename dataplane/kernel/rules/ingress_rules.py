@@ -178,7 +178,7 @@ def _targets(rules: IngressRules, kernel: KernelFeatures, family: Family) -> tup
             may_be_datagrams=port.protocol is Protocol.UDP,
             hashed=f"{family.ip} saddr",
             buckets=bucket_table(tuple(b.address for b in port.backends))
-            if port.is_sticky and kernel.has_hash and len(port.backends) > 1
+            if port.balancing.is_sticky and kernel.has_hash and len(port.backends) > 1
             else (),
             guard=access_rules.guard(port.access, family),
         )

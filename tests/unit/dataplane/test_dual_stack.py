@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dataplane.addressing import Address
+from dataplane.affinity import Balancing
 from dataplane.diff import operations
 from dataplane.dns.codec import decode_query_untrusted, encode_response, reverse_address
 from dataplane.dns.names import names_of
@@ -118,7 +119,10 @@ def test_policy_and_source_filter_cover_both_families() -> None:
 
 
 def test_sticky_vip_has_the_same_backend_in_both_families() -> None:
-    services = tuple(replace(it, is_sticky=True) for it in WORLD.plan(1).networks[0].services)
+    services = tuple(
+        replace(it, balancing=Balancing(is_sticky=True))
+        for it in WORLD.plan(1).networks[0].services
+    )
     found = desired_state(plan_with({"services": services}, {})).sandboxes["a"].services
     assert found is not None
     ipv4, ipv6 = found

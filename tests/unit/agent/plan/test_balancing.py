@@ -78,7 +78,7 @@ def test_method_applies_to_every_path(balance: Balance, phase: Phase, backends: 
         *result.plan.ports,
         *routes(result),
     ]
-    found = [(len(it.backends), it.is_sticky) for it in balancers]
+    found = [(len(it.backends), it.balancing.is_sticky) for it in balancers]
     assert found == [(backends, balance is Balance.CLIENT_IP)] * 4
     names = {name.name: name.addresses for name in network.names}
     assert len(names["tasks.web"]) == 2 + (phase is Phase.SERVING)

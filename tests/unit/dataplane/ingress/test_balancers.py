@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.affinity import bucket_of, bucket_table
+from dataplane.affinity import Balancing, bucket_of, bucket_table
 from dataplane.ingress.proxy_protocol import (
     LOCAL_HEADER,
     AddressPair,
@@ -182,7 +182,11 @@ async def test_sticky_route_keeps_each_client_on_one_replica(tmp_path: Path) -> 
         site = await stack.enter_async_context(running_site(tmp_path))
         backends = [await stack.enter_async_context(replica(greet, host=str(it))) for it in hosts]
         route = ProxyRoute(
-            "app.test", tuple(backends), ProtocolMode.BYTES, APP.digest, is_sticky=True
+            "app.test",
+            tuple(backends),
+            ProtocolMode.BYTES,
+            APP.digest,
+            balancing=Balancing(is_sticky=True),
         )
         site.apply(route, credentials=(APP,))
         for client in [IPv4Address(f"127.0.1.{number}") for number in range(1, 6)] * 2:

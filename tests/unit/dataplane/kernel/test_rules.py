@@ -14,6 +14,7 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dataplane.affinity import Balancing
 from dataplane.kernel.rules import ingress_rules, nft, vip_rules
 from dataplane.kernel.rules.family import IPV4
 from dataplane.kernel.rules.ingress_rules import MINIMAL_FEATURES, KernelFeatures
@@ -72,7 +73,8 @@ def test_node_tables_omit_optional_features_on_minimal_kernel() -> None:
 def test_sticky_port_uses_round_robin_on_a_kernel_without_hashes() -> None:
     plain = rules(WORLD, MINIMAL_FEATURES)
     sticky = replace(
-        plain.rules, ports=tuple(replace(p, is_sticky=True) for p in plain.rules.ports)
+        plain.rules,
+        ports=tuple(replace(p, balancing=Balancing(is_sticky=True)) for p in plain.rules.ports),
     )
     assert "jhash" in ingress_rules.full(ingress_rules.render(sticky, ALL_FEATURES), 0)
     assert "jhash" not in ingress_rules.full(ingress_rules.render(sticky, MINIMAL_FEATURES), 0)
