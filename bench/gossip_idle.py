@@ -3,7 +3,7 @@
 - Idle traffic: all nodes are attached to one network and nothing changes. Anti-entropy is included,
   and byte counts include the IP and UDP headers.
 - Hops: the longest path that one update takes to any node, in five runs.
-- Repair: one of 25 nodes is partitioned for the second in which an update and an attachment are
+- Repair: one of 25 nodes is partitioned for the second in which an update and a subscription are
   disseminated, and must catch up afterwards.
 
 See `bench.gossip_share` for CPU and memory usage.

@@ -70,7 +70,7 @@ class Stamp(NamedTuple):
 
     incarnation: int
     """Random number that identifies one run of the publishing node's daemon."""
-    attachment: int
+    subscription: int
     """Number that increases each time the publishing node joins the scope (usually a network).
 
     It is 0 for the built-in scope `NODES`, which nodes never join or leave.

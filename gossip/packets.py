@@ -169,15 +169,15 @@ def _record(
     return wire.Record(key, number, _count(hlc), content, _blob(signature, _SIGNATURE_BYTES_MAX))
 
 
-def _stamp(incarnation: object, attachment: object) -> wire.Stamp:
-    return wire.Stamp(_count(incarnation), _count(attachment))
+def _stamp(incarnation: object, subscription: object) -> wire.Stamp:
+    return wire.Stamp(_count(incarnation), _count(subscription))
 
 
 def _update(
-    scope: object, owner: object, incarnation: object, attachment: object, *record: object
+    scope: object, owner: object, incarnation: object, subscription: object, *record: object
 ) -> wire.Update:
     return wire.Update(
-        _scope(scope), _name(owner), _stamp(incarnation, attachment), _record(*record)
+        _scope(scope), _name(owner), _stamp(incarnation, subscription), _record(*record)
     )
 
 
@@ -190,17 +190,19 @@ def _digest(
 
 
 def _digest_entry(
-    owner: object, incarnation: object, attachment: object, *fields: object
+    owner: object, incarnation: object, subscription: object, *fields: object
 ) -> wire.DigestEntry:
     maximum, gc, proof_mark = map(_count, fields)
-    return wire.DigestEntry(_name(owner), _stamp(incarnation, attachment), maximum, gc, proof_mark)
+    return wire.DigestEntry(
+        _name(owner), _stamp(incarnation, subscription), maximum, gc, proof_mark
+    )
 
 
 def _delta(  # noqa: PLR0917 - one parameter for each field on the wire
     scope: object,
     owner: object,
     incarnation: object,
-    attachment: object,
+    subscription: object,
     start: object,
     end: object,
     gc: object,
@@ -218,7 +220,7 @@ def _delta(  # noqa: PLR0917 - one parameter for each field on the wire
             f"invalid gossip record batch: a record's version is outside the declared range "
             f"{first + 1} to {last}"
         )
-    where = (_scope(scope), _name(owner), _stamp(incarnation, attachment))
+    where = (_scope(scope), _name(owner), _stamp(incarnation, subscription))
     proof = None if head is None else _head(*_array(head))
     return wire.Delta(*where, first, last, _count(gc), decoded, proof)
 

@@ -75,7 +75,7 @@ def logs(scopes: Scopes) -> list[LogView]:
             scope=scope,
             owner=owner,
             incarnation=log.stamp.incarnation,
-            attachment=log.stamp.attachment,
+            subscription=log.stamp.subscription,
             version=log.maximum,
             gc=log.gc,
             records=sum(record.value is not None for record in log.records.values()),

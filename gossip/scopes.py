@@ -1,9 +1,9 @@
 """Tracks which nodes are attached to each scope, and which records are visible (pure).
 
 A scope is a named group of records, usually one network. A node attaches to (joins) a scope by
-publishing a record with the scope's name as its key in the built-in scope `NODES`. Attachments are
-therefore replicated like any other record. A record is visible if it is returned to the rest of the
-daemon, and its owner is the node that published it.
+publishing a record with the scope's name as its key in the built-in scope `NODES`. Subscriptions
+are therefore replicated like any other record. A record is visible if it is returned to the rest of
+the daemon, and its owner is the node that published it.
 
 Invariants:
     A record is visible if and only if its owner is live and attached, and has not restarted or
@@ -42,7 +42,7 @@ class Scopes:
     def __init__(
         self, core: Core, sign: Callable[[Update], Update], on_left: Callable[[str], None]
     ) -> None:
-        """Start with no attachments and no records.
+        """Start with no subscriptions and no records.
 
         Args:
             core: Shared protocol state.
@@ -56,7 +56,7 @@ class Scopes:
         self.dirty: set[str] = set()
         """IDs of the owners whose digest hashes are outdated. Cleared by `Digests`."""
         self._core, self._members, self._sign, self._on_left = core, core.members, sign, on_left
-        self._attachments: dict[str, int] = {}
+        self._subscriptions: dict[str, int] = {}
         self._tombstones: dict[tuple[str, str], float] = {}
         self._peers: dict[str, list[str]] = {}
         self._peers_at = (-1, -1)
@@ -66,11 +66,11 @@ class Scopes:
     @property
     def scopes(self) -> list[str]:
         """The names of the scopes (groups of records, usually networks) this node has joined."""
-        return list(self._attachments)
+        return list(self._subscriptions)
 
     def is_attached(self, scope: str) -> bool:
         """Return whether this node has joined `scope`. Always true for the built-in `NODES`."""
-        return scope == NODES or scope in self._attachments
+        return scope == NODES or scope in self._subscriptions
 
     def attach(self, scope: str, *, hlc: int) -> Update | None:
         """Attach this node to a scope.
@@ -85,20 +85,20 @@ class Scopes:
         Raises:
             InvalidError: If the name is invalid, or this node is attached to too many scopes.
         """
-        if scope in self._attachments:
+        if scope in self._subscriptions:
             return None
         if not 0 < len(scope.encode()) <= SCOPE_CHARS_MAX or scope in {NODES, LEFT_KEY}:
             raise InvalidError(
                 f"invalid gossip scope name {scope!r}: expected 1 to {SCOPE_CHARS_MAX} bytes and "
                 "not a reserved name"
             )
-        if len(self._attachments) >= SCOPES_PER_OWNER_MAX:
+        if len(self._subscriptions) >= SCOPES_PER_OWNER_MAX:
             raise InvalidError(
                 f"failed to join gossip scope {scope!r}: a node can join at most "
                 f"{SCOPES_PER_OWNER_MAX} scopes (one per network)"
             )
         update = self._write(NODES, self._nodes_stamp, scope, b"", hlc)
-        self._attachments[scope] = update.record.version
+        self._subscriptions[scope] = update.record.version
         self._tombstones.pop((NODES, scope), None)
         self._touch(scope)
         return update
@@ -114,7 +114,7 @@ class Scopes:
         Returns:
             The update to broadcast, or None if this node was not attached.
         """
-        if self._attachments.pop(scope, None) is None:
+        if self._subscriptions.pop(scope, None) is None:
             return None
         self.table.drop_scope(scope)
         self._tombstones = {k: at for k, at in self._tombstones.items() if k[0] != scope}
@@ -137,7 +137,7 @@ class Scopes:
         Raises:
             InvalidError: If this node is not attached to the scope, or a size limit is exceeded.
         """
-        if scope not in self._attachments:
+        if scope not in self._subscriptions:
             raise InvalidError(
                 f"failed to publish record: this node has not joined gossip scope {scope!r}"
             )
@@ -193,13 +193,13 @@ class Scopes:
             scopes.add(scope)
         return scopes
 
-    def attachment(self, owner: str, scope: str) -> int | None:
+    def subscription(self, owner: str, scope: str) -> int | None:
         """Return the version of the record in which node `owner` announced joining `scope`.
 
         Returns None if that node is not in the scope.
         """
         if owner == self.node_id:
-            return 0 if scope == NODES else self._attachments.get(scope)
+            return 0 if scope == NODES else self._subscriptions.get(scope)
         member = self._members.get(owner)
         if member is None:
             return None
@@ -224,13 +224,13 @@ class Scopes:
         found = self._peers.get(scope)
         if found is None:
             live = self._members.live()
-            found = [n for n in live if self.attachment(n, scope) is not None]
+            found = [n for n in live if self.subscription(n, scope) is not None]
             self._peers[scope] = found
         return found
 
     def shared_with(self, node_id: str) -> set[str]:
         """Return the scopes that both this node and the given member are attached to."""
-        shared = {s for s in self._attachments if self.attachment(node_id, s) is not None}
+        shared = {s for s in self._subscriptions if self.subscription(node_id, s) is not None}
         return shared | {NODES}
 
     def is_current(self, scope: str, owner: str) -> bool:
@@ -246,11 +246,11 @@ class Scopes:
             member = self._members.get(owner)
             if member is None or not member.is_live or member.incarnation != log.stamp.incarnation:
                 return False
-        return log.stamp.attachment == self.attachment(owner, scope)
+        return log.stamp.subscription == self.subscription(owner, scope)
 
     def records(self, scope: str) -> tuple[RecordView, ...]:
         """Return the records that live nodes have published in `scope`, sorted by node and key."""
-        if scope not in self._attachments:
+        if scope not in self._subscriptions:
             return ()
         found = self._views.get(scope)
         if found is None:
@@ -270,7 +270,7 @@ class Scopes:
         log = self.table.get(scope, owner)
         record = None if log is None else log.records.get(key)
         is_there = record is not None and record.value is not None
-        return is_there and scope in self._attachments and self.is_current(scope, owner)
+        return is_there and scope in self._subscriptions and self.is_current(scope, owner)
 
     def classify_update(self, update: Update) -> MergeResult:
         """Return the result that merging a received record would have, without merging it.
@@ -366,7 +366,7 @@ class Scopes:
         if LEFT_KEY in nodes.records:
             self._on_left(owner)
             return
-        for mine in self._attachments:
+        for mine in self._subscriptions:
             log = self.table.get(mine, owner)
             record = nodes.records.get(mine)
             if log is not None and record is not None:
@@ -386,7 +386,7 @@ class Scopes:
         return Stamp(self._core.incarnation, 0)
 
     def _stamp(self, scope: str) -> Stamp:
-        return Stamp(self._core.incarnation, self._attachments[scope])
+        return Stamp(self._core.incarnation, self._subscriptions[scope])
 
     def _own(self, scope: str, key: str) -> Record | None:
         log = self.table.get(scope, self.node_id)

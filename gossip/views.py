@@ -61,7 +61,7 @@ class LogView:
     scope: str
     owner: str
     incarnation: int
-    attachment: int
+    subscription: int
     """Number that increases each time the publishing node joins the scope (usually a network).
 
     Together with `incarnation`, it identifies the generation of that node's records.

@@ -243,7 +243,7 @@ def hops(nodes: int, *, seed: int) -> int:
 
 
 def repair_s(nodes: int, *, seed: int, config: GossipConfig | None = None) -> float:
-    """Return the virtual seconds that a node needs to recover a missed update and attachment.
+    """Return the virtual seconds that a node needs to recover a missed update and subscription.
 
     The node is partitioned for one second, during which both are disseminated.
 

@@ -98,7 +98,7 @@ class TaskManagerStats:
     ]
     plan: PlanStats
     guests: Mapping[str, int] = field(default_factory=dict[str, int])
-    """The number of attachments, by `guest_state`."""
+    """The number of guests, by `guest_state`."""
     restarting: Annotated[
         int,
         "hivewire_worker_containers_restarting",
@@ -343,12 +343,12 @@ class TaskManager:
         return await runner.execute(spec)
 
     def tunnel_key(self, task_id: str) -> bytes:
-        """Return a WireGuard attachment's private key, or empty bytes until a manager sends it."""
+        """Return a WireGuard guest's private key, or empty bytes until a manager sends it."""
         content = self._contents.get(FileId(task_id))
         return b"" if content is None else content.data
 
     async def guest_status(self, task: Task) -> GuestStatus | None:
-        """Return the state of a guest, or None until the attachment's settings are in effect."""
+        """Return the state of a guest, or None until its settings are in effect."""
         return await self._plans.guest_status(task)
 
     def assignment(self) -> Assignment:

@@ -119,7 +119,7 @@ class EndpointRecord:
     gateway_address: Address | None = None
     ports: tuple[RecordPort, ...] = ()
     is_guest: bool = False
-    """Whether the task is an attachment, whose name no other attachment has."""
+    """Whether the task is a guest, whose name no other guest has."""
     balance: Balance = Balance.ROUND_ROBIN
     access: Access = OPEN
     """The restrictions of all `ports`. Ports with other restrictions are in other records."""

@@ -47,10 +47,10 @@ from cluster.api.diagnose import routes as diagnose
 from cluster.api.engine import (
     archives,
     attach,
-    attachments,
     disk_usage,
     events,
     execs,
+    guests,
     image_transfers,
     images,
     port_forward,
@@ -124,7 +124,7 @@ _MODULES = (
     access_logs, events, metrics, gossip_tables, doctor, diagnose, volumes, registries, images,
     volume_bindings, volume_moves, volume_transfers, pulls, image_transfers, blobs, disk_usage,
     secrets_configs, containers, stats, execs, attach, container_create, container_changes,
-    attachments, container_networks, backups, users, addresses, archives, port_forward, challenges,
+    guests, container_networks, backups, users, addresses, archives, port_forward, challenges,
     tls_keys, shutdown, unsupported, node_proxy,
 )  # fmt: skip
 """The modules that declare the routes of the complete API, in the order of matching."""

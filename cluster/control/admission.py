@@ -103,7 +103,7 @@ def check_task_ports(ports: Iterable[PortSpec], snapshot: Snapshot, service_id: 
     Args:
         ports: The requested ports.
         snapshot: The cluster state.
-        service_id: The service or attachment that requests them.
+        service_id: The service or guest that requests them.
 
     Raises:
         FailedPreconditionError: If a task has one of the ports.

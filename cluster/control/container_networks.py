@@ -79,7 +79,7 @@ def _name(snapshot: Snapshot, network: NetworkId) -> str:
 def _check_container(snapshot: Snapshot, task: Task) -> None:
     require_upgraded(snapshot, [NETWORK_CONNECT])
     if task.guest is not None:
-        raise InvalidArgumentError(f"{task.service_name} is an attachment, which has one network")
+        raise InvalidArgumentError(f"{task.service_name} is a guest, which has one network")
     if task.spec.options.network is NodeNetwork.HOST:
         raise InvalidArgumentError(
             "container sharing network namespace with another container or host cannot be "

@@ -1,7 +1,7 @@
 """Handles a node's requests to attach a guest to a network (pure).
 
-An attachment is a standalone task without a process. It lasts until it is detached, however long
-its node is down. Repeating the request updates the attachment, which keeps its address.
+A guest is stored as a standalone task without a process. It lasts until it is detached, however
+long its node is down. Repeating the request updates the guest, which keeps its address.
 
 Invariant: a compromised worker can send these requests too. It can attach only on itself and only
 to attachable networks, and can take neither a name nor a port that something else has. It claims a
@@ -51,16 +51,16 @@ from cluster.state.tasks import NO_TASKS
 from dataplane.access import IPV4
 
 NAMES_LENGTH_MAX = 400
-"""Maximum total length of an attachment's name and aliases, which must fit one gossip record."""
+"""Maximum total length of a guest's name and aliases, which must fit one gossip record."""
 LABELS_LENGTH_MAX = 8192
 
 
 @dataclass(frozen=True, slots=True)
 class AttachGuest:
-    """A node's request to create an attachment, or to update its attachment with this name."""
+    """A node's request to create a guest, or to update its guest with this name."""
 
     id: TaskId
-    """The ID for the attachment, if it is new."""
+    """The ID for the guest, if it is new."""
     name: str
     network: str
     """The network's name or ID."""
@@ -68,7 +68,7 @@ class AttachGuest:
     aliases: tuple[str, ...] = ()
     labels: dict[str, str] = field(default_factory=dict[str, str])
     is_removed_at_end: bool = False
-    """Whether the attachment is deleted when its guest disappears."""
+    """Whether the guest is deleted when its device disappears."""
 
 
 StandaloneRequest = ContainerRequest | AttachGuest
@@ -77,7 +77,7 @@ StandaloneRequest = ContainerRequest | AttachGuest
 def decide(
     snapshot: Snapshot, node: NodeId, request: StandaloneRequest, now: float
 ) -> list[Change]:
-    """Validate a node's request for an attachment or a container, and return the changes to commit.
+    """Validate a node's request for a guest or a container, and return the changes to commit.
 
     Args:
         snapshot: The cluster state.
@@ -87,7 +87,7 @@ def decide(
 
     Raises:
         ClusterError: If the request is rejected. `state.guests` rejects conflicts between
-            attachments when the change is applied.
+            guests when the change is applied.
     """
     if not isinstance(request, AttachGuest):
         return decide_container(snapshot, node, request, now)
@@ -138,7 +138,7 @@ def check_request(request: AttachGuest) -> None:
             f"invalid labels: expected at most {LABELS_LENGTH_MAX} characters in all"
         )
     reject_service_labels(
-        "attachment", {k: v for k, v in request.labels.items() if not split_port_label(k)}
+        "guest", {k: v for k, v in request.labels.items() if not split_port_label(k)}
     )
     with_access(request.guest.ports, request.labels)
 
@@ -164,11 +164,11 @@ def _check_once(others: Iterable[Task], request: AttachGuest, network: NetworkId
 
 
 def _unchanged(old: Task, request: AttachGuest, network: NetworkId) -> Task:
-    """Return the existing attachment, provided that the request keeps its network and kind."""
+    """Return the existing guest, provided that the request keeps its network and kind."""
     kind = None if old.guest is None else old.guest.kind
     if (old.spec.networks[0].target, kind) != (network, request.guest.kind):
         raise ConflictError(
-            f"attachment {old.service_name} already exists with another network or kind of guest: "
+            f"guest {old.service_name} already exists with another network or kind: "
             "detach it first, or choose another name"
         )
     return old
@@ -202,7 +202,7 @@ def _check_ports(
 ) -> None:
     if ports and network.spec.internal:
         raise InvalidArgumentError(
-            f"network {network.spec.name} is internal, so its attachments cannot publish ports "
+            f"network {network.spec.name} is internal, so its guests cannot publish ports "
             "or use WireGuard"
         )
     if any(port.mode is PublishMode.INGRESS for port in ports):
@@ -242,5 +242,5 @@ def _check_ingress(snapshot: Snapshot, node: NodeId | None) -> None:
         )
     if not any(network.spec.ingress for network in snapshot.networks.values()):
         raise FailedPreconditionError(
-            "attachment needs ingress network, but no ingress network is present"
+            "guest needs ingress network, but no ingress network is present"
         )

@@ -7,8 +7,8 @@ tasks.
 
 A task whose node has been down for a day is marked ORPHANED, which frees its addresses. The
 exception is a task that must never run twice at once, such as a database with a local volume. It
-ends only when its node reports that it has stopped, or when the node is removed. An
-attachment is not orphaned either, because nothing would re-create it. Neither is a container with a
+ends only when its node reports that it has stopped, or when the node is removed. A
+guest is not orphaned either, because nothing would re-create it. Neither is a container with a
 restart policy, which its node starts again when it returns.
 
 Source: SwarmKit manager/orchestrator/taskreaper and manager/dispatcher (orphans).
@@ -130,7 +130,7 @@ def _deletable(snapshot: Snapshot, service_id: ServiceId) -> Iterable[Task]:
 
 
 def _is_auto_removed(task: Task) -> bool:
-    """Return whether a task is an attachment, or a container that was rejected or has `--rm`."""
+    """Return whether a task is a guest, or a container that was rejected or has `--rm`."""
     return is_standalone(task) and (
         task.is_removed_at_end or task.guest is not None or task.status.state is TaskState.REJECTED
     )

@@ -203,7 +203,7 @@ def _update(snapshot: Snapshot, task: Task, request: UpdateContainer) -> ChangeC
 def _check_changeable(snapshot: Snapshot, task: Task) -> None:
     require_upgraded(snapshot, [CONTAINER_OPTIONS])
     if task.guest is not None:
-        raise InvalidArgumentError(f"{task.service_name} is an attachment, not a container")
+        raise InvalidArgumentError(f"{task.service_name} is a guest, not a container")
     if is_ended(task.desired_state):
         raise ConflictError(f"container {task.service_name} is being removed")
 

@@ -380,7 +380,7 @@ def _files(tasks: Iterable[Task], view: SnapshotView, node: NodeId) -> dict[File
 
 
 def _tunnel_keys(tasks: Iterable[Task], view: SnapshotView) -> dict[FileId, FileContent]:
-    """Return the private key of each WireGuard attachment, as a secret with the attachment's ID."""
+    """Return the private key of each WireGuard guest, as a secret with the guest's ID."""
     keys = ((task, guest_key.private_key(view.snapshot.cluster, task)) for task in tasks)
     return {FileId(task.id): FileContent(key) for task, key in keys if key}
 

@@ -5,7 +5,7 @@ exists, so that nothing can gain access by taking the name of a service:
 
 1. The service of that name in the same stack, such as `shop_api` for `api`.
 2. The service with exactly that name.
-3. The attachment with that name.
+3. The guest with that name.
 
 Standalone containers never match, because their names are not unique in the cluster. Neither do
 aliases and hostnames.
@@ -35,18 +35,18 @@ class AccessPolicy:
 
     services: tuple[str, ...] = ()
     """Full service names, including the service's own."""
-    attachments: tuple[str, ...] = ()
+    guests: tuple[str, ...] = ()
 
     def admits(self, name: str, *, is_standalone: bool, is_guest: bool) -> bool:
         """Return whether a task may connect.
 
         Args:
-            name: The name of the task's service, container or attachment.
+            name: The name of the task's service, container or guest.
             is_standalone: Whether the task belongs to no service.
-            is_guest: Whether the task is an attachment.
+            is_guest: Whether the task is a guest.
         """
         if is_standalone:
-            return is_guest and name.lower() in self.attachments
+            return is_guest and name.lower() in self.guests
         return name.lower() in self.services
 
 
@@ -63,7 +63,7 @@ def allowed_names(labels: Mapping[str, str]) -> tuple[str, ...] | None:
     if len(names) > ALLOWED_NAMES_MAX or not all(map(_NAME.fullmatch, names)):
         raise InvalidArgumentError(
             f"invalid label {ALLOW_LABEL} {text!r}: expected up to {ALLOWED_NAMES_MAX} names of "
-            "services or attachments, separated by commas"
+            "services or guests, separated by commas"
         )
     return tuple(sorted({name.lower() for name in names}))
 
@@ -128,7 +128,7 @@ def access_policy(spec: ServiceSpec, existing: Container[str]) -> AccessPolicy |
     if names is None:
         return None
     stack = spec.labels.get(STACK_LABEL, "").lower()
-    services, attachments = {spec.name.lower()}, list[str]()
+    services, guests = {spec.name.lower()}, list[str]()
     for name in names:
         sibling = f"{stack}_{name}" if stack else name
         # Names of missing services are included, because their last tasks may still be stopping.
@@ -136,15 +136,15 @@ def access_policy(spec: ServiceSpec, existing: Container[str]) -> AccessPolicy |
         if sibling not in existing:
             services.add(name)
             if name not in existing:
-                attachments.append(name)
-    return AccessPolicy(tuple(sorted(services)), tuple(attachments))
+                guests.append(name)
+    return AccessPolicy(tuple(sorted(services)), tuple(guests))
 
 
 def may_call(caller: Task, service: Service, services: Iterable[Service]) -> bool:
     """Return whether a service's policy admits a task. They must also share a network.
 
     Args:
-        caller: A replica, a standalone container or an attachment.
+        caller: A replica, a standalone container or a guest.
         service: The destination.
         services: All services in the cluster.
     """

@@ -171,7 +171,7 @@ class Cluster:
     Read `effective_backup_key` instead, which works in both cases.
     """
     guest_key: bytes = field(default=b"", repr=False)
-    """The secret from which the keys of WireGuard attachments are derived. Empty until needed."""
+    """The secret from which the keys of WireGuard guests are derived. Empty until needed."""
     floating_addresses: tuple[FloatingAddress, ...] = ()
 
     @property

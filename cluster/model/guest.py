@@ -1,8 +1,7 @@
-"""Attachments: standalone tasks that put a guest on a network instead of running a process (pure).
+"""The settings of guests, which are stored as standalone tasks without a process (pure).
 
 A guest is a workload that hivewire does not run, such as another program's network namespace or the
-host itself. Users see the term "attachment". The code says "guest", because `task.Attachment` is a
-task's address in a network.
+host itself.
 
 Source: decision 0033.
 """
@@ -37,7 +36,7 @@ class GuestKind(StrEnum):
 
 
 class GuestSpec(Struct, frozen=True, omit_defaults=True):
-    """The settings of an attachment, apart from its name, network, aliases and labels."""
+    """The settings of a guest, apart from its name, network, aliases and labels."""
 
     kind: GuestKind
     path: str = ""
@@ -50,7 +49,7 @@ class GuestSpec(Struct, frozen=True, omit_defaults=True):
     ports: tuple[PortSpec, ...] = ()
     """The published ports. In a stored task, all of them have a number."""
     revision: int = 1
-    """The number of times that the attachment was requested. Managers set it."""
+    """The number of times that the guest was requested. Managers set it."""
     public_key: bytes = b""
     """The WireGuard public key of the guest."""
     has_reserved_ports: bool = False
@@ -67,7 +66,7 @@ def is_tunnel_port(guest: GuestSpec, port: PortSpec) -> bool:
 
 
 def check_guest(guest: GuestSpec) -> None:
-    """Validate an attachment's settings, which may come from an untrusted node.
+    """Validate a guest's settings, which may come from an untrusted node.
 
     Raises:
         InvalidArgumentError: If a setting is invalid, or does not apply to the kind of guest.
@@ -77,15 +76,15 @@ def check_guest(guest: GuestSpec) -> None:
         _check_namespace(guest)
     elif guest.path or guest.namespace or guest.interface:
         raise InvalidArgumentError(
-            f"invalid attachment of kind {guest.kind}: only a network namespace (--netns) has a "
+            f"invalid guest of kind {guest.kind}: only a network namespace (--netns) has a "
             "path and an interface name"
         )
     if guest.kind is GuestKind.HOST and guest.has_default_route:
-        raise InvalidArgumentError("invalid attachment: the host keeps its own default route")
+        raise InvalidArgumentError("invalid guest: the host keeps its own default route")
     if guest.kind is GuestKind.WIREGUARD:
         _check_tunnel(guest)
     elif guest.public_key:
-        raise InvalidArgumentError(f"invalid attachment of kind {guest.kind}: it has no public key")
+        raise InvalidArgumentError(f"invalid guest of kind {guest.kind}: it has no public key")
 
 
 def _check_tunnel(guest: GuestSpec) -> None:
@@ -95,7 +94,7 @@ def _check_tunnel(guest: GuestSpec) -> None:
         )
     if guest.has_default_route or not any(is_tunnel_port(guest, it) for it in guest.ports):
         raise InvalidArgumentError(
-            f"invalid WireGuard attachment: expected port {WIREGUARD_PORT}/udp to be published, "
+            f"invalid WireGuard guest: expected port {WIREGUARD_PORT}/udp to be published, "
             "and no default route"
         )
 
@@ -113,24 +112,24 @@ def _check_namespace(guest: GuestSpec) -> None:
             "letters, digits, '_', '.' or '-'"
         )
     if len(guest.namespace) > _IDENTITY_LENGTH_MAX:
-        raise InvalidArgumentError("invalid attachment: the namespace's identity is too long")
+        raise InvalidArgumentError("invalid guest: the namespace's identity is too long")
 
 
 def _check_ports(ports: tuple[PortSpec, ...]) -> None:
     if len(ports) > PORTS_MAX:
-        raise InvalidArgumentError(f"invalid ports: expected at most {PORTS_MAX} per attachment")
+        raise InvalidArgumentError(f"invalid ports: expected at most {PORTS_MAX} per guest")
     seen: set[tuple[str, int]] = set()
     for port in ports:
         key = (port.protocol, port.published_port)
         if port.protocol not in _PROTOCOLS:
             raise InvalidArgumentError(
-                f"invalid protocol {port.protocol[:16]!r}: attachments support only tcp and udp"
+                f"invalid protocol {port.protocol[:16]!r}: guests support only tcp and udp"
             )
         if not (0 < port.target_port <= _PORT_MAX and 0 <= port.published_port <= _PORT_MAX):
             raise InvalidArgumentError(f"invalid port: expected a number from 1 to {_PORT_MAX}")
         if port != PortSpec(port.protocol, port.target_port, port.published_port, port.mode):
             raise InvalidArgumentError(
-                "invalid port: attachments support only a protocol, port numbers and a mode"
+                "invalid port: guests support only a protocol, port numbers and a mode"
             )
         if port.published_port and key in seen:
             raise InvalidArgumentError(

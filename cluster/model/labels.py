@@ -38,7 +38,7 @@ UNCHECKED_LABEL = "hivewire.unchecked"
 The command activates only nodes with this label, so a node that an operator paused stays paused.
 """
 PUBLISH_LABEL = "hivewire.attach.publish"
-"""Node label that lets a worker's attachments publish ports on every node."""
+"""Node label that lets a worker's guests publish ports on every node."""
 HTTPS_LABEL = "hivewire.https"
 PORT_ADDRESSES_MAX, PORT_SOURCES_MAX = 4, 32
 """Limits for the restrictions of one port, which must fit a gossip record together."""
@@ -202,7 +202,7 @@ LABELS = (
     ),
     LabelDefinition(
         ALLOW_LABEL,
-        "Up to 100 names of services or attachments, separated by commas",
+        "Up to 100 names of services or guests, separated by commas",
         "Everything on the service's networks may connect",
         "Admits only these callers, and the service's own replicas. In a stack, `api` means the "
         "stack's service `api` if there is one. Published ports and HTTPS hostnames stay open.",
@@ -273,7 +273,7 @@ LABELS = (
         PUBLISH_LABEL,
         _BOOLEAN,
         "`false`",
-        "Allows the attachments of a worker to publish ports in ingress mode, that is, on every "
+        "Allows the guests of a worker to publish ports in ingress mode, that is, on every "
         "node, and keeps services from taking the ports of its standalone containers. This always "
         "applies to managers.",
         applies_to="node",

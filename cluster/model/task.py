@@ -172,7 +172,7 @@ class Task:
     They must not be given to new networks until the task has stopped.
     """
     guest: GuestSpec | None = None
-    """Set if the task is an attachment: a standalone task with one network and no process."""
+    """Set if the task is a guest: a standalone task with one network and no process."""
     interfaces: tuple[str, ...] = ()
     """The result of `interface_layout`, once a container's networks have changed."""
     container: ContainerSettings | None = None
@@ -234,7 +234,7 @@ def can_use_ipv6(task: Task) -> bool:
 
 
 def guest_state(task: Task) -> str:
-    """Return the state of an attachment: `pending`, `connected` or `disconnected`."""
+    """Return the state of a guest: `pending`, `connected` or `disconnected`."""
     if task.status.state is not TaskState.RUNNING:
         return "disconnected" if is_ended(task.status.state) else "pending"
     return "disconnected" if task.status.is_opening else "connected"

@@ -173,19 +173,19 @@ def _reject_unsupported(environment: Mapping[str, str], config: JsonObject) -> N
         )
 
 
-def _result(config: JsonObject, container: Container, attachment: JsonObject) -> object:
+def _result(config: JsonObject, container: Container, guest: JsonObject) -> object:
     """Return the result of the previous plugin, if any, with the new interface added."""
-    previous, gateway = config.at("prevResult"), attachment.text("Gateway")
+    previous, gateway = config.at("prevResult"), guest.text("Gateway")
     interfaces, addresses, routes = (
         [item.raw() for item in previous.items(key)] for key in ("interfaces", "ips", "routes")
     )
     version = config.text("cniVersion")
-    address = {"interface": len(interfaces), "address": attachment.text("Address")}
+    address = {"interface": len(interfaces), "address": guest.text("Address")}
     family = {"version": "4"} if version.startswith("0.") else {}
     addresses.append({**family, **address, "gateway": gateway})
-    mac = attachment.text("MacAddress")
+    mac = guest.text("MacAddress")
     interfaces.append({"name": container.interface, "mac": mac, "sandbox": container.namespace})
-    if attachment.flag("DefaultRoute"):
+    if guest.flag("DefaultRoute"):
         routes.append({"dst": "0.0.0.0/0", "gw": gateway})
     return {
         "cniVersion": version,
@@ -196,13 +196,13 @@ def _result(config: JsonObject, container: Container, attachment: JsonObject) ->
     }
 
 
-def _check(config: JsonObject, container: Container, attachment: JsonObject | None) -> None:
+def _check(config: JsonObject, container: Container, guest: JsonObject | None) -> None:
     subject = f"interface {container.interface} of container {container.id}"
-    if attachment is None:
+    if guest is None:
         raise CniError(Code.UNKNOWN_CONTAINER, f"{subject} is not attached")
-    if (state := attachment.text("State")) != "connected":
+    if (state := guest.text("State")) != "connected":
         raise CniError(Code.CHECK_FAILED, f"{subject} is {state}")
-    address = attachment.text("Address")
+    address = guest.text("Address")
     if all(item.text("address") != address for item in config.items("prevResult.ips")):
         raise CniError(Code.CHECK_FAILED, f"{subject} has {address}, which prevResult lacks")
 

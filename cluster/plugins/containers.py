@@ -1,9 +1,9 @@
-"""Creates, finds and removes the attachment of a container's network interface.
+"""Creates, finds and removes the guest for a container's network interface.
 
-Labels tie an attachment to a container and an interface, because a runtime may omit the name when
+Labels tie a guest to a container and an interface, because a runtime may omit the name when
 it removes a container.
 
-Invariant: a plugin never changes or removes an attachment that has other labels, or is on another
+Invariant: a plugin never changes or removes a guest that has other labels, or is on another
 node.
 """
 
@@ -25,7 +25,7 @@ TIMEOUT_S = 60.0
 INPUT_BYTES_MAX = 1024 * 1024
 PORTS_MAX = 1024
 """Maximum number of published ports of one container, after ranges are expanded."""
-_ATTACHMENTS = "/hivewire/attachments"
+_GUESTS = "/hivewire/attachments"
 _NAME_CHARS_MAX = 63
 _SUFFIX_CHARS = 8
 
@@ -97,20 +97,20 @@ def connect(socket_path: str) -> Client:
 
 
 def find(daemon: Client, container: Container) -> JsonObject | None:
-    """Return the attachment of a container's interface on this node, or None if it has none."""
+    """Return the guest for a container's interface on this node, or None if it has none."""
     labeled = [
-        attachment
-        for attachment in daemon.get(_ATTACHMENTS).items()
-        if attachment.fields("Labels").get(CONTAINER_LABEL) == container.label
+        guest
+        for guest in daemon.get(_GUESTS).items()
+        if guest.fields("Labels").get(CONTAINER_LABEL) == container.label
     ]
     node = daemon.get("/info").text("Swarm.NodeID") if labeled else ""
     return next((it for it in labeled if it.text("NodeID") == node), None)
 
 
 def attach(daemon: Client, container: Container) -> JsonObject:
-    """Attach a container's interface and return the attachment. This is idempotent.
+    """Attach a container's interface and return the guest. This is idempotent.
 
-    The attachment has the container's name. Attachment names are unique in the cluster, but those
+    The guest has the container's name. Guest names are unique in the cluster, but those
     of containers are not. If the name is taken, it becomes an alias, and a suffix is added.
 
     Raises:
@@ -123,7 +123,7 @@ def attach(daemon: Client, container: Container) -> JsonObject:
     if not _exists(daemon, name):
         try:
             return _post(daemon, container, labels, name)
-        except ApiError as error:  # a worker does not know the attachments of other nodes
+        except ApiError as error:  # a worker does not know the guests of other nodes
             if error.status != HTTPStatus.CONFLICT:
                 raise
     unique = f"{daemon.get('/info').text('Swarm.NodeID')}/{container.label}"
@@ -134,11 +134,11 @@ def attach(daemon: Client, container: Container) -> JsonObject:
 
 
 def detach(daemon: Client, container: Container) -> None:
-    """Remove the attachment of a container's interface, if it has one."""
-    if (attachment := find(daemon, container)) is None:
+    """Remove the guest for a container's interface, if it has one."""
+    if (guest := find(daemon, container)) is None:
         return
     try:
-        daemon.delete(f"{_ATTACHMENTS}/{segment(attachment.text('ID'))}")
+        daemon.delete(f"{_GUESTS}/{segment(guest.text('ID'))}")
     except ApiError as error:
         if error.status != HTTPStatus.NOT_FOUND:
             raise
@@ -153,7 +153,7 @@ def _labels(container: Container) -> dict[str, str]:
 
 
 def _exists(daemon: Client, name: str) -> bool:
-    return daemon.find(f"{_ATTACHMENTS}/{segment(name)}") is not None
+    return daemon.find(f"{_GUESTS}/{segment(name)}") is not None
 
 
 def _post(daemon: Client, container: Container, labels: dict[str, str], name: str) -> JsonObject:
@@ -165,7 +165,7 @@ def _post(daemon: Client, container: Container, labels: dict[str, str], name: st
             (port.protocol, port.published, port.target) for port in container.ports
         )
     ]
-    return daemon.post(_ATTACHMENTS, body={
+    return daemon.post(_GUESTS, body={
         "Name": name,
         "Network": container.network,
         "Kind": "netns",

@@ -84,11 +84,11 @@ def _setup(request: JsonObject, namespace: str) -> object:
     if len(container.ports) > PORTS_MAX:
         raise InvalidInputError(f"too many published ports: expected at most {PORTS_MAX}")
     daemon = containers.connect(request.text("network.options.socket"))
-    attachment = containers.attach(daemon, container)
-    gateway = attachment.text("Gateway")
+    guest = containers.attach(daemon, container)
+    gateway = guest.text("Gateway")
     interface = {
-        "mac_address": attachment.text("MacAddress"),
-        "subnets": [{"ipnet": attachment.text("Address"), "gateway": gateway}],
+        "mac_address": guest.text("MacAddress"),
+        "subnets": [{"ipnet": guest.text("Address"), "gateway": gateway}],
     }
     return {
         "dns_server_ips": [gateway],

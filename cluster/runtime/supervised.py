@@ -48,7 +48,6 @@ from cluster.linux.file_tree import remove_tree
 from cluster.model.container import MountKind, is_container_image, is_engine_socket
 from cluster.model.errors import ClusterError
 from cluster.runtime import eviction, prepare, restart
-from cluster.runtime.attachment import attach
 from cluster.runtime.base import (
     OUT_OF_MEMORY,
     Exec,
@@ -62,6 +61,7 @@ from cluster.runtime.base import (
 )
 from cluster.runtime.capabilities import granted_capabilities
 from cluster.runtime.cgroups import Cgroups
+from cluster.runtime.console_client import attach
 from cluster.runtime.container import ENDED_IMAGE, IMAGE, ContainerDriver, ImageProvider, image_of
 from cluster.runtime.host_task import HostTaskDriver
 from cluster.runtime.launcher import Launcher, wait_for_exit

@@ -137,9 +137,9 @@ class PutTask:
 
 @dataclass(frozen=True, slots=True)
 class PutGuest:
-    """Create an attachment, or replace its settings and keep its address and status.
+    """Create a guest, or replace its settings and keep its address and status.
 
-    The change is rejected if another attachment has the same name or one of the same ports.
+    The change is rejected if another guest has the same name or one of the same ports.
     """
 
     task: Task

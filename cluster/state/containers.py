@@ -29,7 +29,7 @@ START_FAILED = 128
 
 
 def is_container(task: Task) -> bool:
-    """Return whether a task is a standalone container, rather than a replica or an attachment."""
+    """Return whether a task is a standalone container, rather than a replica or a guest."""
     return is_standalone(task) and task.guest is None
 
 

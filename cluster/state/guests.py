@@ -1,7 +1,7 @@
-"""Finds attachments in the cluster state, and detects conflicts over names and ports (pure).
+"""Finds guests in the cluster state, and detects conflicts over names and ports (pure).
 
-Invariants: no two attachments have the same name. A port that an attachment publishes in ingress
-mode is published by nothing else. An attachment that is being removed holds neither.
+Invariants: no two guests have the same name. A port that a guest publishes in ingress
+mode is published by nothing else. A guest that is being removed holds neither.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from cluster.state.tasks import Group
 
 
 def guests(snapshot: Snapshot) -> Iterator[Task]:
-    """Yield the cluster's attachments, except for those that are being removed."""
+    """Yield the cluster's guests, except for those that are being removed."""
     for group in snapshot.tasks.by_node.values():
         yield from group.derive(_guests)
 
 
 def is_attached(task: Task) -> bool:
-    """Return whether a task is an attachment that has not ended and is not being removed."""
+    """Return whether a task is a guest that has not ended and is not being removed."""
     return task.guest is not None and not is_ended(max(task.desired_state, task.status.state))
 
 
 def guest_ports(task: Task) -> tuple[PortSpec, ...]:
-    """Return the published ports of an attachment. Any other task has none."""
+    """Return the published ports of a guest. Any other task has none."""
     return () if task.guest is None else task.guest.ports
 
 
@@ -44,7 +44,7 @@ def may_publish(snapshot: Snapshot, node_id: NodeId | None) -> bool:
 
 
 def is_binding(snapshot: Snapshot, task: Task, port: PortSpec) -> bool:
-    """Return whether the port of an attachment or a container is unavailable to services.
+    """Return whether the port of a guest or a container is unavailable to services.
 
     The host-mode ports of an untrusted worker are not, or it could keep any service from being
     created. That worker serves the service's port instead.
@@ -53,7 +53,7 @@ def is_binding(snapshot: Snapshot, task: Task, port: PortSpec) -> bool:
 
 
 def standalone_ports(snapshot: Snapshot) -> Iterator[tuple[Task, PortSpec]]:
-    """Yield the published ports of attachments and of running containers, each with its task."""
+    """Yield the published ports of guests and of running containers, each with its task."""
     for group in snapshot.tasks.by_node.values():
         yield from group.derive(_standalone_ports)
 
@@ -61,7 +61,7 @@ def standalone_ports(snapshot: Snapshot) -> Iterator[tuple[Task, PortSpec]]:
 def standalone_port_error(
     snapshot: Snapshot, ports: Iterable[PortSpec], among: Callable[[Task], bool] = is_standalone
 ) -> str:
-    """Return an error if an attachment or a container holds a service's port, or an empty string.
+    """Return an error if a guest or a container holds a service's port, or an empty string.
 
     `among` selects the tasks to consider.
     """
@@ -94,10 +94,10 @@ def occupied_ports(snapshot: Snapshot, numbers: Container[int]) -> Iterator[str]
 
 
 def merged_guest(snapshot: Snapshot, task: Task, index: int) -> Task:
-    """Return the task to store for a new or repeated attachment, at Raft index `index`.
+    """Return the task to store for a new or repeated guest, at Raft index `index`.
 
     Raises:
-        ClusterError: If it conflicts with another attachment, or is being removed.
+        ClusterError: If it conflicts with another guest, or is being removed.
     """
     for other in sorted(guests(snapshot), key=lambda it: it.id):
         if other.id != task.id:
@@ -107,7 +107,7 @@ def merged_guest(snapshot: Snapshot, task: Task, index: int) -> Task:
     if old is None and task.status.state is TaskState.NEW:
         return task
     if old is None or not is_attached(old):
-        raise NotFoundError(f"attachment {task.service_name} has just been removed: try again")
+        raise NotFoundError(f"guest {task.service_name} has just been removed: try again")
     return replace(
         old,
         spec=task.spec,
@@ -137,7 +137,7 @@ def _standalone_ports(tasks: Group) -> list[tuple[Task, PortSpec]]:
 def _check_conflict(snapshot: Snapshot, task: Task, other: Task) -> None:
     if is_same_name(other.service_name, task.service_name):
         raise ConflictError(
-            f"attachment {other.service_name} already exists on node {_node(snapshot, other)}: "
+            f"guest {other.service_name} already exists on node {_node(snapshot, other)}: "
             "detach it first, or choose another name"
         )
     for held in guest_ports(other):
@@ -151,7 +151,7 @@ def _clash(a: PortSpec, b: PortSpec, *, is_same_node: bool) -> bool:
 
 
 def _in_use(snapshot: Snapshot, port: PortSpec, holder: Task) -> str:
-    kind = "container" if holder.guest is None else "attachment"
+    kind = "container" if holder.guest is None else "guest"
     return (
         f"port '{port.published_port}' is already in use by {kind} '{holder.service_name}' on "
         f"node {_node(snapshot, holder)}"

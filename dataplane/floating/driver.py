@@ -166,21 +166,21 @@ class FloatingDriver:
     ) -> int | None:
         """Take part in an election. Return the interface index if this node holds the address."""
         address = desired.address
-        attachment = link.locate(channel, address, desired.interface, assigned)
-        is_present = _find(assigned, attachment.index, address) is not None
+        segment = link.locate(channel, address, desired.interface, assigned)
+        is_present = _find(assigned, segment.index, address) is not None
         candidacy = self._candidacies.get(address)
-        if candidacy is None or candidacy.socket.attachment != attachment:
+        if candidacy is None or candidacy.socket.segment != segment:
             self._withdraw(address)
             election = Election(address, node, holds=is_present, now=now)
-            candidacy = _Candidacy(LinkSocket(address, attachment, self._tag), election)
+            candidacy = _Candidacy(LinkSocket(address, segment, self._tag), election)
             self._candidacies[address] = candidacy
         elif candidacy.election.is_leased(now) and not is_present:
             logger.warning("floating address was removed, restoring it: address=%s", address)
-            channel.request(netlink.assign(attachment.index, address, LEASE_S))
-        elif candidacy.election.is_leased(now) and _is_source(assigned, attachment.index, address):
-            _unassign(channel, attachment.index, address)
-            channel.request(netlink.assign(attachment.index, address, LEASE_S))
-        return attachment.index if candidacy.election.holds else None
+            channel.request(netlink.assign(segment.index, address, LEASE_S))
+        elif candidacy.election.is_leased(now) and _is_source(assigned, segment.index, address):
+            _unassign(channel, segment.index, address)
+            channel.request(netlink.assign(segment.index, address, LEASE_S))
+        return segment.index if candidacy.election.holds else None
 
     def _elect(self, desired: DesiredAddress, candidacy: _Candidacy, now: float) -> None:
         socket, election = candidacy.socket, candidacy.election
@@ -192,10 +192,10 @@ class FloatingDriver:
                 # The request would also change an address that someone has just configured.
                 link.check_not_own(desired.address, link.read_assigned(channel))
                 if actions.lease_s:
-                    index = socket.attachment.index
+                    index = socket.segment.index
                     channel.request(netlink.assign(index, desired.address, actions.lease_s))
                 else:
-                    _unassign(channel, socket.attachment.index, desired.address)
+                    _unassign(channel, socket.segment.index, desired.address)
         self.takeovers += election.holds and not held
         if actions.announce:
             socket.announce()
@@ -230,7 +230,7 @@ class FloatingDriver:
             return problem
         name, holds = "lo", desired.is_assigned
         if (candidacy := self._candidacies.get(desired.address)) is not None:
-            name, holds = candidacy.socket.attachment.name, candidacy.election.holds
+            name, holds = candidacy.socket.segment.name, candidacy.election.holds
             if mac := candidacy.election.foreign_mac:
                 return AddressStatus(AddressState.CONFLICT, name, link.in_use_by(mac))
         can_take = desired.fitness in (Fitness.FIT, Fitness.DEGRADED)

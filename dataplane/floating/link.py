@@ -50,7 +50,7 @@ class AddressInUseError(UnusableAddressError):
 
 
 @dataclass(frozen=True, slots=True)
-class Attachment:
+class SegmentLink:
     """The interface through which this host reaches the segment of a floating address."""
 
     index: int
@@ -75,7 +75,7 @@ def check_not_own(address: IpAddress, assigned: Sequence[Assigned]) -> None:
 
 def locate(
     channel: Channel, address: IpAddress, interface: str, assigned: Sequence[Assigned]
-) -> Attachment:
+) -> SegmentLink:
     """Return the interface for `address`.
 
     Args:
@@ -104,13 +104,13 @@ def locate(
     if not status.has_carrier:
         raise UnusableAddressError(f"interface {name} is down")
     if isinstance(address, IPv4Address):
-        return Attachment(index, name, Sender(status.mac))
+        return SegmentLink(index, name, Sender(status.mac))
     usable = (it.address.ip for it in own if it.index == index and not it.is_tentative)
     sources = [it for it in usable if isinstance(it, IPv6Address)]
     if not sources:
         raise UnusableAddressError(f"interface {name} has no IPv6 address")
     source = max(sources, key=lambda it: (it.is_link_local, it))
-    return Attachment(index, name, Sender(status.mac, source))
+    return SegmentLink(index, name, Sender(status.mac, source))
 
 
 def _check_not_reserved(address: IpAddress, assigned: Sequence[Assigned]) -> None:
@@ -141,24 +141,24 @@ def _interface_index(address: IpAddress, interface: str, own: Sequence[Assigned]
 class LinkSocket:
     """A packet socket for the ARP or Neighbor Discovery traffic about one address."""
 
-    def __init__(self, address: IpAddress, attachment: Attachment, tag: bytes) -> None:
+    def __init__(self, address: IpAddress, segment: SegmentLink, tag: bytes) -> None:
         """Open the socket. `tag` is the result of `packets.cluster_tag`.
 
         Raises:
             OSError: If the socket cannot be opened.
         """
-        self.attachment = attachment
+        self.segment = segment
         self._address = address
         self._tag = tag
         ethertype, mac = packets.destination(address)
-        self._destination = (attachment.name, ethertype, 0, 0, mac)
+        self._destination = (segment.name, ethertype, 0, 0, mac)
         # With protocol 0, the socket receives nothing until it is filtered and bound.
         self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK, 0)
         try:
             # The socket also gets the frames of the interface's VLANs, which are other segments.
-            on_segment = [LOAD_INTERFACE, (JUMP_IF_EQUAL, 1, 0, attachment.index), DROP]
+            on_segment = [LOAD_INTERFACE, (JUMP_IF_EQUAL, 1, 0, segment.index), DROP]
             attach_filter(self._socket, [*on_segment, *_filter(address)])
-            self._socket.bind((attachment.name, ethertype))
+            self._socket.bind((segment.name, ethertype))
         except OSError:
             self._socket.close()
             raise
@@ -169,12 +169,12 @@ class LinkSocket:
 
     def probe(self, beacon: Beacon | None) -> None:
         """Send a probe. Raises OSError on failure."""
-        packet = packets.probe(self._address, self.attachment.sender, self._tag, beacon)
+        packet = packets.probe(self._address, self.segment.sender, self._tag, beacon)
         self._send(packet)
 
     def announce(self) -> None:
         """Tell the neighbors that this host has the address. Raises OSError on failure."""
-        self._send(packets.announcement(self._address, self.attachment.sender))
+        self._send(packets.announcement(self._address, self.segment.sender))
 
     def receive_untrusted(self) -> list[tuple[bytes, Beacon | Claim]]:
         """Return the queued packets with their source MAC addresses. Raises OSError on failure."""
@@ -183,7 +183,7 @@ class LinkSocket:
             for _ in range(PACKETS_PER_STEP_MAX):
                 data, (_, _, kind, _, mac) = self._socket.recvfrom(packets.PACKET_BYTES_MAX)
                 packet = packets.decode_untrusted(data, self._address, self._tag)
-                is_relevant = kind != socket.PACKET_OTHERHOST and mac != self.attachment.sender.mac
+                is_relevant = kind != socket.PACKET_OTHERHOST and mac != self.segment.sender.mac
                 if packet is not None and is_relevant:
                     found.append((mac, packet))
         return found
@@ -215,8 +215,8 @@ def check_available(address: IpAddress, interface: str, *, is_routed: bool) -> N
             _check_not_reserved(address, assigned)
             _check_not_gateway(channel, address)
             return
-        attachment = locate(channel, address, interface, assigned)
-    with contextlib.closing(LinkSocket(address, attachment, b"")) as link:
+        segment = locate(channel, address, interface, assigned)
+    with contextlib.closing(LinkSocket(address, segment, b"")) as link:
         for _ in range(FIRST_PROBES):
             link.probe(None)
             time.sleep(STEP_S)

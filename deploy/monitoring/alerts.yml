@@ -294,7 +294,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Attachments at {{ $labels.instance }} are disconnected
+          summary: Guests at {{ $labels.instance }} are disconnected
           description: >-
             Find them with `hivewire network attachments`. Start each guest and attach it again, or
             release its name and address with `hivewire network detach NAME`.

@@ -225,7 +225,7 @@ class Syncer:
         """Run a periodic round with the member that is being probed, or else with a random peer."""
         self._arm(scope, now=now)
         peers = self._scopes.peers(scope)
-        if probed is not None and self._scopes.attachment(probed, scope) is not None:
+        if probed is not None and self._scopes.subscription(probed, scope) is not None:
             self._request(scope, probed, now=now)
         elif peers:
             self._request(scope, self._rng.choice(peers), now=now)

@@ -32,7 +32,7 @@ def namespaces(lab: Lab) -> Generator[None]:
     yield
     for node in lab.nodes:
         node.run("ip -all netns delete")
-    wait_until("attachments end with their namespaces", lambda: not attachment_names(lab["m1"]))
+    wait_until("guests end with their namespaces", lambda: not attachment_names(lab["m1"]))
 
 
 def test_add_check_and_del_are_idempotent(lab: Lab) -> None:

@@ -47,7 +47,7 @@ def guest(
     else:
         with running_container(worker, kind, 8083) as running:
             yield running
-    wait_until("the attachment is removed", lambda: not attachment_names(lab["m1"]))
+    wait_until("the guest is removed", lambda: not attachment_names(lab["m1"]))
 
 
 @pytest.fixture(scope="module")

@@ -119,7 +119,7 @@ class _World:
 
 
 def _position(entry: DigestEntry) -> tuple[int, ...]:
-    return (entry.stamp.attachment, entry.maximum, entry.gc)
+    return (entry.stamp.subscription, entry.maximum, entry.gc)
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -171,7 +171,7 @@ def test_random_workload_converges_and_shows_only_current_records(seed: int, los
 
 
 class _Workload:
-    """Random joins, departures, pauses, attachments and writes, with the expected records."""
+    """Random joins, departures, pauses, subscriptions and writes, with the expected records."""
 
     def __init__(self, seed: int, *, loss: float) -> None:
         self.rng = Random(seed)
@@ -253,7 +253,7 @@ class _Workload:
             self.watched[node.name, event.scope] = records
 
     def _check_monotone(self, node: Node) -> None:
-        """Check that attachment versions and (maximum, gc) never decrease within an incarnation."""
+        """Check that subscription versions and (maximum, gc) never decrease in an incarnation."""
         before = self.positions.get(node.name, {})
         after = self.positions[node.name] = {
             (scope, entry.owner, entry.stamp.incarnation): _position(entry)
@@ -264,7 +264,7 @@ class _Workload:
 
 
 def _position(entry: DigestEntry) -> tuple[int, ...]:
-    return (entry.stamp.attachment, entry.maximum, entry.gc)
+    return (entry.stamp.subscription, entry.maximum, entry.gc)
 
 
 @pytest.mark.parametrize("seed", SEEDS)

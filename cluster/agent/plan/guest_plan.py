@@ -1,4 +1,4 @@
-"""Translates an attachment into the guest of its sandbox in the data plane plan (pure)."""
+"""Translates a guest's task into its part of the data plane plan (pure)."""
 
 from __future__ import annotations
 

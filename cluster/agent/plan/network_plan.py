@@ -141,9 +141,9 @@ def _names(
 
 
 def _guest_names(endpoints: Mapping[Address, Endpoint], network: str) -> dict[str, Address]:
-    """Return the names of attachments, plain and qualified, in which no alias gets a share.
+    """Return the names of guests, plain and qualified, in which no alias gets a share.
 
-    If a node keeps publishing the record of a detached attachment, the latest allocation wins.
+    If a node keeps publishing the record of a detached guest, the latest allocation wins.
     """
     guests = [(a, it.record) for a, it in endpoints.items() if it.record.is_guest]
     guests.sort(key=lambda pair: pair[1].allocation)

@@ -445,7 +445,7 @@ class PlanLoop:
             return None  # the sandbox was removed, or the sock_diag kernel module is missing
 
     async def guest_status(self, task: Task) -> GuestStatus | None:
-        """Return the state of a guest, or None until the attachment's settings are in effect."""
+        """Return the state of a guest, or None until its settings are in effect."""
         if self.plan is None or task.guest is None or task.id not in self._sandboxes:
             return None
         planned = next(it.guest for it in self.plan.sandboxes if it.id == task.id)

@@ -1,7 +1,7 @@
-"""Decides the status of an attachment from the state of its sandbox and its guest (pure).
+"""Decides the status of a guest's task from the state of its sandbox and its device (pure).
 
 Invariants:
-- An attachment whose guest is gone stays RUNNING and keeps its address, but does not serve. Nothing
+- A guest whose device is gone stays RUNNING and keeps its address, but does not serve. Nothing
   would re-create it if it ended.
 - It ends only if it is detached, if it can never start, or if it was created to end with its guest.
 """
@@ -19,7 +19,7 @@ MISSING_S = 2.0
 
 @dataclass(frozen=True, slots=True)
 class GuestView:
-    """The facts about an attachment from which its status is decided."""
+    """The facts about a guest from which its status is decided."""
 
     state: TaskState
     """The last reported state."""
@@ -28,16 +28,16 @@ class GuestView:
     failure: str = ""
     """The error if the sandbox cannot be set up, or a host-mode port is in use."""
     is_ready: bool = False
-    """Whether the attachment is saved in the state file, and can reach its peers by name."""
+    """Whether the guest is saved in the state file, and can reach its peers by name."""
     guest: GuestStatus | None = None
-    """None until the sandbox is configured for the attachment's current settings."""
+    """None until the sandbox is configured for the guest's current settings."""
     missing_s: float = 0.0
     """Seconds for which the guest's device has been missing."""
 
 
 @dataclass(frozen=True, slots=True)
 class GuestReport:
-    """The status to report for an attachment."""
+    """The status to report for a guest."""
 
     state: TaskState
     message: str
@@ -46,7 +46,7 @@ class GuestReport:
 
 
 def next_report(view: GuestView) -> GuestReport | None:
-    """Return the attachment's status, or None if the last one still applies."""
+    """Return the guest's status, or None if the last one still applies."""
     if is_ended(view.state):
         return None
     if view.is_detached:

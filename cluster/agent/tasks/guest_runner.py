@@ -1,4 +1,4 @@
-"""Reports the status of one attachment, as `guest_machine` decides it.
+"""Reports the status of one guest, as `guest_machine` decides it.
 
 The data plane connects the guest. This runner takes the place of a `TaskRunner`, because there is
 no process to start, drain or stop.
@@ -23,34 +23,34 @@ logger = logging.getLogger(__name__)
 POLL_S = 1.0
 """Interval between checks of a guest's device."""
 PAUSE_S = 0.2
-"""Minimum interval between checks of a running attachment, however often it is woken."""
+"""Minimum interval between checks of a running guest, however often it is woken."""
 
 
 class GuestRunner:
-    """Monitors the guest of one attachment on this node."""
+    """Monitors one guest on this node."""
 
     def __init__(self, context: TaskContext, local: LocalTask) -> None:
-        """Create the runner for an attachment. `local` is shared with the task manager."""
+        """Create the runner for a guest. `local` is shared with the task manager."""
         self.local = local
         self._context = context
         self._wake = asyncio.Event()
         self._missing_since = math.inf
 
     def wake(self) -> None:
-        """Make the runner reevaluate the attachment's status."""
+        """Make the runner reevaluate the guest's status."""
         self._wake.set()
 
     async def adopt(self) -> None:
-        """Take over from a previous daemon. All of an attachment's state is in the data plane."""
+        """Take over from a previous daemon. All of a guest's state is in the data plane."""
         self.local.is_adopting = False
 
     async def execute(self, spec: ExecSpec) -> Exec:
-        """Raise `TaskRuntimeError`, because an attachment has no process."""
+        """Raise `TaskRuntimeError`, because a guest has no process."""
         del spec
-        raise TaskRuntimeError(f"{self.local.task.service_name} is an attachment, not a container")
+        raise TaskRuntimeError(f"{self.local.task.service_name} is a guest, not a container")
 
     async def run(self) -> None:
-        """Keep the attachment's status up to date, and return once it is deleted."""
+        """Keep the guest's status up to date, and return once it is deleted."""
         local = self.local
         while True:
             self._wake.clear()
@@ -94,7 +94,7 @@ class GuestRunner:
             return
         local.status = replace(status, timestamp=self._context.now())
         logger.info(
-            "attachment state changed: name=%s state=%r error=%s",
+            "guest state changed: name=%s state=%r error=%s",
             *(local.task.service_name, report.message, report.error),
         )
         self._context.changed(local.task.id)

@@ -132,7 +132,7 @@ class TaskNetwork(Protocol):
         ...
 
     async def guest_status(self, task: Task) -> GuestStatus | None:
-        """Return the state of a guest, or None until the attachment's settings are in effect."""
+        """Return the state of a guest, or None until its settings are in effect."""
         ...
 
     def port_conflict(self, task: Task) -> str:

@@ -102,7 +102,7 @@ def _log(view: LogView, local: LocalGossip) -> Json:
         "Owner": view.owner,
         "OwnerName": local.names.get(view.owner, ""),
         "Incarnation": f"{view.incarnation:016x}",
-        "Attachment": view.attachment,
+        "Subscription": view.subscription,
         "Version": view.version,
         "CollectedVersion": view.gc,
         "Records": view.records,

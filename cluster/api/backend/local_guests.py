@@ -1,4 +1,4 @@
-"""The API's interface to the attachments of the local node."""
+"""The API's interface to the guests of the local node."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from dataplane.guests import GuestStatus
 
 @dataclass(frozen=True, slots=True)
 class LocalGuests:
-    """This node's attachments, and the data plane that connects their guests."""
+    """This node's guests, and the data plane that connects them."""
 
     tasks: Mapping[TaskId, Task]
-    """The attachments, each with the latest status observed on this node."""
+    """The guests, each with the latest status observed on this node."""
     driver: Driver
     status: Callable[[Task], Awaitable[GuestStatus | None]]
-    """Returns the state of a guest, or None until the attachment's settings are in effect."""
+    """Returns the state of a guest, or None until its settings are in effect."""
     tunnels: Mapping[str, GuestTunnel]
-    """The working tunnels of WireGuard attachments, by ID."""
+    """The working tunnels of WireGuard guests, by ID."""

@@ -119,7 +119,7 @@ class LocalTasks:
     It is None until the node has learned its subnet.
     """
     guests: LocalGuests | None = None
-    """The node's attachments. They are not containers, so `assignment` leaves them out."""
+    """The node's guests. They are not containers, so `assignment` leaves them out."""
     sandbox: Callable[[TaskId], Path | None] = lambda _: None
     """Returns the path of a task's network namespace, or None if it has none."""
     has_networks: Callable[[Task], bool] = lambda _: True
@@ -131,7 +131,7 @@ class LocalTasks:
 
     @property
     def with_guests(self) -> Assignment:
-        """The node's assignment, including its attachments."""
+        """The node's assignment, including its guests."""
         guests: Mapping[TaskId, Task] = {} if self.guests is None else self.guests.tasks
         return replace(self.assignment, tasks={**self.assignment.tasks, **guests})
 

@@ -80,11 +80,11 @@ class TaskRow(Struct, frozen=True):
     addresses: dict[str, str]
     """The task's IP address in each network, by network ID."""
     guest: str = ""
-    """The kind of guest, such as `netns`, if the task is an attachment."""
+    """The kind of guest, such as `netns`, if the task is one."""
     addresses6: dict[str, str] = {}
     """The task's IPv6 address in each dual-stack network, by network ID."""
     ports: tuple[str, ...] = ()
-    """The task's host-mode ports, or all published ports of an attachment."""
+    """The task's host-mode ports, or all published ports of a guest."""
 
 
 class Update(Struct, frozen=True):

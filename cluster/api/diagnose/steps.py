@@ -87,13 +87,13 @@ def explain(case: Case, evidence: Evidence) -> list[Step]:
 
 
 def explain_without_probes(case: Case) -> list[Step]:
-    """Return the steps that the cluster state alone decides, for a source that is an attachment."""
+    """Return the steps that the cluster state alone decides, for a source that is a guest."""
     steps = [check_network(case)]
     if (destination := case.destination) is not None:
         if not case.replicas:
             steps.append(Step("replicas", _FAILED, *_not_running(destination)))
         steps.append(_check_policy(case, destination))
-    text = f"{display_name(case.source)} is an attachment, inside which no probes can be run"
+    text = f"{display_name(case.source)} is a guest, inside which no probes can be run"
     remedy = f"Repeat the command from a task on node {case.node_name(case.source)}."
     return _until_failure([*steps, Step("connection", StepResult.SKIPPED, text, remedy)])
 
@@ -187,7 +187,7 @@ def _check_replicas(case: Case, destination: Destination, evidence: Evidence) ->
     if not case.replicas:
         return Step(check, _FAILED, *_not_running(destination))
     if (task := destination.tasks[0]).guest is not None and task.status.is_opening:
-        text = f"the guest of attachment {name} is disconnected"
+        text = f"guest {name} is disconnected"
         text += f" ({task.status.error})" if task.status.error else ""
         return Step(check, _FAILED, text, "Start the guest, and attach it again if necessary.")
     used, probe = serving(case, evidence.source), evidence.source

@@ -109,12 +109,12 @@ def _image_copies(image: str, snapshot: Snapshot) -> Json:
 
 
 def _access_policy(spec: ServiceSpec, snapshot: Snapshot) -> Json:
-    """Return the services and attachments that a service's `hivewire.allow` label admits now."""
+    """Return the services and guests that a service's `hivewire.allow` label admits now."""
     names = service_names(snapshot.services.values())
     policy = access_policy(spec, names) or AccessPolicy()
     return {
         "Services": [name for name in policy.services if name in names],
-        "Attachments": list(policy.attachments),
+        "Attachments": list(policy.guests),
     }
 
 

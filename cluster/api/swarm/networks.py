@@ -11,10 +11,10 @@ from aiohttp import web
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.local_node import LocalTunnels
-from cluster.api.docker_json.attachment import attachment_view
 from cluster.api.docker_json.container import Container, container_of
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import read_until_filter_untrusted
+from cluster.api.docker_json.guest import guest_view
 from cluster.api.docker_json.local_network import (
     containers_view,
     known_networks,
@@ -145,18 +145,18 @@ async def inspect(backend: StoreAndLocal, request: web.Request) -> web.Response:
     containers = containers_view(
         _containers(backend, request), network.id, is_ingress=network.spec.ingress
     )
-    if attachments := _attachments(backend, request, network):
-        view["Attachments"] = attachments
+    if attached := _guests(backend, request, network):
+        view["Attachments"] = attached
     return json_response({**view, "Containers": containers})
 
 
-def _attachments(backend: StoreAndLocal, request: web.Request, network: Network) -> Sequence[Json]:
-    """Return this node's attachments to a network."""
+def _guests(backend: StoreAndLocal, request: web.Request, network: Network) -> Sequence[Json]:
+    """Return this node's guests on a network."""
     local = backend.local_tasks() if request.app[SHOWS_CONTAINERS] else None
     tasks = () if local is None else local.with_guests.tasks.values()
     hostname = backend.engine_info().hostname
     return [
-        attachment_view(task, task.guest, {network.id: network}, hostname)
+        guest_view(task, task.guest, {network.id: network}, hostname)
         for task in tasks
         if task.guest is not None and task.spec.networks[0].target == network.id
     ]
@@ -326,7 +326,7 @@ def _is_unreachable(snapshot: Snapshot, task: Task) -> bool:
 
 
 def _is_dangling(network: Network, snapshot: Snapshot) -> bool:
-    """Return whether no service, container or attachment uses a network. Ingress is in use."""
+    """Return whether no service, container or guest uses a network. Ingress is in use."""
     is_requested = any(
         attachment.target == network.id
         for task in snapshot.tasks.values()

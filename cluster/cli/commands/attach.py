@@ -28,7 +28,7 @@ _HEADERS = {
 @click.argument(
     "command", nargs=-1, metavar="[-- COMMAND...]", help="With --tap, the hypervisor to run."
 )
-@click.option("--name", required=True, help="Name of the attachment, which is also its DNS name.")
+@click.option("--name", required=True, help="Name of the guest, which is also its DNS name.")
 @click.option("--alias", "aliases", multiple=True, metavar="NAME", help="Add a DNS name.")
 @click.option(
     "-p",
@@ -38,7 +38,7 @@ _HEADERS = {
     help="Publish a port of the guest, in the syntax of `service create`.",
 )
 @click.option(
-    "--label", "labels", multiple=True, metavar="KEY=VALUE", help="Set metadata on the attachment."
+    "--label", "labels", multiple=True, metavar="KEY=VALUE", help="Set metadata on the guest."
 )
 @click.option(
     "--netns",
@@ -86,7 +86,7 @@ def attach(
 ) -> None:
     """Attach a workload that hivewire does not run to a network, and print its address.
 
-    The attachment lasts until it is detached. Repeating the command with the same name replaces its
+    The guest lasts until it is detached. Repeating the command with the same name replaces its
     settings and keeps its address.
     """
     kinds = {"netns": bool(netns), "host": is_host, "tap": is_tap, "wireguard": bool(public_key)}
@@ -129,11 +129,9 @@ def _daemon_path(path: str) -> str:
 
 
 @click.command()
-@click.argument(
-    "names", nargs=-1, required=True, metavar="ATTACHMENT...", help="Attachment names or IDs."
-)
+@click.argument("names", nargs=-1, required=True, metavar="GUEST...", help="Guest names or IDs.")
 def detach(*, names: tuple[str, ...]) -> None:
-    """Remove one or more attachments, and release their addresses."""
+    """Remove one or more guests, and release their addresses."""
     daemon = client()
 
     def delete(name: str) -> None:
@@ -146,7 +144,7 @@ def detach(*, names: tuple[str, ...]) -> None:
 @click.command()
 @format_option
 def attachments(*, style: str) -> None:
-    """List attachments: the cluster's on a manager, and the node's own on a worker."""
+    """List guests: the cluster's on a manager, and the node's own on a worker."""
     show(Table(_HEADERS, [_row(item) for item in client().get(_PATH).items()]), style)
 
 

@@ -138,7 +138,7 @@ def _log(item: JsonObject) -> dict[str, str]:
         **time_fields("Written", item.text("Written") if item.number("Records") else ""),
         "Incarnation": item.text("Incarnation"),
         "Life": item.text("Incarnation"),  # deprecated alias
-        "Attachment": str(item.number("Attachment")),
+        "Subscription": str(item.number("Subscription")),
     }
 
 

@@ -103,7 +103,7 @@ def render(
         width,
     )
     available = height - len(head)
-    others = _addresses_and_attachments(tables, width)
+    others = _addresses_and_guests(tables, width)
     others = _cut(others, max(available // 4, available - len(nodes) - len(services)))
     available -= len(others)
     nodes = _cut(nodes, max(available // 3, available - len(services)))
@@ -111,8 +111,8 @@ def render(
     return [(printable(text), style) for text, style in lines]
 
 
-def _addresses_and_attachments(tables: Tables, width: int) -> list[Line]:
-    """Return the tables of floating addresses and of attachments, omitting an empty one."""
+def _addresses_and_guests(tables: Tables, width: int) -> list[Line]:
+    """Return the tables of floating addresses and of guests, omitting an empty one."""
 
     def names(*nodes: str) -> str:
         return ",".join(tables["nodes"][it]["name"] for it in nodes if it in tables["nodes"]) or "-"
@@ -128,7 +128,7 @@ def _addresses_and_attachments(tables: Tables, width: int) -> list[Line]:
     ]
     lines = _table(("ADDRESS", "HOLDER", "PROBLEM"), addresses, width) if addresses else []
     if guests:
-        lines += _table(("ATTACHMENT", "KIND", "NODE", "STATE", "PROBLEM"), guests, width)
+        lines += _table(("GUEST", "KIND", "NODE", "STATE", "PROBLEM"), guests, width)
     return lines
 
 

@@ -1,6 +1,6 @@
-"""Runs a hypervisor with the tap device of an attachment.
+"""Runs a hypervisor with the tap device of a guest.
 
-The device is in the attachment's sandbox. The hypervisor inherits only a descriptor of it, so it
+The device is in the guest's sandbox. The hypervisor inherits only a descriptor of it, so it
 stays in the caller's network namespace and needs no privileges.
 """
 
@@ -32,12 +32,12 @@ def run_hypervisor(
 
     Args:
         daemon: The local daemon.
-        path: API path of the attachment, which may not exist yet.
-        attach: Creates or updates the attachment, and returns it.
+        path: API path of the guest, which may not exist yet.
+        attach: Creates or updates the guest, and returns it.
         command: The hypervisor's program and arguments.
 
     Raises:
-        CliError: If the hypervisor cannot be started. A new attachment is then removed again.
+        CliError: If the hypervisor cannot be started. A new guest is then removed again.
     """
     if (program := shutil.which(command[0])) is None:
         raise CliError(f"failed to run {command[0]}: no such program")
@@ -46,23 +46,23 @@ def run_hypervisor(
     existing = daemon.find(path)
     if existing is not None and existing.text("Kind") == "tap" and existing.text("Sandbox"):
         os.close(_open_tap(existing))  # do not change the settings of a VM that is running
-    attachment = attach()
+    guest = attach()
     try:
-        _execute(program, command, _open_tap(attachment))
+        _execute(program, command, _open_tap(guest))
     except CliError:
         if existing is None:
             daemon.delete(path)
         raise
 
 
-def _open_tap(attachment: JsonObject) -> int:
+def _open_tap(guest: JsonObject) -> int:
     def open_existing() -> int:
         socket.if_nametoindex(GUEST_DEVICE)  # opening a missing device would create it
         return tuntap.open_device(GUEST_DEVICE, tuntap.Mode.TAP)
 
-    name = attachment.text("Name")
+    name = guest.text("Name")
     try:
-        return run_in_namespace(Path(attachment.text("Sandbox")), open_existing)
+        return run_in_namespace(Path(guest.text("Sandbox")), open_existing)
     except OSError as error:
         if error.errno == errno.EBUSY:
             raise CliError(f"the tap device of {name} is already in use: stop its VM") from error

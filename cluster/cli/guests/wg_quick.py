@@ -1,4 +1,4 @@
-"""Renders a WireGuard attachment as a configuration file for its peer (pure).
+"""Renders a WireGuard guest as a configuration file for its peer (pure).
 
 Source: wg(8), wg-quick(8).
 """
@@ -12,19 +12,19 @@ KEEPALIVE_S = 25
 """Keeps NAT mappings open, so that tasks can reach the peer. wg(8) recommends this interval."""
 
 
-def configuration(attachment: JsonObject) -> str:
+def configuration(guest: JsonObject) -> str:
     """Return the file for wg-quick and the WireGuard apps. It lacks only the private key."""
     lines = (
         "[Interface]",
         "PrivateKey = YOUR_PRIVATE_KEY",
-        f"Address = {attachment.text('Address')}",
-        f"DNS = {attachment.text('Gateway')}, {attachment.text('Tunnel.SearchDomain')}",
-        f"MTU = {attachment.number('Tunnel.MTU')}",
+        f"Address = {guest.text('Address')}",
+        f"DNS = {guest.text('Gateway')}, {guest.text('Tunnel.SearchDomain')}",
+        f"MTU = {guest.number('Tunnel.MTU')}",
         "",
         "[Peer]",
-        f"PublicKey = {attachment.text('Tunnel.PublicKey')}",
-        f"Endpoint = {attachment.text('Tunnel.Endpoint')}",
-        f"AllowedIPs = {', '.join(attachment.texts('Subnets'))}",
+        f"PublicKey = {guest.text('Tunnel.PublicKey')}",
+        f"Endpoint = {guest.text('Tunnel.Endpoint')}",
+        f"AllowedIPs = {', '.join(guest.texts('Subnets'))}",
         f"PersistentKeepalive = {KEEPALIVE_S}",
     )
     # wg-quick runs `PostUp` lines as root, so a daemon must not be able to add a line.

@@ -1,6 +1,6 @@
 """Derives the private keys of the cluster's ends of guests' WireGuard tunnels (pure).
 
-A laptop's configuration names the public key, so the key must last as long as the attachment. The
+A laptop's configuration names the public key, so the key must last as long as the guest. The
 leader generates one secret when the first tunnel is attached, and all keys are derived from it.
 
 Source: decision 0034.
@@ -35,8 +35,8 @@ def decide(snapshot: Snapshot, secret: bytes) -> list[Change]:
 def private_key(cluster: Cluster | None, task: Task) -> bytes:
     """Return the 32-byte key of a task's tunnel, or empty bytes if it has none yet.
 
-    Nodes choose the IDs of their attachments. The node and the creation time are inputs too, so
-    that no node obtains the key of an earlier attachment by reusing its ID.
+    Nodes choose the IDs of their guests. The node and the creation time are inputs too, so
+    that no node obtains the key of an earlier guest by reusing its ID.
     """
     if cluster is None or not cluster.guest_key or not _is_tunnel(task):
         return b""

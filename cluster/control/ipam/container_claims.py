@@ -204,7 +204,7 @@ def _port_holders(snapshot: Snapshot, task: Task) -> Iterator[tuple[_Port, str]]
     """Yield the ports that are in use on a container's node, each with a phrase for its user."""
     for key in cluster_ports(snapshot, trusts_workers=False):
         yield key, "the cluster's internal traffic"
-    everywhere = [(guest_ports(it), f"attachment {it.service_name}") for it in guests(snapshot)]
+    everywhere = [(guest_ports(it), f"guest {it.service_name}") for it in guests(snapshot)]
     for service in snapshot.services.values():
         everywhere.append((published_ports(service), f"service {service.spec.name}"))
         for number in (80, 443) if service.spec.https is not None else ():

@@ -161,7 +161,7 @@ def _meets_constraints(task: Task, candidate: Candidate) -> bool:
 
 def _is_available(snapshot: Snapshot, task: Task, candidate: Candidate) -> bool:
     node = candidate.node
-    # An attachment cannot go elsewhere, and adds no process to a paused or drained node.
+    # A guest cannot go elsewhere, and adds no process to a paused or drained node.
     if node.spec.availability is Availability.ACTIVE or task.guest is not None:
         return can_start_tasks(node)
     return takes_bound_tasks(node) and is_bound_to(snapshot, task, node)

@@ -115,7 +115,7 @@ class AgentStats:
     """
     tasks: TaskManagerStats | None
     guest_tunnels: dict[str, GuestTunnel] = field(default_factory=dict[str, GuestTunnel])
-    """The tunnels of this node's WireGuard attachments, by name."""
+    """The tunnels of this node's WireGuard guests, by name."""
     floating: FloatingStats = FloatingStats()
     routing: RoutingStats = field(default_factory=RoutingStats)
 

@@ -33,7 +33,7 @@ WORKER = metrics_of(
     Metric(
         MetricKind.GAUGE,
         "hivewire_worker_attachments",
-        "Network attachments on this node, by state.",
+        "Guests on this node, by state.",
         lambda s: {it: s.guests.get(it, 0) for it in ("pending", "connected", "disconnected")},
         ("state",),
     ),
@@ -63,7 +63,7 @@ GUEST_TUNNELS: tuple[Metric[Mapping[str, GuestTunnel]], ...] = (
     Metric(
         MetricKind.GAUGE,
         "hivewire_attachment_handshake_timestamp_seconds",
-        "Unix time of the latest handshake with each WireGuard attachment, or 0 if there was none.",
+        "Unix time of the latest handshake with each WireGuard guest, or 0 if there was none.",
         lambda s: {name: it.peer.handshake_at or 0 for name, it in s.items()},
         ("attachment",),
     ),

@@ -2,8 +2,8 @@
 
 A task has a console if it has a terminal or an open standard input, or if a client was announced
 before it started. The console is a Unix socket in the task's directory, served by the shim's poll
-loop. The daemon opens one connection per client (`cluster.runtime.attachment`). Each message, in
-either direction, is a `HEADER` followed by data.
+loop. The daemon opens one connection per client (`cluster.runtime.console_client`). Each message,
+in either direction, is a `HEADER` followed by data.
 
 The first client that subscribes to the output also receives up to `BACKLOG_BYTES_MAX` of earlier
 output, such as a shell prompt. An announced client receives all output, because the shim does not

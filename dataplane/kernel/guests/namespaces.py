@@ -1,7 +1,7 @@
 """Opens and identifies the network namespaces of other programs.
 
 hivewire does not pin such a namespace, so it disappears when its owner is done with it. Its path
-may then lead to another namespace, which must not inherit the attachment.
+may then lead to another namespace, which must not inherit the guest's address.
 
 Source: namespaces(7); SO_NETNS_COOKIE (Linux 5.14).
 """

@@ -114,7 +114,7 @@ def cluster(
 
 
 def _exchange(net: SimNetwork) -> None:
-    """Deliver every node's attachment records to all other nodes, as anti-entropy would."""
+    """Deliver every node's subscription records to all other nodes, as anti-entropy would."""
     deltas: list[bytes] = []
     for node in net.nodes.values():
         node.protocol.handle_timer(now=net.now)  # signs the head of the node's log

@@ -97,7 +97,7 @@ class EtherPeer:
                 scope,
                 owner,
                 incarnation=1,
-                attachment=1,
+                subscription=1,
                 version=-1 if (scope, owner) in self._ether.partial else 0,
                 gc=0,
                 records=len(said),

@@ -39,7 +39,7 @@ from tests.unit.agent.test_nodes import benches, on, told
 from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 
-POLICY = AccessPolicy(services=("api", "web"), attachments=("vm",))
+POLICY = AccessPolicy(services=("api", "web"), guests=("vm",))
 WEB = replace(service(EndpointMode.VIP, published()), policy=POLICY)
 RESTRICTED = assignment(task(1), services=(WEB,))
 

@@ -103,7 +103,7 @@ def test_every_parsed_field_is_a_known_field() -> None:
     assert len(read) > 100
     trees = [tree for tree in vars(request_keys).values() if isinstance(tree, KeyTree)]
     known = {"CSR", "Expiry", "UnlockKey"}  # in request bodies that have no key tree
-    known |= {"Kind", "Path", "Interface", "PublicKey", "PortsReserved"}  # attachments
+    known |= {"Kind", "Path", "Interface", "PublicKey", "PortsReserved"}  # guests
     known |= {"Address", "Hook"}  # floating addresses
     while trees:
         for key, subtree in trees.pop().children.values():

@@ -1,4 +1,4 @@
-"""Tests of nodes' requests for attachments, which may come from a compromised worker."""
+"""Tests of nodes' requests for guests, which may come from a compromised worker."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.api.docker_json.attachment import read_attachment
+from cluster.api.docker_json.guest import read_guest
 from cluster.api.swarm.hostnames import check_hostnames
 from cluster.control import reaper
 from cluster.control.admission import check_ports
@@ -95,7 +95,7 @@ def test_repeated_request_keeps_id_address_and_dynamic_port(snapshot: Snapshot) 
         (request("web", number=2), "in use by a service"),
         (request("other", number=1), "already in use"),
         (request("other", replace(INGRESS, published_port=81), number=2), PUBLISH_LABEL),
-        (request("other", HOST_MODE, number=2), "in use by attachment 'db'"),
+        (request("other", HOST_MODE, number=2), "in use by guest 'db'"),
         (request("other", PortSpec("udp", 1, 4789, PublishMode.HOST), number=2), "already in use"),
         (request("other", PortSpec("tcp; flush", 1, 1, PublishMode.HOST), number=2), "protocol"),
         (request("a b", number=2), "invalid name"),
@@ -122,13 +122,13 @@ def test_only_a_trusted_node_keeps_a_port_from_services(snapshot: Snapshot) -> N
     (web,) = snapshot.services.values()
     publish = PutService(replace(web, spec=replace(web.spec, ports=(INGRESS,))))
     after(attached(snapshot, WORKER, request("db", HOST_MODE)), publish)
-    with pytest.raises(ClusterError, match="in use by attachment 'db'"):
+    with pytest.raises(ClusterError, match="in use by guest 'db'"):
         after(attached(snapshot, TRUSTED, request("db", HOST_MODE)), publish)
     with pytest.raises(ClusterError, match="in use by service 'web'"):
         attached(after(snapshot, publish), WORKER, request("db", HOST_MODE))
 
 
-def test_attachment_outlasts_a_long_outage_unless_it_is_detached(snapshot: Snapshot) -> None:
+def test_guest_outlasts_a_long_outage_unless_it_is_detached(snapshot: Snapshot) -> None:
     snapshot = attached(snapshot, WORKER, request())
     task, late = only(snapshot), 10 * reaper.ORPHANED_AFTER_S
     running = ReportStatus(task.id, WORKER, TaskStatus(TaskState.RUNNING, 9.0))
@@ -161,7 +161,7 @@ _KEYS = st.sampled_from(["Name", "Kind", "Path", "Interface", "Ports", "Aliases"
 def test_parser_raises_only_cluster_errors(changes: dict[str, object]) -> None:
     body = {"Name": "db", "Network": "shop", "Kind": "netns", "Path": "/x", **changes}
     with contextlib.suppress(ClusterError):
-        read_attachment(body, TaskId("1" * 25))
+        read_guest(body, TaskId("1" * 25))
 
 
 def with_ports_of_a_worker(snapshot: Snapshot, numbers: range) -> Snapshot:
@@ -203,11 +203,11 @@ def test_ingress_port_cannot_be_that_of_a_task_on_another_node(snapshot: Snapsho
         attached(snapshot, TRUSTED, request("db", replace(chosen, mode=PublishMode.INGRESS)))
 
 
-def test_hostname_is_rejected_while_an_attachment_publishes_its_port(snapshot: Snapshot) -> None:
+def test_hostname_is_rejected_while_a_guest_publishes_its_port(snapshot: Snapshot) -> None:
     snapshot = attached(snapshot, TRUSTED, request("db", replace(INGRESS, published_port=443)))
     (web,) = snapshot.services.values()
     spec = replace(web.spec, https=Https(names=("example.com",), port=80, secret="tls"))  # noqa: S106
-    with pytest.raises(ClusterError, match="in use by attachment 'db'"):
+    with pytest.raises(ClusterError, match="in use by guest 'db'"):
         check_hostnames(spec, web.id, snapshot, 9.0, is_dry_run=True)
 
 
@@ -229,6 +229,6 @@ def test_namespace_joins_a_network_only_once(snapshot: Snapshot) -> None:
     attached(after(snapshot, ReportStatus(request().id, WORKER, disconnected)), WORKER, again)
 
 
-def test_network_removal_names_the_attachment_that_prevents_it(snapshot: Snapshot) -> None:
+def test_network_removal_names_the_guest_that_prevents_it(snapshot: Snapshot) -> None:
     with pytest.raises(ClusterError, match=r"in use by task \w+: detach db first"):
         after(attached(snapshot, WORKER, request()), DeleteNetwork(NetworkId("shop")))

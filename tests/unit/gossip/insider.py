@@ -93,7 +93,7 @@ class Insider:
         scope: str = "net",
         hlc: int = 0,
     ) -> Update:
-        """Return a signed record of this member, with attachment version 1."""
+        """Return a signed record of this member, with subscription version 1."""
         stamp = Stamp(self.incarnation, 0 if scope == NODES else 1)
         return self.signatures.sign_update(
             Update(scope, self.name, stamp, Record(key, version, hlc, value))

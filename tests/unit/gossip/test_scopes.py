@@ -33,12 +33,12 @@ class _View:
         self.core.members.set_state(self.core.members.known("x"), state, now=now)
         self.scopes.member_changed("x")
 
-    def attachment(self, version: int, *, is_on: bool = True, incarnation: int = 10) -> None:
+    def subscription(self, version: int, *, is_on: bool = True, incarnation: int = 10) -> None:
         record = Record("net", version, 0, b"" if is_on else None)
         self.scopes.merge_update(Update(NODES, "x", Stamp(incarnation, 0), record))
 
-    def record(self, version: int, value: bytes | None, *, attachment: int = 1) -> None:
-        stamp = Stamp(self.core.members.known("x").incarnation, attachment)
+    def record(self, version: int, value: bytes | None, *, subscription: int = 1) -> None:
+        stamp = Stamp(self.core.members.known("x").incarnation, subscription)
         self.scopes.merge_update(Update("net", "x", stamp, Record("k", version, 0, value)))
 
     def seen(self) -> list[bytes]:
@@ -48,7 +48,7 @@ class _View:
 @pytest.fixture
 def view() -> _View:
     made = _View()
-    made.attachment(1)
+    made.subscription(1)
     made.record(1, b"v")
     assert made.seen() == [b"v"]
     return made
@@ -58,7 +58,7 @@ def test_record_is_not_visible_before_its_owner_is_known_to_be_attached() -> Non
     view = _View()
     view.record(1, b"v")
     assert view.seen() == []
-    view.attachment(1)
+    view.subscription(1)
 
     assert view.seen() == [b"v"]
 
@@ -79,22 +79,22 @@ def test_records_are_dropped_when_owner_leaves_or_restarts(view: _View) -> None:
     assert not view.digests.entries("net")
 
     view = _View()
-    view.attachment(1)
+    view.subscription(1)
     view.record(1, b"v")
     view.meet(11)
-    view.attachment(1, incarnation=11)
+    view.subscription(1, incarnation=11)
     assert view.seen() == []
     assert not view.digests.entries("net")
 
 
 def test_records_are_hidden_after_detach_and_start_empty_after_reattach(view: _View) -> None:
-    view.attachment(2, is_on=False)
+    view.subscription(2, is_on=False)
     assert view.seen() == []
-    view.attachment(3)
+    view.subscription(3)
     assert view.seen() == []
-    view.record(1, b"old", attachment=1)
+    view.record(1, b"old", subscription=1)
     assert view.seen() == []
-    view.record(1, b"new", attachment=3)
+    view.record(1, b"new", subscription=3)
 
     assert view.seen() == [b"new"]
 
@@ -132,7 +132,7 @@ def test_incremental_hash_equals_recomputed_hash(view: _View) -> None:
         lambda: view.record(2, None),
         lambda: view.set_state(MemberState.DEAD),
         lambda: view.meet(10),
-        lambda: view.attachment(2, is_on=False),
+        lambda: view.subscription(2, is_on=False),
         lambda: view.set_state(MemberState.LEFT),
     ]
     seen: set[bytes] = set()
@@ -159,19 +159,19 @@ def test_incremental_hash_equals_recomputed_hash(view: _View) -> None:
 def test_compare_identifies_more_recent_digest_entry(
     mine: tuple[int, int, int, int], other: tuple[int, int, int, int], order: DigestOrder
 ) -> None:
-    def entry(incarnation: int, attachment: int, maximum: int, gc: int) -> DigestEntry:
-        return DigestEntry("x", Stamp(incarnation, attachment), maximum, gc)
+    def entry(incarnation: int, subscription: int, maximum: int, gc: int) -> DigestEntry:
+        return DigestEntry("x", Stamp(incarnation, subscription), maximum, gc)
 
     assert compare(entry(*mine), entry(*other)) is order
 
 
-def test_update_from_earlier_attachment_is_rejected(view: _View) -> None:
+def test_update_from_earlier_subscription_is_rejected(view: _View) -> None:
     update = Update("net", "x", Stamp(10, 1), Record("k", 1, 0, b"v"))
-    view.attachment(2, is_on=False)
+    view.subscription(2, is_on=False)
     assert view.scopes.table.get("net", "x") is None
 
     assert view.scopes.classify_update(update) is MergeResult.REJECTED
-    view.attachment(3)
+    view.subscription(3)
     assert view.scopes.classify_update(update) is MergeResult.REJECTED
     view.meet(11)
     assert view.scopes.classify_update(update) is MergeResult.REJECTED

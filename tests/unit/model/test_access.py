@@ -65,17 +65,17 @@ def test_label_needs_an_overlay_network_and_upgraded_nodes(label: str) -> None:
 @pytest.mark.parametrize(
     ("existing", "admitted"),
     [
-        (set[str](), {"shop_api", "api", "attachment api"}),
+        (set[str](), {"shop_api", "api", "guest api"}),
         ({"api"}, {"shop_api", "api"}),
         ({"api", "shop_api"}, {"shop_api"}),
     ],
 )
-def test_name_means_the_stacks_service_then_any_service_then_an_attachment(
+def test_name_means_the_stacks_service_then_any_service_then_a_guest(
     existing: set[str], admitted: set[str]
 ) -> None:
     policy = access_policy(DB.spec, existing)
     assert policy is not None
-    kinds = {"": (False, False), "attachment ": (True, True), "container ": (True, False)}
+    kinds = {"": (False, False), "guest ": (True, True), "container ": (True, False)}
     assert admitted == {
         kind + name
         for name in ("api", "shop_api", "other_api")

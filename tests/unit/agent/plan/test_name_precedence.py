@@ -78,7 +78,7 @@ def test_reverse_lookup_of_a_container_never_names_a_service() -> None:
 
 
 @pytest.mark.parametrize("host", [50, 150])
-def test_attachment_keeps_its_name_from_an_outdated_record_and_from_aliases(host: int) -> None:
+def test_guest_keeps_its_name_from_an_outdated_record_and_from_aliases(host: int) -> None:
     guest = replace(container("db"), is_guest=True, allocation=20)
     task, address = record(8).task, IPv4Address(f"10.0.1.{host}")
     detached = replace(guest, task=task, service=ServiceId(task), address=address, allocation=10)

@@ -1,4 +1,4 @@
-"""Tests of the status that an attachment reports."""
+"""Tests of the status that a guest reports."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ async def test_tables_list_one_log_per_owner_and_scope(worker: Caller) -> None:
     assert logs[1] == {
         "Scope": "net1", "ScopeName": "shop", "Owner": "b", "OwnerName": "w1",
         "Incarnation": "0000000000000008",
-        "Attachment": 1, "Version": 4, "CollectedVersion": 2, "Records": 2, "Tombstones": 1,
+        "Subscription": 1, "Version": 4, "CollectedVersion": 2, "Records": 2, "Tombstones": 1,
         "SizeBytes": 321, "Visible": True, "Written": "2023-11-14T22:13:25.000000Z",
     }  # fmt: skip
     assert logs[2]["Visible"] is False

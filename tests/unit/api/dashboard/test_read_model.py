@@ -262,7 +262,7 @@ def test_floating_address_needs_exactly_one_candidate_as_holder(
     assert row.level == ("critical" if problem else "ok")
 
 
-def test_disconnected_attachment_is_a_warning() -> None:
+def test_disconnected_guest_is_a_warning() -> None:
     guest = replace(task(1, replace(RUNNING, is_opening=True)), guest=GuestSpec(GuestKind.TAP))
     (row,) = task_rows([guest], {}, (), 0).values()
     assert (row.guest, row.state, row.level) == ("tap", "disconnected", "warning")

@@ -1,4 +1,4 @@
-"""The private keys of WireGuard attachments are stable, distinct, and sent only as secrets."""
+"""The private keys of WireGuard guests are stable, distinct, and sent only as secrets."""
 
 from __future__ import annotations
 

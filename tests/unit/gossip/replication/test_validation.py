@@ -252,7 +252,7 @@ def test_heads_are_signed_at_most_once_per_second_and_never_when_idle() -> None:
         a.handle_timer(now=tick / 50)
     a.handle_timer(now=3.0)
     signed = a.counters.signed
-    assert signed <= 1 + 100 + 1 + 3  # attachment, records, heads of both logs
+    assert signed <= 1 + 100 + 1 + 3  # subscription, records, heads of both logs
     for tick in range(60):
         a.handle_timer(now=4.0 + tick)
 

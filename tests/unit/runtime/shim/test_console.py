@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.model.logs import LogStream
-from cluster.runtime.attachment import Attachment, attach
+from cluster.runtime.console_client import ConsoleClient, attach
 from cluster.runtime.shim import console
 from cluster.runtime.shim.console import Console
 
@@ -59,7 +59,7 @@ def serving(supervision: Supervision) -> Generator[None]:
     assert not thread.is_alive()
 
 
-async def until(client: Attachment, last: bytes) -> AsyncGenerator[tuple[LogStream, bytes]]:
+async def until(client: ConsoleClient, last: bytes) -> AsyncGenerator[tuple[LogStream, bytes]]:
     async with aclosing(client.output()) as output:
         async for stream, data in output:
             yield stream, data

@@ -1,11 +1,11 @@
-// The address usage of all networks, their attachments, and the endpoints of a single network.
+// The address usage of all networks, their guests, and the endpoints of a single network.
 import { useMemo } from "preact/hooks";
 import { byteRate, plural } from "./format";
 import { FloatingAddresses, PublishedPorts } from "./ingress";
 import type { Network, Task } from "./model";
 import { Badge, Bar, Lines, Panel, Table, mostSevereFirst } from "./parts";
 import {
-  attachments,
+  guests,
   byLevel,
   cluster,
   compare,
@@ -34,17 +34,17 @@ export const NetworksView = () => (
       ))}
     </div>
     <FloatingAddresses />
-    <Attachments tasks={attachments.value} />
+    <Guests tasks={guests.value} />
     <PublishedPorts />
   </>
 );
 
-export function Attachments({ tasks }: { tasks: Task[] }) {
+export function Guests({ tasks }: { tasks: Task[] }) {
   if (!tasks.length) return null;
   const head = ["Name", "Kind", "State", "Node", "Address", "Problem, published ports"];
   return (
-    <Panel title="Attachments">
-      <Table label="Attachments" head={head}>
+    <Panel title="Guests">
+      <Table label="Guests" head={head}>
         {mostSevereFirst(tasks).map((task) => (
           <tr key={task.id} class={task.level}>
             <th scope="row">{task.name}</th>

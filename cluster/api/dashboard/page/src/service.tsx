@@ -5,7 +5,7 @@ import { ActionButton } from "./actions";
 import { follow, table } from "./client";
 import { byteRate, clock, count, date } from "./format";
 import type { Balancer, Line, Replica, Service } from "./model";
-import { Attachments, NetworkLink } from "./networks";
+import { Guests, NetworkLink } from "./networks";
 import { Ago, Badge, Bar, Facts, Figures, Lines, Panel, Table, mostSevereFirst } from "./parts";
 import { Responses } from "./responses";
 import { cluster, compare, isVisible, nodeName, services, tasksOfService } from "./store";
@@ -28,8 +28,8 @@ export function ServiceView({ id }: { id: string }) {
   if (container?.guest)
     return (
       <>
-        <h1>Attachment {container.name}</h1>
-        <Attachments tasks={[container]} />
+        <h1>Guest {container.name}</h1>
+        <Guests tasks={[container]} />
       </>
     );
   return (

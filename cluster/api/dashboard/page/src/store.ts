@@ -44,17 +44,15 @@ export const liveTasks = computed(() =>
 );
 export const tasksOfService = grouped("service");
 export const tasksOfNode = grouped("node");
-export const attachments = computed(() =>
-  liveTasks.value.filter((task) => task.guest).sort(byName),
-);
+export const guests = computed(() => liveTasks.value.filter((task) => task.guest).sort(byName));
 export const floating = computed(() => [...cluster.floating.value.values()].sort(byName));
 export const problems = computed(() =>
   [
     ...failing(nodes.value, (row) => ({ name: `Node ${row.name}`, href: "#/nodes" })),
     ...failing(floating.value, (row) => ({ name: `Address ${row.name}`, href: "#/network" })),
     ...failing(services.value, (row) => ({ href: `#/service/${row.id}` })),
-    ...failing(attachments.value, (row) => ({
-      name: `Attachment ${row.name}`,
+    ...failing(guests.value, (row) => ({
+      name: `Guest ${row.name}`,
       problem: [`is ${row.state}`, row.problem].filter(Boolean).join(": "),
       href: `#/service/${row.id}`,
     })),

@@ -206,7 +206,7 @@ test("networks, ports and policies are shown, however long their settings are", 
   await hivewire("service rm intruder");
 });
 
-test("attachments and floating addresses are shown", ROOT_ONLY, async () => {
+test("guests and floating addresses are shown", ROOT_ONLY, async () => {
   await hivewire("address add --constraint node.hostname==w2 198.18.0.200");
   await hivewire(
     `-H unix://${socket("w2")} network attach lab --name legacy --host ` +
@@ -227,11 +227,11 @@ test("a killed node is shown as down", async (t) => {
   await inspect("nodes");
 });
 
-test("the address and the attachment of a dead node are problems", ROOT_ONLY, async () => {
+test("the address and the guest of a dead node are problems", ROOT_ONLY, async () => {
   await follow("nav a", "Map");
   await see(".problems .critical", "Address 198.18.0.200 has no holder");
-  await follow(".problems a", "Attachment legacy is lost");
-  await see("h1", "Attachment legacy");
+  await follow(".problems a", "Guest legacy is lost");
+  await see("h1", "Guest legacy");
 });
 
 test("the timeline and hivewire top show the same changes", async () => {

@@ -1,4 +1,4 @@
-"""Parses and renders the JSON of attachments, an extension in the style of Docker's API (pure)."""
+"""Parses and renders the JSON of guests, an extension in the style of Docker's API (pure)."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ _KEYS = frozenset({
 })  # fmt: skip
 
 
-def read_attachment(body: Json, task_id: TaskId) -> AttachGuest:
-    """Parse the body of `POST /hivewire/attachments`. `task_id` is the ID for a new attachment.
+def read_guest(body: Json, task_id: TaskId) -> AttachGuest:
+    """Parse the body of `POST /hivewire/attachments`. `task_id` is the ID for a new guest.
 
     Raises:
         InvalidArgumentError: If a field is unknown, missing or invalid.
@@ -91,9 +91,9 @@ def _public_key(text: str) -> bytes:
 
 
 def tunnel_view(guest: GuestSpec, tunnel: GuestTunnel, address: str) -> Json:
-    """Render the state of a WireGuard attachment's tunnel, and the settings that its peer needs.
+    """Render the state of a WireGuard guest's tunnel, and the settings that its peer needs.
 
-    `address` is the address of the attachment's node.
+    `address` is the address of the guest's node.
     """
     port = next(it.published_port for it in guest.ports if is_tunnel_port(guest, it))
     handshake_at = tunnel.peer.handshake_at
@@ -109,13 +109,13 @@ def tunnel_view(guest: GuestSpec, tunnel: GuestTunnel, address: str) -> Json:
     }
 
 
-def attachment_view(
+def guest_view(
     task: Task, guest: GuestSpec, networks: Mapping[NetworkId, Network], hostname: str
 ) -> Json:
-    """Render an attachment.
+    """Render a guest.
 
     Args:
-        task: The attachment.
+        task: The guest.
         guest: Its `Task.guest`.
         networks: The known networks, by ID.
         hostname: The hostname of its node.

@@ -1,6 +1,6 @@
 """The routes of `hivewire network attach`, `detach` and `attachments`, on managers and workers.
 
-An attachment is created on the node that receives the request, and a path in the request is a path
+A guest is created on the node that receives the request, and a path in the request is a path
 on that node. Only administrators may attach: as with a bind mount, that is equivalent to root.
 """
 
@@ -18,8 +18,8 @@ from msgspec import structs
 
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.local_guests import LocalGuests
-from cluster.api.docker_json.attachment import attachment_view, read_attachment, tunnel_view
 from cluster.api.docker_json.fields import Json
+from cluster.api.docker_json.guest import guest_view, read_guest, tunnel_view
 from cluster.api.engine.containers.routes import POLL_S, REMOVAL_TIMEOUT_S, remove_container
 from cluster.api.http.request import fresh_snapshot, json_response, read_body_untrusted
 from cluster.api.http.routes import RouteTable
@@ -46,29 +46,29 @@ routes = RouteTable()
 
 
 @routes.get(PATH)
-async def list_attachments(backend: StoreAndLocal, _: web.Request) -> web.Response:
-    """List the cluster's attachments on a manager, and the node's own on a worker."""
+async def list_guests(backend: StoreAndLocal, _: web.Request) -> web.Response:
+    """List the cluster's guests on a manager, and the node's own on a worker."""
     tasks = sorted(await _visible(backend), key=lambda task: task.service_name)
     return json_response([_view(backend, task) for task in tasks])
 
 
 @routes.get(PATH + "/{id}")
 async def inspect(backend: StoreAndLocal, request: web.Request) -> web.Response:
-    """Respond with one attachment, given by name or ID."""
+    """Respond with one guest, given by name or ID."""
     return json_response(_view(backend, await _find(backend, request.match_info["id"])))
 
 
 @routes.post(PATH)
 async def attach(backend: StoreAndLocal, request: web.Request) -> web.Response:
-    """Create an attachment or update the one with this name, and respond once it is usable.
+    """Create a guest or update the one with this name, and respond once it is usable.
 
     Raises:
         FailedPreconditionError: If this node is rootless.
         InvalidArgumentError: If the request is invalid, or the guest cannot be connected.
-        UnavailableError: If no manager is available, or the attachment is not ready in time.
+        UnavailableError: If no manager is available, or the guest is not ready in time.
     """
     body = await read_body_untrusted(request)
-    wanted = read_attachment(body, TaskId(new_id(backend.rng)))
+    wanted = read_guest(body, TaskId(new_id(backend.rng)))
     if not _local(backend).driver.has_reachable_ports:
         raise FailedPreconditionError(
             f"attaching with --{wanted.guest.kind} requires root, but this node is rootless"
@@ -82,14 +82,14 @@ async def attach(backend: StoreAndLocal, request: web.Request) -> web.Response:
     try:
         task = await _wait_until_usable(backend, wanted, old)
     except ClusterError:
-        await _remove_own(backend, wanted.id)  # an attachment that existed before has another ID
+        await _remove_own(backend, wanted.id)  # a guest that existed before has another ID
         raise
     return json_response(_view(backend, task), 201)
 
 
 @routes.delete(PATH + "/{id}")
 async def detach(backend: StoreAndLocal, request: web.Request) -> web.Response:
-    """Delete an attachment. A manager can delete those of any node, even if it is down."""
+    """Delete a guest. A manager can delete those of any node, even if it is down."""
     task = await _find(backend, request.match_info["id"])
     if task.node == backend.membership().node:
         await _remove_own(backend, task.id)
@@ -120,7 +120,7 @@ async def _visible(backend: StoreAndLocal) -> list[Task]:
 async def _find(backend: StoreAndLocal, name: str) -> Task:
     task = _named(_own(backend), name) or _named(await _visible(backend), name)
     if task is None:
-        raise NotFoundError(f"attachment {name} not found")
+        raise NotFoundError(f"guest {name} not found")
     return task
 
 
@@ -131,7 +131,7 @@ def _view(backend: StoreAndLocal, task: Task) -> Json:
     node = None if task.node is None else snapshot.nodes.get(task.node)
     hostname = backend.engine_info().hostname if node is None else node.description.hostname
     networks = {**snapshot.networks, **local.assignment.networks}
-    view = attachment_view(task, task.guest, networks, hostname)
+    view = guest_view(task, task.guest, networks, hostname)
     if local.guests is not None and task.id in local.guests.tasks:
         view["Sandbox"] = str(local.guests.driver.sandbox_path(task.id))
         if (tunnel := local.guests.tunnels.get(task.id)) is not None:
@@ -165,16 +165,16 @@ async def _wait_until_usable(backend: StoreAndLocal, wanted: AttachGuest, old: T
         last = last or backend.snapshot().tasks.get(wanted.id)
         reason = "" if last is None else last.status.error or last.status.message
         raise UnavailableError(
-            f"attachment {wanted.name} is not ready after {ATTACH_TIMEOUT_S:g} s: "
+            f"guest {wanted.name} is not ready after {ATTACH_TIMEOUT_S:g} s: "
             + (reason or "the network may have no free address, or this node no free task slot")
         ) from None
 
 
 async def _is_usable(backend: StoreAndLocal, task: Task) -> bool:
-    """Return whether an attachment runs, and its status matches its guest's device.
+    """Return whether a guest's task runs, and its status matches its device.
 
     Raises:
-        InvalidArgumentError: If the attachment has ended, or its guest cannot be connected.
+        InvalidArgumentError: If the guest has ended, or cannot be connected.
     """
     guest, status = await _local(backend).status(task), task.status
     if is_ended(status.state) or (guest is not None and guest.error):
@@ -191,7 +191,7 @@ async def _is_usable(backend: StoreAndLocal, task: Task) -> bool:
 
 
 async def _remove_own(backend: StoreAndLocal, task_id: TaskId) -> None:
-    """Remove an attachment, and wait until its name and its guest's interface are free."""
+    """Remove a guest, and wait until its name and its interface are free."""
     await remove_container(backend, task_id)
     sandbox = _local(backend).driver.sandbox_path(task_id)
     with contextlib.suppress(TimeoutError):

@@ -15,7 +15,7 @@ from cluster.runtime.shim import console
 _STREAMS = {console.STDOUT: LogStream.STDOUT, console.STDERR: LogStream.STDERR}
 
 
-async def attach(directory: Path, *, is_watching: bool = True) -> Attachment:
+async def attach(directory: Path, *, is_watching: bool = True) -> ConsoleClient:
     """Connect to the console of a running task.
 
     Args:
@@ -37,13 +37,13 @@ async def attach(directory: Path, *, is_watching: bool = True) -> Attachment:
     except OSError as error:
         connection.close()
         raise TaskRuntimeError(f"failed to attach to the task: {error}") from error
-    made = Attachment(reader, writer)
+    made = ConsoleClient(reader, writer)
     if is_watching:  # subscribe before any input is sent, which could make the task exit
         made.watch()
     return made
 
 
-class Attachment:
+class ConsoleClient:
     """A connection to a task's console. Implements `base.Streams`."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
