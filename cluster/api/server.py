@@ -30,7 +30,7 @@ from cluster.api.admin import (
     addresses,
     backups,
     challenges,
-    doctor,
+    diagnostics,
     metrics,
     readiness,
     shutdown,
@@ -38,7 +38,6 @@ from cluster.api.admin import (
     volume_moves,
     volume_transfers,
 )
-from cluster.api.admin import gossip as gossip_tables
 from cluster.api.admin.metrics import REQUEST_STATS, RequestStats
 from cluster.api.backend.interfaces import Backend
 from cluster.api.dashboard import routes as dashboard
@@ -47,14 +46,12 @@ from cluster.api.diagnose import routes as diagnose
 from cluster.api.engine import (
     archives,
     attach,
-    disk_usage,
     events,
     execs,
     guests,
     image_transfers,
     images,
     port_forward,
-    pulls,
     stats,
     system,
     unsupported,
@@ -121,11 +118,11 @@ this node dead while its daemon restarts for an upgrade.
 """
 _MODULES = (
     system, swarm, nodes, networks, dashboard, services, rebalance, tasks, logs, node_logs,
-    access_logs, events, metrics, gossip_tables, doctor, diagnose, volumes, registries, images,
-    volume_bindings, volume_moves, volume_transfers, pulls, image_transfers, blobs, disk_usage,
-    secrets_configs, containers, stats, execs, attach, container_create, container_changes,
-    guests, container_networks, backups, users, addresses, archives, port_forward, challenges,
-    tls_keys, shutdown, unsupported, node_proxy,
+    access_logs, events, metrics, diagnostics, diagnose, volumes, registries, images,
+    volume_bindings, volume_moves, volume_transfers, image_transfers, blobs, secrets_configs,
+    containers, stats, execs, attach, container_create, container_changes, guests,
+    container_networks, backups, users, addresses, archives, port_forward, challenges, tls_keys,
+    shutdown, unsupported, node_proxy,
 )  # fmt: skip
 """The modules that declare the routes of the complete API, in the order of matching."""
 _WORKER_MODULES = (nodes, services, tasks, networks, secrets_configs)

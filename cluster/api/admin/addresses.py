@@ -18,7 +18,7 @@ from aiohttp import web
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.docker_json.fields import Fields, Json
-from cluster.api.http.node_api import NodeApi
+from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import (
     DRY_RUN,
     fresh_snapshot,

@@ -27,7 +27,7 @@ from cluster.aio.task_group import TaskGroup, causes
 from cluster.api.admin.volume_transfers import EXPORT_PATH, IMAGE_PATH, STAGING_PATH, ImageRequest
 from cluster.api.backend.interfaces import StoreAndRemote
 from cluster.api.http.lookup import find_node
-from cluster.api.http.node_api import NodeApi
+from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import fresh_snapshot
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import Write, stream_written

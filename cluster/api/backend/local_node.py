@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated, Protocol
 from cluster.aio.local_events import LocalEvents
 from cluster.api.backend.agent_view import AgentView
 from cluster.api.backend.exposition import MetricFamily
-from cluster.api.backend.local_guests import LocalGuests
 from cluster.api.backend.node_context import NodeContext
 from cluster.control.guests import StandaloneRequest
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
@@ -26,10 +25,24 @@ from cluster.model.task import Task
 from cluster.runtime.base import Exec, ExecSpec, Runtime
 from cluster.runtime.container import ImageProvider
 from cluster.volumes.store import VolumeStore
-from dataplane.driver import Tunnel
+from dataplane.driver import Driver, GuestTunnel, Tunnel
+from dataplane.guests import GuestStatus
 
 if TYPE_CHECKING:
     from gossip.peer import LogView, MemberView, StoredView
+
+
+@dataclass(frozen=True, slots=True)
+class LocalGuests:
+    """This node's guests, and the data plane that connects them."""
+
+    tasks: Mapping[TaskId, Task]
+    """The guests, each with the latest status observed on this node."""
+    driver: Driver
+    status: Callable[[Task], Awaitable[GuestStatus | None]]
+    """Returns the state of a guest, or None until its settings are in effect."""
+    tunnels: Mapping[str, GuestTunnel]
+    """The working tunnels of WireGuard guests, by ID."""
 
 
 class GossipReader(Protocol):

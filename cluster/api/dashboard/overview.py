@@ -18,8 +18,7 @@ from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.backend.node_context import LocalState
 from cluster.api.dashboard import timeline
 from cluster.api.dashboard.collector import CONNECTIONS_MAX, ReportCollector
-from cluster.api.dashboard.ingress import ingress_tables
-from cluster.api.dashboard.merge import measured_tables
+from cluster.api.dashboard.merge import ingress_tables, measured_tables
 from cluster.api.dashboard.reports import NodeReport
 from cluster.api.dashboard.rows import EventRow, NetworkRow, NodeRow, Source, Tables
 from cluster.api.dashboard.sampling import PERIOD_S, report_node

@@ -30,7 +30,7 @@ from cluster.api.dashboard.reports import (
     ServiceReport,
     Traffic,
 )
-from cluster.api.swarm.log_follow import has_output
+from cluster.api.swarm.log_collector import has_output
 from cluster.model.errors import UnavailableError
 from cluster.model.ids import TaskId
 from cluster.runtime.base import TaskRuntimeError

@@ -15,14 +15,14 @@ import msgspec
 from aiohttp import web
 
 from cluster.aio.task_group import TaskGroup, causes
-from cluster.api.admin import doctor
+from cluster.api.admin.diagnostics import DOCTOR_PATH
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.diagnose import steps
 from cluster.api.diagnose.case import Case, display_name, parse_target_untrusted, resolve_case
 from cluster.api.diagnose.evidence import Evidence, needs_doctor, suspects
 from cluster.api.diagnose.messages import DoctorFinding, ProbeRequest, ProbeResult, Step, StepResult
 from cluster.api.diagnose.probes import run_probes
-from cluster.api.http.node_api import NodeApi
+from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import json_response, read_body_untrusted, require_manager
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.model.errors import (
@@ -144,7 +144,7 @@ async def _steps(backend: StoreLocalAndRemote, case: Case) -> list[Step]:
     async def consult_doctor() -> None:
         with suppress(ClusterError):
             node = _node_of(backend, case, case.source)
-            findings.extend(await _response(node, node.get(doctor.PATH, list[DoctorFinding])))
+            findings.extend(await _response(node, node.get(DOCTOR_PATH, list[DoctorFinding])))
 
     async with TaskGroup() as group:
         for address in suspects(case, source)[:INSPECTED_NODES_MAX]:

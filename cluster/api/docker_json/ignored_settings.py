@@ -1,7 +1,7 @@
 """Warns about settings that Docker defines and hivewire accepts, but that have no effect (pure).
 
 They are not rejected, because Docker also ignores them on Linux, or because stored specs have them
-and clients send those back with every update. `canonical` warns about unknown keys.
+and clients send those back with every update. `request_keys` warns about unknown keys.
 """
 
 from __future__ import annotations
@@ -10,11 +10,10 @@ from collections.abc import Iterator
 
 import msgspec
 
-from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.cluster import RAFT_DEFAULTS, cluster_spec_view
 from cluster.api.docker_json.fields import Fields, Json, as_object
 from cluster.api.docker_json.log_driver import ignored_log_options
-from cluster.api.docker_json.request_keys import SECRET_CONFIG_SPEC
+from cluster.api.docker_json.request_keys import SECRET_CONFIG_SPEC, canonical
 from cluster.api.docker_json.service_defaults import objects_at
 from cluster.model.cluster import ClusterSpec
 from cluster.model.https import LABEL

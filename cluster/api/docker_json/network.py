@@ -8,10 +8,9 @@ from dataclasses import replace
 import msgspec
 
 from cluster.api.backend.local_node import LocalTunnels
-from cluster.api.docker_json.canonical import canonical, unknown_key_warnings
 from cluster.api.docker_json.fields import Fields, Json, as_object
 from cluster.api.docker_json.formats import check_network_name, parse_bounded_int, timestamp
-from cluster.api.docker_json.request_keys import NETWORK_CREATE
+from cluster.api.docker_json.request_keys import NETWORK_CREATE, canonical, unknown_key_warnings
 from cluster.api.docker_json.service_view import meta_view
 from cluster.model.access import has_anti_spoofing
 from cluster.model.assignment import NodeInfo

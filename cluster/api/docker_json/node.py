@@ -6,12 +6,11 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from cluster.api.backend.cluster_store import RaftView
-from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.cluster import read_availability
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.generic_resources import generic_resources_view
 from cluster.api.docker_json.log_driver import SUPPORTED_DRIVERS
-from cluster.api.docker_json.request_keys import NODE_SPEC
+from cluster.api.docker_json.request_keys import NODE_SPEC, canonical
 from cluster.api.docker_json.service_view import meta_view
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.node import (

@@ -10,9 +10,8 @@ import re
 from base64 import b64encode, urlsafe_b64decode
 from dataclasses import dataclass, field
 
-from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.fields import Fields, Json
-from cluster.api.docker_json.request_keys import SECRET_CONFIG_SPEC
+from cluster.api.docker_json.request_keys import SECRET_CONFIG_SPEC, canonical
 from cluster.api.docker_json.service_view import meta_view
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.model.secret_config import FileKind, SecretOrConfig

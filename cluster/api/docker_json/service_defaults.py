@@ -13,9 +13,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.fields import Json, as_list, as_object
-from cluster.api.docker_json.request_keys import SERVICE_SPEC
+from cluster.api.docker_json.request_keys import SERVICE_SPEC, canonical
 
 _UPDATE: Json = {
     "Parallelism": 0, "FailureAction": "pause", "MaxFailureRatio": 0, "Order": "stop-first",

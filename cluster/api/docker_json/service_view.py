@@ -6,9 +6,8 @@ from collections import Counter
 
 import msgspec
 
-from cluster.api.docker_json.container_options import options_view
+from cluster.api.docker_json.container_spec import options_view, references_view
 from cluster.api.docker_json.fields import Json, as_object
-from cluster.api.docker_json.file_reference import references_view
 from cluster.api.docker_json.formats import nanoseconds, timestamp
 from cluster.api.docker_json.generic_resources import generic_resources_view
 from cluster.api.docker_json.health import health_check_view

@@ -16,7 +16,6 @@ from hashlib import sha256
 from aiohttp import web
 
 from cluster.api.backend.local_node import LocalNode, LocalTasks
-from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.docker_json.exec_spec import (
     TERMINAL_SIZE_MAX,
@@ -25,7 +24,7 @@ from cluster.api.docker_json.exec_spec import (
     read_exec,
 )
 from cluster.api.docker_json.fields import Fields, Json
-from cluster.api.docker_json.request_keys import EXEC_START
+from cluster.api.docker_json.request_keys import EXEC_START, canonical
 from cluster.api.engine.containers.events import emit
 from cluster.api.engine.containers.routes import find_container
 from cluster.api.engine.hijack import attach_streams, send_error_output

@@ -17,7 +17,7 @@ from aiohttp import web
 from msgspec import structs
 
 from cluster.api.backend.interfaces import StoreAndLocal
-from cluster.api.backend.local_guests import LocalGuests
+from cluster.api.backend.local_node import LocalGuests
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.guest import guest_view, read_guest, tunnel_view
 from cluster.api.engine.containers.routes import POLL_S, REMOVAL_TIMEOUT_S, remove_container

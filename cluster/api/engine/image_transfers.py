@@ -1,4 +1,4 @@
-"""The routes of `docker load`, `save` and `push`, and the incremental upload of hivewire's CLI.
+"""The routes of `docker pull`, `push`, `load` and `save`, and of hivewire's incremental upload.
 
 An upload takes these requests:
 
@@ -13,23 +13,34 @@ deletes the uploads that clients abandon between requests.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Generator, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Generator,
+    Mapping,
+    Sequence,
+)
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from typing import Annotated, TypeVar
 
 import msgspec
 from aiohttp import http_exceptions, web
 
-from cluster.api.backend.interfaces import StoreLocalAndRemote
-from cluster.api.docker_json.fields import Fields, decode_object_untrusted
+from cluster.aio.task_group import TaskGroup, causes
+from cluster.api.backend.interfaces import StoreAndLocal, StoreLocalAndRemote
+from cluster.api.docker_json.fields import Fields, Json, decode_object_untrusted
 from cluster.api.engine.images import emit_image_event, image_reference
-from cluster.api.engine.progress import Report, layer_message, stream_progress
 from cluster.api.http.request import json_response, query_flag, read_body_untrusted
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import abort_on_error, stream, while_connected
-from cluster.api.local_images.tags import publish_tags
-from cluster.api.swarm.registries import registry_auth
-from cluster.images.image import ImageError, OnProgress, Progress
+from cluster.api.local_images.pinning import check_pullable
+from cluster.api.local_images.tags import publish_pull, publish_tags
+from cluster.api.swarm.registries import api_error_for, registry_auth
+from cluster.images.image import ImageError, ImageNotFoundError, OnProgress, Progress
+from cluster.images.reference import Reference
 from cluster.images.staging import Staging
 from cluster.images.transfer import export
 from cluster.images.transfer.archive import stage_archive
@@ -42,11 +53,13 @@ from cluster.images.transfer.load import (
 )
 from cluster.linux.free_space import check_space
 from cluster.model.errors import (
+    ClusterError,
     InvalidArgumentError,
     NotFoundError,
     UnavailableError,
     UnimplementedError,
 )
+from cluster.model.node import go_architecture
 
 T = TypeVar("T")
 
@@ -57,6 +70,13 @@ STALLED_S = 600.0
 """The time without data after which a load or upload fails. `docker save` can be slow to start."""
 
 routes = RouteTable()
+
+_LAYER_CHARS = 12
+"""The number of digits of a layer's digest that progress messages show."""
+
+Report = Callable[[Json], None]
+_Lines = asyncio.Queue[Json | ClusterError | None]
+"""Progress messages, terminated by an error or by None on success."""
 
 
 class _Start(msgspec.Struct, rename="pascal"):
@@ -316,3 +336,118 @@ def _check_platform(request: web.Request) -> None:
             raise UnimplementedError(
                 f"platform {wanted} is not supported: this node runs {own} images"
             )
+
+
+async def stream_progress(
+    request: web.Request, work: Callable[[Report], Awaitable[None]]
+) -> web.StreamResponse:
+    """Run `work` and stream the messages that it reports. It is canceled if the client disconnects.
+
+    Raises:
+        ClusterError: If `work` raises it before its first message, while the status code can still
+            report the error. A later error is the last message of the stream.
+    """
+    lines = _Lines()
+
+    async def run() -> None:
+        try:
+            await work(lines.put_nowait)
+        except ClusterError as error:
+            lines.put_nowait(error)
+        else:
+            lines.put_nowait(None)
+
+    try:
+        async with TaskGroup() as group:
+            running = group.create_task(run())
+            first = await while_connected(request, lines.get())
+            if not isinstance(first, ClusterError):
+                response = await stream(request, "application/json", _encoded(first, lines))
+                running.cancel()
+                return response
+    except ExceptionGroup as errors:
+        raise causes(errors)[0] from None
+    raise first
+
+
+def layer_message(status: str, digest: str) -> Json:
+    """Return a progress message about one layer."""
+    return {"status": status, "progressDetail": {}, "id": digest.partition(":")[2][:_LAYER_CHARS]}
+
+
+async def _encoded(first: Json | None, lines: _Lines) -> AsyncIterator[bytes]:
+    line: Json | ClusterError | None = first
+    while line is not None:
+        if isinstance(line, ClusterError):
+            text = str(line)
+            yield _line({"errorDetail": {"message": text}, "error": text})
+            return
+        yield _line(line)
+        line = await lines.get()
+
+
+def _line(value: Json) -> bytes:
+    return msgspec.json.encode(value) + b"\r\n"
+
+
+@routes.post("/images/create")
+async def pull_image(backend: StoreAndLocal, request: web.Request) -> web.StreamResponse:
+    """Pull an image and stream the progress. The pull is canceled if the client disconnects.
+
+    Raises:
+        NotFoundError: If the image does not exist or access to it is denied.
+        ConflictError: If the name belongs to a local image on another manager.
+        UnimplementedError: If the request is an import, or is for all tags or another platform.
+    """
+    query = request.query
+    if "fromSrc" in query:
+        raise UnimplementedError(
+            "`docker import` is not supported: build an image and use `docker load`"
+        )
+    source = query.get("fromImage", "")
+    name = image_reference(source, query.get("tag", ""))
+    if not query.get("tag") and ":" not in source.rpartition("/")[2]:
+        raise UnimplementedError("`docker pull --all-tags` is not supported: specify a tag")
+    _check_pull_platform(backend, query.get("platform", ""))
+    check_pullable(backend, name)
+    return await stream_progress(request, partial(_pull, backend, name, registry_auth(request)))
+
+
+def _check_pull_platform(backend: StoreAndLocal, platform: str) -> None:
+    own = f"linux/{go_architecture(backend.engine_info().architecture)}"
+    if platform and platform != own and not platform.startswith(f"{own}/"):
+        raise UnimplementedError(
+            f"platform {platform} is not supported: this node runs {own} images"
+        )
+
+
+async def _pull(backend: StoreAndLocal, name: Reference, auth: str, report: Report) -> None:
+    images = backend.images
+    before = images.find(str(name))
+
+    def on_progress(progress: Progress) -> None:
+        report(_progress_line(progress, name))
+
+    try:
+        image = await images.pull(name, auth, on_progress)
+    except ImageNotFoundError as failure:  # as in Docker, also if access is denied
+        raise NotFoundError(str(failure)) from failure
+    except ImageError as failure:
+        raise api_error_for(failure) from failure
+    emit_image_event(backend, "pull", name.familiar(), name.familiar_name)
+    await publish_pull(backend, name)
+    is_new = before is None or before.digest != image.digest
+    status = "Downloaded newer image" if is_new else "Image is up to date"
+    report({"status": f"Digest: {image.digest}"})
+    report({"status": f"Status: {status} for {name.familiar()}"})
+
+
+def _progress_line(progress: Progress, name: Reference) -> Json:
+    """Return a progress message in the JSON format that Docker clients display."""
+    version = name.digest or name.tag
+    if progress.layer:
+        return layer_message(progress.status, progress.layer)
+    if progress.received_bytes:
+        detail = {"current": progress.received_bytes}
+        return {"status": progress.status, "progressDetail": detail, "id": version}
+    return {"status": f"{progress.status} from {name.path}", "id": version}

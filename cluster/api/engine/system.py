@@ -1,4 +1,4 @@
-"""The `/_ping`, `/version` and `/info` routes."""
+"""The `/_ping`, `/version`, `/info` and `/system/df` routes."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections import Counter
 from aiohttp import web
 
 from cluster.api.backend.interfaces import StoreAndLocal
+from cluster.api.backend.local_node import LocalNode
 from cluster.api.backend.node_context import LocalState
 from cluster.api.docker_json.cluster import cluster_view, membership_view
 from cluster.api.docker_json.container import ContainerState, container_state
@@ -18,9 +19,12 @@ from cluster.api.docker_json.generic_resources import generic_resources_view
 from cluster.api.docker_json.ignored_settings import ignored_cluster_warnings
 from cluster.api.docker_json.log_driver import SUPPORTED_DRIVERS
 from cluster.api.docker_json.node import PLUGINS
+from cluster.api.engine.images import summarize
+from cluster.api.engine.volumes import volume_view
 from cluster.api.http.request import API_VERSION, API_VERSION_MIN, json_response
 from cluster.api.http.routes import RouteTable
 from cluster.api.swarm.tls_info import desired_tls_info
+from cluster.images.inventory import total_bytes
 from cluster.model.node import Feature, Role, go_architecture
 from cluster.model.version import docker_version
 
@@ -204,3 +208,33 @@ def _constant_info() -> Json:
         "RuncCommit": {"ID": ""},
         "InitCommit": {"ID": ""},
     }
+
+
+@routes.get("/system/df")
+async def disk_usage(backend: LocalNode, request: web.Request) -> web.Response:
+    """Respond with the disk usage of images and volumes, or of the types given by `type`."""
+    types = request.query.getall("type", ["image", "volume"])
+    images = await asyncio.to_thread(backend.images.stored) if "image" in types else []
+    return json_response(
+        {
+            "LayersSize": total_bytes(images),
+            "Images": await summarize(backend.images, images),
+            "Containers": [],
+            "Volumes": await _volumes(backend) if "volume" in types else [],
+            "BuildCache": [],
+        }
+    )
+
+
+async def _volumes(backend: LocalNode) -> list[Json]:
+    store = backend.volumes
+    return [
+        {
+            **volume_view(store, volume),
+            "UsageData": {
+                "Size": await store.size_bytes(volume.name),
+                "RefCount": len(await store.users(volume.name)),
+            },
+        }
+        for volume in await store.volumes()
+    ]

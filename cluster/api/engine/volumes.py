@@ -9,10 +9,9 @@ from aiohttp import web
 
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.backend.node_context import LocalState
-from cluster.api.docker_json.canonical import canonical, warnings_field
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.formats import timestamp
-from cluster.api.docker_json.request_keys import VOLUME_CREATE
+from cluster.api.docker_json.request_keys import VOLUME_CREATE, canonical, warnings_field
 from cluster.api.http.filters import read_filters_untrusted
 from cluster.api.http.request import client_version, json_response, query_flag, read_body_untrusted
 from cluster.api.http.routes import RouteTable

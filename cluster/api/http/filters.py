@@ -3,6 +3,10 @@
 Clients send `{"name": {"web": true}}`, and older clients send `{"name": ["web"]}`. An object must
 match every key. Within a key, it must match any one value, except for labels, which must all match.
 A key without values matches every object.
+
+Regular expressions are matched with RE2 (https://github.com/google/re2/wiki/Syntax). Docker uses
+Go's `regexp`, which has the syntax and the linear matching time of RE2. Python's `re` backtracks,
+so a short pattern from an untrusted client could block the daemon indefinitely.
 """
 
 from __future__ import annotations
@@ -10,9 +14,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import msgspec
+import re2
 
 from cluster.api.docker_json.fields import as_list, as_object
-from cluster.api.http.patterns import Pattern
 from cluster.model.errors import InvalidArgumentError
 
 VALUES_MAX = 4096
@@ -25,6 +29,15 @@ UNICODE_CLASSES_MAX = 32
 RE2 expands each class, such as "all letters", while it parses the pattern. That is slow and blocks
 the event loop.
 """
+
+PATTERN_LENGTH_MAX = 1024
+"""The maximum number of characters in a regular expression.
+
+It limits the cost of parsing the expression, which RE2's own memory limit does not cover.
+"""
+MEMORY_BYTES_MAX = 64 * 1024
+"""The memory limit for one compiled regular expression and its cache (RE2's `max_mem` option)."""
+_QUOTED_LENGTH_MAX = 80
 
 
 class Filters:
@@ -150,3 +163,40 @@ def _values(key: str, item: object) -> tuple[str, ...]:
     if len(values) != len(items):
         raise InvalidArgumentError(f"invalid filter '{key}'")
     return tuple(dict.fromkeys(values))
+
+
+class Pattern:
+    """A compiled regular expression from an untrusted client."""
+
+    def __init__(self, text: str) -> None:
+        """Compile a pattern in RE2 syntax.
+
+        Raises:
+            InvalidArgumentError: If the pattern is malformed, too long or too large to compile.
+        """
+        if len(text) > PATTERN_LENGTH_MAX:
+            raise _invalid(text, f"expected at most {PATTERN_LENGTH_MAX} characters")
+        options = re2.Options()
+        options.max_mem = MEMORY_BYTES_MAX
+        options.never_capture = True
+        options.log_errors = False  # otherwise clients could write to the daemon's stderr
+        try:
+            self._compiled = re2.compile(text.encode(), options)
+        except UnicodeError:
+            raise _invalid(text, "expected valid UTF-8") from None
+        except re2.error as error:
+            cause = error.args[0]
+            reason = cause.decode(errors="replace") if isinstance(cause, bytes) else str(cause)
+            raise _invalid(text, reason[:_QUOTED_LENGTH_MAX]) from None
+        finally:
+            re2.purge()  # the module's cache would keep the pattern in memory after the request
+
+    def matches(self, text: str) -> bool:
+        """Return whether the pattern matches any substring of `text`."""
+        return self._compiled.search(text.encode(errors="replace")) is not None
+
+
+def _invalid(pattern: str, reason: str) -> InvalidArgumentError:
+    return InvalidArgumentError(
+        f"invalid regular expression {pattern[:_QUOTED_LENGTH_MAX]!r}: {reason}"
+    )

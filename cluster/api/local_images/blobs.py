@@ -18,7 +18,7 @@ import msgspec
 from aiohttp import web
 
 from cluster.api.backend.interfaces import StoreLocalAndRemote
-from cluster.api.http.node_api import NodeApi
+from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import json_response, read_body_untrusted
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import Write, stream_written, while_connected

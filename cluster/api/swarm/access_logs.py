@@ -26,12 +26,11 @@ from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp_ns
 from cluster.api.http.lookup import find_service
-from cluster.api.http.node_api import NodeApi
+from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import fresh_snapshot
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.http.streaming import stream
-from cluster.api.swarm.log_collector import POLL_PERIOD_S, READ_TIMEOUT_S
-from cluster.api.swarm.log_follow import unavailable_nodes
+from cluster.api.swarm.log_collector import POLL_PERIOD_S, READ_TIMEOUT_S, unavailable_nodes
 from cluster.api.swarm.logs import read_options_untrusted
 from cluster.model.errors import (
     ClusterError,

@@ -10,8 +10,8 @@ from aiohttp import web
 from cluster.api.backend.cluster_store import RaftView, Reachability
 from cluster.api.backend.interfaces import StoreAndMembership
 from cluster.api.backend.node_context import LocalState
-from cluster.api.docker_json.canonical import canonical, warnings_field
 from cluster.api.docker_json.cluster import (
+    check_forced_init,
     cluster_view,
     read_ca_rotation,
     read_cluster_spec,
@@ -20,9 +20,8 @@ from cluster.api.docker_json.cluster import (
     tokens_view,
 )
 from cluster.api.docker_json.fields import Fields, Json
-from cluster.api.docker_json.forced_init import check_forced_init
 from cluster.api.docker_json.ignored_settings import ignored_cluster_warnings
-from cluster.api.docker_json.request_keys import SWARM_SPEC, SWARM_UNLOCK
+from cluster.api.docker_json.request_keys import SWARM_SPEC, SWARM_UNLOCK, canonical, warnings_field
 from cluster.api.http.errors import ALREADY_IN_SWARM, NOT_PART_OF_SWARM, NodeRoleError
 from cluster.api.http.request import (
     check_version,

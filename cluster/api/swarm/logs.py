@@ -22,8 +22,13 @@ from cluster.api.http.lookup import find_service, find_task
 from cluster.api.http.request import client_version, fresh_snapshot, is_true, query_flag
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.http.streaming import stream
-from cluster.api.swarm.log_collector import LogCollector, LogSlots
-from cluster.api.swarm.log_follow import LogFollower, has_output, unavailable_nodes
+from cluster.api.swarm.log_collector import (
+    LogCollector,
+    LogFollower,
+    LogSlots,
+    has_output,
+    unavailable_nodes,
+)
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.logs import LogOptions, LogStream

@@ -9,9 +9,8 @@ from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.api.backend.cluster_store import ClusterStore, RaftView, Reachability
-from cluster.api.docker_json.canonical import unknown_key_warnings
 from cluster.api.docker_json.node import node_view, read_node_spec
-from cluster.api.docker_json.request_keys import NODE_SPEC
+from cluster.api.docker_json.request_keys import NODE_SPEC, unknown_key_warnings
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_node
 from cluster.api.http.request import (

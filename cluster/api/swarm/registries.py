@@ -11,10 +11,9 @@ from collections.abc import Iterable
 from aiohttp import web
 
 from cluster.api.backend.interfaces import StoreAndLocal
-from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.container_spec import read_image
 from cluster.api.docker_json.fields import Fields, Json
-from cluster.api.docker_json.request_keys import AUTH_CONFIG
+from cluster.api.docker_json.request_keys import AUTH_CONFIG, canonical
 from cluster.api.http.errors import UnauthorizedError
 from cluster.api.http.request import json_response, read_body_untrusted
 from cluster.api.http.routes import RouteTable

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from cluster.api.docker_json.file_reference import with_file
+from cluster.api.docker_json.container_spec import with_file
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import Service

@@ -12,9 +12,8 @@ from dataclasses import replace
 from aiohttp import web
 
 from cluster.api.backend.cluster_store import ClusterStore
-from cluster.api.docker_json.canonical import warnings_field
 from cluster.api.docker_json.ignored_settings import ignored_file_warnings
-from cluster.api.docker_json.request_keys import SECRET_CONFIG_SPEC
+from cluster.api.docker_json.request_keys import SECRET_CONFIG_SPEC, warnings_field
 from cluster.api.docker_json.secret_config import (
     SecretConfigSpec,
     check_file_name,

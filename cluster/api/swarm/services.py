@@ -9,16 +9,14 @@ from aiohttp import web
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.node_context import EngineInfo
-from cluster.api.docker_json.canonical import unknown_key_warnings
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.ignored_settings import ignored_setting_warnings
-from cluster.api.docker_json.request_keys import SERVICE_SPEC
+from cluster.api.docker_json.request_keys import SERVICE_SPEC, unknown_key_warnings
 from cluster.api.docker_json.service_spec import (
     read_service_spec,
     with_network_ids,
 )
 from cluster.api.docker_json.service_view import service_statuses, service_view, spec_view
-from cluster.api.docker_json.socket_warnings import socket_warnings
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_network, find_service
 from cluster.api.http.request import (
@@ -33,14 +31,17 @@ from cluster.api.http.request import (
 )
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.local_images.pinning import with_local_image
-from cluster.api.swarm.access_warnings import access_warnings
-from cluster.api.swarm.capability_warnings import capability_warnings
 from cluster.api.swarm.hostnames import certificate_warnings, check_hostnames
 from cluster.api.swarm.http_routing import routing_warnings
 from cluster.api.swarm.https_commit import commit_service
 from cluster.api.swarm.port_checks import check_reachable, port_warnings, without_wildcard_addresses
 from cluster.api.swarm.registries import registry_auth
-from cluster.api.swarm.traefik import traefik_warnings
+from cluster.api.swarm.service_warnings import (
+    access_warnings,
+    capability_warnings,
+    socket_warnings,
+    traefik_warnings,
+)
 from cluster.api.swarm.volume_bindings import (
     second_writer_warnings,
     shared_volume_warnings,

@@ -19,7 +19,7 @@ from cluster.aio.fault_barrier import FaultBarrier
 from cluster.aio.reconcile import reconcile
 from cluster.aio.task_group import TaskGroup, causes
 from cluster.api.backend.interfaces import StoreLocalAndRemote
-from cluster.api.http.node_api import NodeApi
+from cluster.api.http.node_client import NodeApi
 from cluster.api.local_images.blobs import CHECK_PATH, BlobRelay, CopyCheck
 from cluster.control import image_copies
 from cluster.control.image_copies import Copy

@@ -20,8 +20,7 @@ from cluster.aio.fault_barrier import FaultBarrier
 from cluster.aio.local_events import LocalEvents
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.agent_view import AgentView
-from cluster.api.backend.local_guests import LocalGuests
-from cluster.api.backend.local_node import LocalGossip, LocalTasks, LocalTunnels
+from cluster.api.backend.local_node import LocalGossip, LocalGuests, LocalTasks, LocalTunnels
 from cluster.api.docker_json.container import container_of
 from cluster.api.engine.containers.events import emit_container
 from cluster.ca.tls import TlsContexts

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.api.swarm.access_warnings import access_warnings
+from cluster.api.swarm.service_warnings import access_warnings
 from cluster.dispatch.assignments import view_of
 from cluster.model.access import access_policy, allowed_names, check_access_labels, may_call
 from cluster.model.errors import InvalidArgumentError

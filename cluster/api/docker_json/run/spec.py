@@ -16,13 +16,17 @@ from ipaddress import IPv4Address, IPv6Address
 import msgspec
 
 from cluster.allocation.records import ALIASES_MAX
-from cluster.api.docker_json.canonical import canonical, unknown_key_warnings
 from cluster.api.docker_json.container_spec import read_container_spec
 from cluster.api.docker_json.fields import Fields, Json, as_list, as_object
 from cluster.api.docker_json.formats import check_dns_name
 from cluster.api.docker_json.log_driver import read_log_driver
 from cluster.api.docker_json.node_network import split_networks
-from cluster.api.docker_json.request_keys import CONTAINER_CREATE, CONTAINER_UPDATE
+from cluster.api.docker_json.request_keys import (
+    CONTAINER_CREATE,
+    CONTAINER_UPDATE,
+    canonical,
+    unknown_key_warnings,
+)
 from cluster.api.docker_json.run.settings import check_restart, check_settings, read_restart
 from cluster.api.docker_json.service_view import task_spec_view
 from cluster.control.standalone import ConnectContainer, CreateContainer, UpdateContainer

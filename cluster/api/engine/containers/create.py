@@ -13,14 +13,12 @@ from dataclasses import replace
 from aiohttp import web
 
 from cluster.api.backend.local_node import LocalNode
-from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.container import container_state
 from cluster.api.docker_json.fields import Fields
 from cluster.api.docker_json.formats import check_dns_name, read_until_filter_untrusted
-from cluster.api.docker_json.request_keys import CONTAINER_CREATE
+from cluster.api.docker_json.request_keys import CONTAINER_CREATE, canonical
 from cluster.api.docker_json.run.settings import read_settings
 from cluster.api.docker_json.run.spec import read_run, run_warnings
-from cluster.api.docker_json.socket_warnings import socket_warnings
 from cluster.api.engine.containers.routes import (
     POLL_S,
     local_task,
@@ -31,6 +29,7 @@ from cluster.api.engine.unsupported import reject_builder
 from cluster.api.http.filters import read_filters_untrusted
 from cluster.api.http.request import json_response, read_body_untrusted
 from cluster.api.http.routes import RouteTable
+from cluster.api.swarm.service_warnings import socket_warnings
 from cluster.control.standalone import CreateContainer
 from cluster.images.inventory import is_id_prefix, is_image_id
 from cluster.model.container import is_container_image

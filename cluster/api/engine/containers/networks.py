@@ -12,11 +12,10 @@ import contextlib
 from aiohttp import web
 
 from cluster.api.backend.interfaces import StoreAndLocal
-from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.container import container_of, endpoints_of, is_active
 from cluster.api.docker_json.fields import Fields
 from cluster.api.docker_json.node_network import find_node_network
-from cluster.api.docker_json.request_keys import NETWORK_CONNECT
+from cluster.api.docker_json.request_keys import NETWORK_CONNECT, canonical
 from cluster.api.docker_json.run.spec import read_endpoint
 from cluster.api.engine.containers.events import emit_network
 from cluster.api.engine.containers.routes import POLL_S, find_container

@@ -11,8 +11,7 @@ from hypothesis import strategies as st
 
 from cluster.allocation.records import EndpointRecord, Phase, RecordPort
 from cluster.api.dashboard import timeline
-from cluster.api.dashboard.ingress import ingress_tables
-from cluster.api.dashboard.merge import service_tables
+from cluster.api.dashboard.merge import ingress_tables, service_tables
 from cluster.api.dashboard.reports import Load, NodeReport, Replica, ServiceReport, Traffic
 from cluster.api.dashboard.rows import BalancerRow, EventRow, FloatingRow, ServiceRow, changes
 from cluster.api.dashboard.sampling import (

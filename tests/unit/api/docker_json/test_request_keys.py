@@ -8,8 +8,12 @@ from dataclasses import replace
 import pytest
 
 from cluster.api.backend.node_context import LocalState
-from cluster.api.docker_json.canonical import unknown_key_warnings
-from cluster.api.docker_json.request_keys import NETWORK_CREATE, SECRET_CONFIG_SPEC, SERVICE_SPEC
+from cluster.api.docker_json.request_keys import (
+    NETWORK_CREATE,
+    SECRET_CONFIG_SPEC,
+    SERVICE_SPEC,
+    unknown_key_warnings,
+)
 from cluster.api.docker_json.run.spec import read_run, run_warnings
 from cluster.model.errors import UnimplementedError
 from tests.fakes.backend import MemoryBackend

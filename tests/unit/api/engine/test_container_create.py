@@ -12,9 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.aio.task_group import TaskGroup
-from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.fields import Fields
-from cluster.api.docker_json.request_keys import CONTAINER_CREATE
+from cluster.api.docker_json.request_keys import CONTAINER_CREATE, canonical
 from cluster.api.docker_json.run.settings import read_settings
 from cluster.api.docker_json.run.spec import read_run
 from cluster.control.standalone import ContainerRequest, decide

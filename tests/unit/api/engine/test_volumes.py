@@ -8,10 +8,9 @@ from typing import Any
 
 import pytest
 
-from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.fields import Fields
 from cluster.api.docker_json.mounts import mount_view, read_mounts
-from cluster.api.docker_json.request_keys import CONTAINER_SPEC
+from cluster.api.docker_json.request_keys import CONTAINER_SPEC, canonical
 from cluster.model.errors import ClusterError
 from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.store import VolumeStore

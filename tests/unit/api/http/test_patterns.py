@@ -8,8 +8,7 @@ from random import Random
 
 import pytest
 
-from cluster.api.http.filters import PATTERNS_MAX, Filters
-from cluster.api.http.patterns import PATTERN_LENGTH_MAX, Pattern
+from cluster.api.http.filters import PATTERN_LENGTH_MAX, PATTERNS_MAX, Filters, Pattern
 from cluster.model.errors import InvalidArgumentError
 
 

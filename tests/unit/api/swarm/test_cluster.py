@@ -8,7 +8,7 @@ import pytest
 
 from cluster.api.backend.cluster_store import RaftView, Reachability
 from cluster.api.backend.node_context import LocalState, Membership
-from cluster.api.docker_json.forced_init import check_forced_init
+from cluster.api.docker_json.cluster import check_forced_init
 from cluster.api.swarm.cluster import leave_warning
 from cluster.ca.unlock_keys import KEY_BYTES, parse_unlock_key
 from cluster.model.ids import NodeId

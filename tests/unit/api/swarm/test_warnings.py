@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from cluster.api.docker_json.task import task_view
-from cluster.api.swarm.capability_warnings import capability_warnings
+from cluster.api.swarm.service_warnings import capability_warnings
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import ListeningPort, Role
 from cluster.model.service import Endpoint, PortSpec, Service, ServiceSpec, TaskSpec

@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.aio.reconcile import reconcile
-from cluster.api.http.node_api import NodeApi
+from cluster.api.http.node_client import NodeApi
 from cluster.api.server import serve
 from cluster.cli.commands.volume import show_move
 from cluster.cli.terminal.console import progress_bars

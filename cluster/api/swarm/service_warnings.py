@@ -1,21 +1,37 @@
-"""Warns about service settings that some nodes cannot apply.
+"""Warns about service settings that are accepted, but may not work as the user expects (pure).
 
-On such a node, the task still runs, but without the setting. Docker does the same with a memory
-limit when the kernel does not support memory limits.
+The warnings cover settings that some nodes cannot apply, ways around an access policy, Traefik
+labels that cause lost requests, and tasks that expect the Docker socket but cannot use it.
+
+On a node that cannot apply a setting, the task still runs, but without the setting. Docker does the
+same with a memory limit when the kernel does not support memory limits.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from posixpath import dirname
 
 from cluster.api.backend.node_context import EngineInfo
 from cluster.control.constraints import meets, required_features
+from cluster.model.access import anti_spoofing
+from cluster.model.container import ENGINE_SOCKETS, HOST_IMAGE, MountKind, is_engine_socket
 from cluster.model.https import REDIRECT_PORT
+from cluster.model.labels import ALLOW_LABEL, ANTI_SPOOFING_LABEL, STOP_DELAY_LABEL, stop_delay_s
 from cluster.model.node import Feature, Node, NodeState, node_name
-from cluster.model.service import PublishMode, Resources, ServiceSpec
+from cluster.model.service import EndpointMode, PublishMode, Resources, ServiceSpec, TaskSpec
 from cluster.state.snapshot import Snapshot
 
 NODES_SHOWN_MAX = 5
+
+_CAN_CHANGE_RULES = frozenset({"CAP_NET_ADMIN", "ALL"})
+
+_TRUE = ("1", "t", "true")
+"""The values that Go's `strconv.ParseBool` parses as true, in lowercase."""
+_VIP_LABELS = ("traefik.swarm.lbswarm", "traefik.docker.lbswarm")
+"""Labels that make Traefik use the service's VIP: the current name, and the name in Traefik 2."""
+
+_PARENTS = frozenset(map(dirname, ENGINE_SOCKETS))
 
 
 def capability_warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[str]:
@@ -126,3 +142,68 @@ def _low_ports(spec: ServiceSpec, facts: EngineInfo) -> list[str]:
     text = f"port {', '.join(low)} is not reachable at this host's 127.0.x.y addresses"
     why = f"ports below {facts.published_port_min} require root"
     return [f"{text}, only inside the cluster: {why} (sysctl net.ipv4.ip_unprivileged_port_start)"]
+
+
+def access_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
+    """Return a warning for each way in which a new spec weakens its own or another policy."""
+    found: list[str] = []
+    is_restricted, is_exempt = ALLOW_LABEL in spec.labels, _is_exempt(spec)
+    if is_restricted and (spec.ports or spec.https):
+        found.append(f"{ALLOW_LABEL} does not restrict published ports or HTTPS hostnames")
+    if is_restricted and not _CAN_CHANGE_RULES.isdisjoint(spec.task.options.capabilities_added):
+        found.append(f"tasks with NET_ADMIN can remove the rules of their own {ALLOW_LABEL} label")
+    if not is_restricted and not is_exempt:
+        return found
+    networks = {attachment.target for attachment in spec.task.networks}
+    for other in (service.spec for service in snapshot.services.values()):
+        if other.name == spec.name or networks.isdisjoint(a.target for a in other.task.networks):
+            continue
+        found += (
+            f"{router.name} has {ANTI_SPOOFING_LABEL}=false, so it can impersonate the callers "
+            f"that {restricted.name} allows"
+            for router, restricted in ((spec, other), (other, spec))
+            if _is_exempt(router) and ALLOW_LABEL in restricted.labels
+        )
+    return found
+
+
+def _is_exempt(spec: ServiceSpec) -> bool:
+    return anti_spoofing(spec.labels) is False
+
+
+def traefik_warnings(spec: ServiceSpec) -> list[str]:
+    """Return a warning if Traefik would keep sending requests to tasks that have stopped."""
+    enabled = {key.lower() for key, value in spec.labels.items() if value.lower() in _TRUE}
+    has_vip = spec.endpoint_mode is EndpointMode.VIP
+    uses_vip = has_vip and not enabled.isdisjoint(_VIP_LABELS)
+    if "traefik.enable" not in enabled or uses_vip or stop_delay_s(spec.labels):
+        return []
+    first_choice = f"{_VIP_LABELS[0]}=true, or " if has_vip else ""
+    warning = (
+        "Traefik refreshes task addresses only every 15 s, so updates and drains lose requests. "
+        f"Set the service label {first_choice}{STOP_DELAY_LABEL}=20s"
+    )
+    return [warning]
+
+
+def socket_warnings(task: TaskSpec) -> list[str]:
+    """Return a warning if a task mounts only the socket's directory, or may not open the socket.
+
+    Access to the API is equivalent to root, so neither case grants it implicitly.
+    """
+    if task.image == HOST_IMAGE and not task.user and any(map(is_engine_socket, task.mounts)):
+        text = f"tasks of image {HOST_IMAGE} run as nobody, who cannot open the Docker socket"
+        return [f"{text}: add `--user root` (not needed on rootless nodes)"]
+    return missing_socket_warnings([it.source for it in task.mounts if it.kind is MountKind.BIND])
+
+
+def missing_socket_warnings(sources: Collection[str]) -> list[str]:
+    """Return a warning for each mount source that would contain the socket only in Docker."""
+    if any(socket in sources for socket in ENGINE_SOCKETS):
+        return []
+    return [
+        f"the mount of {source} does not include the Docker socket: to give the task "
+        f"access to the API, also mount {ENGINE_SOCKETS[0]}"
+        for source in sources
+        if source in _PARENTS
+    ]

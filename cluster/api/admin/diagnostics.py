@@ -1,7 +1,7 @@
-"""The `/hivewire/gossip` routes, which show this node's local gossip state.
+"""The `/hivewire/doctor` and `/hivewire/gossip` routes, which show this node's own findings.
 
-They are available on both managers and workers. Responses come from local memory without contacting
-a manager, so that an operator can compare nodes that disagree.
+They are available on both managers and workers. The gossip state comes from local memory without
+contacting a manager, so that an operator can compare nodes that disagree.
 """
 
 from __future__ import annotations
@@ -23,20 +23,30 @@ from cluster.model.host_port import host_port
 if TYPE_CHECKING:
     from gossip.peer import LogView, MemberView, StoredView
 
-PREFIX = "/hivewire/gossip"
+DOCTOR_PATH = "/hivewire/doctor"
+GOSSIP_PATH = "/hivewire/gossip"
 _REMEDY = 'use "swarm init" or "swarm join" to create or join one'
 
 routes = RouteTable()
 
 
-@routes.get(f"{PREFIX}/members")
+@routes.get(DOCTOR_PATH)
+async def run_diagnostics(backend: LocalNode, _request: web.Request) -> web.Response:
+    """Run all diagnostic checks, and respond with the findings as a JSON list."""
+    found = await backend.run_diagnostics()
+    return json_response(
+        [{"Node": f.node, "Check": f.check, "Severity": f.severity, "Text": f.text} for f in found]
+    )
+
+
+@routes.get(f"{GOSSIP_PATH}/members")
 async def members(backend: LocalNode, _request: web.Request) -> web.Response:
     """Respond with all gossip members known to this node, starting with itself."""
     local = _local(backend)
     return json_response([_member(view, local) for view in local.peer.members()])
 
 
-@routes.get(f"{PREFIX}/tables")
+@routes.get(f"{GOSSIP_PATH}/tables")
 async def tables(backend: LocalNode, _request: web.Request) -> web.Response:
     """Respond with the version, size and record count of each gossip table on this node.
 
@@ -48,7 +58,7 @@ async def tables(backend: LocalNode, _request: web.Request) -> web.Response:
     return json_response([_log(view, local) for view in local.peer.logs()])
 
 
-@routes.get(f"{PREFIX}/tables/{{scope}}")
+@routes.get(f"{GOSSIP_PATH}/tables/{{scope}}")
 async def records(backend: LocalNode, request: web.Request) -> web.Response:
     """Respond with this node's copy of the records in one gossip table.
 
