@@ -69,7 +69,7 @@ routes = RouteTable()
 async def forward_to_named_node(
     backend: StoreLocalAndRemote, request: web.Request
 ) -> web.StreamResponse:
-    """Forward a request to the node named in its path.
+    """Forward any request from a manager to another node.
 
     Raises:
         NodeRoleError: If this node is not a manager.

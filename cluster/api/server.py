@@ -116,7 +116,7 @@ Streams such as `docker events` never end on their own, so they always use up th
 the daemon has stopped responding to gossip probes. With a long timeout, other nodes would declare
 this node dead while its daemon restarts for an upgrade.
 """
-_MODULES = (
+ROUTE_MODULES = (
     system, swarm, nodes, networks, dashboard, services, rebalance, tasks, logs, node_logs,
     access_logs, events, metrics, diagnostics, diagnose, volumes, registries, images,
     volume_bindings, volume_moves, volume_transfers, image_transfers, blobs, secrets_configs,
@@ -147,7 +147,7 @@ def make_app(backend: Backend, history: EventHistory, requests: RequestStats) ->
     app[dashboard.OVERVIEW] = Overview(backend, history)
     app[networks.SHOWS_CONTAINERS] = True
     forwarder, proxy = Forwarder(backend), NodeProxy(backend)
-    routes = [route for module in _MODULES for route in module.routes.bind(backend)]
+    routes = [route for module in ROUTE_MODULES for route in module.routes.bind(backend)]
     routed = (proxy.routed(forwarder.forwarded(it)) for it in routes)
     _add_routes(app, (authorized(proxy.limited(it)) for it in routed))
     return app

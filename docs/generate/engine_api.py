@@ -1,7 +1,8 @@
 """Generates the Engine API support matrix from Docker's endpoint list and the route table.
 
 `engine-api-v1.51.tsv` has the tag, method, path and summary of each operation in `api/swagger.yaml`
-of the Moby project (Apache License 2.0).
+of the Moby project (Apache License 2.0). Any other route is described by the first line of its
+handler's docstring.
 """
 
 from __future__ import annotations
@@ -13,8 +14,6 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
-from cluster.api.admin.metrics import RequestStats
-from cluster.api.engine.events import EventHistory
 from cluster.api.http.filters import VALUES_MAX
 from cluster.api.http.request import (
     API_VERSION,
@@ -23,10 +22,9 @@ from cluster.api.http.request import (
     HEADER_BYTES_MAX,
     REQUEST_LINE_BYTES_MAX,
 )
-from cluster.api.server import make_app
+from cluster.api.server import ROUTE_MODULES
 from cluster.dispatch.requests import TARGET_BYTES_MAX
 from docs.generate.markdown import escape, paragraph, table
-from tests.fakes.backend import MemoryBackend
 
 _INTRODUCTION = f"""
 # Engine API
@@ -67,7 +65,7 @@ _EXTENSIONS = """
 ## hivewire endpoints
 
 These endpoints are not part of Docker's API. Most of them serve a
-[`hivewire` command](cli.md).
+[`hivewire` command](cli.md). For `/metrics`, see [Metrics](metrics.md).
 """
 _INTERNAL_ENDPOINTS = """
 ## Internal endpoints
@@ -130,53 +128,6 @@ _PARTIAL: Mapping[str, str] = {
     "POST /secrets/create": "No secret drivers.",
 }
 """The limitation of each endpoint that is partially supported."""
-_OWN: Mapping[str, str] = {
-    "POST /grpc": "Respond to BuildKit clients with status 501.",
-    "GET /metrics": "Get the node's [metrics](metrics.md).",
-    "POST /containers/{id}/port-forward": "Relay a connection to a port of a container.",
-    "GET /hivewire/backup": "Download an encrypted backup of the cluster.",
-    "GET /hivewire/backup/key": "Get the key that decrypts backups.",
-    "POST /hivewire/backup/key/rotate": "Replace the backup key.",
-    "POST /hivewire/restore": "Restore a manager from a backup.",
-    "POST /hivewire/configs/{id}/replace": "Replace a config's data in all services that use it.",
-    "POST /hivewire/configs/{id}/rollback": "Restore the previous version of a config.",
-    "POST /hivewire/secrets/{id}/replace": "Replace a secret's data in all services that use it.",
-    "POST /hivewire/secrets/{id}/rollback": "Restore the previous version of a secret.",
-    "POST /hivewire/diagnose": "Find out why a task cannot reach a destination.",
-    "GET /hivewire/doctor": "Run the node's diagnostic checks.",
-    "GET /hivewire/image-copies/{image}/blobs/{blob}": "Read a blob of an image for another node.",
-    "POST /hivewire/image-copies/check": "List those of the given images that the node has.",
-    "POST /hivewire/image-uploads": "Start an image upload, and list the layers to send.",
-    "PUT /hivewire/image-uploads/{id}/blobs/{digest}": "Upload one layer.",
-    "POST /hivewire/image-uploads/{id}/commit": "Verify and name the uploaded images.",
-    "DELETE /hivewire/image-uploads/{id}": "Cancel an image upload.",
-    "GET /hivewire/gossip/members": "List the gossip members known to the node.",
-    "GET /hivewire/gossip/tables": "Summarize the node's gossip logs.",
-    "GET /hivewire/gossip/tables/{scope}": "List the gossip records of one network.",
-    "* /hivewire/nodes/{node}/{path}": "Forward any request from a manager to another node.",
-    "GET /hivewire/services/{id}/access-log": "Stream a service's HTTP requests from all nodes.",
-    "POST /hivewire/services/{id}/rebalance": "Spread a service's tasks evenly across the nodes.",
-    "POST /hivewire/shutdown": "Stop the node's tasks before the host powers off.",
-    "DELETE /hivewire/shutdown": "Cancel a prepared shutdown.",
-    "POST /hivewire/tls-keys/rotate": "Renew all ACME certificates with new keys.",
-    "GET /hivewire/addresses": "List the floating addresses and their holders.",
-    "POST /hivewire/addresses/create": "Add a floating address.",
-    "GET /hivewire/addresses/{address}": "Inspect a floating address.",
-    "DELETE /hivewire/addresses/{address}": "Remove a floating address.",
-    "GET /hivewire/address-states": "Get the state of each floating address on this node.",
-    "GET /hivewire/address-states/{address}": "Check whether this node could hold an address.",
-    "GET /hivewire/users": "List the users of the remote API.",
-    "POST /hivewire/users/create": "Add a user and sign its client certificate.",
-    "DELETE /hivewire/users/{name}": "Remove a user and revoke its certificate.",
-    "GET /hivewire/attachments": "List guests.",
-    "POST /hivewire/attachments": "Attach a guest on this node to a network.",
-    "GET /hivewire/attachments/{id}": "Inspect a guest.",
-    "DELETE /hivewire/attachments/{id}": "Detach a guest.",
-    "GET /hivewire/volume-bindings": "List the bound volumes with their nodes.",
-    "DELETE /hivewire/volume-bindings": "Release the bindings of a volume.",
-    "POST /hivewire/volume-moves": "Move a volume to another node.",
-    "GET /hivewire/stale-volumes": "List the outdated copies that volume moves left behind.",
-}
 _INTERNAL: Mapping[str, str] = {
     "/hivewire/access-log": "Transfers an access log from a node to a manager.",
     "/hivewire/challenges": "Verifies the identity of a host that is being added.",
@@ -218,9 +169,15 @@ def blocks() -> Iterator[str]:
     """
     endpoints = list(docker_endpoints())
     notes = {**_PARTIAL, **_REJECTED}
-    described = {_pattern(name) for name in (*(it.name for it in endpoints), *_OWN)}
-    public = {it for it in _routes() if not it.partition(" ")[2].startswith(tuple(_INTERNAL))}
-    if wrong := (public - described) | ({_pattern(it) for it in (*notes, *_OWN)} - public):
+    public = {
+        name: summary
+        for name, summary in _routes().items()
+        if not name.partition(" ")[2].startswith(tuple(_INTERNAL))
+    }
+    dockers = {_pattern(it.name) for it in endpoints}
+    own = {name: summary for name, summary in public.items() if _pattern(name) not in dockers}
+    undescribed = {name for name, summary in own.items() if not summary}
+    if wrong := undescribed | ({_pattern(it) for it in notes} - {_pattern(it) for it in public}):
         raise ValueError(f"routes and their descriptions do not match: {sorted(wrong)}")
     counts = Counter(it.support for it in endpoints)
     totals = ", ".join(f"{counts[it]} {it.lower()}" for it in EndpointSupport)
@@ -238,7 +195,8 @@ def blocks() -> Iterator[str]:
         )
     yield _REQUESTS
     yield _EXTENSIONS
-    yield table(("Endpoint", "Description"), ((f"`{name}`", text) for name, text in _OWN.items()))
+    by_path = sorted(own, key=lambda name: name.split()[::-1])
+    yield table(("Endpoint", "Description"), ((f"`{name}`", own[name]) for name in by_path))
     yield _INTERNAL_ENDPOINTS
     yield table(("Path prefix", "Purpose"), ((f"`{it}`", text) for it, text in _INTERNAL.items()))
 
@@ -249,7 +207,7 @@ def docker_endpoints() -> Iterator[DockerEndpoint]:
     Raises:
         ValueError: If an endpoint has no route.
     """
-    routes = _routes()
+    routes = {_pattern(name) for name in _routes()}
     source = Path(__file__).with_name(f"engine-api-v{API_VERSION}.tsv")
     for line in source.read_text(encoding="utf-8").splitlines():
         tag, method, path, summary = line.split("\t")
@@ -263,14 +221,12 @@ def docker_endpoints() -> Iterator[DockerEndpoint]:
         yield DockerEndpoint(tag, name, summary, support)
 
 
-def _routes() -> set[str]:
-    """Return the pattern of each route of the daemon, without the versioned duplicates."""
-    backend = MemoryBackend()
-    router = make_app(backend, EventHistory(backend), RequestStats()).router
+def _routes() -> dict[str, str]:
+    """Return the first line of each handler's docstring, by the route's method and path."""
     return {
-        _pattern(f"{route.method} {route.resource.canonical}")
-        for route in router.routes()
-        if route.resource is not None and not route.resource.canonical.startswith("/v{version}")
+        f"{method} {path.replace(':.+', '')}": (handler.__doc__ or "").partition("\n")[0]
+        for module in ROUTE_MODULES
+        for method, path, handler in module.routes.declared
     }
 
 

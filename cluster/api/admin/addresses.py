@@ -61,7 +61,10 @@ routes = RouteTable()
 
 @routes.get(PATH)
 async def list_addresses(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
-    """Respond with all floating addresses, oldest first."""
+    """List the floating addresses and their holders.
+
+    The oldest comes first.
+    """
     snapshot = await fresh_snapshot(backend)
     addresses = require_cluster(snapshot).floating_addresses
     states = await _collect(backend, request, snapshot, snapshot.nodes if addresses else (), None)
@@ -70,7 +73,7 @@ async def list_addresses(backend: StoreLocalAndRemote, request: web.Request) -> 
 
 @routes.get(f"{PATH}/{{address}}")
 async def inspect(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
-    """Respond with one floating address."""
+    """Inspect a floating address."""
     snapshot = await fresh_snapshot(backend)
     floating = _find(snapshot, request.match_info["address"])
     states = await _collect(backend, request, snapshot, snapshot.nodes, None)
@@ -127,7 +130,7 @@ async def remove(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
 
 @routes.get(STATES_PATH)
 async def list_states(backend: StoreLocalAndRemote, _request: web.Request) -> web.Response:
-    """Respond with the state of each floating address on this node."""
+    """Get the state of each floating address on this node."""
     return json_response(await _local_states(backend, None))
 
 

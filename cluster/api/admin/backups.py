@@ -24,7 +24,7 @@ routes = RouteTable()
 
 @routes.get("/hivewire/backup")
 async def make(backend: StoreAndMembership, _request: web.Request) -> web.Response:
-    """Respond with an encrypted backup of this manager's identity and the cluster state."""
+    """Download an encrypted backup of the cluster."""
     require_manager(backend.membership())
     encrypted = await backend.backup()
     return web.Response(body=encrypted, content_type="application/octet-stream")
@@ -32,7 +32,7 @@ async def make(backend: StoreAndMembership, _request: web.Request) -> web.Respon
 
 @routes.get("/hivewire/backup/key")
 async def get_key(backend: StoreAndMembership, _request: web.Request) -> web.Response:
-    """Respond with the key that decrypts this cluster's backups."""
+    """Get the key that decrypts backups."""
     require_manager(backend.membership())
     return json_response({"Key": backend.backup_key()})
 

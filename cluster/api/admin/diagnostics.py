@@ -32,7 +32,7 @@ routes = RouteTable()
 
 @routes.get(DOCTOR_PATH)
 async def run_diagnostics(backend: LocalNode, _request: web.Request) -> web.Response:
-    """Run all diagnostic checks, and respond with the findings as a JSON list."""
+    """Run the node's diagnostic checks."""
     found = await backend.run_diagnostics()
     return json_response(
         [{"Node": f.node, "Check": f.check, "Severity": f.severity, "Text": f.text} for f in found]
@@ -41,14 +41,19 @@ async def run_diagnostics(backend: LocalNode, _request: web.Request) -> web.Resp
 
 @routes.get(f"{GOSSIP_PATH}/members")
 async def members(backend: LocalNode, _request: web.Request) -> web.Response:
-    """Respond with all gossip members known to this node, starting with itself."""
+    """List the gossip members known to the node.
+
+    The node itself comes first.
+    """
     local = _local(backend)
     return json_response([_member(view, local) for view in local.peer.members()])
 
 
 @routes.get(f"{GOSSIP_PATH}/tables")
 async def tables(backend: LocalNode, _request: web.Request) -> web.Response:
-    """Respond with the version, size and record count of each gossip table on this node.
+    """Summarize the node's gossip logs.
+
+    Respond with the version, size and record count of each gossip table on this node.
 
     Nodes publish records, such as task addresses, to each other through gossip. The response
     has one entry for each publishing node in each table. A table usually corresponds to one
@@ -60,7 +65,7 @@ async def tables(backend: LocalNode, _request: web.Request) -> web.Response:
 
 @routes.get(f"{GOSSIP_PATH}/tables/{{scope}}")
 async def records(backend: LocalNode, request: web.Request) -> web.Response:
-    """Respond with this node's copy of the records in one gossip table.
+    """List the gossip records of one network.
 
     The path parameter `scope` selects the table, usually by the ID or name of its network.
 

@@ -66,7 +66,10 @@ API: tuple[Metric[RequestStats], ...] = (
 
 @routes.get(PATH)
 async def metrics(backend: LocalNode, request: web.Request) -> web.Response:
-    """Respond with all metrics, as OpenMetrics if the client accepts it, or else as text."""
+    """Get the node's metrics.
+
+    Respond with all metrics, as OpenMetrics if the client accepts it, or else as text.
+    """
     is_openmetrics = "application/openmetrics-text" in request.headers.get("Accept", "")
     families = [*await backend.metrics(), *collect(API, request.app[REQUEST_STATS])]
     return web.Response(

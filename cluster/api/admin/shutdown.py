@@ -24,7 +24,9 @@ routes = RouteTable()
 
 @routes.post(PATH)
 async def prepare(backend: MembershipControl, request: web.Request) -> web.Response:
-    """Stop this node's tasks, and respond once the host can be powered off.
+    """Stop the node's tasks before the host powers off.
+
+    The response is sent once the host can be powered off.
 
     Raises:
         ForbiddenError: If the request did not come from the local socket.

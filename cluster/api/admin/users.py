@@ -42,14 +42,19 @@ routes = RouteTable()
 
 @routes.get(PATH)
 async def list_users(backend: ClusterStore, _request: web.Request) -> web.Response:
-    """Respond with all users, oldest first."""
+    """List the users of the remote API.
+
+    The oldest comes first.
+    """
     cluster = require_cluster(await fresh_snapshot(backend))
     return json_response([_view(user) for user in cluster.users])
 
 
 @routes.post(f"{PATH}/create")
 async def create(backend: ClusterStore, request: web.Request) -> web.Response:
-    """Add a user, and respond with the signed client certificate and the CA certificate.
+    """Add a user and sign its client certificate.
+
+    The response has that certificate and the CA certificate.
 
     The request body has the fields `Name`, `Role`, `Expiry` (a duration in nanoseconds) and
     `CSR`.
@@ -86,7 +91,7 @@ async def create(backend: ClusterStore, request: web.Request) -> web.Response:
 
 @routes.delete(f"{PATH}/{{name}}")
 async def remove(backend: ClusterStore, request: web.Request) -> web.Response:
-    """Remove a user, which revokes the user's certificate.
+    """Remove a user and revoke its certificate.
 
     Raises:
         NotFoundError: If the user does not exist.

@@ -83,7 +83,9 @@ class _Listing(msgspec.Struct, rename="pascal"):
 
 @routes.post("/hivewire/volume-moves")
 async def move_volume(backend: StoreAndRemote, request: web.Request) -> web.StreamResponse:
-    """Move a volume as given by the query parameters `volume`, `from` and `to`.
+    """Move a volume to another node.
+
+    The query parameters are `volume`, `from` and `to`.
 
     The response streams `MoveProgress` lines, which also report failures during the move.
 

@@ -62,7 +62,9 @@ class _Question(msgspec.Struct, rename="pascal"):
 
 @routes.post(DIAGNOSE_PATH)
 async def diagnose(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
-    """Check the path from `Source` to `Destination`, and respond with the `Steps`.
+    """Find out why a task cannot reach a destination.
+
+    Check the path from `Source` to `Destination`, and respond with the `Steps`.
 
     This uses the manager's own copy of the state, so that it also works without a quorum.
 

@@ -54,13 +54,15 @@ async def list_guests(backend: StoreAndLocal, _: web.Request) -> web.Response:
 
 @routes.get(PATH + "/{id}")
 async def inspect(backend: StoreAndLocal, request: web.Request) -> web.Response:
-    """Respond with one guest, given by name or ID."""
+    """Inspect a guest."""
     return json_response(_view(backend, await _find(backend, request.match_info["id"])))
 
 
 @routes.post(PATH)
 async def attach(backend: StoreAndLocal, request: web.Request) -> web.Response:
-    """Create a guest or update the one with this name, and respond once it is usable.
+    """Attach a guest on this node to a network.
+
+    Create a guest or update the one with this name, and respond once it is usable.
 
     Raises:
         FailedPreconditionError: If this node is rootless.

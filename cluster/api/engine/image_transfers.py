@@ -181,7 +181,9 @@ async def push_image(backend: StoreLocalAndRemote, request: web.Request) -> web.
 
 @routes.post(UPLOADS)
 async def start_upload(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
-    """Start an upload of the images whose configurations are in `Configs`, base64-encoded.
+    """Start an image upload, and list the layers to send.
+
+    The images' configurations are in `Configs`, base64-encoded.
 
     The response has the upload's `ID`, and `Layers`, which maps each diff ID to the digest of a
     blob that the node has, or to "" if the layer must be sent.
@@ -199,7 +201,9 @@ async def start_upload(backend: StoreLocalAndRemote, request: web.Request) -> we
 
 @routes.put(UPLOADS + "/{id}/blobs/{digest}")
 async def put_blob(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
-    """Add the request body to an upload, as the blob with the digest in the path.
+    """Upload one layer.
+
+    The request body is the blob with the digest in the path.
 
     Raises:
         NotFoundError: If there is no such upload.
@@ -214,7 +218,9 @@ async def put_blob(backend: StoreLocalAndRemote, request: web.Request) -> web.Re
 
 @routes.post(UPLOADS + "/{id}/commit")
 async def commit_upload(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
-    """Verify and name the `Images` of an upload, and respond with the digests to deploy.
+    """Verify and name the uploaded images.
+
+    The request lists them in `Images`. The response has the digests to deploy.
 
     Raises:
         NotFoundError: If there is no such upload.
@@ -230,7 +236,7 @@ async def commit_upload(backend: StoreLocalAndRemote, request: web.Request) -> w
 
 @routes.delete(UPLOADS + "/{id}")
 async def cancel_upload(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
-    """Delete an upload.
+    """Cancel an image upload.
 
     Raises:
         NotFoundError: If there is no such upload.

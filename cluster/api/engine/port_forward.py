@@ -34,7 +34,9 @@ routes = RouteTable()
 
 @routes.post("/containers/{id}/port-forward")
 async def forward(backend: LocalNode, request: web.Request) -> web.StreamResponse:
-    """Relay data until the container closes the connection or the client disconnects.
+    """Relay a connection to a port of a container.
+
+    Relay data until the container closes the connection or the client disconnects.
 
     Raises:
         InvalidArgumentError: If the port is invalid or the `Upgrade` header is missing.

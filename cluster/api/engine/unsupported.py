@@ -25,7 +25,6 @@ _WEBSOCKET = "attaching over a WebSocket is not supported: use `POST /containers
 _UNSUPPORTED = (
     ("POST", "/build", "build", _BUILD),
     ("POST", "/session", "build", _BUILD),
-    ("POST", "/grpc", "build", _BUILD),
     ("POST", "/commit", "commit", _BUILD),
     ("GET", "/plugins/privileges", "plugin install", _PLUGINS),
     ("POST", "/plugins/pull", "plugin install", _PLUGINS),
@@ -62,6 +61,12 @@ async def inspect_plugin(_backend: NodeContext, request: web.Request) -> web.Res
 async def nothing_pruned(_backend: NodeContext, _request: web.Request) -> web.Response:
     """Respond that no build cache was pruned, so that `docker system prune` succeeds."""
     return json_response({"CachesDeleted": [], "SpaceReclaimed": 0})
+
+
+@routes.post("/grpc")
+async def reject_buildkit(_backend: NodeContext, _request: web.Request) -> web.Response:
+    """Respond to BuildKit clients with status 501."""
+    raise UnimplementedError(f"`docker build` is not supported: {_BUILD}")
 
 
 def reject_builder(container_name: str) -> None:

@@ -52,7 +52,7 @@ class CopyCheck(msgspec.Struct):
 
 @routes.get(BLOB_PATH)
 async def read_blob(backend: StoreLocalAndRemote, request: web.Request) -> web.StreamResponse:
-    """Send one blob of an image.
+    """Read a blob of an image for another node.
 
     Raises:
         NotFoundError: If the image is not stored, or the blob is not part of it.
@@ -64,7 +64,9 @@ async def read_blob(backend: StoreLocalAndRemote, request: web.Request) -> web.S
 
 @routes.post(CHECK_PATH)
 async def check(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
-    """Respond with those images of a `CopyCheck` whose blobs are all stored.
+    """List those of the given images that the node has.
+
+    The request is a `CopyCheck`. An image counts only if all its blobs are stored.
 
     Raises:
         InvalidArgumentError: If the body is not a `CopyCheck`.

@@ -80,7 +80,9 @@ class AccessQuery:
 
 @routes.get(PATH)
 async def service_log(backend: StoreLocalAndRemote, request: web.Request) -> web.StreamResponse:
-    """Stream a service's access log. The parameters are `follow`, `tail` and `since`.
+    """Stream a service's HTTP requests from all nodes.
+
+    The parameters are `follow`, `tail` and `since`.
 
     Raises:
         FailedPreconditionError: If the service does not record its requests.

@@ -31,7 +31,9 @@ routes = RouteTable()
 
 @routes.post("/hivewire/services/{id}/rebalance")
 async def start_rebalance(backend: ClusterStore, request: web.Request) -> web.Response:
-    """Plan a rebalance, start it unless this is a dry run, and respond with its moves and timeout.
+    """Spread a service's tasks evenly across the nodes.
+
+    Plan a rebalance, start it unless this is a dry run, and respond with its moves and timeout.
 
     Raises:
         FailedPreconditionError: If the service is not replicated, is bound to volumes or is being

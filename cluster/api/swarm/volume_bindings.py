@@ -38,14 +38,14 @@ routes = RouteTable()
 
 @routes.get("/hivewire/volume-bindings")
 async def list_bindings(backend: ClusterStore, _: web.Request) -> web.Response:
-    """Handle `GET /hivewire/volume-bindings`: list service volumes and their nodes."""
+    """List the bound volumes with their nodes."""
     snapshot = await fresh_snapshot(backend)
     return json_response([_view(snapshot, binding) for binding in all_bindings(snapshot)])
 
 
 @routes.get("/hivewire/stale-volumes")
 async def list_stale(backend: ClusterStore, _: web.Request) -> web.Response:
-    """Handle `GET /hivewire/stale-volumes`: list the outdated copies left by volume moves."""
+    """List the outdated copies that volume moves left behind."""
     snapshot = await fresh_snapshot(backend)
     copies = [
         {"Name": volume, "NodeID": node, "Node": node_name(snapshot.nodes[node])}
@@ -58,7 +58,9 @@ async def list_stale(backend: ClusterStore, _: web.Request) -> web.Response:
 
 @routes.delete("/hivewire/volume-bindings")
 async def release(backend: ClusterStore, request: web.Request) -> web.Response:
-    """Unbind a volume from a node, so that the tasks that use it can be scheduled elsewhere.
+    """Release the bindings of a volume.
+
+    The tasks that use it can then be scheduled elsewhere.
 
     The query parameters are `volume` (a name) and `node` (an ID).
 
