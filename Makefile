@@ -15,7 +15,7 @@ PYTHONS ?= 3.11 3.12 3.13
 MODE ?= root
 STAGES ?=
 
-.PHONY: help setup demo test check format lint types unit sim netns e2e coverage docs reference fresh
+.PHONY: help setup demo test test-host check format lint types unit sim netns e2e coverage docs reference fresh
 .PHONY: applications guests examples tutorial postgres smoke machines machines-all release-check
 .PHONY: vm vm-quick vm-clusters vm-rules chaos chaos-seeds chaos-examples chaos-daemons
 .PHONY: fuzz bench ui browser package lock clean
@@ -54,10 +54,22 @@ setup $(SETUP_GROUPS):
 demo: setup-demo
 	@$(BIN)/python -m deploy.demo
 
-# End-to-end tests are mostly idle, so three files run in parallel, each with its own cluster.
+# These tests run in virtual time and depend on neither the user nor the host's load.
+PURE_TESTS := tests/sim $(addprefix tests/unit/,agent allocation ca control model state)
+# End-to-end tests are often idle, so several files run in parallel, each with its own cluster.
+RUN_HOST_TESTS := \
+	$(BIN)/python -m pytest tests/netns tests/unit $(PURE_TESTS:%=--ignore %) -n 4 --dist worksteal && \
+	$(BIN)/python -m pytest tests/chaos tests/e2e -n 4 --dist loadfile --no-loadscope-reorder
+
+# The pure tests use the CPU time that the others leave. The pipe holds their report until the end.
+test: private SHELL := bash
+test: export HIVEWIRE_SEEDS ?= 2
 test: setup-test
-	$(BIN)/python -m pytest tests/netns tests/sim tests/unit -n 4 --dist worksteal
-	$(BIN)/python -m pytest tests/chaos tests/e2e -n 3 --dist loadfile --no-loadscope-reorder
+	set -o pipefail; nice -n 19 $(BIN)/python -m pytest $(PURE_TESTS) -q -n 2 --timeout 900 2>&1 | \
+		{ ($(RUN_HOST_TESTS)) </dev/null; status=$$?; cat; exit $$status; }
+
+test-host: setup-test
+	$(RUN_HOST_TESTS)
 
 check: setup-test lint types
 	$(BIN)/python -m pytest tests/sim tests/unit -n auto

@@ -8,16 +8,19 @@ import sys
 from collections import Counter
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from tests.prerequisites import MARKER, require
 
 NO_SKIPS = "HIVEWIRE_NO_SKIPS"
 """Environment variable, set by CI, that makes a skipped test fail the run."""
 
-# A deadline would depend on the host's load. pytest's timeout detects hangs instead.
+# A time limit would depend on the host's load. pytest's timeout detects hangs instead.
 settings.register_profile(
-    "hivewire", deadline=None, max_examples=int(os.environ.get("HIVEWIRE_EXAMPLES", "40"))
+    "hivewire",
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    max_examples=int(os.environ.get("HIVEWIRE_EXAMPLES", "40")),
 )
 settings.load_profile("hivewire")
 

@@ -13,7 +13,7 @@ from tests.sim.gossip_simulator.network import SimNetwork
 
 __all__ = ["SEEDS", "Node", "SimNetwork", "decrypt_packet", "size"]
 
-SEEDS = range(int(os.environ.get("HIVEWIRE_SEEDS", "5")))
+SEEDS = range(int(os.environ.get("HIVEWIRE_SEEDS") or "5"))
 """The seeds that each simulation runs with."""
 
 

@@ -14,7 +14,7 @@ from tests.sim.control_events import Scenario
 from tests.sim.control_volumes import MOVE_PHASES
 from tests.sim.control_world import ViolationError
 
-SEEDS = int(os.environ.get("HIVEWIRE_SEEDS", "20"))
+SEEDS = int(os.environ.get("HIVEWIRE_SEEDS") or "20")
 EVENTS = 50
 SEARCH_SEEDS_MAX = 200
 """Seed limit for the tests that search for a particular event."""

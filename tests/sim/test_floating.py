@@ -25,7 +25,7 @@ from dataplane.floating.packets import Beacon, Claim
 
 ADDRESS = IPv4Address("192.0.2.50")
 FAILOVER_S = 1.5
-SEEDS = range(int(os.environ.get("HIVEWIRE_SEEDS", "8")))
+SEEDS = range(int(os.environ.get("HIVEWIRE_SEEDS") or "8"))
 
 
 @dataclass(eq=False)

@@ -12,7 +12,7 @@ import pytest
 
 from tests.sim.raft_world import World
 
-SEEDS = int(os.environ.get("HIVEWIRE_SEEDS", "5"))
+SEEDS = int(os.environ.get("HIVEWIRE_SEEDS") or "5")
 FAULTS_S = 6.0
 
 

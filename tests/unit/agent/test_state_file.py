@@ -49,7 +49,10 @@ def test_temporary_file_from_a_crash_is_ignored(tmp_path: Path) -> None:
     assert file.load() == WorkerState()
 
 
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=50)
+@settings(
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
+    max_examples=50,
+)
 @given(position=st.integers(0, 10_000), value=st.integers(1, 255))
 def test_corruption_is_detected(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, position: int, value: int

@@ -211,7 +211,10 @@ def test_new_options_are_rejected_during_an_upgrade(snapshot: Snapshot) -> None:
             ask(state, request)
 
 
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=25)
+@settings(
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
+    max_examples=25,
+)
 @given(st.lists(st.tuples(st.sampled_from([A, B, C]), st.booleans()), max_size=12))
 def test_running_containers_never_share_a_port_or_address(
     snapshot: Snapshot, steps: list[tuple[TaskId, bool]]

@@ -15,6 +15,7 @@ from cluster.model.assignment import Allocation, Assignment
 from cluster.model.ids import TaskId
 from dataplane.listener import Listener
 from dataplane.plan import IngressBackend, Protocol, PublishedPort
+from tests.unit.virtual_time import virtual
 
 WEB = frozenset({("tcp", 80)})
 TASK = TaskId("t")
@@ -74,6 +75,7 @@ def test_record_of_the_previous_release_does_not_serve_ipv6() -> None:
     assert [decode_untrusted(it).serves_ipv6 for it in (old, new)] == [False, True]
 
 
+@virtual
 async def test_monitor_polls_on_phase_changes_and_periodically(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
