@@ -7,7 +7,6 @@ from ipaddress import IPv4Address, ip_address
 
 import pytest
 
-from cluster.agent.endpoints import listener_monitor
 from cluster.agent.endpoints.dual_stack import TaskPorts, serves_ipv6, task_ports, with_ipv6_dnat
 from cluster.agent.endpoints.listener_monitor import ListenerMonitor
 from cluster.allocation.records import Phase, decode_untrusted, encode
@@ -76,10 +75,7 @@ def test_record_of_the_previous_release_does_not_serve_ipv6() -> None:
 
 
 @virtual
-async def test_monitor_polls_on_phase_changes_and_periodically(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(listener_monitor, "POLL_INTERVAL_S_MIN", 0)
+async def test_monitor_polls_on_phase_changes_and_periodically() -> None:
     sockets, changed = on(), asyncio.Event()
     monitor = ListenerMonitor({TASK: sockets}.__getitem__, changed.set)
     monitor.watch({TASK: Phase.STARTING})
