@@ -18,7 +18,6 @@ from cluster.aio.task_group import TaskGroup
 from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode, first_of
 from cluster.dispatch.cluster_info import patch
 from cluster.dispatch.inbox import AssignmentInbox, SequenceError
-from cluster.dispatch.legacy_logs import reject_log_request
 from cluster.dispatch.messages import (
     AssignmentDiff,
     ClusterInfoDiff,
@@ -27,9 +26,6 @@ from cluster.dispatch.messages import (
     Heartbeat,
     HeartbeatAck,
     Hello,
-    LogCredit,
-    LogRequest,
-    LogStop,
     MalformedMessageError,
     ManagerMessage,
     NodeMessage,
@@ -130,9 +126,7 @@ class ClientSession:
 
     async def _handshake(self) -> None:
         self._context.inbox.begin_session()
-        await self._send(
-            Hello(self._context.registration, self._context.inbox.sequence, can_dial_back=True)
-        )
+        await self._send(Hello(self._context.registration, self._context.inbox.sequence))
         async with asyncio.timeout(self._timing.welcome_s):
             welcome = decode_from_manager_untrusted(await self._channel.receive())
         if not isinstance(welcome, Welcome):
@@ -158,11 +152,9 @@ class ClientSession:
                     self._context.assigned()
             case StatusAck(number=number):
                 self._acks.put_nowait(number)
-            case LogRequest():
-                await reject_log_request(message, self._send)
             case DialBack():
                 self._context.dial_back(message)
-            case HeartbeatAck() | LogCredit() | LogStop():
+            case HeartbeatAck():
                 pass
             case Welcome():
                 raise MalformedMessageError(

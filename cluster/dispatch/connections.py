@@ -47,8 +47,7 @@ previous session that is still closing, and a certificate renewal.
 MANAGER_CONNECTIONS_MAX = 160 + NODE_DIAL_BACKS_MAX + DIAL_BACKS_MAX
 """Maximum concurrent connections from another manager to the control port, excluding Raft.
 
-Besides tunnels, it allows 160 connections for that manager's session, its liveness reports, and log
-queries if it runs version 0.2.0.
+Besides tunnels, it allows 160 connections for that manager's session and requests.
 """
 RAFT_CONNECTIONS_MAX = 4
 """Maximum concurrent Raft connections from one other manager.

@@ -39,7 +39,6 @@ from cluster.control.standalone import ConnectContainer, CreateContainer, Update
 from cluster.control.volume_removal import VolumeRemoval, decide_removal
 from cluster.dispatch.admission import Admission
 from cluster.dispatch.channel import CLOSE_S, WebSocketChannel
-from cluster.dispatch.legacy_logs import reject_log_query
 from cluster.dispatch.messages import (
     NODE_MESSAGE_BYTES_MAX,
     MalformedMessageError,
@@ -56,7 +55,6 @@ from cluster.dispatch.requests import (
     IMAGE_SOURCES_PATH,
     JOIN_PATH,
     LIVENESS_PATH,
-    LOGS_PATH,
     NODE_API_PATH,
     RAFT_JOIN_PATH,
     RENEW_PATH,
@@ -84,7 +82,7 @@ from cluster.dispatch.splice import MESSAGE_BYTES_MAX, splice
 from cluster.images.manifest import is_digest
 from cluster.model.container import is_engine_socket
 from cluster.model.errors import ClusterError, ForbiddenError, UnavailableError, error_code
-from cluster.model.ids import ClusterId, NodeId, TaskId
+from cluster.model.ids import ClusterId, NodeId
 from cluster.model.task import TaskState, is_ended, is_standalone
 from cluster.model.text import loggable
 from cluster.state.changes import Change
@@ -165,7 +163,6 @@ class Handlers:
                 web.post(RAFT_JOIN_PATH, self._raft_join),
                 web.get(SESSION_PATH, self._session),
                 web.post(LIVENESS_PATH, self._liveness),
-                web.get(LOGS_PATH, self._legacy_logs),
                 web.post(CONTAINERS_PATH, self._containers),
                 web.post(VOLUME_REMOVAL_PATH, self._volume_removal),
                 web.get(IMAGE_SOURCES_PATH, self._image_sources),
@@ -344,18 +341,6 @@ class Handlers:
         with await self.tunnel_broker.connect(node) as connection:
             socket = await _upgrade(request, MESSAGE_BYTES_MAX)
             await splice(WebSocketChannel(socket), connection, is_client=False)
-        return socket
-
-    async def _legacy_logs(self, request: web.Request) -> web.StreamResponse:
-        self.admission.manager(self._identity(request))
-        tasks = self.replica.snapshot().tasks
-
-        def is_reached_here(task: TaskId) -> bool:
-            node = tasks[task].node if task in tasks else None
-            return node is not None and self.sessions.has_session(node)
-
-        socket = await _upgrade(request, REPORT_BYTES_MAX)
-        await reject_log_query(WebSocketChannel(socket), is_reached_here)
         return socket
 
     def _identity(self, request: web.Request, *, max_expired_s: float = 0.0) -> PeerIdentity:

@@ -19,7 +19,6 @@ from cluster.model.conditions import Condition
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.generic_resources import check_resources
 from cluster.model.ids import ID_LENGTH, FileId, NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.logs import LogOptions, LogStream
 from cluster.model.node import NodeDescription, sanitized_description
 from cluster.model.task import STATUS_TEXT_LENGTH_MAX, TaskState, TaskStatus, sanitized_status
 from gossip.messages import PUBLIC_KEY_BYTES
@@ -37,8 +36,6 @@ MACHINE_FACTS_MAX = 64
 PORT_MAX = 65535
 TUNNEL_KEY_BYTES = 32
 DIGEST_BYTES = 32
-LOG_RECORDS_MAX = 64
-"""Maximum log lines per `LogData` message."""
 
 
 class MalformedMessageError(Exception):
@@ -68,17 +65,6 @@ class Registration:
     """The node's control port number, which is used only if it is a manager."""
 
 
-@dataclass(frozen=True, slots=True)
-class LogRecord:
-    """One log line of a task, in the log protocol of 0.2.0 (see `legacy_logs`)."""
-
-    task: TaskId
-    stream: LogStream
-    written_at_ns: int
-    """Unix time in nanoseconds."""
-    data: bytes
-
-
 # From a node.
 
 
@@ -91,11 +77,6 @@ class Hello:
     """The Raft log index of the last task assignment that the node received.
 
     The manager must not send an assignment with a lower index.
-    """
-    can_dial_back: bool = False
-    """Whether the node can open a reverse tunnel to its API when a manager requests one.
-
-    This version always sends true. The field remains because version 0.2.0 managers check it.
     """
 
 
@@ -126,22 +107,6 @@ class StatusBatch:
 
     number: int
     statuses: tuple[StatusReport, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class LogData:
-    """Log lines in response to a `LogRequest` from a manager of 0.2.0."""
-
-    request: int
-    records: tuple[LogRecord, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class LogEnd:
-    """The end of the response to a `LogRequest` from a manager of 0.2.0."""
-
-    request: int
-    error: str = ""
 
 
 # From a manager.
@@ -220,49 +185,25 @@ class StatusAck:
 
 
 @dataclass(frozen=True, slots=True)
-class LogRequest:
-    """A request for a task's log. Only managers of 0.2.0 send it (see `legacy_logs`)."""
-
-    request: int
-    task: TaskId
-    options: LogOptions = field(default_factory=LogOptions)
-
-
-@dataclass(frozen=True, slots=True)
-class LogCredit:
-    """A log flow control message from a manager of 0.2.0, which is ignored."""
-
-    request: int
-    messages: int
-
-
-@dataclass(frozen=True, slots=True)
-class LogStop:
-    """The cancellation of a `LogRequest` by a manager of 0.2.0, which is ignored."""
-
-    request: int
-
-
-@dataclass(frozen=True, slots=True)
 class DialBack:
     """A manager's request that the node open a reverse tunnel to its API (see `reverse_tunnel`)."""
 
     ticket: str = field(repr=False)
 
 
-NodeMessage = Hello | Heartbeat | StatusBatch | LogData | LogEnd
+NodeMessage = Hello | Heartbeat | StatusBatch
 ManagerMessage = (
     Welcome | HeartbeatAck | ClusterInfo | FullAssignment | AssignmentDiff | StatusAck
-    | LogRequest | LogCredit | LogStop | ClusterInfoDiff | DialBack
+    | ClusterInfoDiff | DialBack
 )  # fmt: skip
-NODE_MESSAGES: tuple[type[NodeMessage], ...] = (Hello, Heartbeat, StatusBatch, LogData, LogEnd)
+NODE_MESSAGES: tuple[type[NodeMessage], ...] = (Hello, Heartbeat, StatusBatch)
 """The message types that a node can send to a manager.
 
 A type's position in this tuple identifies it on the wire, so new types must be appended.
 """
 MANAGER_MESSAGES: tuple[type[ManagerMessage], ...] = (
     Welcome, HeartbeatAck, ClusterInfo, FullAssignment, AssignmentDiff, StatusAck,
-    LogRequest, LogCredit, LogStop, ClusterInfoDiff, DialBack,
+    ClusterInfoDiff, DialBack,
 )  # fmt: skip
 """The message types that a manager can send to a node.
 
@@ -306,10 +247,6 @@ def decode_from_node_untrusted(data: bytes) -> NodeMessage:
                     f"{STATUSES_MAX}"
                 )
             return replace(message, statuses=tuple(map(_validated_report, message.statuses)))
-        case LogData() if len(message.records) > LOG_RECORDS_MAX:
-            raise MalformedMessageError(
-                f"too many log lines in one message: {len(message.records)}"
-            )
         case _:
             return message
 
@@ -429,7 +366,7 @@ def _validated_report(report: StatusReport) -> StatusReport:
     if max(len(status.message), len(status.error)) > STATUS_TEXT_LENGTH_MAX:
         raise MalformedMessageError("invalid task status: the message or error is too long")
     safe = sanitized_status(status)
-    # Only the message and error may differ: nodes of earlier releases send control characters.
+    # Only the message and error may differ, because they can quote the output of a task.
     if replace(safe, message=status.message, error=status.error) != status:
         raise MalformedMessageError(
             "invalid task status: the timestamp, PID, restart count or exit code is out of range"

@@ -21,15 +21,13 @@ from cluster.control.standalone import (
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
 from cluster.dispatch.messages import (
     DECODE_ERRORS,
-    LogRecord,
     MalformedMessageError,
     ManagerAddress,
     Registration,
     validated_registration,
 )
 from cluster.model.cluster import ENCRYPTED_PATH_PORT
-from cluster.model.ids import ClusterId, NodeId, TaskId
-from cluster.model.logs import LogOptions
+from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import Availability, Role
 
 CONTENT_TYPE = "application/msgpack"
@@ -44,7 +42,6 @@ RENEW_PATH = "/v1/renew"
 RAFT_JOIN_PATH = "/v1/raft/join"
 SESSION_PATH = "/v1/session"
 LIVENESS_PATH = "/v1/liveness"
-LOGS_PATH = "/v1/logs"
 CONTAINERS_PATH = "/v1/containers"
 VOLUME_REMOVAL_PATH = "/v1/volume-removal"
 DIAL_BACK_PATH = "/v1/dial-back"
@@ -161,21 +158,6 @@ class LivenessReport(msgspec.Struct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class LogQuery:
-    """A request for task logs from a manager of 0.2.0 to another manager (see `legacy_logs`)."""
-
-    tasks: tuple[TaskId, ...]
-    options: LogOptions
-
-
-@dataclass(frozen=True, slots=True)
-class LogPage:
-    """A batch of log lines in response to a `LogQuery`."""
-
-    records: tuple[LogRecord, ...]
-
-
-@dataclass(frozen=True, slots=True)
 class ContainerCall:
     """A node's request to create, change or remove a container. One field must be set."""
 
@@ -211,7 +193,7 @@ class ErrorBody:
 
 Body = (
     JoinRequest | JoinResponse | RenewRequest | RenewResponse | RaftJoinRequest | RaftJoinResponse
-    | LivenessReport | LogQuery | LogPage | ContainerCall | ErrorBody
+    | LivenessReport | ContainerCall | ErrorBody
     | VolumeRemoval | RemovalPermit | ImageSources
 )  # fmt: skip
 _B = TypeVar("_B", bound=Body)

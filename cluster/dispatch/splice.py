@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 DATA, END, CREDIT = b"d", b"e", b"c"
 DATA_BYTES_MAX = 127 * 1024
 MESSAGE_BYTES_MAX = 128 * 1024
-"""The limit of release 0.2. Larger messages reduce the CPU time of bulk transfers."""
+"""Maximum size of a tunnel message. Large messages reduce the CPU time of bulk transfers."""
 WINDOW = 8
 
 

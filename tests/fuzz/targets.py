@@ -253,7 +253,7 @@ def _dispatch_from_manager(data: bytes) -> None:
 def _dispatch_request(data: bytes) -> None:
     for kind in (
         requests.JoinRequest, requests.JoinResponse, requests.RenewRequest,
-        requests.RaftJoinRequest, requests.LivenessReport, requests.LogQuery, requests.ErrorBody,
+        requests.RaftJoinRequest, requests.LivenessReport, requests.ErrorBody,
         requests.ContainerCall,
     ):  # fmt: skip
         with contextlib.suppress(session.MalformedMessageError):

@@ -27,7 +27,6 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cluster.cli.main import main
-from cluster.dispatch.legacy_logs import NOTICE
 from cluster.local import whoami
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout, LocalNode

@@ -30,13 +30,12 @@ from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.swarm.node_logs import (
     LogEvent,
     NodeLogQuery,
-    read_container_log,
     read_node_logs,
 )
-from cluster.model.errors import ClusterError, NotFoundError, UnavailableError
+from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.logs import LogOptions, LogStream
-from cluster.model.node import NodeState, node_name, runs_release
+from cluster.model.node import NodeState, node_name
 from cluster.model.task import Task, TaskState, is_ended
 from cluster.runtime.base import LogLine
 from gossip.messages import MemberState
@@ -178,17 +177,13 @@ class LogCollector:
 
     def add(self, tasks: Iterable[Task], options: LogOptions) -> None:
         """Start reading the logs of `tasks`. Each task must be added only once."""
-        nodes = self._backend.snapshot().nodes
         for task in tasks:
             if task.node is None:
                 continue
             reader = self._readers.get(task.node)
             if reader is None or not reader.cursors:
-                node = nodes.get(task.node)
-                is_legacy = node is not None and runs_release(node.description, "0.2")
-                reader = _NodeReader(self._backend, task.node, self._lines, is_legacy=is_legacy)
-                if not is_legacy:  # a legacy reader handles only one task
-                    self._readers[task.node] = reader
+                reader = _NodeReader(self._backend, task.node, self._lines)
+                self._readers[task.node] = reader
                 self._group.create_task(self._run(reader))
             reader.add(task, options)
 
@@ -226,12 +221,7 @@ class _NodeReader:
     """Reads the logs of tasks on one node, over one tunnel at a time."""
 
     def __init__(
-        self,
-        backend: StoreLocalAndRemote,
-        node: NodeId,
-        lines: asyncio.Queue[TaskLogLine | None],
-        *,
-        is_legacy: bool,
+        self, backend: StoreLocalAndRemote, node: NodeId, lines: asyncio.Queue[TaskLogLine | None]
     ) -> None:
         self.node = node
         self.cursors: dict[TaskId, _Cursor] = {}
@@ -239,7 +229,6 @@ class _NodeReader:
         self.failed: list[Task] = []
         self._backend = backend
         self._lines = lines
-        self._is_legacy = is_legacy
         self._pending: TaskLogLine | None = None
         """A line that is past its cursor but not yet in the client's buffer."""
         # The remaining fields describe the current request.
@@ -320,16 +309,7 @@ class _NodeReader:
         for task, cursor in cursors.items():
             cursor.skipped = 0 if cursor.seen else None
             options[task] = replace(cursor.options, follow=self._is_streaming)
-        if not self._is_legacy:
-            await read_node_logs(self._backend, self.node, NodeLogQuery(options), self)
-            return
-        (cursor,) = cursors.values()
-        try:
-            await read_container_log(self._backend, cursor.task, options[cursor.task.id], self)
-        except NotFoundError:
-            if self._may_grow(cursor):  # the node's daemon may be restarting
-                raise
-            cursors.clear()
+        await read_node_logs(self._backend, self.node, NodeLogQuery(options), self)
 
     def _may_grow(self, cursor: _Cursor) -> bool:
         """Return whether the log is followed and its task may still write to it."""

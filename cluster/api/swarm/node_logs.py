@@ -1,9 +1,7 @@
 """Transfers the logs of many tasks from one node to a manager, over one connection.
 
 The manager posts a `NodeLogQuery` to `NODE_LOGS_PATH` of the node's API. The node responds with one
-JSON `LogEvent` per line, and ends each task's log with an event that has no log line. Nodes that
-run release 0.2.0 lack this endpoint, so their tasks are read one by one from
-`/containers/{id}/logs`.
+JSON `LogEvent` per line, and ends each task's log with an event that has no log line.
 
 Nodes are untrusted: their responses are validated here, and may only cover the requested tasks.
 """
@@ -16,10 +14,8 @@ import re
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from datetime import datetime
 from http import HTTPStatus
 from typing import Protocol
-from urllib.parse import urlencode
 
 import msgspec
 from aiohttp import web
@@ -29,10 +25,9 @@ from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.http.node_client import open_node_call
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import Write, lines, stream_written
-from cluster.model.errors import InvalidArgumentError, NotFoundError, UnavailableError
+from cluster.model.errors import InvalidArgumentError, UnavailableError
 from cluster.model.ids import NodeId, TaskId
-from cluster.model.logs import LogOptions, LogStream
-from cluster.model.task import Task, container_id
+from cluster.model.logs import LogOptions
 from cluster.runtime.base import LogLine, Runtime, TaskRuntimeError
 
 logger = logging.getLogger(__name__)
@@ -46,9 +41,6 @@ LINE_BYTES_MAX = 64 * 1024
 This affects only misbehaving nodes, because the container runtime splits lines at 16 KiB.
 """
 _TIME_NS_MAX = 2**32 * 10**9
-_FRAME_HEADER_BYTES = 8
-_FRAME_STREAMS = {1: LogStream.STDOUT, 2: LogStream.STDERR}
-_TIMESTAMP = re.compile(rb"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)\.(\d{9})Z ")
 
 routes = RouteTable()
 
@@ -174,45 +166,6 @@ def decode_event_untrusted(data: bytes) -> LogEvent:
     return event if event.line is None else replace(event, line=_validated(event.line))
 
 
-async def read_container_log(
-    backend: StoreLocalAndRemote, task: Task, options: LogOptions, receiver: LogReceiver
-) -> None:
-    """Stream the log of one task from a node that runs release 0.2.0, until the log ends.
-
-    Args:
-        backend: Provides the tunnel to the task's node.
-        task: The task whose log is read.
-        options: Selects the lines.
-        receiver: Receives the log events.
-
-    Raises:
-        NotFoundError: If the node has no container for the task.
-        ClusterError: If the node is unreachable, or its response is invalid or incomplete.
-    """
-    seconds, nanoseconds = divmod(options.since_ns, 10**9)
-    query = {
-        "follow": int(options.follow),
-        "stdout": int(options.stdout),
-        "stderr": int(options.stderr),
-        "tail": "all" if options.tail is None else options.tail,
-        "since": f"{seconds}.{nanoseconds:09d}",
-        "timestamps": 1,
-    }
-    target = f"/containers/{container_id(task.id)}/logs?{urlencode(query)}"
-    async with open_node_call(backend, task.node or NodeId("")) as call:
-        # Without this header, a manager that lacks the container would proxy the request to itself.
-        await call.send("GET", target, {"Hivewire-Proxied": "1"})
-        status, _ = await call.read_head_untrusted()
-        if status == HTTPStatus.NOT_FOUND:
-            raise NotFoundError(f"node {task.node} has no container for task {task.id}")
-        _check_status(status)
-        receiver.opened(_now_ns(backend))
-        split = _terminal_lines if task.spec.options.has_tty else _framed_lines
-        async for line in split(call.body_untrusted()):
-            await receiver.receive(LogEvent(task.id, line))
-    await receiver.receive(LogEvent(task.id))
-
-
 async def _read_runtime(
     runtime: Runtime, query: NodeLogQuery, send: Callable[[LogEvent], Awaitable[None]]
 ) -> None:
@@ -252,58 +205,6 @@ async def _task_events(
         yield LogEvent(task, has_failed=True)
     else:
         yield LogEvent(task)
-
-
-async def _framed_lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[LogLine]:
-    """Parse Docker's multiplexed stream format, in which each frame holds one line."""
-    buffer = bytearray()
-    async for chunk in chunks:
-        buffer += chunk
-        while len(buffer) >= _FRAME_HEADER_BYTES:
-            size = int.from_bytes(buffer[4:_FRAME_HEADER_BYTES])
-            if buffer[0] not in _FRAME_STREAMS or size > LINE_BYTES_MAX:
-                raise UnavailableError(
-                    "failed to read task logs from another node: its response has a frame with "
-                    "an unknown stream type or an excessive length"
-                )
-            end = _FRAME_HEADER_BYTES + size
-            if len(buffer) < end:
-                break
-            yield _timestamped(_FRAME_STREAMS[buffer[0]], bytes(buffer[_FRAME_HEADER_BYTES:end]))
-            del buffer[:end]
-
-
-async def _terminal_lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[LogLine]:
-    """Parse the unframed log of a task with a TTY."""
-    is_unterminated = False
-
-    async def terminated() -> AsyncIterator[bytes]:
-        nonlocal is_unterminated
-        async for chunk in chunks:
-            yield chunk
-        is_unterminated = True
-        yield b"\n"
-
-    async for data in lines(terminated()):
-        if data:
-            yield _timestamped(LogStream.STDOUT, data if is_unterminated else data + b"\n")
-
-
-def _timestamped(stream: LogStream, data: bytes) -> LogLine:
-    """Parse a line that starts with an RFC 3339 timestamp with nanoseconds."""
-    match = _TIMESTAMP.match(data)
-    if match is None:
-        raise UnavailableError(
-            "failed to read task logs from another node: it sent a log line without a timestamp"
-        )
-    try:
-        seconds = int(datetime.fromisoformat(f"{match[1].decode()}Z").timestamp())
-    except ValueError as error:
-        raise UnavailableError(
-            "failed to read task logs from another node: it sent a log line with an "
-            "invalid timestamp"
-        ) from error
-    return _validated(LogLine(stream, seconds * 10**9 + int(match[2]), data[match.end() :]))
 
 
 def _validated(line: LogLine) -> LogLine:

@@ -29,8 +29,6 @@ from cluster.dispatch.messages import (
     Heartbeat,
     HeartbeatAck,
     Hello,
-    LogData,
-    LogEnd,
     MalformedMessageError,
     ManagerMessage,
     NodeMessage,
@@ -400,8 +398,6 @@ class SessionServer:
                         "received a status batch before the previous one was acknowledged"
                     )
                 session.status_batch = group.create_task(self._commit(session, message))
-            case LogData() | LogEnd():
-                pass  # only managers of 0.2.0 request these
             case Hello():
                 raise MalformedMessageError("protocol error: the node sent a second Hello message")
             case _:

@@ -15,17 +15,11 @@ from random import Random
 from cluster.dispatch.channel import ChannelClosedError, CloseCode
 from cluster.dispatch.client import ClientTiming, SessionClient
 from cluster.dispatch.client_session import SessionTiming
-from cluster.dispatch.legacy_logs import NOTICE
 from cluster.dispatch.messages import (
     FullAssignment,
     Heartbeat,
     HeartbeatAck,
     Hello,
-    LogCredit,
-    LogData,
-    LogEnd,
-    LogRequest,
-    LogStop,
     ManagerAddress,
     ManagerMessage,
     NodeMessage,
@@ -175,22 +169,7 @@ async def test_client_receives_its_assignment_and_keeps_the_session() -> None:
         manager = network.sessions[0][1]
         await wait_until(lambda: sum(isinstance(m, Heartbeat) for m in manager.received) > 3)
         assert network.attempts == [M1.node]
-    assert manager.received[0] == Hello(REGISTRATION, 0, can_dial_back=True)
-
-
-@virtual
-async def test_log_request_of_an_older_manager_gets_a_notice_and_keeps_the_session() -> None:
-    network = Network({M1.node: lambda m: m.serve(M1)})
-    async with client_of(network, M1) as (client, agent):
-        await wait_until(lambda: len(agent.assignments) == 1)
-        manager = network.sessions[0][1]
-        for message in (LogRequest(7, TaskId("t1")), LogCredit(7, 1), LogStop(7)):
-            await manager.send(message)
-        await wait_until(lambda: LogEnd(7, NOTICE) in manager.received)
-        (data,) = [it for it in manager.received if isinstance(it, LogData)]
-        assert [(it.task, NOTICE.encode() in it.data) for it in data.records] == [("t1", True)]
-        await asyncio.sleep(1)
-        assert (client.stats().sessions, client.stats().failures) == (1, 0)
+    assert manager.received[0] == Hello(REGISTRATION, 0)
 
 
 @virtual
@@ -308,13 +287,13 @@ async def test_older_assignment_is_accepted_only_if_all_managers_are_behind() ->
         await wait_until(lambda: len(agent.assignments) == 2)
         assert client.stats().manager == M1.node
         hellos = [s.received[0] for _, s in network.sessions if s.received]
-        assert hellos[1] == Hello(REGISTRATION, 10, can_dial_back=True)
+        assert hellos[1] == Hello(REGISTRATION, 10)
         # The cluster was restored from a backup, so no manager has index 10.
         network.behaviors = {M1.node: at(3), M2.node: at(3)}
         await network.sessions[-1][1].channel.close(CloseCode.GOING_AWAY, "")
         before = len(agent.assignments)
         await wait_until(lambda: len(agent.assignments) > before)
-        assert network.sessions[-1][1].received[0] == Hello(REGISTRATION, 0, can_dial_back=True)
+        assert network.sessions[-1][1].received[0] == Hello(REGISTRATION, 0)
 
 
 @virtual

@@ -11,7 +11,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.dispatch.messages import (
-    LOG_RECORDS_MAX,
     MANAGER_MESSAGES,
     NODE_MESSAGE_BYTES_MAX,
     NODE_MESSAGES,
@@ -23,12 +22,6 @@ from cluster.dispatch.messages import (
     Heartbeat,
     HeartbeatAck,
     Hello,
-    LogCredit,
-    LogData,
-    LogEnd,
-    LogRecord,
-    LogRequest,
-    LogStop,
     MalformedMessageError,
     ManagerMessage,
     NodeMessage,
@@ -49,14 +42,12 @@ from cluster.dispatch.requests import (
     JoinResponse,
     LivenessEntry,
     LivenessReport,
-    LogQuery,
     RenewRequest,
     decode_untrusted,
     encode_body,
 )
 from cluster.model.assignment import Assignment, ClusterInfo, NodeInfo, ServiceInfo
 from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.logs import LogOptions, LogStream
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import NodeDescription, NodeState, Role
 from cluster.model.service import Endpoint, EndpointMode, PortSpec, TaskSpec, VirtualAddress
@@ -98,14 +89,11 @@ INFO = ClusterInfo(
         ),
     ),
 )
-RECORD = LogRecord(TaskId("t1"), LogStream.STDERR, 1_800_000_000_000_000_000, b"\xff line\n")
 REGISTRATION = Registration(NodeDescription("host", engine_labels={"a": "b"}), "192.0.2.1")
 FROM_NODE: list[NodeMessage] = [
     Hello(REGISTRATION, 7),
     Heartbeat(3),
     StatusBatch(1, (StatusReport(TaskId("t1"), TaskStatus(TaskState.RUNNING, 1.5, pid=7)),)),
-    LogData(1, (RECORD,)),
-    LogEnd(1, "gone"),
 ]
 FROM_MANAGER: list[ManagerMessage] = [
     Welcome("session", 5.0),
@@ -114,9 +102,6 @@ FROM_MANAGER: list[ManagerMessage] = [
     FullAssignment(9, ASSIGNMENT, is_last=True),
     AssignmentDiff(9, 10, ASSIGNMENT, Removed((TaskId("t2"),)), is_last=False),
     StatusAck(1),
-    LogRequest(1, TaskId("t1"), LogOptions(follow=True, tail=10)),
-    LogCredit(1, 2),
-    LogStop(1),
     ClusterInfoDiff(INFO.nodes, (NodeId("n2"),), INFO),
     DialBack("ticket"),
 ]
@@ -160,7 +145,6 @@ REFUSED: list[NodeMessage] = [
     batch(status(timestamp=float("nan"))),
     batch(status(timestamp=float("inf"))),
     batch(status(error="x" * (STATUS_TEXT_LENGTH_MAX + 1))),
-    LogData(1, (RECORD,) * (LOG_RECORDS_MAX + 1)),
     Hello(replace(REGISTRATION, address="localhost")),
     Hello(replace(REGISTRATION, gossip_port=0)),
     Hello(replace(REGISTRATION, control_port=65536)),
@@ -201,7 +185,7 @@ def test_random_bytes_raise_only_malformed(data: bytes) -> None:
         with contextlib.suppress(MalformedMessageError):
             decode(data)
     for kind in (
-        JoinRequest, LivenessReport, RenewRequest, LogQuery, ErrorBody, JoinResponse, ContainerCall,
+        JoinRequest, LivenessReport, RenewRequest, ErrorBody, JoinResponse, ContainerCall,
     ):  # fmt: skip
         with contextlib.suppress(MalformedMessageError):
             decode_untrusted(data, kind)

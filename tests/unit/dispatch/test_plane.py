@@ -25,12 +25,9 @@ from cluster.control.standalone import (
     RunContainer,
     StartContainer,
 )
-from cluster.dispatch.channel import ChannelClosedError
 from cluster.dispatch.client import SessionClient
 from cluster.dispatch.connections import WORKER_CONNECTIONS_MAX, PortLimits
-from cluster.dispatch.http_client import connect, http_session
 from cluster.dispatch.messages import ManagerAddress
-from cluster.dispatch.requests import LOGS_PATH, LogPage, LogQuery, decode_untrusted, encode_body
 from cluster.dispatch.sessions import write_budget
 from cluster.model.container import ENGINE_SOCKETS, Mount, MountKind
 from cluster.model.errors import (
@@ -40,7 +37,6 @@ from cluster.model.errors import (
     UnavailableError,
 )
 from cluster.model.ids import NodeId, ServiceId, TaskId
-from cluster.model.logs import LogOptions
 from cluster.model.node import Role
 from cluster.model.service import TaskSpec
 from cluster.model.standalone import ContainerSettings, PortRequest
@@ -194,29 +190,6 @@ async def test_manager_rejects_sessions_until_it_has_caught_up(world: World) -> 
             await world.add_node(worker, Role.WORKER)
             manager.has_caught_up = True
             await wait_until(lambda: bool(agent.assignments))
-
-
-async def test_log_requests_of_an_older_manager_get_a_notice(world: World) -> None:
-    worker = world.certify(Role.WORKER)
-    async with running_managers(world, 1) as (manager,):
-        await world.add_node(worker, Role.WORKER)
-        await world.propose(PutTask(task_on(worker.node)))
-        async with session_of(worker, [manager.at]), http_session() as http:
-            await wait_until(lambda: manager.sessions.has_session(worker.node))
-            channel = await connect(
-                http,
-                manager.address,
-                LOGS_PATH,
-                context=manager.certified.contexts().http,
-                node=manager.node,
-                message_bytes_max=2**20,
-            )
-            await channel.send(encode_body(LogQuery((T1, TaskId("unknown")), LogOptions())))
-            (record,) = decode_untrusted(await channel.receive(), LogPage).records
-            assert record.task == T1
-            assert b"from an upgraded manager" in record.data
-            with pytest.raises(ChannelClosedError):
-                await channel.receive()
 
 
 def where(manager: Manager) -> tuple[str, int]:

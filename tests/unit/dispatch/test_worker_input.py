@@ -14,7 +14,6 @@ from collections import defaultdict
 from collections.abc import Callable, Generator, Iterator
 from contextlib import AsyncExitStack
 from dataclasses import fields, replace
-from datetime import datetime
 from pathlib import Path
 from random import Random
 from typing import Any, get_args
@@ -30,13 +29,11 @@ from cluster.aio.fault_barrier import FaultBarrier
 from cluster.allocation.issue import Issuer
 from cluster.allocation.records import Phase, decode_body_untrusted
 from cluster.api.backend.exposition import collect, render
-from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.dashboard import merge, reports
 from cluster.api.dashboard.state import ServiceRows, node_row
 from cluster.api.docker_json.fields import as_list, as_object
 from cluster.api.docker_json.run.spec import read_run, validate_container
 from cluster.api.engine.event_diff import event_view, events_between
-from cluster.api.swarm.logs import frame
 from cluster.ca.authority import authority_of, node_id_of_request_untrusted
 from cluster.ca.certificates import new_request
 from cluster.cli.commands import top
@@ -63,7 +60,6 @@ from cluster.model.container import FileReference
 from cluster.model.errors import ClusterError, InvalidArgumentError
 from cluster.model.guest import GuestKind, GuestSpec
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.logs import LogStream
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import ListeningPort, NodeDescription, Role
 from cluster.model.service import (
@@ -77,7 +73,6 @@ from cluster.model.service import (
 from cluster.model.standalone import ContainerRestart, ContainerSettings, PortRequest, RestartMode
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.node.metrics.manager import CLUSTER
-from cluster.runtime.base import LogLine
 from cluster.state import changes as c
 from cluster.state import codec
 from cluster.state.apply import apply
@@ -126,8 +121,6 @@ SAMPLES: list[Any] = [
     m.Hello(REGISTRATION),
     m.Heartbeat(1, is_restarting=True),
     m.StatusBatch(1, (m.StatusReport(TASK, replace(RUNNING, restarts=1, attempts=(START,))),)),
-    m.LogData(1, (m.LogRecord(TASK, LogStream.STDOUT, 1, b"line"),)),
-    m.LogEnd(1),
     r.JoinRequest(WORLD.cluster.join_tokens.worker, CSR, REGISTRATION),
     r.RenewRequest(CSR),
     r.ContainerCall(make=CreateContainer(NEW, "new", SPEC)),
@@ -176,7 +169,7 @@ SAMPLES: list[Any] = [
 ]
 FROM_MANAGERS = {
     r.JoinResponse, r.RenewResponse, r.RaftJoinRequest, r.RaftJoinResponse, r.LivenessReport,
-    r.LogQuery, r.LogPage, r.ErrorBody, RemovalPermit, r.ImageSources,
+    r.ErrorBody, RemovalPermit, r.ImageSources,
 }  # fmt: skip
 ROUTES = {
     r.JOIN_PATH, r.RENEW_PATH, r.SESSION_PATH, r.CONTAINERS_PATH,  # see SAMPLES
@@ -184,7 +177,7 @@ ROUTES = {
     r.DIAL_BACK_PATH,  # reports in SAMPLES; HTTP in api/test_node_client.py
     r.IMAGE_SOURCES_PATH, r.IMAGE_BLOB_PATH,  # see test_image_access.py
     r.CA_PATH, r.API_PATH,  # read-only; see api/test_forwarding.py
-    r.RAFT_JOIN_PATH, r.LIVENESS_PATH, r.LOGS_PATH, r.NODE_API_PATH,  # managers only
+    r.RAFT_JOIN_PATH, r.LIVENESS_PATH, r.NODE_API_PATH,  # managers only
 }  # fmt: skip
 LISTS = ("/nodes", "/tasks", "/services?status=1", "/networks", f"/networks/{NETWORK}?verbose=1")
 
@@ -309,17 +302,12 @@ def display(message: object) -> None:
     match message:
         case m.Heartbeat():
             m.encode(m.HeartbeatAck(message.number))
-        case m.LogData():
-            for record in message.records:
-                line = LogLine(record.stream, record.written_at_ns, record.data)
-                framed = frame(TaskLogLine(TASK, WORKER, line), SERVICE, timestamps=True)
-                datetime.fromisoformat(framed[8:].split()[0].decode())
         case reports.NodeReport():
             check_dashboard(BASE, {WORKER: message}, {})
         case reports.ServiceReport():
             check_dashboard(BASE, {}, {WORKER: message})
         case _:
-            assert isinstance(message, m.LogEnd)  # its content is not used
+            pytest.fail(f"no consumer for {message}")
 
 
 def check_dashboard(

@@ -44,7 +44,6 @@ from tests.unit.polling import wait_until
 
 W1, W2 = NodeId("w1"), NodeId("w2")
 ALL, FOLLOW = LogOptions(), LogOptions(follow=True)
-RELEASES = pytest.mark.parametrize("release", ["0.2.0", "0.3.0"])
 
 
 class Cluster:
@@ -60,11 +59,9 @@ class Cluster:
         """Replaces a node's response. None makes the node unreachable."""
         self.peers: list[socket.socket] = []
 
-    async def deploy(
-        self, count: int, release: str = "0.3.0", *, has_tty: bool = False
-    ) -> list[Task]:
+    async def deploy(self, count: int) -> list[Task]:
         """Return `count` running tasks on w1, followed by one on w2."""
-        task = {"ContainerSpec": {"Image": "nginx", "TTY": has_tty}}
+        task = {"ContainerSpec": {"Image": "nginx"}}
         spec = {
             "Name": "web",
             "TaskTemplate": task,
@@ -72,9 +69,7 @@ class Cluster:
         }
         await self.api.post("/services/create", spec, 201)
         for index, name in enumerate((W1, W2), 2):
-            node = make_node(name, name, Role.WORKER, index)
-            description = replace(node.description, engine_version=release)
-            await self.manager.commit([PutNode(replace(node, description=description))])
+            await self.manager.commit([PutNode(make_node(name, name, Role.WORKER, index))])
         *tasks, last = self.manager.snapshot().tasks.values()
         return [*(replace(task, node=W1) for task in tasks), replace(last, node=W2)]
 
@@ -183,11 +178,8 @@ async def cluster(
         peer.close()
 
 
-@RELEASES
-async def test_all_lines_arrive_in_order_within_the_tunnel_limit(
-    cluster: Cluster, release: str
-) -> None:
-    tasks = await cluster.deploy(200, release)
+async def test_all_lines_arrive_in_order_within_the_tunnel_limit(cluster: Cluster) -> None:
+    tasks = await cluster.deploy(200)
     for task in tasks:
         cluster.write(task, *range(1000 if task is tasks[0] else 3))
     async with cluster.collect(tasks, ALL) as client:
@@ -198,19 +190,8 @@ async def test_all_lines_arrive_in_order_within_the_tunnel_limit(
     assert cluster.tunnels_max <= NODE_READS_MAX + 1
 
 
-async def test_log_with_a_tty_is_read_from_an_older_node(cluster: Cluster) -> None:
-    (task,) = await cluster.deploy(0, "0.2.0", has_tty=True)
-    assert task.spec.options.has_tty
-    cluster.write(task, 1, 2)
-    async with cluster.collect([task], ALL) as client:
-        await client.expect(task, 1, 2)
-
-
-@RELEASES
-async def test_followers_beyond_the_limit_poll_and_get_each_line_once(
-    cluster: Cluster, release: str
-) -> None:
-    task, _ = await cluster.deploy(1, release)
+async def test_followers_beyond_the_limit_poll_and_get_each_line_once(cluster: Cluster) -> None:
+    task, _ = await cluster.deploy(1)
     cluster.write(task, 0, 1, 2)
     async with contextlib.AsyncExitStack() as stack:
         clients = [
@@ -224,12 +205,11 @@ async def test_followers_beyond_the_limit_poll_and_get_each_line_once(
     assert cluster.tunnels_max <= NODE_STREAMS_MAX + NODE_READS_MAX
 
 
-@RELEASES
 @pytest.mark.parametrize("tail", [None, 0])
 async def test_following_resumes_after_the_node_reconnects(
-    cluster: Cluster, release: str, tail: int | None
+    cluster: Cluster, tail: int | None
 ) -> None:
-    task, _ = await cluster.deploy(1, release)
+    task, _ = await cluster.deploy(1)
     cluster.write(task, 0, 1)
     async with cluster.collect([task], replace(FOLLOW, tail=tail)) as client:
         await wait_until(lambda: cluster.open_logs == 1)

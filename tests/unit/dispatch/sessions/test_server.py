@@ -20,7 +20,6 @@ from cluster.dispatch.messages import (
     Heartbeat,
     HeartbeatAck,
     Hello,
-    LogEnd,
     ManagerMessage,
     NodeMessage,
     Registration,
@@ -494,15 +493,6 @@ async def test_session_is_refused_for_an_unsupported_release(served: Served) -> 
     assert closed.code == CloseCode.REFUSED
     assert "upgrade it to 0.2 first" in str(closed)
     assert not served.server.has_session(node)
-
-
-async def test_unsolicited_log_message_is_ignored(served: Served) -> None:
-    node = await served.new_node()
-    end = await served.session(node)
-    await end.send(LogEnd(99))
-    await end.send(Heartbeat(1))
-    await end.expect(HeartbeatAck)
-    await end.channel.close(CloseCode.NORMAL, "")
 
 
 async def test_sessions_close_with_going_away_on_shutdown(tmp_path: Path) -> None:
