@@ -52,7 +52,6 @@ from cluster.model.service import Endpoint, EndpointMode, Service
 from cluster.model.task import Task, TaskStatus, is_ended, is_standalone
 from cluster.model.text import printable
 from cluster.model.volume import is_at_most_one
-from cluster.state.features import is_upgraded
 from cluster.state.guests import guest_ports
 from cluster.state.secrets_configs import references
 from cluster.state.snapshot import Snapshot, differing
@@ -335,7 +334,6 @@ def cluster_info(snapshot: Snapshot) -> ClusterInfo:
         ca=cluster.trusted_roots,
         issuer=sha256(cluster.signer.certificate).digest(),
         serves_ipv6=cluster.spec.serves_ipv6,
-        is_upgrading=not is_upgraded(snapshot),
     )
 
 

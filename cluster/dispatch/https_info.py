@@ -11,7 +11,7 @@ from cluster.model.assignment import HttpsInfo, PathInfo, RoutingInfo
 from cluster.model.http_routing import RequestOptions
 from cluster.model.https import ACME_PROTOCOL
 from cluster.model.ids import FileId, ServiceId
-from cluster.state.https import certificate_keys, covers, covers_other_service, secrets_by_name
+from cluster.state.https import certificate_keys, covers, secrets_by_name
 from cluster.state.sites import Site, SiteMember, sites
 from cluster.state.snapshot import Snapshot
 
@@ -33,7 +33,7 @@ def routes(snapshot: Snapshot) -> tuple[HttpsInfo, ...]:
             continue
         https = primary.https
         secret = secrets[https.secret] if https.secret else None
-        if https.is_automatic and not (secret := _acme_file(site, primary, keys, snapshot)):
+        if https.is_automatic and not (secret := _acme_file(site, keys, snapshot)):
             continue
         route = HttpsInfo(
             primary.service.id,
@@ -67,8 +67,7 @@ def challenges(snapshot: Snapshot) -> Iterator[Challenge]:
 
 
 def _routing(site: Site, primary: SiteMember) -> RoutingInfo | None:
-    is_optional = primary.https.may_relay_h2 and not primary.https.needs_whole_connections
-    if not site.needs_haproxy and not is_optional:
+    if not site.needs_haproxy:
         return None
     hsts_s = next((it.https.hsts_s for it in site.members if it.https.hsts_s is not None), None)
     if target := primary.https.redirect_of(site.hostname):
@@ -79,7 +78,7 @@ def _routing(site: Site, primary: SiteMember) -> RoutingInfo | None:
             if location.hostname == site.hostname:
                 paths.setdefault(location.prefix, _path(location.prefix, member))
     ordered = tuple(paths[prefix] for prefix in sorted(paths))
-    return RoutingInfo(ordered, hsts_s=hsts_s, is_optional=not site.needs_haproxy)
+    return RoutingInfo(ordered, hsts_s=hsts_s)
 
 
 def _path(prefix: str, member: SiteMember) -> PathInfo:
@@ -94,9 +93,7 @@ def _path(prefix: str, member: SiteMember) -> PathInfo:
     )
 
 
-def _acme_file(
-    site: Site, primary: SiteMember, keys: Mapping[str, str], snapshot: Snapshot
-) -> FileId | None:
+def _acme_file(site: Site, keys: Mapping[str, str], snapshot: Snapshot) -> FileId | None:
     """Return the ACME certificate that covers a hostname, if one has been issued.
 
     After a change of hostnames, older certificates are used until the new one is issued.
@@ -106,9 +103,6 @@ def _acme_file(
         return own.file
     issued = [it for it in snapshot.certificates.values() if it.credential]
     usable = [it for it in issued if site.hostname in it.names]
-    if primary.https.may_relay_h2 and not site.needs_haproxy:
-        spec = primary.service.spec
-        usable = [it for it in usable if not covers_other_service(it.names, spec, snapshot)]
     return max(usable, key=lambda it: it.expires_at).file if usable else None
 
 

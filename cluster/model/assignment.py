@@ -187,8 +187,6 @@ class RoutingInfo:
     redirect: str = ""
     """The hostname to which all requests are redirected instead, or ""."""
     hsts_s: int | None = None
-    is_optional: bool = False
-    """Whether a node without HAProxy relays the connections instead (`Https.may_relay_h2`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,10 +266,8 @@ class ClusterInfo:
     has_dual_stack: bool = False
     """Whether any network is dual-stack. Only then does the ingress network carry IPv6."""
     ingress: Network | None = None
-    """The ingress network. None if there is none, or if the manager runs release 0.2."""
+    """The ingress network. None if there is none."""
     floating: tuple[FloatingInfo, ...] = ()
-    is_upgrading: bool = False
-    """Whether a node runs release 0.2. `NodeInfo.has_haproxy` may then be false despite HAProxy."""
 
     @property
     def ingress_mtu(self) -> int | None:

@@ -29,8 +29,6 @@ ACME_PROTOCOL = "acme-tls/1"
 PASSTHROUGH = "passthrough"
 BACKEND_PROTOCOLS = ("http", "h2", "bytes")
 """Protocols that the proxy can use toward tasks: HTTP/1.1 (the default), HTTP/2 or raw TCP."""
-_DEPRECATED_PROTOCOL_OPTION = "speaks"
-"""Name of the `backend-protocol` option in 0.2.0, accepted for one more release."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +64,7 @@ class Https:
     sources: tuple[str, ...] = ()
     """CIDRs of the clients that may connect. If empty, all may."""
     routing: HttpRouting | None = None
-    """The paths and routing options, or None if the service has none, as in release 0.2."""
+    """The paths and routing options, or None if the service has none."""
 
     @property
     def is_passthrough(self) -> bool:
@@ -77,11 +75,6 @@ class Https:
     def needs_haproxy(self) -> bool:
         """Whether only a node with HAProxy can serve the service."""
         return self.routing is not None and self.routing.needs_haproxy
-
-    @property
-    def may_relay_h2(self) -> bool:
-        """Whether a node without HAProxy relays HTTP/2 unchanged, for the alias `speaks=h2`."""
-        return self.backend_protocol == "h2" and not self.needs_haproxy
 
     @property
     def needs_whole_connections(self) -> bool:
@@ -96,7 +89,7 @@ class Https:
     @property
     def offers_http2(self) -> bool | None:
         """Whether clients may use HTTP/2, or None if the service has no preference."""
-        if self.needs_haproxy or self.backend_protocol == "h2":
+        if self.needs_haproxy:
             return True
         return self.routing.offers_http2 if self.routing else None
 
@@ -184,17 +177,11 @@ def balancers_of(services: Iterable[Https | None]) -> tuple[str, ...]:
 
 
 def _backend_protocol(options: Mapping[str, str]) -> str:
-    given = [it for it in ("backend-protocol", _DEPRECATED_PROTOCOL_OPTION) if it in options]
-    protocol = options[given[0]] if given else BACKEND_PROTOCOLS[0]
+    protocol = options.get("backend-protocol", BACKEND_PROTOCOLS[0])
     if protocol not in BACKEND_PROTOCOLS:
         raise InvalidArgumentError(
-            f"invalid label {LABEL}.{given[0]} {protocol!r}: "
+            f"invalid label {LABEL}.backend-protocol {protocol!r}: "
             f"expected one of {', '.join(BACKEND_PROTOCOLS)}"
-        )
-    if options.get(_DEPRECATED_PROTOCOL_OPTION, protocol) != protocol:
-        raise InvalidArgumentError(
-            f"label {LABEL}.backend-protocol conflicts with its deprecated alias "
-            f"{LABEL}.{_DEPRECATED_PROTOCOL_OPTION}: remove the alias"
         )
     return protocol
 
@@ -213,7 +200,7 @@ def _routing(
                 "read the requests: remove one of the two"
             )
         return None
-    if not used and options.get("backend-protocol") != "h2":
+    if not used and protocol != "h2":
         return None
     routing = read_routing(locations, options, is_h2=protocol == "h2")
     if routing.needs_haproxy and options.get("proxy-protocol", "0") != "0":

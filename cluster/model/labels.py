@@ -63,8 +63,6 @@ class LabelDefinition:
     default: str
     meaning: str
     applies_to: Literal["service", "node"] = "service"
-    deprecated_alias: str = ""
-    """The label's name in the previous release, which is accepted for one more release."""
 
 
 LABELS = (
@@ -102,9 +100,7 @@ LABELS = (
         "`http`, `h2`, `bytes`",
         "`http`",
         "Selects the protocol between the proxy and the tasks: HTTP/1.1, HTTP/2 or raw TCP. With "
-        "`passthrough`, the protocol is always raw TCP. `h2` requires HAProxy, except under the "
-        "deprecated name.",
-        deprecated_alias=f"{HTTPS_LABEL}.speaks",
+        "`passthrough`, the protocol is always raw TCP. `h2` requires HAProxy.",
     ),
     LabelDefinition(
         f"{HTTPS_LABEL}.proxy-protocol",
@@ -306,10 +302,9 @@ def reject_unknown_labels(labels: Iterable[str]) -> None:
         InvalidArgumentError: If a name is unknown. The message suggests the closest known name.
     """
     known = [label.name for label in LABELS if label.applies_to == "service"]
-    aliases = [label.deprecated_alias for label in LABELS]
     endings = [label.removeprefix(_PREFIX) for label in known]
     for label in sorted(labels):
-        is_literal = label in (*known, *aliases) and not label.startswith(f"{PORT_LABEL}.")
+        is_literal = label in known and not label.startswith(f"{PORT_LABEL}.")
         if label.lower().startswith(_PREFIX) and not is_literal and not split_port_label(label):
             near = difflib.get_close_matches(label.lower().removeprefix(_PREFIX), endings, n=1)
             hint = (

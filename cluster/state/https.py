@@ -3,16 +3,11 @@
 HTTPS labels refer to secrets by name, and a secret can be deleted later. Settings that were valid
 when they were stored can therefore be invalid when they take effect. For that reason, the checks
 run when a request arrives, before a rollback, and when routes are sent to nodes.
-
-`state.apply` may run only `routing_conflict`, which concerns settings that the previous release
-cannot store. Its managers would accept a change that the other checks reject, and their copies of
-the state would diverge.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
-from functools import lru_cache
 
 from cluster.model.acme_certificate import AcmeCertificate, certificate_key
 from cluster.model.https import LABEL, Https
@@ -20,8 +15,6 @@ from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import Service, ServiceSpec
 from cluster.model.sharing import claim_conflict, disagreement
 from cluster.state.snapshot import Snapshot
-
-_CACHED_CERTIFICATES_MAX = 256
 
 
 def secrets_by_name(snapshot: Snapshot) -> dict[str, SecretOrConfig]:
@@ -45,25 +38,13 @@ def https_problem(spec: ServiceSpec, snapshot: Snapshot) -> str | None:
 
 
 def name_conflict(spec: ServiceSpec, snapshot: Snapshot) -> str | None:
-    """Return an error message if HTTPS requests for `spec` and another service could be mixed up.
-
-    That happens in two cases:
-
-    - The two services share a hostname against the rules in `cluster.model.sharing`.
-    - One has `speaks=h2`, and its certificate also covers a hostname of the other. Browsers reuse
-      an HTTP/2 connection for all names in its certificate (RFC 9113, 9.1.1). A node without
-      HAProxy sends a whole connection to one service, so some requests would reach the wrong one.
-    """
+    """Return an error message if `spec` shares a hostname against `cluster.model.sharing`."""
     if spec.https is None:
         return None
     if conflict := routing_conflict(spec, snapshot):
         return conflict
-    secrets = secrets_by_name(snapshot)
     for other, https in _other_services(spec, snapshot):
         if conflict := claim_conflict(spec.https, https, other):
-            return conflict
-        conflict = _h2_conflict(spec.name, spec.https, other, https, secrets)
-        if conflict := conflict or _h2_conflict(other, https, spec.name, spec.https, secrets):
             return conflict
     return None
 
@@ -130,74 +111,12 @@ def acme_certificate(https: Https, snapshot: Snapshot) -> AcmeCertificate:
     return min(found, key=lambda it: (bool(it.credential), not it.error, it.expires_at, it.key))
 
 
-def covers_other_service(names: Collection[str], spec: ServiceSpec, snapshot: Snapshot) -> bool:
-    """Return whether a certificate would also be valid for a hostname of another service.
-
-    Args:
-        names: The DNS names in the certificate.
-        spec: The service that uses the certificate.
-        snapshot: The cluster state.
-    """
-    own = spec.https.names if spec.https else ()
-    return any(_overlap(names, own, https.names) for _, https in _other_services(spec, snapshot))
-
-
 def covers(names: Collection[str], hostname: str) -> bool:
     """Return whether `names` contains the hostname or a matching wildcard (RFC 9525, 6.3)."""
     return hostname in names or f"*.{hostname.partition('.')[2]}" in names
-
-
-@lru_cache(maxsize=_CACHED_CERTIFICATES_MAX)
-def certificate_names(pem: bytes) -> frozenset[str]:
-    """Return the lowercase DNS names of the first certificate in `pem` (empty if invalid)."""
-    from cryptography import x509  # noqa: PLC0415  (slow to import, and rarely needed)
-
-    try:
-        extensions = x509.load_pem_x509_certificates(pem)[0].extensions
-        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (
-        ValueError,
-        x509.DuplicateExtension,
-        x509.ExtensionNotFound,
-        x509.InvalidVersion,
-        x509.UnsupportedGeneralNameType,
-    ):
-        return frozenset()
-    return frozenset(it.lower().removesuffix(".") for it in names.get_values_for_type(x509.DNSName))
 
 
 def _other_services(spec: ServiceSpec, snapshot: Snapshot) -> Iterator[tuple[str, Https]]:
     for service in snapshot.services.values():
         if service.spec.https is not None and service.spec.name != spec.name:
             yield service.spec.name, service.spec.https
-
-
-def _h2_conflict(
-    service: str,
-    https: Https,
-    other: str,
-    other_https: Https,
-    secrets: Mapping[str, SecretOrConfig],
-) -> str | None:
-    if not https.may_relay_h2 or https.secret not in secrets:
-        return None
-    names = certificate_names(secrets[https.secret].data)
-    overlap = _overlap(names, https.names, other_https.names)
-    if not overlap:
-        return None
-    return (
-        f"service {service} has {LABEL}.speaks=h2 and its certificate (secret "
-        f"{https.secret}) covers {min(overlap)} of service {other}, so browsers would send "
-        f"requests for {other} to {service}: replace that label with "
-        f"{LABEL}.backend-protocol=h2, or give {service} a certificate for its own hostnames only"
-    )
-
-
-def _overlap(certified: Collection[str], own: Collection[str], other: Collection[str]) -> set[str]:
-    """Return the certificate's hostnames that route to `other`. Exact names beat wildcards.
-
-    Hostnames that both services have are omitted, because only HAProxy serves them.
-    """
-    return {name for name in other if name not in own and covers(certified, name)} | {
-        name for name in certified if name not in own and covers(other, name)
-    }

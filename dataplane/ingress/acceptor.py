@@ -58,7 +58,7 @@ HELLO_S_MAX = HANDSHAKE_S_MAX = 5.0
 _ALERT = b"\x15\x03\x01\x00\x02\x02"
 """Prefix of a fatal TLS alert record (RFC 8446, 6)."""
 DECODE_ERROR, INTERNAL_ERROR = _ALERT + b"\x32", _ALERT + b"\x50"
-UNRECOGNIZED_NAME, NO_APPLICATION_PROTOCOL = _ALERT + b"\x70", _ALERT + b"\x78"
+UNRECOGNIZED_NAME = _ALERT + b"\x70"
 ACCESS_DENIED = _ALERT + b"\x31"
 
 
@@ -273,9 +273,6 @@ class Acceptor:
             return
         if not route.credential:
             self._admit(client)
-            return
-        if route.mode is ProtocolMode.H2 and hello.protocols and b"h2" not in hello.protocols:
-            self._refuse(client, Failure.PROTOCOL, NO_APPLICATION_PROTOCOL)
             return
         mode = route.mode
         if mode is ProtocolMode.ROUTED and self._connector.handover is None:

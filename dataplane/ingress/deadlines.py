@@ -37,6 +37,6 @@ def deadline(client: Connection, replica: Connection) -> float:
 def _has_started(client: Connection, replica: Connection) -> bool:
     if client.rewriter is not None:
         return client.rewriter.requests > 0
-    if client.target.route.mode in (ProtocolMode.H2, ProtocolMode.ROUTED):
+    if client.target.route.mode is ProtocolMode.ROUTED:
         return bool(client.active_at)  # servers send SETTINGS unprompted
     return bool(client.active_at or replica.active_at)

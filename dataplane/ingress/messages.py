@@ -38,8 +38,6 @@ class Failure(StrEnum):
     UNKNOWN_NAME = "unknown_name"
     DENIED = "denied"
     """The port or hostname is restricted to other clients, or to other addresses of the node."""
-    PROTOCOL = "protocol"
-    """The client offered no ALPN protocol that the replica supports."""
     CREDENTIAL = "credential"
     """The certificate or its key cannot be used."""
     HANDSHAKE = "handshake"

@@ -51,8 +51,6 @@ class ProtocolMode(StrEnum):
 
     HTTP = "http"
     """HTTP/1.1. The proxy adds headers with the client's address and the original scheme."""
-    H2 = "h2"
-    """HTTP/2 or gRPC, relayed unchanged after TLS termination."""
     BYTES = "bytes"
     ROUTED = "routed"
     """HTTP/1.1 or HTTP/2, handed to HAProxy after TLS termination (see `dataplane.haproxy`).

@@ -23,7 +23,6 @@ CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20"
 """Cipher suites for TLS 1.2. Those of TLS 1.3 are all secure and need no restriction."""
 PROTOCOLS = {
     ProtocolMode.HTTP: ("http/1.1",),
-    ProtocolMode.H2: ("h2",),
     ProtocolMode.ROUTED: ("h2", "http/1.1"),
     ProtocolMode.ACME: (ProtocolMode.ACME.value,),
 }

@@ -47,7 +47,4 @@ def blocks() -> Iterator[str]:
         for label in (it for it in LABELS if it.applies_to == kind):
             yield f"### `{label.name}`"
             yield paragraph(label.meaning)
-            facts = [f"- Value: {label.values}", f"- Default: {label.default}"]
-            if label.deprecated_alias:
-                facts.append(f"- Deprecated alias: `{label.deprecated_alias}`")
-            yield "\n".join(facts)
+            yield f"- Value: {label.values}\n- Default: {label.default}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from cluster.api.admin.metrics import API
-from cluster.node.metrics.catalog import CATALOG, DEPRECATED_NAMES
+from cluster.node.metrics.catalog import CATALOG
 from docs.generate.markdown import code_list, escape, table
 
 _INTRODUCTION = """
@@ -22,11 +22,6 @@ A node exports only the metrics of the components that it runs. For example, a w
 metrics. Counters restart at zero with their component. To set up scraping and alerts, see
 [Monitoring](../guides/monitoring.md).
 """
-_DEPRECATED = """
-## Deprecated names
-
-These metrics were renamed in 0.3.0. Both names are exported until 0.4.0 removes the old ones.
-"""
 
 
 def blocks() -> Iterator[str]:
@@ -39,8 +34,3 @@ def blocks() -> Iterator[str]:
             ("Metric", "Type", "Labels", "Description"),
             ((f"`{it.name}`", it.kind, code_list(it.labels), escape(it.help)) for it in by_name),
         )
-    yield _DEPRECATED
-    yield table(
-        ("Old name", "New name"),
-        sorted((f"`{old}`", f"`{new}`") for new, old in DEPRECATED_NAMES.items()),
-    )

@@ -277,20 +277,6 @@ def test_access_policy_and_ipv6_clients_work_with_paths(cluster: Cluster) -> Non
     assert echo["x-forwarded-for"] == IPV6_GATEWAY
 
 
-def check_deprecated_h2_label(cluster: Cluster) -> None:
-    """Check that w1 routes a `speaks=h2` service, and that w2, without HAProxy, relays it."""
-    m1, pair = cluster.lab["m1"], authority().issue("old.test")
-    m1.docker("secret create old -", stdin=(pair.chain + pair.key).decode())
-    publish = "--publish target=80,tls=old,host=old.test,speaks=h2"
-    assert "without HAProxy on w2" in m1.hivewire(
-        f"service create --name old {publish} {GRPC_SERVER}"
-    )
-    for node, client in (("w1", GATEWAY), ("w2", "6.6.6.6")):
-        callers = wait_until(f"{node} responds", partial(cluster.call_grpc, node, "old.test"))
-        assert callers == {f"old.1@{client}"}
-    m1.docker("service rm old")
-
-
 def test_node_without_haproxy_is_reported_and_forwards(cluster: Cluster) -> None:
     m1, w2 = cluster.lab["m1"], cluster.lab["w2"]
     copies = w2.run("realpath $(PATH=$PATH:/usr/sbin which -a haproxy) | sort -u").split()
@@ -308,8 +294,6 @@ def test_node_without_haproxy_is_reported_and_forwards(cluster: Cluster) -> None
         cluster.create("late", "app.shop.test/late")
     cluster.wait("app.shop.test/api", "api")
     assert cluster.get("app.shop.test/api", node="w2").echo["x-forwarded-for"] == GATEWAY
-    if GRPC.is_met:
-        check_deprecated_h2_label(cluster)
     w2.run(f"umount {' '.join(copies)}")
     wait_until("w2 finds HAProxy without a restart", has_haproxy)
     wait_for_metric(w2, "hivewire_haproxy_running 1")

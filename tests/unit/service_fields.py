@@ -131,7 +131,8 @@ _NOT_IN_DOCKER = Unsupported("Docker has a process limit, but no process reserva
 _PORT_LABELS = {"hivewire.port.8080.address": "10.0.0.5", "hivewire.port.8080.from": "192.0.2.0/24"}
 _HTTPS = {"hivewire.https": "a.test", "hivewire.https.port": "80"}
 _HTTPS_OPTIONS = {
-    "hivewire.https.tls": "site", "hivewire.https.client-ca": "ca", "hivewire.https.speaks": "h2",
+    "hivewire.https.tls": "site", "hivewire.https.client-ca": "ca",
+    "hivewire.https.backend-protocol": "bytes",
     "hivewire.https.proxy-protocol": "2", "hivewire.https.balancers": "10.0.0.0/8",
 }  # fmt: skip
 _ROUTING_OPTIONS = {

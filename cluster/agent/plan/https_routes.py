@@ -241,10 +241,7 @@ def _route(
     https: HttpsInfo, replicas: Replicas, forward: ProxyRoute | None, detour: ProxyRoute | None
 ) -> ProxyRoute:
     if https.routing is not None:
-        if detour is None:
-            return ProxyRoute("", (), ProtocolMode.ROUTED, credential_of(https))
-        if not https.routing.is_optional:
-            return detour
+        return detour or ProxyRoute("", (), ProtocolMode.ROUTED, credential_of(https))
     if forward is not None and https.needs_site_key:
         return forward
     mode, credential = ProtocolMode(https.backend_protocol), credential_of(https)

@@ -109,8 +109,6 @@ def check_new_secret(new: SecretOrConfig, snapshot: Snapshot, now: float) -> Non
 
     Raises:
         InvalidArgumentError: If a service would get an unusable certificate or client CA.
-        FailedPreconditionError: If an HTTP/2 service's certificate would cover a hostname of
-            another service.
     """
     if new.kind is not FileKind.SECRET:
         return
@@ -121,8 +119,6 @@ def check_new_secret(new: SecretOrConfig, snapshot: Snapshot, now: float) -> Non
         if https is not None and new.name in (https.secret, https.client_ca):
             # If both of its secrets are missing, they are created one at a time.
             _check_secrets(https, after, now, is_dry_run=True)
-            if new.name == https.secret and https.may_relay_h2:
-                _check_name_conflict(service.spec, after)
 
 
 def _check_name_conflict(spec: ServiceSpec, snapshot: Snapshot) -> None:

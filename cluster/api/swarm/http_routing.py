@@ -9,7 +9,6 @@ from cluster.model.https import LABEL
 from cluster.model.node import node_name
 from cluster.model.service import ServiceSpec
 from cluster.model.sharing import admits_no_more, disagreement
-from cluster.state.features import is_upgraded
 from cluster.state.https import https_services
 from cluster.state.snapshot import Snapshot
 from dataplane.haproxy.program import INSTALL_COMMAND, VERSION_MIN
@@ -44,12 +43,6 @@ def routing_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
         warnings.append(
             f"HAProxy is not installed on {nodes}, so connections are forwarded to other nodes: "
             f"run {INSTALL_COMMAND} there"
-        )
-    elif nodes and https.may_relay_h2 and not https.needs_whole_connections:
-        remedy = f"run {INSTALL_COMMAND} there" if is_upgraded(snapshot) else "finish the upgrade"
-        warnings.append(
-            f"HTTP/2 is relayed without HAProxy on {nodes}, so clients can forge forwarded "
-            f"headers and calls are not balanced: {remedy}"
         )
     for service, other in https_services(snapshot):
         name = service.spec.name

@@ -4,9 +4,6 @@ Two concurrent requests could give the same hostname to two different services. 
 check would miss this, because each request changes a different object. Each of these transactions
 therefore also rewrites the cluster object, which increases its version. The second transaction then
 fails its version check, and is validated again against the new state.
-
-`state.apply` checks only services with paths or routing options. Managers that run an older release
-would lack a check of the others, and their state would diverge.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import (
 
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.https import Https
-from cluster.state.https import certificate_names, covers, missing_secret, secrets_by_name
+from cluster.state.https import covers, missing_secret, secrets_by_name
 from cluster.state.snapshot import Snapshot
 
 _UNREADABLE = (ValueError, TypeError, UnsupportedAlgorithm)
@@ -55,7 +55,7 @@ def check_key_pair(https: Https, snapshot: Snapshot, now: float) -> None:
     if datetime.fromtimestamp(now, UTC) > certificate.not_valid_after_utc:
         raise InvalidArgumentError(f"the certificate in secret {https.secret} expired on "
                       f"{certificate.not_valid_after_utc:%Y-%m-%d}")  # fmt: skip
-    covered = certificate_names(secrets[https.secret])
+    covered = _certificate_names(secrets[https.secret])
     missing = [name for name in https.names if not covers(covered, name)]
     if missing:
         raise InvalidArgumentError(
@@ -73,3 +73,21 @@ def _certificates(name: str, data: bytes) -> list[x509.Certificate]:
 
 def _encoded(key: PublicKeyTypes) -> bytes:
     return key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+
+
+def _certificate_names(pem: bytes) -> frozenset[str]:
+    """Return the lowercase DNS names of the first certificate in `pem` (empty if invalid)."""
+    from cryptography import x509  # noqa: PLC0415  (slow to import, and rarely needed)
+
+    try:
+        extensions = x509.load_pem_x509_certificates(pem)[0].extensions
+        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (
+        ValueError,
+        x509.DuplicateExtension,
+        x509.ExtensionNotFound,
+        x509.InvalidVersion,
+        x509.UnsupportedGeneralNameType,
+    ):
+        return frozenset()
+    return frozenset(it.lower().removesuffix(".") for it in names.get_values_for_type(x509.DNSName))

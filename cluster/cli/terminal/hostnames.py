@@ -18,12 +18,13 @@ _LABEL = "hivewire.https"
 _PORT = "443"
 _AUTOMATIC = "auto"
 """Value of `tls=` that selects an ACME certificate. It is the default, so no label is set."""
-_PROTOCOL_KEYS = ("backend-protocol", "speaks")
-"""A key and its deprecated alias. Each sets its own label, because 0.2.0 accepts only the alias."""
 _ROUTING_KEYS = ("strip-prefix", "http2", "sticky", "compress", "hsts", "rate-limit", "log")
 _LABELS = {
     "target": "port",
-    **{key: key for key in ("tls", "client-ca", *_PROTOCOL_KEYS, "proxy-protocol", *_ROUTING_KEYS)},
+    **{
+        key: key
+        for key in ("tls", "client-ca", "backend-protocol", "proxy-protocol", *_ROUTING_KEYS)
+    },
 }
 """Label suffix for each `--publish` key."""
 
@@ -70,9 +71,6 @@ def with_hostnames(labels: Mapping[str, str], texts: Sequence[str]) -> dict[str,
                 )
         known = filter(None, changed.get(_LABEL, "").split(","))
         changed[_LABEL] = ",".join(dict.fromkeys((*known, host)))
-    if not settings.keys().isdisjoint(_PROTOCOL_KEYS):
-        for key in _PROTOCOL_KEYS:
-            changed.pop(f"{_LABEL}.{key}", None)
     for key, value in settings.items():
         changed[f"{_LABEL}.{key}"] = value
     if settings.get("tls") == _AUTOMATIC:

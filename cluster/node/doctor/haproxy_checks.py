@@ -15,22 +15,15 @@ CHECK = "haproxy"
 def diagnose_haproxy(info: ClusterInfo) -> Iterator[Finding]:
     """Yield a finding for each node that would serve a hostname with HAProxy, but lacks it."""
     routed = [it for it in info.https if it.routing is not None]
-    required = [it for it in routed if it.routing is not None and not it.routing.is_optional]
     if not routed:
         return
     nodes = [it for it in info.nodes if it.terminates_tls and it.state is not NodeState.DOWN]
-    name = (required or routed)[0].names[0]
-    if not required:
-        severity = Severity.WARNING
-        effect = f"HTTP/2 for {name} is relayed unchanged, and clients can forge forwarded headers"
-    elif any(node.has_haproxy for node in nodes):
+    name = routed[0].names[0]
+    if any(node.has_haproxy for node in nodes):
         severity, effect = Severity.WARNING, f"connections for {name} are forwarded to other nodes"
     else:
         severity, effect = Severity.ERROR, f"{name} is not served"
-    if info.is_upgrading:
-        text = f"HAProxy is not in use yet, so {effect}: finish the upgrade"
-    else:
-        text = f"HAProxy is missing, so {effect}: run {INSTALL_COMMAND} on that node"
+    text = f"HAProxy is missing, so {effect}: run {INSTALL_COMMAND} on that node"
     for node in nodes:
         if not node.has_haproxy:
             yield Finding(node.hostname, CHECK, severity, text)

@@ -40,8 +40,7 @@ def routing_stats(
     names = {"": ""} | {str(path.service): path.service_name for it in routed for path in it.paths}
     lacks = any(it.id == node and it.terminates_tls and not it.has_haproxy for it in info.nodes)
     by_name = {names[it.service]: it for it in traffic if it.service in names}
-    is_missing = lacks and bool(routed) and not info.is_upgrading
-    return RoutingStats(by_name, haproxy, lacks_haproxy=is_missing)
+    return RoutingStats(by_name, haproxy, lacks_haproxy=lacks and bool(routed))
 
 
 class HaproxyWatcher:

@@ -6,8 +6,7 @@ no Raft metrics on a worker.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Sequence
 from typing import Any
 
 from cluster.api.backend.exposition import Metric, MetricFamily, collect
@@ -43,20 +42,6 @@ CATALOG: tuple[tuple[str, Sequence[Metric[Any]]], ...] = (
 )
 """All metrics, grouped by the section headings of the metrics reference."""
 
-DEPRECATED_NAMES: Mapping[str, str] = {
-    "hivewire_dispatch_sessions_started_total": "hivewire_dispatch_sessions_begun_total",
-    "hivewire_driver_flushed_flows_total": "hivewire_driver_forgotten_flows_total",
-    "hivewire_gossip_responses_deferred_total": "hivewire_gossip_answers_put_off_total",
-    "hivewire_proxy_certificate_expiry_timestamp_seconds": (
-        "hivewire_edge_certificate_expiry_timestamp_seconds"
-    ),
-    "hivewire_proxy_connections_total": "hivewire_edge_connections_total",
-    "hivewire_proxy_failures_total": "hivewire_edge_failures_total",
-    "hivewire_proxy_requests_total": "hivewire_edge_requests_total",
-    "hivewire_session_started_total": "hivewire_session_begun_total",
-}
-"""Maps each renamed metric to its name in 0.2.0. Both names are exported until 0.4.0."""
-
 
 def families(
     process: ProcessStats,
@@ -65,7 +50,7 @@ def families(
     tunnels: LocalTunnels | None = None,
     filtered: FilteredPackets | None = None,
 ) -> list[MetricFamily]:
-    """Return the metrics of all running components, followed by their deprecated aliases.
+    """Return the metrics of all running components.
 
     Args:
         process: Resource usage of the daemon.
@@ -96,9 +81,4 @@ def families(
         found += collect(SESSIONS, manager.sessions)
         found += collect(CLUSTER, manager.state)
         found += collect(NETWORKS, manager.state)
-    aliases = [
-        replace(family, name=DEPRECATED_NAMES[family.name], help=f"Deprecated: use {family.name}.")
-        for family in found
-        if family.name in DEPRECATED_NAMES
-    ]
-    return found + aliases
+    return found

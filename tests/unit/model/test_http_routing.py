@@ -86,7 +86,10 @@ def test_only_options_with_an_effect_need_haproxy() -> None:
         ({"names": "*.a.org", "tls": "pair", "redirect": "a.org"}, "no wildcard"),
         ({"redirect": "*.b.org"}, "requires ACME DNS validation"),
         ({"names": "a.org/x", "tls": "passthrough"}, "the path in a.org/x cannot be combined"),
-        ({"log": "true", "speaks": "bytes"}, "log cannot be combined with hivewire.https.backend"),
+        (
+            {"log": "true", "backend_protocol": "bytes"},
+            "log cannot be combined with hivewire.https.backend",
+        ),
         ({"log": "true", "proxy_protocol": "2"}, "proxy-protocol cannot be combined"),
         ({"backend_protocol": "h2", "proxy_protocol": "1"}, "proxy-protocol cannot be combined"),
     ],

@@ -21,8 +21,8 @@ def read(*ports: int, **options: str) -> Https | None:
 def test_labels_are_parsed_into_https_settings() -> None:
     assert read_https({"hivewire": "x", "org.hivewire.other": "y"}, ()) is None
     assert read(80, tls="pair") == Https(("app.example.com",), 80, "pair")
-    assert read(names="B.org, *.b.org", port="8080", tls="pair", client_ca="ours", speaks="h2") == (
-        Https(("b.org", "*.b.org"), 8080, "pair", "ours", "h2")
+    assert read(names="B.org, *.b.org", port="8080", tls="pair", client_ca="ours") == (
+        Https(("b.org", "*.b.org"), 8080, "pair", "ours")
     )
     assert read(80, tls="passthrough", proxy_protocol="2", balancers="192.0.2.7, 10.0.0.0/8,") == (
         Https(
@@ -41,7 +41,7 @@ def test_labels_are_parsed_into_https_settings() -> None:
     [
         ({"names": ""}, "comma-separated hostnames"),
         ({"names": "a b"}, "comma-separated hostnames"),
-        ({"tls": "pair", "speaks": "spdy"}, "'spdy'"),
+        ({"tls": "pair", "backend_protocol": "spdy"}, "'spdy'"),
         ({"tls": "pair", "port": "http"}, "'http'"),
         ({"proxy_protocol": "3"}, "'3': expected 1 or 2"),
         ({"balancers": "10.0.0.1/8"}, "10.0.0.1/8 has host bits set"),
@@ -70,14 +70,10 @@ def test_unknown_label_is_rejected_with_a_suggestion(label: str, hint: str) -> N
         read_https({label: "80"}, ())
 
 
-def test_backend_protocol_is_read_from_the_label_or_its_deprecated_alias() -> None:
+def test_backend_protocol_h2_needs_haproxy() -> None:
     expected = Https(("app.example.com",), 80, backend_protocol="h2", is_automatic=True)
-    assert read(80, speaks="h2") == expected
-    # Only the alias may be served without HAProxy.
     routed = replace(expected, routing=HttpRouting(expected.locations, offers_http2=True))
-    assert read(80, backend_protocol="h2") == read(80, backend_protocol="h2", speaks="h2") == routed
-    with pytest.raises(InvalidArgumentError, match="conflicts with its deprecated alias"):
-        read(80, backend_protocol="h2", speaks="bytes")
+    assert read(80, backend_protocol="h2") == routed
 
 
 def test_port_label_is_required_without_a_single_target_port() -> None:

@@ -161,11 +161,3 @@ def test_node_that_cannot_route_forwards_only_to_nodes_that_can() -> None:
             planned = plan_https_routes(info, own, (named(A, 1),), ())
             assert planned.ports[0].routes[1] == ProxyRoute("b.org", backends, ProtocolMode.FORWARD)
             assert not planned.sites
-
-
-def test_h2_of_the_previous_release_is_relayed_only_without_haproxy() -> None:
-    routing = RoutingInfo((PathInfo("", WEB, "web", is_h2=True),), is_optional=True)
-    https = (replace(SITE, backend_protocol="h2", routing=routing),)
-    info = ClusterInfo(ClusterId("c"), (node(2), ROUTER), https=https)
-    modes = [plan_https_routes(info, own, (), ()).ports[0].routes[0].mode for own in info.nodes]
-    assert modes == [ProtocolMode.H2, ProtocolMode.ROUTED]

@@ -27,7 +27,6 @@ from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, container
 from tests.unit.api.swarm.test_hostnames import secret, version, web
 
-CONFLICT = "so browsers would send requests for other to web"
 MISSING = "secret ca of label hivewire.https.client-ca does not exist"
 CA = {**secret("ca.test"), "Name": "ca"}
 
@@ -45,7 +44,7 @@ def stored(backend: MemoryBackend) -> Service:
 
 
 async def store_unchecked(backend: MemoryBackend, https: Https) -> None:
-    """Store HTTPS settings without validation, as a race or an older release's rollback can."""
+    """Store HTTPS settings without validation, as a race can."""
     service = stored(backend)
     changed = replace(service, spec=replace(service.spec, https=https))
     await backend.propose([PutService(changed, expect=service.meta.version)])
@@ -103,43 +102,6 @@ async def test_rollback_pauses_when_previous_client_ca_is_missing(
     assert status.message.endswith(MISSING)
 
 
-@pytest.mark.parametrize("is_h2_first", [True, False])
-@pytest.mark.parametrize(
-    ("certified", "hostname"),
-    [("b.test", "b.test"), ("*.test", "b.test"), ("b.test", "*.test"), ("*.test", "*.test")],
-)
-async def test_h2_is_rejected_when_certificate_covers_other_service(
-    api: Caller, certified: str, hostname: str, *, is_h2_first: bool
-) -> None:
-    await api.post("/secrets/create", secret("a.test", certified), 201)
-    first, second = (web(speaks="h2"), other(hostname))[:: 1 if is_h2_first else -1]
-    await api.post("/services/create", first, 201)
-    assert CONFLICT in await api.refused("POST", "/services/create", 400, second)
-
-
-async def test_h2_certificate_cannot_be_rotated_to_cover_other_service(api: Caller) -> None:
-    path = "/hivewire/secrets/site"
-    await api.post("/secrets/create", secret("*.test"), 201)
-    await api.post("/services/create", web(speaks="h2"), 201)
-    await api.post(f"{path}/replace", secret("a.test"))
-    await api.post("/services/create", other("*.test"), 201)
-    assert CONFLICT in await api.refused("POST", f"{path}/replace", 400, secret("*.test"))
-    assert CONFLICT in await api.refused("POST", f"{path}/rollback", 400)
-
-
-async def test_h2_conflict_cannot_return_by_update_or_rollback(
-    api: Caller, backend: MemoryBackend
-) -> None:
-    await api.post("/secrets/create", secret("*.test"), 201)
-    await api.post("/services/create", web(speaks="h2"), 201)
-    await update_with_rollback(api, web())
-    await api.post("/services/create", other("b.test"), 201)
-    assert CONFLICT in fail_update(backend).message
-    path, at = "/services/web/update", await version(api, "/services/web")
-    assert CONFLICT in await api.refused("POST", path, 400, web(speaks="h2"), version=at)
-    assert CONFLICT in await api.refused("POST", path, 400, web(), version=at, rollback="previous")
-
-
 async def test_h2_does_not_use_older_acme_certificate_of_other_service(
     api: Caller, backend: MemoryBackend
 ) -> None:
@@ -195,25 +157,15 @@ def synchronize_proposals(backend: MemoryBackend, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(backend, "propose", wait_and_propose)
 
 
-@pytest.mark.parametrize(("hostname", "accepted"), [("b.test", 1), ("b.example", 2)])
-@pytest.mark.parametrize("action", ["create", "update", "rotate"])
-async def test_simultaneous_requests_cannot_create_h2_conflict(
-    api: Caller, backend: MemoryBackend, action: str, hostname: str, accepted: int
+@pytest.mark.parametrize(("certified", "accepted"), [("b.test", 1), ("*.test", 2)])
+async def test_simultaneous_rotation_cannot_leave_a_new_hostname_uncovered(
+    api: Caller, backend: MemoryBackend, certified: str, accepted: int
 ) -> None:
-    await api.post("/secrets/create", secret("a.test" if action == "rotate" else "*.test"), 201)
-    path, body = "/services/create", web(speaks="h2")
-    if action == "update":
-        await api.post(path, web(), 201)
-        path = f"/services/web/update?version={await version(api, '/services/web')}"
-    elif action == "rotate":
-        await api.post(path, body, 201)
-        path, body = "/hivewire/secrets/site/replace", secret("*.test")
+    await api.post("/secrets/create", secret("a.test"), 201)
     with pytest.MonkeyPatch.context() as patch:
         synchronize_proposals(backend, patch)
         responses = await asyncio.gather(
-            api.client.post(path, json=body),
-            api.client.post("/services/create", json=other(hostname)),
+            api.client.post("/hivewire/secrets/site/replace", json=secret(certified)),
+            api.client.post("/services/create", json=web()),
         )
     assert sum(response.ok for response in responses) == accepted
-    for response in responses:
-        assert response.ok or CONFLICT in await response.text()

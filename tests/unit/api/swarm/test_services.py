@@ -503,23 +503,3 @@ async def test_duration_label_in_days_requires_upgraded_nodes(
         description = replace(node.description, engine_version=release)
         await backend.commit([PutNode(replace(node, description=description))])
     await api.post("/services/create", service_spec(Labels={"hivewire.stop-delay": "1d"}), status)
-
-
-@pytest.mark.parametrize(
-    ("release", "option", "status"),
-    [
-        ("0.2.0", "backend-protocol", 400),
-        ("0.2.0", "speaks", 201),
-        ("0.3.0", "backend-protocol", 201),
-    ],
-)
-async def test_backend_protocol_label_requires_upgraded_nodes(
-    api: Caller, backend: MemoryBackend, release: str, option: str, status: int
-) -> None:
-    for node in backend.snapshot().nodes.values():
-        description = replace(node.description, engine_version=release)
-        await backend.commit([PutNode(replace(node, description=description))])
-    settings = {"port": "80", "tls": "passthrough", option: "bytes"}
-    labels = {f"hivewire.https.{key}": value for key, value in settings.items()}
-    spec = service_spec(Labels={"hivewire.https": "a.test", **labels})
-    await api.post("/services/create", spec, status)

@@ -207,29 +207,13 @@ async def test_missing_haproxy_rejects_new_services_and_only_warns_about_others(
     assert (finding.node, "a.test is not served" in finding.text) == ("n1", True)
 
 
-async def test_deprecated_h2_label_is_served_without_haproxy(
-    api: Caller, backend: MemoryBackend
-) -> None:
-    await describe(backend, has_haproxy=False, engine_version="0.2.0")
-    created = await api.post("/services/create", web(speaks="h2"), 201)
-    assert "relayed without HAProxy on n1" in created["Warnings"][0]
-    found = route(backend.snapshot())
-    assert (found.backend_protocol, found.routing and found.routing.is_optional) == ("h2", True)
-    (finding,) = diagnose_haproxy(cluster_info(backend.snapshot()))
-    assert "relayed unchanged" in finding.text
-
-
-@pytest.mark.parametrize(("release", "is_missing"), [("0.2.0", False), ("0.3.0", True)])
-async def test_haproxy_is_not_reported_missing_during_an_upgrade(
-    api: Caller, backend: MemoryBackend, release: str, *, is_missing: bool
-) -> None:
-    await describe(backend, has_haproxy=False, engine_version=release)
-    await api.post("/services/create", web(speaks="h2"), 201)
+async def test_missing_haproxy_is_reported(api: Caller, backend: MemoryBackend) -> None:
+    await api.post("/services/create", path(), 201)
+    await describe(backend, has_haproxy=False)
     info = cluster_info(backend.snapshot())
     (finding,) = diagnose_haproxy(info)
-    assert ("apt install" in finding.text) is is_missing
-    assert ("finish the upgrade" in finding.text) is not is_missing
-    assert routing_stats(info, info.nodes[0].id, (), HaproxyStats()).lacks_haproxy is is_missing
+    assert "apt install" in finding.text
+    assert routing_stats(info, info.nodes[0].id, (), HaproxyStats()).lacks_haproxy
 
 
 async def test_routing_is_rejected_during_an_upgrade(api: Caller, backend: MemoryBackend) -> None:

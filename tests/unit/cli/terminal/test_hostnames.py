@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-import pytest
-
 from cluster.api.engine.event_diff import events_between
 from cluster.cli.terminal.hostnames import with_hostnames
 from cluster.model.acme_certificate import AcmeCertificate
@@ -84,8 +82,8 @@ def _labels(shell: Shell) -> Mapping[str, str]:
     return service.spec.labels
 
 
-@pytest.mark.parametrize("key", ["backend-protocol", "speaks"])
-@pytest.mark.parametrize("before", ["backend-protocol", "speaks"])
-def test_backend_protocol_key_leaves_only_its_own_label(before: str, key: str) -> None:
-    labels = with_hostnames({f"hivewire.https.{before}": "bytes"}, [f"host=a.org,{key}=h2"])
-    assert labels == {"hivewire.https": "a.org", f"hivewire.https.{key}": "h2"}
+def test_backend_protocol_key_replaces_its_label() -> None:
+    labels = with_hostnames(
+        {"hivewire.https.backend-protocol": "bytes"}, ["host=a.org,backend-protocol=h2"]
+    )
+    assert labels == {"hivewire.https": "a.org", "hivewire.https.backend-protocol": "h2"}

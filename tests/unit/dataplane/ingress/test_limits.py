@@ -51,7 +51,6 @@ def flood(rig: SteppedProxy, sender: socket.socket) -> None:
     ("mode", "sent", "answered", "limit_s"),
     [
         pytest.param(ProtocolMode.HTTP, b"", b"", 30, id="silent"),
-        pytest.param(ProtocolMode.H2, b"", b"settings", 30, id="silent-h2"),
         pytest.param(ProtocolMode.BYTES, b"", b"", 30, id="silent-bytes"),
         pytest.param(ProtocolMode.HTTP, PUT, b"", 50, id="body"),
         pytest.param(ProtocolMode.HTTP, CHUNKED + b"0\r\n", b"", 50, id="trailers"),

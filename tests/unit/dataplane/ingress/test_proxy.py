@@ -227,23 +227,6 @@ async def test_tls_passthrough_is_routed_by_server_name(site: Site, tmp_path: Pa
     assert body == b"own\n" + GET
 
 
-async def test_http2_is_negotiated_only_for_h2_routes(site: Site) -> None:
-    async with replica(answering("one")) as one:
-        site.apply(
-            ProxyRoute("", (one,), ProtocolMode.H2, APP.digest), web(one), credentials=(APP,)
-        )
-        for name, offered, agreed in (
-            ("app.test", ("h2", "http/1.1"), "http/1.1"),
-            ("other.test", ("h2", "http/1.1"), "h2"),
-        ):
-            context = client_context(alpn=offered)
-            context.check_hostname = False
-            _, writer = await site.connect(name, context)
-            assert writer.get_extra_info("ssl_object").selected_alpn_protocol() == agreed
-        with pytest.raises(ssl.SSLError, match=r"(?i)no.application.protocol"):
-            await site.connect("other.test", client_context(alpn=("http/1.1",)))
-
-
 @pytest.mark.parametrize(
     ("request_", "status", "location"),
     [

@@ -33,7 +33,7 @@ from cluster.node.member.conditions import ConditionStats
 from cluster.node.member.floating import FloatingStats
 from cluster.node.member.http_routing import RoutingStats
 from cluster.node.member.https_proxy import ProxyStats
-from cluster.node.metrics.catalog import CATALOG, DEPRECATED_NAMES, families
+from cluster.node.metrics.catalog import CATALOG, families
 from cluster.node.metrics.https_proxy import HTTPS_PROXY, NAMES_MAX
 from cluster.node.metrics.networks import NETWORKS
 from cluster.node.metrics.process import ProcessStats, read_process
@@ -164,12 +164,6 @@ def test_samples_have_expected_labels_and_values() -> None:
     assert series["hivewire_proxy_failures_total[('name', ''), ('reason', 'unknown_name')]"] == 3
     assert series["hivewire_proxy_failures_total[('name', 'a.org'), ('reason', 'handshake')]"] == 4
     assert series["hivewire_proxy_certificate_expiry_timestamp_seconds[('name', 'a.org')]"] == 1.9e9
-
-
-def test_renamed_metrics_are_also_exported_under_their_old_names() -> None:
-    samples = {family.name: family.samples for family in everything(Filler())}
-    for name, old_name in DEPRECATED_NAMES.items():
-        assert samples[old_name] == samples[name] != ()
 
 
 def test_hostname_series_are_limited() -> None:
