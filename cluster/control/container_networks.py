@@ -18,7 +18,6 @@ from cluster.model.service import NetworkAttachmentSpec
 from cluster.model.task import Task, TaskState, can_use_ipv6, container_id, is_ended
 from cluster.state.changes import ConnectTask, DisconnectTask
 from cluster.state.containers import is_idle
-from cluster.state.features import NETWORK_CONNECT, require_upgraded
 from cluster.state.snapshot import Snapshot
 from cluster.state.task_networks import is_connected
 
@@ -32,7 +31,7 @@ def connect(snapshot: Snapshot, task: Task, requested: NetworkAttachmentSpec) ->
     Raises:
         ClusterError: If the container is already connected, or cannot be.
     """
-    _check_container(snapshot, task)
+    _check_container(task)
     network = snapshot.networks.get(requested.target)
     if is_connected(task, requested.target):
         raise ForbiddenError(
@@ -63,7 +62,7 @@ def disconnect(snapshot: Snapshot, task: Task, network: NetworkId) -> Disconnect
     Raises:
         ClusterError: If the container is not connected, or cannot be disconnected.
     """
-    _check_container(snapshot, task)
+    _check_container(task)
     if not is_connected(task, network):
         raise FailedPreconditionError(
             f"container {container_id(task.id)} is not connected to the network "
@@ -76,8 +75,7 @@ def _name(snapshot: Snapshot, network: NetworkId) -> str:
     return snapshot.networks[network].spec.name if network in snapshot.networks else network
 
 
-def _check_container(snapshot: Snapshot, task: Task) -> None:
-    require_upgraded(snapshot, [NETWORK_CONNECT])
+def _check_container(task: Task) -> None:
     if task.guest is not None:
         raise InvalidArgumentError(f"{task.service_name} is a guest, which has one network")
     if task.spec.options.network is NodeNetwork.HOST:

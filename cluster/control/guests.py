@@ -43,7 +43,6 @@ from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode, 
 from cluster.model.task import Task, TaskState, guest_state, is_ended
 from cluster.state.changes import Change, PutGuest
 from cluster.state.containers import is_container
-from cluster.state.features import require_upgraded
 from cluster.state.guests import guest_ports, guests, may_publish, standalone_port_error
 from cluster.state.ports import clashing_port, cluster_ports, free_ports
 from cluster.state.snapshot import Snapshot
@@ -92,7 +91,6 @@ def decide(
     if not isinstance(request, AttachGuest):
         return decide_container(snapshot, node, request, now)
     check_request(request)
-    require_upgraded(snapshot, ["network attachments"])
     requested = NetworkAttachmentSpec(NetworkId(request.network), request.aliases)
     (target,) = resolve_networks(snapshot, [requested])
     spec = TaskSpec(HOST_IMAGE, labels=request.labels, networks=(target,))

@@ -35,7 +35,6 @@ from cluster.model.standalone import ContainerRestart, ContainerSettings, Restar
 from cluster.model.task import Task, TaskState, TaskStatus, container_id, is_ended, is_standalone
 from cluster.state.changes import Change, ChangeContainer, PutTask, RequestRun, SetDesiredState
 from cluster.state.containers import claims_at_start, is_idle
-from cluster.state.features import CONTAINER_OPTIONS, is_upgraded, require_upgraded
 from cluster.state.snapshot import Snapshot
 from cluster.state.task_networks import BRIDGE
 from cluster.state.volume_moves import locked_nodes
@@ -46,7 +45,6 @@ NODE_PORTS_MAX = 2000
 """Limit on the published ports of a node's containers, to bound the managers' work per start."""
 _SERVICE_ONLY_FIELDS = ("secrets", "configs", "placement", "restart", "force_update")
 """The `TaskSpec` fields that a standalone container must not set."""
-_NO_RESTART = ContainerRestart()
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,12 +57,6 @@ class CreateContainer:
     """The container's spec. Networks may be given by name or by ID."""
     is_removed_at_end: bool = False
     settings: ContainerSettings = ContainerSettings()
-
-    @property
-    def needs_upgrade(self) -> bool:
-        """Whether the container has an option that release 0.2 would ignore."""
-        has_address = any(it.address or it.address6 for it in self.spec.networks)
-        return has_address or bool(self.settings.ports) or self.settings.restart != _NO_RESTART
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +161,7 @@ def _own_container(snapshot: Snapshot, node: NodeId, task_id: TaskId) -> Task:
 def _start(snapshot: Snapshot, task: Task, request: StartContainer | RunContainer) -> list[Change]:
     if isinstance(request, StartContainer) and not claims_at_start(task):
         return [SetDesiredState(task.id, TaskState.RUNNING)]
-    _check_changeable(snapshot, task)
+    _check_changeable(task)
     after = 0 if isinstance(request, StartContainer) else request.after
     if task.status.run != after or task.is_run_requested:
         return []
@@ -190,7 +182,7 @@ def _start(snapshot: Snapshot, task: Task, request: StartContainer | RunContaine
 
 
 def _update(snapshot: Snapshot, task: Task, request: UpdateContainer) -> ChangeContainer:
-    _check_changeable(snapshot, task)
+    _check_changeable(task)
     if request.name:
         _check_name(
             (it for it in _containers_of(snapshot, task.node) if it is not task), request.name
@@ -200,8 +192,7 @@ def _update(snapshot: Snapshot, task: Task, request: UpdateContainer) -> ChangeC
     return ChangeContainer(task.id, request.name, request.restart)
 
 
-def _check_changeable(snapshot: Snapshot, task: Task) -> None:
-    require_upgraded(snapshot, [CONTAINER_OPTIONS])
+def _check_changeable(task: Task) -> None:
     if task.guest is not None:
         raise InvalidArgumentError(f"{task.service_name} is a guest, not a container")
     if is_ended(task.desired_state):
@@ -230,7 +221,6 @@ def _check_name(others: Iterable[Task], name: str) -> None:
 
 
 def _new_container(snapshot: Snapshot, node: NodeId, request: CreateContainer, now: float) -> Task:
-    require_upgraded(snapshot, [CONTAINER_OPTIONS] if request.needs_upgrade else [])
     _check_restart(request.settings.restart, is_removed_at_end=request.is_removed_at_end)
     task = new_task(snapshot, node, request, now)
     _check_available(snapshot, node)
@@ -239,7 +229,7 @@ def _new_container(snapshot: Snapshot, node: NodeId, request: CreateContainer, n
     if request.settings.ports:
         _check_can_publish(snapshot, task.spec)
         _check_port_count(_containers_of(snapshot, node), len(request.settings.ports))
-    return replace(task, container=request.settings) if is_upgraded(snapshot) else task
+    return replace(task, container=request.settings)
 
 
 def _check_available(snapshot: Snapshot, node_id: NodeId) -> None:

@@ -29,10 +29,9 @@ from cluster.model.errors import (
 from cluster.model.host_port import host_port
 from cluster.model.ids import NodeId
 from cluster.model.meta import Meta
-from cluster.model.node import ROOTLESS_IPV6, Feature, Node, NodeSpec, Role, check_release
+from cluster.model.node import ROOTLESS_IPV6, Feature, Node, NodeSpec, Role
 from cluster.state.changes import ABSENT, Change, DescribeNode, PutNode
-from cluster.state.features import check_node_supports, has_ipv6_nodes, storable_description
-from cluster.state.snapshot import Snapshot
+from cluster.state.snapshot import Snapshot, has_ipv6_nodes
 from cluster.store.replica import Replica
 from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, conflicting_network
 from gossip.connections import source_network
@@ -93,7 +92,7 @@ def new_node(
     return Node(
         id=node,
         spec=NodeSpec(role=role, availability=request.availability),
-        description=storable_description(snapshot, registration.description),
+        description=registration.description,
         index=choose(free),
         address=address,
         gossip_port=registration.gossip_port,
@@ -254,8 +253,6 @@ class Admission:
         authority, cluster = self.authority(), self._cluster()
         role = authority.role_of_token_untrusted(request.token)
         node_id = node_id_of_request_untrusted(request.csr)
-        check_release(request.registration.description)
-        check_node_supports(self._replica.snapshot(), request.registration.description)
         check_networks(cluster.gateway_pool, request.registration.description.networks)
         check_not_floating(cluster, request.registration.address or seen_address)
         check_ingress(self._replica.snapshot(), request.registration.description.features)

@@ -59,9 +59,8 @@ from cluster.dispatch.requests import (
     decode_untrusted,
 )
 from cluster.dispatch.splice import MESSAGE_BYTES_MAX, splice
-from cluster.model.errors import FailedPreconditionError, InvalidArgumentError, UnavailableError
+from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId
-from cluster.state.features import PREVIOUS_RELEASE
 
 _Response = TypeVar("_Response", bound=Body)
 LIVENESS_TIMEOUT_S = 2.0
@@ -72,9 +71,6 @@ A new TLS handshake for every report would account for most of an idle manager's
 """
 RAFT_JOIN_S = 30.0
 """Timeout for joining the Raft group, which includes replicating the log to the new manager."""
-
-_UNKNOWN_OPERATION = "malformed request: a call about no container"
-"""The response of a 0.2.0 manager to a `ContainerCall` whose field it does not know."""
 
 
 class ManagerClient:
@@ -196,15 +192,7 @@ class ManagerClient:
         Raises:
             ClusterError: If no manager responds, or the request is rejected.
         """
-        try:
-            await self._call_any(managers, CONTAINERS_PATH, _container_call(request))
-        except InvalidArgumentError as error:
-            if str(error) != _UNKNOWN_OPERATION:
-                raise
-            raise FailedPreconditionError(
-                f"a manager runs release {PREVIOUS_RELEASE}, which does not support this "
-                "operation: finish the upgrade first"
-            ) from None
+        await self._call_any(managers, CONTAINERS_PATH, _container_call(request))
 
     async def request_removal(
         self, managers: Sequence[ManagerAddress], removal: VolumeRemoval

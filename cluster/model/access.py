@@ -21,7 +21,6 @@ from dataclasses import dataclass
 
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.labels import ALLOW_LABEL, ANTI_SPOOFING_LABEL, STACK_LABEL
-from cluster.model.network import Network
 from cluster.model.service import Service, ServiceSpec
 from cluster.model.task import Task, is_standalone
 
@@ -100,16 +99,6 @@ def check_access_labels(spec: ServiceSpec, *, has_overlay: bool) -> None:
                 f"label {label} applies only to overlay networks: attach the service to one with "
                 "--network, or remove the label"
             )
-
-
-def has_anti_spoofing(network: Network, services: Iterable[Service]) -> bool:
-    """Return whether anti-spoofing applies to a network's tasks unless their label disables it."""
-    return network.has_anti_spoofing or any(
-        attachment.target == network.id
-        for service in services
-        if ALLOW_LABEL in service.spec.labels
-        for attachment in service.spec.task.networks
-    )
 
 
 def service_names(services: Iterable[Service]) -> frozenset[str]:

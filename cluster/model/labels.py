@@ -206,7 +206,7 @@ LABELS = (
     LabelDefinition(
         ANTI_SPOOFING_LABEL,
         _BOOLEAN,
-        "`true`, except on networks from release 0.2 that have no access policy",
+        "`true`",
         "Drops packets that the tasks send on overlay networks from addresses other than their "
         "own. Set it to `false` for a task that routes for others.",
     ),

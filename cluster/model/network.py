@@ -112,12 +112,6 @@ class Network:
         pair = SubnetPair(IPv4Network(self.subnet), IPv6Network(self.subnet6))
         return pair.interface(IPv4Address(address))
 
-    has_anti_spoofing: bool = False
-    """Whether tasks may send only from their own addresses, even without an access policy.
-
-    False if the network was created while a node ran release 0.2, where tasks could route freely.
-    """
-
     @property
     def subnets(self) -> tuple[SubnetSpec, ...]:
         """All IPv4 subnets, each with its gateway. Empty until the network is allocated."""

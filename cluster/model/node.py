@@ -6,7 +6,6 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from cluster.model.conditions import Condition
-from cluster.model.errors import FailedPreconditionError
 from cluster.model.generic_resources import GenericResource
 from cluster.model.ids import NodeId
 from cluster.model.meta import Meta
@@ -138,7 +137,7 @@ class NodeDescription:
     conditions: frozenset[Condition] = frozenset()
     """The node's resource shortages. Heartbeats update them between registrations."""
     has_sctp: bool = False
-    """Whether the node can serve SCTP ports. Release 0.2 would reject it as a `Feature`."""
+    """Whether the node can serve SCTP ports."""
     lacks_ipv6: bool = False
     """Whether the kernel has no IPv6, so that the node cannot run dual-stack networks."""
     has_address_hook: bool = False
@@ -164,39 +163,14 @@ def sanitized_description(description: NodeDescription) -> NodeDescription:
 def with_status(description: NodeDescription, source: NodeDescription) -> NodeDescription:
     """Return `description` with those fields of `source` that do not affect the node's version.
 
-    These are the temporary status (the shutdown flag, the reboot flag, and resource shortages), and
-    the fields that release 0.2 does not know. Managers of different releases must compute the same
-    versions, so every new field belongs here (see `cluster.state.features.storable_description`).
+    These are the temporary status: the shutdown flag, the reboot flag, and resource shortages.
     """
     return replace(
         description,
         is_shutting_down=source.is_shutting_down,
         has_just_rebooted=source.has_just_rebooted,
         conditions=source.conditions,
-        has_sctp=source.has_sctp,
-        lacks_ipv6=source.lacks_ipv6,
-        has_address_hook=source.has_address_hook,
-        generic_resources=source.generic_resources,
-        has_haproxy=source.has_haproxy,
     )
-
-
-def runs_release(description: NodeDescription, release: str) -> bool:
-    """Return whether a node runs any patch version of a release, such as "0.2"."""
-    return description.engine_version.startswith(f"{release}.")
-
-
-def check_release(description: NodeDescription) -> None:
-    """Check that a node runs a release that can share a cluster with this one.
-
-    Raises:
-        FailedPreconditionError: If the node runs 0.1 (see `docs/reference/formats.md`).
-    """
-    if runs_release(description, "0.1"):
-        raise FailedPreconditionError(
-            f"node {description.hostname} runs unsupported release {description.engine_version}: "
-            "upgrade it to 0.2 first"
-        )
 
 
 def without_zone(address: str) -> str:
@@ -247,8 +221,7 @@ class Node:
     absence: Absence | None = None
     """For a DOWN node, the progress of the delay after which its tasks are replaced elsewhere.
 
-    None for any other node. Also None if an older release, which had no such delay, marked the node
-    DOWN.
+    None for any other node.
     """
 
 

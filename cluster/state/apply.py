@@ -450,7 +450,7 @@ class SnapshotDraft:
             return
         match change:
             case c.SetNodeState():
-                # This field does not change the node's version. Managers of 0.2.0 do the same.
+                # This field does not change the node's version.
                 if node.absence != change.absence:
                     node = replace(node, absence=change.absence)
                     self._nodes = {**self._nodes, change.id: node}

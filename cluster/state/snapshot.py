@@ -14,7 +14,7 @@ from cluster.model.cluster import Cluster
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId
 from cluster.model.local_image import ImageCopies, ImageTag
 from cluster.model.network import Network
-from cluster.model.node import Node, RemovedNode
+from cluster.model.node import Node, RemovedNode, Role
 from cluster.model.secret_config import SecretOrConfig
 from cluster.model.service import Service
 from cluster.model.volume import VolumeBinding, VolumeMove
@@ -74,3 +74,9 @@ def differing(before: Mapping[_K, object], after: Mapping[_K, object]) -> dict[_
         return dict.fromkeys(compress(after, map(is_not, after.values(), before.values())))
     changed = compress(after, map(is_not, after.values(), map(before.get, after)))
     return dict.fromkeys(chain(changed, filterfalse(after.__contains__, before)))
+
+
+def has_ipv6_nodes(snapshot: Snapshot) -> bool:
+    """Return whether the nodes have IPv6 addresses. Only managers count: workers can lie."""
+    managers = [node for node in snapshot.nodes.values() if node.spec.role is Role.MANAGER]
+    return bool(managers) and all(":" in node.address for node in managers)

@@ -54,10 +54,7 @@ def published_targets(task: Task, service: ServiceInfo) -> frozenset[tuple[str, 
 
 def network_checks(assignment: Assignment) -> dict[NetworkId, SourceCheck]:
     """Return the source check of each network, for services without a setting of their own."""
-    checks = {
-        key: SourceCheck.IF_SUPPORTED if network.has_anti_spoofing else SourceCheck.OFF
-        for key, network in assignment.networks.items()
-    }
+    checks = dict.fromkeys(assignment.networks, SourceCheck.IF_SUPPORTED)
     for key, entries in assignment.directory.items():
         if any(entry.is_restricted for entry in entries.values()):
             checks[key] = SourceCheck.REQUIRED

@@ -47,11 +47,11 @@ def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
     """Return the runtime's specification for a task on a node, with templates expanded.
 
     Raises:
-        InvalidArgumentError: If an older manager accepted an invalid template.
-        UnimplementedError: If an older manager accepted an unsupported template.
+        InvalidArgumentError: If a template is invalid.
+        UnimplementedError: If a template is not supported.
     """
     spec = task.spec
-    if task.container is None:  # a container has templates only if release 0.2 could have run it
+    if task.container is None:  # only services have templates
         spec = _filled(spec, values_of(task, node.hostname, node.architecture))
     dns = spec.options.dns
     is_on_host = spec.options.network is NodeNetwork.HOST

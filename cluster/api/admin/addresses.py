@@ -41,7 +41,6 @@ from cluster.model.ids import NodeId
 from cluster.model.node import Node, NodeState, node_name
 from cluster.model.text import printable
 from cluster.state.changes import PutCluster
-from cluster.state.features import FLOATING_ADDRESSES, require_upgraded
 from cluster.state.snapshot import Snapshot
 from dataplane.floating.driver import AddressState, AddressStatus
 
@@ -90,7 +89,7 @@ async def create(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
     Raises:
         InvalidArgumentError: If a field is invalid.
         ConflictError: If the address exists, or belongs to a node or to another machine.
-        FailedPreconditionError: If no node can hold the address, or an upgrade is in progress.
+        FailedPreconditionError: If no node can hold the address.
     """
     body = Fields(await read_body_untrusted(request))
     floating = FloatingAddress(
@@ -100,7 +99,6 @@ async def create(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
         uses_hook=body.flag("Hook"),
     )
     snapshot = await fresh_snapshot(backend)
-    require_upgraded(snapshot, [FLOATING_ADDRESSES])
     with_address(require_cluster(snapshot), floating, snapshot)
     candidates = [key for key, reason in exclusions(floating, snapshot).items() if not reason]
     _check_usable(

@@ -33,9 +33,8 @@ from cluster.model.errors import (
     UnavailableError,
 )
 from cluster.model.ids import TaskId
-from cluster.model.node import NodeState, node_name, runs_release
+from cluster.model.node import NodeState
 from cluster.model.task import Task
-from cluster.state.features import PREVIOUS_RELEASE
 from dataplane.driver import vip_target
 from dataplane.kernel.netns import run_in_namespace
 
@@ -167,11 +166,6 @@ def _node_of(backend: StoreLocalAndRemote, case: Case, task: Task) -> NodeApi:
     node = case.node(task.node)
     if node is None or node.state is NodeState.DOWN:
         raise UnavailableError(f"the node of {display_name(task)} is down")
-    if runs_release(node.description, PREVIOUS_RELEASE):
-        raise UnavailableError(
-            f"node {node_name(node)} runs release {PREVIOUS_RELEASE}, which cannot run probes: "
-            "upgrade it first"
-        )
     return NodeApi(backend, node, RESPONSE_BYTES_MAX)
 
 

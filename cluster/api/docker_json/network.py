@@ -12,7 +12,6 @@ from cluster.api.docker_json.fields import Fields, Json, as_object
 from cluster.api.docker_json.formats import check_network_name, parse_bounded_int, timestamp
 from cluster.api.docker_json.request_keys import NETWORK_CREATE, canonical, unknown_key_warnings
 from cluster.api.docker_json.service_view import meta_view
-from cluster.model.access import has_anti_spoofing
 from cluster.model.assignment import NodeInfo
 from cluster.model.errors import ForbiddenError, InvalidArgumentError, UnimplementedError
 from cluster.model.ids import NetworkId, NodeId
@@ -239,7 +238,6 @@ def network_view(
             if (node.state is not NodeState.DOWN if spec.ingress else node.id in ids)
         )
         view["Peers"] = peers_view(peers, tunnels)
-        view["AntiSpoofing"] = has_anti_spoofing(network, snapshot.services.values())
     if verbose:
         view["Services"] = _services(network.id, snapshot)
     return view

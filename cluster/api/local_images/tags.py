@@ -21,7 +21,6 @@ from cluster.model.ids import NodeId
 from cluster.model.local_image import ImageTag
 from cluster.model.service import Platform
 from cluster.state.changes import SetImageTag
-from cluster.state.features import is_upgraded
 from cluster.state.local_images import images_in_use, live_copies
 from cluster.state.snapshot import Snapshot
 
@@ -34,7 +33,7 @@ SYNC_S = 15.0
 async def publish_tags(backend: StoreAndLocal, names: Collection[Reference]) -> dict[str, str]:
     """Make all managers resolve tags that were just loaded or set as this manager's store does.
 
-    It does nothing on a worker, or while a node runs the previous release.
+    It does nothing on a worker.
 
     Returns:
         The digest that was recorded for each name, which is fully qualified.
@@ -152,5 +151,5 @@ def _stored_tags(store: ImageStore, node: NodeId) -> dict[str, ImageTag]:
 def _manager_id(backend: StoreAndLocal) -> NodeId | None:
     """Return this node's ID if it may record tags."""
     membership, snapshot = backend.membership(), backend.snapshot()
-    is_ready = membership.is_manager and snapshot.cluster is not None and is_upgraded(snapshot)
+    is_ready = membership.is_manager and snapshot.cluster is not None
     return membership.node if is_ready else None

@@ -42,7 +42,6 @@ from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
 from cluster.model.cluster import JoinTokens
 from cluster.model.errors import ConflictError, FailedPreconditionError
 from cluster.state.changes import PutCluster
-from cluster.state.features import cluster_features, require_upgraded
 
 logger = logging.getLogger(__name__)
 
@@ -162,7 +161,6 @@ async def update(backend: StoreAndMembership, request: web.Request) -> web.Respo
     cluster = require_cluster(snapshot)
     check_version(cluster.meta, version)
     spec = read_cluster_spec(body, cluster.spec)
-    require_upgraded(snapshot, {*cluster_features(spec)} - {*cluster_features(cluster.spec)})
     check_acme(spec, snapshot)
     if spec.tls_constraints != cluster.spec.tls_constraints:
         check_tls_node_remains(snapshot, replace(snapshot, cluster=replace(cluster, spec=spec)))

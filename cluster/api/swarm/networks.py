@@ -61,8 +61,7 @@ from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import ENCRYPTION_NEEDS, Feature, NodeState
 from cluster.model.task import Task, TaskState, is_standalone
 from cluster.state.changes import ABSENT, DeleteNetwork, PutNetwork
-from cluster.state.features import has_ipv6_nodes, is_upgraded, network_features, require_upgraded
-from cluster.state.snapshot import Snapshot
+from cluster.state.snapshot import Snapshot, has_ipv6_nodes
 
 STOPPING_TASKS_TIMEOUT_S = 20.0
 """Maximum time that a deletion waits for stopping tasks: twice the default stop grace period."""
@@ -199,7 +198,6 @@ async def create(backend: StoreAndLocal, request: web.Request) -> web.Response:
     snapshot = await fresh_snapshot(backend)
     must_encrypt = snapshot.cluster is not None and snapshot.cluster.encrypts_networks
     spec = read_network_spec(body, must_encrypt=must_encrypt, is_over_ipv6=has_ipv6_nodes(snapshot))
-    require_upgraded(snapshot, network_features(spec))
     _check_network(spec, snapshot)
     if query_flag(request, DRY_RUN):
         return json_response({"Warning": network_warning(body)})
@@ -208,8 +206,6 @@ async def create(backend: StoreAndLocal, request: web.Request) -> web.Response:
         id=NetworkId(new_id(backend.rng)),
         spec=spec,
         meta=Meta(created_at=now, updated_at=now),
-        # The label that exempts a task cannot be set until the upgrade is complete.
-        has_anti_spoofing=is_upgraded(snapshot),
     )
     await backend.propose([PutNetwork(network, expect=ABSENT)])
     return json_response({"Id": network.id, "Warning": network_warning(body)}, 201)

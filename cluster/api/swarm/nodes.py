@@ -35,7 +35,6 @@ from cluster.model.node import (
     NodeSpec,
     NodeState,
     Role,
-    check_release,
     node_name,
 )
 from cluster.state.changes import Change, DeleteNode, PutCluster, PutNode
@@ -92,8 +91,6 @@ async def update(backend: ClusterStore, request: web.Request) -> web.Response:
     if changed.spec.role is not node.spec.role:
         if changed.spec.role is Role.WORKER:
             check_demotion(snapshot, backend.raft_view(), node.id)
-        else:
-            check_release(changed.description)
         cluster = require_cluster(snapshot)
         # The cluster version serializes role changes, so that concurrent demotions cannot
         # remove all managers.

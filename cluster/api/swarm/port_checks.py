@@ -2,44 +2,19 @@
 
 from __future__ import annotations
 
-from cluster.api.docker_json.fields import Json, as_object
 from cluster.control.constraints import meets
 from cluster.model import https
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.labels import HTTPS_LABEL
 from cluster.model.node import SCTP_NEEDS, Node, node_name
 from cluster.model.port_access import loosened
-from cluster.model.port_labels import ADDRESS, FROM, split_port_label
+from cluster.model.port_labels import FROM
 from cluster.model.service import ServiceSpec, publishes_sctp
-from cluster.state.features import is_upgraded
 from cluster.state.guests import displaced_ports, occupied_ports
 from cluster.state.snapshot import Snapshot
 from dataplane.access import IPV4, IPV6, Access, of_family
 
 _ENABLE_IPV6 = "run `hivewire swarm update --ipv6-clients`"
-_ALL_IPV4 = "0.0.0.0"  # noqa: S104  (nothing is bound here)
-
-
-def without_wildcard_addresses(body: Json, snapshot: Snapshot) -> tuple[Json, list[str]]:
-    """Return a service request without the address 0.0.0.0 during an upgrade, and warnings.
-
-    Stack files that release 0.2 accepted may have that address, but 0.2 nodes cannot store its
-    label. It makes no difference yet, because a cluster with such nodes serves only IPv4.
-    """
-    labels = as_object(body.get("Labels"))
-    if not labels or is_upgraded(snapshot):
-        return body, []
-    omitted = [
-        label
-        for label, value in labels.items()
-        if value == _ALL_IPV4 and (parts := split_port_label(label)) and parts[1] == ADDRESS
-    ]
-    warnings = [
-        f"label {label} is not stored until all nodes are upgraded: deploy the service again "
-        f"before you enable IPv6 clients, to keep the port at {_ALL_IPV4}"
-        for label in omitted
-    ]
-    return {**body, "Labels": {k: v for k, v in labels.items() if k not in omitted}}, warnings
 
 
 def check_reachable(spec: ServiceSpec, old: ServiceSpec | None, snapshot: Snapshot) -> None:

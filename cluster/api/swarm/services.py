@@ -34,7 +34,7 @@ from cluster.api.local_images.pinning import with_local_image
 from cluster.api.swarm.hostnames import certificate_warnings, check_hostnames
 from cluster.api.swarm.http_routing import routing_warnings
 from cluster.api.swarm.https_commit import commit_service
-from cluster.api.swarm.port_checks import check_reachable, port_warnings, without_wildcard_addresses
+from cluster.api.swarm.port_checks import check_reachable, port_warnings
 from cluster.api.swarm.registries import registry_auth
 from cluster.api.swarm.service_warnings import (
     access_warnings,
@@ -63,7 +63,6 @@ from cluster.model.ids import ServiceId, is_same_name, new_id
 from cluster.model.meta import Meta
 from cluster.model.service import Service, ServiceSpec, UpdateState, UpdateStatus, with_order_of
 from cluster.state.changes import ABSENT, DeleteService, PutService
-from cluster.state.features import require_upgraded, service_features
 from cluster.state.snapshot import Snapshot
 
 _FILTERS = frozenset({"id", "label", "mode", "name", "runtime"})
@@ -109,13 +108,12 @@ async def create(backend: StoreAndLocal, request: web.Request) -> web.Response:
     if not body.get(name):
         body[name] = f"service-{service_id[:8]}"
     snapshot = await fresh_snapshot(backend)
-    body, warnings = without_wildcard_addresses(body, snapshot)
     spec = _resolve(read_service_spec(body), snapshot)
     spec = with_local_image(spec, snapshot, backend.images)
     spec = _with_auth(spec, registry_auth(request))
     is_dry_run = query_flag(request, DRY_RUN)
     _check(spec, service_id, snapshot, backend.now(), is_dry_run=is_dry_run)
-    warnings += _warnings(spec, snapshot, backend.engine_info())
+    warnings = _warnings(spec, snapshot, backend.engine_info())
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
     if is_dry_run:
         return _dry_run_response(spec, warnings)
@@ -142,7 +140,6 @@ async def update(backend: StoreAndLocal, request: web.Request) -> web.Response:
     snapshot = await fresh_snapshot(backend)
     service = find_service(snapshot, request.match_info["id"])
     check_version(service.meta, version)
-    body, warnings = without_wildcard_addresses(body, snapshot)
     is_dry_run = query_flag(request, DRY_RUN)
     change = update_change(
         service,
@@ -155,7 +152,7 @@ async def update(backend: StoreAndLocal, request: web.Request) -> web.Response:
         images=backend.images,
     )
     spec = change.service.spec
-    warnings += _warnings(spec, snapshot, backend.engine_info())
+    warnings = _warnings(spec, snapshot, backend.engine_info())
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
     if is_dry_run:
         return _dry_run_response(spec, warnings)
@@ -305,7 +302,6 @@ def _check(
                 "rpc error: code = AlreadyExists desc = name conflicts with an existing object: "
                 f"service {other.spec.name} already exists"
             )
-    require_upgraded(snapshot, service_features(spec))
     check_ingress(spec, snapshot)
     check_reachable(spec, _current_spec(spec, snapshot), snapshot)
     try:

@@ -22,7 +22,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
-from functools import cached_property
 from ipaddress import IPv4Network, IPv6Network
 
 from cluster.control.ipam import container_claims as claims
@@ -56,7 +55,6 @@ from cluster.state.changes import (
     ReportStatus,
 )
 from cluster.state.containers import is_idle
-from cluster.state.features import is_upgraded
 from cluster.state.ports import free_ports
 from cluster.state.snapshot import Snapshot
 from cluster.state.task_networks import unattached_networks
@@ -343,10 +341,6 @@ class _Endpoints:
         self._addresses = addresses
         self._ports: dict[str, Iterator[int]] = {}
 
-    @cached_property
-    def _is_upgraded(self) -> bool:
-        return is_upgraded(self._snapshot)
-
     def allocate(self, service: Service) -> Endpoint | AllocationFailure:
         """Return the endpoint that the service's spec requires, keeping its VIPs and ports."""
         ports = self._published(service)
@@ -385,13 +379,10 @@ class _Endpoints:
         spare = [p for p in held if (p.protocol, p.published_port) not in chosen]
         found: list[PortSpec] = []
         for port in service.spec.ports:
-            published = port.published_port or _kept(port, spare)
-            if port.mode is PublishMode.HOST and not port.published_port and self._is_upgraded:
-                # The scheduler chooses a port for each task, unless release 0.2 has chosen one.
-                kept = published if published in DYNAMIC_PORTS else 0
-                found.append(replace(port, published_port=kept))
+            if port.mode is PublishMode.HOST and not port.published_port:
+                found.append(port)  # the scheduler chooses a port for each task
                 continue
-            published = published or self._free_port(port)
+            published = port.published_port or _kept(port, spare) or self._free_port(port)
             if not published:
                 return AllocationFailure(
                     f"failed to allocate a published {port.protocol} port: all ports from "

@@ -13,7 +13,6 @@ from cluster.model.conditions import Condition
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId
 from cluster.model.node import with_status
-from cluster.state.features import storable_description
 from cluster.store.replica import Replica
 from gossip.timers import TokenBuckets
 
@@ -73,22 +72,18 @@ class RegistrationSync:
 
         Writing the status (see `with_status`) does not increment the node object's version. A
         concurrent `node update` therefore passes its version check, and can write the old status
-        back. This also stores the fields that had to wait for the managers' upgrade.
+        back.
         """
         node = self._replica.snapshot().nodes.get(self._node)
-        reported = self._storable().description
+        reported = self._registration.description
         if node is not None and node.description != with_status(node.description, reported):
             self._is_outdated.set()
-
-    def _storable(self) -> Registration:
-        description = storable_description(self._replica.snapshot(), self._registration.description)
-        return replace(self._registration, description=description)
 
     async def _store(self) -> None:
         while True:
             node = self._replica.snapshot().nodes.get(self._node)
             change = (
-                None if node is None else describe_change(node, self._storable(), self._address)
+                None if node is None else describe_change(node, self._registration, self._address)
             )
             if change is None:
                 return

@@ -49,11 +49,9 @@ from cluster.dispatch.sessions.registration import (
 from cluster.dispatch.sessions.reporter import LivenessReporter, SendReport
 from cluster.dispatch.sessions.statuses import Propose, StatusBatcher, StatusStats
 from cluster.dispatch.sessions.write_budget import WriteBudget
-from cluster.model.errors import FailedPreconditionError, NotFoundError
+from cluster.model.errors import NotFoundError
 from cluster.model.ids import NodeId, new_id
-from cluster.model.node import check_release
 from cluster.model.text import loggable
-from cluster.state.features import check_node_supports
 from cluster.state.tasks import NO_TASKS
 from cluster.store.replica import Replica
 from gossip.timers import TokenBuckets
@@ -275,11 +273,6 @@ class SessionServer:
             hello = self._decode(await channel.receive())
         if not isinstance(hello, Hello):
             raise MalformedMessageError("protocol error: the node's first message must be Hello")
-        try:
-            check_release(hello.registration.description)
-            check_node_supports(self._replica.snapshot(), hello.registration.description)
-        except FailedPreconditionError as error:
-            raise SessionClosedError(CloseCode.REFUSED, str(error)) from error
         return hello
 
     async def _serve(

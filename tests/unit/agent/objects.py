@@ -75,7 +75,6 @@ def network(name: str = "net1", third: int = 1, *, internal: bool = False) -> Ne
         vni=5000 + third,
         subnet=f"10.0.{third}.0/24",
         gateway=f"10.0.{third}.1",
-        has_anti_spoofing=True,
     )
 
 

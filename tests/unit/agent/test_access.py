@@ -103,21 +103,20 @@ def test_reused_address_is_denied_despite_an_outdated_record(*, is_stranded: boo
 
 
 @pytest.mark.parametrize(
-    ("is_new_network", "has_policy", "label", "expected"),
+    ("has_policy", "label", "expected"),
     [
-        (True, False, None, SourceCheck.IF_SUPPORTED),
-        (False, False, None, SourceCheck.OFF),
-        (False, True, None, SourceCheck.REQUIRED),
-        (False, False, True, SourceCheck.REQUIRED),
-        (True, True, False, SourceCheck.OFF),
+        (False, None, SourceCheck.IF_SUPPORTED),
+        (True, None, SourceCheck.REQUIRED),
+        (False, True, SourceCheck.REQUIRED),
+        (True, False, SourceCheck.OFF),
     ],
 )
 def test_source_check_depends_on_network_policies_and_label(
-    *, is_new_network: bool, has_policy: bool, label: bool | None, expected: SourceCheck
+    *, has_policy: bool, label: bool | None, expected: SourceCheck
 ) -> None:
     assigned = replace(
         assignment(task(1), services=(replace(service(), anti_spoofing=label),)),
-        networks={NET: replace(network(), has_anti_spoofing=is_new_network)},
+        networks={NET: network()},
         directory={NET: {ServiceId("db"): DirectoryEntry("db", is_restricted=has_policy)}},
     )
     assert sandbox(assigned).interfaces[0].source_check is expected

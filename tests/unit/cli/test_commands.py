@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,12 +14,8 @@ from cluster.client.errors import EXIT_UNREACHABLE
 from cluster.model.cluster import Acme
 from cluster.model.container import Mount, MountKind
 from cluster.model.finding import Finding, Severity
-from cluster.model.ids import NodeId
-from cluster.model.node import Role
 from cluster.model.service import PublishMode, ServiceMode
-from cluster.state.changes import PutNode
 from cluster.volumes.store import VolumeStore
-from tests.fakes.backend import make_node
 from tests.unit.cli.conftest import Shell
 
 
@@ -66,7 +61,7 @@ async def test_changing_acme_directory_resets_terms_agreement(outside: Shell) ->
     assert "https://" in text
 
 
-async def test_backup_key_rotates_on_request_even_during_an_upgrade(shell: Shell) -> None:
+async def test_backup_key_rotates_on_request(shell: Shell) -> None:
     keys: list[bytes] = []
     for flags in ((), (), ("--rotate",)):
         await shell.run("swarm", "backup-key", *flags)
@@ -74,12 +69,6 @@ async def test_backup_key_rotates_on_request_even_during_an_upgrade(shell: Shell
         assert cluster is not None
         keys.append(cluster.effective_backup_key)
     assert keys[0] == keys[1] != keys[2]
-
-    old = make_node(NodeId("m2"), "m2", Role.MANAGER, 2)
-    old = replace(old, description=replace(old.description, engine_version="0.2.0"))
-    await shell.backend.propose([PutNode(old)])
-    await shell.run("swarm", "backup-key", "--rotate")
-    await shell.run("swarm", "ca", "--rotate", "--detach")
 
 
 def acme(shell: Shell) -> Acme:

@@ -24,7 +24,6 @@ from cluster.model.service import NetworkAttachmentSpec
 from cluster.model.task import Task, interface_layout
 from cluster.state.apply import apply
 from cluster.state.changes import DeleteNetwork, PutNetwork, PutNode
-from cluster.state.features import CONTAINER_OPTIONS, NETWORK_CONNECT, features_in_use
 from cluster.state.snapshot import Snapshot
 from tests.unit.control.test_standalone import ME, OTHER, after, make
 from tests.unit.control.world import World
@@ -71,7 +70,6 @@ def test_connect_allocates_an_address_that_outranks_its_previous_owner() -> None
     task = snapshot.tasks[BOX]
     assert (task.attachments[1].address, task.attachments[1].aliases) == ("10.9.0.2", ("db",))
     assert task.allocation > before.index
-    assert list(features_in_use(snapshot)) == [NETWORK_CONNECT, CONTAINER_OPTIONS]
 
 
 @settings(deadline=None, max_examples=60)
@@ -118,16 +116,12 @@ def test_invalid_request_is_rejected(request_: ContainerRequest, message: str) -
 
 
 @pytest.mark.parametrize("request_", [connect("b"), DisconnectContainer(BOX, "a")])
-def test_request_is_rejected_from_another_node_or_during_an_upgrade(
+def test_request_is_rejected_from_another_node(
     request_: ContainerRequest,
 ) -> None:
     snapshot = with_box("a")
     with pytest.raises(ClusterError, match="No such container"):
         decide(snapshot, OTHER, request_, 9.0)
-    node = snapshot.nodes[OTHER]
-    old = replace(node, description=replace(node.description, engine_version="0.2.0"))
-    with pytest.raises(ClusterError, match="finish the upgrade first"):
-        decide(after(snapshot, PutNode(old)), ME, request_, 9.0)
 
 
 def test_connect_is_undone_if_the_network_is_deleted_before_the_allocation() -> None:

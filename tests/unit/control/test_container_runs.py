@@ -28,7 +28,6 @@ from cluster.model.service import NetworkAttachmentSpec, ServiceSpec, TaskSpec
 from cluster.model.standalone import ContainerRestart, ContainerSettings, PortRequest, RestartMode
 from cluster.model.task import TaskState, TaskStatus, is_ended
 from cluster.state.changes import PutNetwork, PutNode, ReportStatus, SetNodeState
-from cluster.state.features import CONTAINER_OPTIONS, features_in_use
 from cluster.state.snapshot import Snapshot
 from tests.unit.control.test_standalone import ME, OTHER, after
 from tests.unit.control.world import World
@@ -79,7 +78,6 @@ def test_port_and_address_are_held_only_while_running(snapshot: Snapshot) -> Non
         ask(state, RunContainer(B, 0))
     state = ask(exited(state, A), RunContainer(B, 0))
     assert [it.published_port for it in state.tasks[B].host_ports or ()] == [8080]
-    assert CONTAINER_OPTIONS in features_in_use(state)
 
 
 @pytest.mark.parametrize("options", [{"ports": WEB}, {"address": "10.60.0.50"}])
@@ -199,16 +197,6 @@ def test_containers_outlast_a_long_outage_of_their_node(snapshot: Snapshot) -> N
     states = [state.tasks[it].status.state for it in (A, B)]
     assert states == [TaskState.READY, TaskState.ORPHANED]
     assert ask(state, RunContainer(B, 1)).tasks[B].status.state is TaskState.READY
-
-
-def test_new_options_are_rejected_during_an_upgrade(snapshot: Snapshot) -> None:
-    node = snapshot.nodes[OTHER]
-    old = replace(node, description=replace(node.description, engine_version="0.2.0"))
-    state = ask(after(snapshot, PutNode(old)), create(A))
-    assert CONTAINER_OPTIONS not in features_in_use(state)
-    for request in (create(B, ports=WEB), RunContainer(A, 0), UpdateContainer(A, "new")):
-        with pytest.raises(ClusterError, match="finish the upgrade"):
-            ask(state, request)
 
 
 @settings(

@@ -13,7 +13,6 @@ from cluster.model.ids import NetworkId, NodeId
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Availability, Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.state.apply import apply
-from cluster.state.features import check_node_supports
 from cluster.state.snapshot import Snapshot
 from dataplane.dual_stack import gateway_pool6
 from tests.unit.control.world import World
@@ -79,13 +78,11 @@ def test_address_in_internal_ipv6_subnet_is_rejected() -> None:
             with_address(snapshot.cluster, FloatingAddress(address), snapshot)
 
 
-def test_node_cannot_join_with_floating_address_or_previous_release() -> None:
+def test_node_cannot_join_with_floating_address() -> None:
     snapshot = cluster_with(FloatingAddress(ADDRESS))
     assert snapshot.cluster is not None
     with pytest.raises(FailedPreconditionError, match="is a floating address"):
         check_not_floating(snapshot.cluster, ADDRESS)
-    with pytest.raises(FailedPreconditionError, match="floating addresses"):
-        check_node_supports(snapshot, NodeDescription("old", engine_version="0.2.0"))
 
 
 def test_candidates_meet_constraints_and_are_not_drained() -> None:

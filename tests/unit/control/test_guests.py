@@ -34,7 +34,6 @@ from cluster.state.changes import (
     ReportStatus,
     SetNodeState,
 )
-from cluster.state.features import features_in_use
 from cluster.state.guests import guest_ports, guests
 from cluster.state.ports import TASK_PORTS, published_ports, used_ports
 from cluster.state.snapshot import Snapshot
@@ -85,7 +84,6 @@ def test_repeated_request_keeps_id_address_and_dynamic_port(snapshot: Snapshot) 
     assert new.attachments == (replace(old.attachments[0], aliases=("sql",)),)
     assert guest_ports(new) == (PortSpec("udp", 53, 30000), HOST_MODE)
     assert new.host_ports == (HOST_MODE,)
-    assert "network attachments" in features_in_use(first)
 
 
 @pytest.mark.parametrize(

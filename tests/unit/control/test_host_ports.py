@@ -9,24 +9,18 @@ import pytest
 from cluster.control.admission import check_ports
 from cluster.control.scheduler.filters import HostPortChooser
 from cluster.model.errors import FailedPreconditionError
-from cluster.model.ids import NodeId, ServiceId
+from cluster.model.ids import ServiceId
 from cluster.model.service import PortSpec
 from cluster.model.task import Task
-from cluster.state.apply import apply
-from cluster.state.changes import PutNode
-from cluster.state.features import features_in_use
 from cluster.state.ports import TASK_PORTS
 from tests.unit.control.world import World
 
 SERVICE = "service web replicas=3 ports=0:80/tcp/host\nrun"
 
 
-def one_node(release: str = "0.3.0") -> World:
+def one_node() -> World:
     world = World()
     world.handle("cluster\nnode a")
-    node = world.snapshot.nodes[NodeId("a")]
-    node = replace(node, description=replace(node.description, engine_version=release))
-    world.snapshot = apply(world.snapshot, [PutNode(node)], world.snapshot.index + 1)
     return world
 
 
@@ -43,16 +37,6 @@ def test_each_task_on_a_node_gets_its_own_port() -> None:
     world.handle(SERVICE)
     assert len(set(numbers(world))) == 3
     assert set(numbers(world)) <= set(TASK_PORTS)
-    assert list(features_in_use(world.snapshot)) == ["host-mode ports that are chosen per task"]
-
-
-def test_port_is_chosen_per_service_while_a_node_runs_release_0_2_and_kept_afterward() -> None:
-    world = one_node("0.2.0")
-    world.handle(SERVICE)
-    assert numbers(world) == [30000]
-    assert not list(features_in_use(world.snapshot))
-    world.handle("node a\nrun")
-    assert numbers(world) == [30000]
 
 
 def test_port_of_a_task_cannot_become_an_ingress_port() -> None:

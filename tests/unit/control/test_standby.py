@@ -99,9 +99,3 @@ def test_at_most_one_standby_does_not_start_while_the_old_node_is_down() -> None
     world.handle(f"{service} constraints=node.id==b\ndecide\nreport s.1#2 ready\ndecide")
     assert "waiting for node a" in world.handle("node a state=down\nrun\nat 999\nrun\ntasks")
     assert states(world) == ["x RUNNING/SHUTDOWN", "x PENDING/RUNNING"]
-
-
-def test_standby_is_created_while_a_manager_runs_the_previous_release() -> None:
-    mixed = updating("", "cluster\nnode a role=manager version=0.2.0")
-    assert states(mixed) == states(updating("", "cluster\nnode a role=manager"))
-    assert len(states(mixed)) == 2

@@ -22,7 +22,7 @@ from cluster.model.volume import is_node_bound
 from cluster.node.storage.recovery import pause_if_volumes_are_missing
 from cluster.state import changes as c
 from cluster.state.codec import decode_changes, decode_snapshot, encode_changes, encode_snapshot
-from cluster.state.volumes import all_bindings, may_be_running
+from cluster.state.volumes import may_be_running
 from tests.unit.control.world import World
 
 DB = "service db volumes=data"
@@ -123,13 +123,6 @@ def test_scaling_keeps_the_original_data_when_slot_numbers_have_gaps(world: Worl
     original = run(world, DB)
     assert list(original) == ["db.2"]
     assert run(world, f"{DB} replicas=2", DB, "delete service db", DB) == original
-
-
-def test_bindings_are_stored_while_managers_run_different_releases(world: World) -> None:
-    managers = ("node a role=manager version=0.3.0", "node b role=manager version=0.2.0")
-    assert run(world, *managers, DB, PREFER_B, f"{DB} image=v2") == {"db.1": "a"}
-    assert "volume data is on node a" in str(run(world, "node a state=down"))
-    assert [(it.owner, it.node) for it in all_bindings(world.snapshot)] == [("db.1", "a")]
 
 
 def test_at_most_one_task_is_replaced_after_node_removal_but_not_by_timer(world: World) -> None:

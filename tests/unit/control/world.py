@@ -4,7 +4,7 @@ Each line is one command, with options written as `key=value`. Times are seconds
 
     cluster [pool=CIDR,...] [size=24] [history=5]
     node NAME [role=worker] [state=ready] [availability=active] [cpus=4] [memory=8] [label.K=V]
-        [lacks=users,...] [version=0.2.0] [conditions=DiskPressure,...] [offers=gpu:a,seat:2,...]
+        [lacks=users,...] [conditions=DiskPressure,...] [offers=gpu:a,seat:2,...]
     network NAME [subnet=CIDR] [gateway=IP] [range=CIDR] [ingress=yes]
     service NAME [replicas=1] [mode=replicated] [networks=A,B] [ports=8080:80/tcp/ingress,...]
         [endpoint=vip] [image=X] [constraints=node.role==manager,...] [spread=node.labels.K,...]
@@ -226,7 +226,6 @@ class World:
             ),
             description=NodeDescription(
                 hostname=names[0],
-                engine_version=options.get("version", ""),
                 nano_cpus=int(float(options.get("cpus", "4")) * 1e9),
                 memory_bytes=int(options.get("memory", "8")) << 30,
                 networks=tuple(filter(None, options.get("uses", "").split(","))),

@@ -31,11 +31,10 @@ from cluster.model.errors import (
     UnavailableError,
 )
 from cluster.model.host_port import host_port
-from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId
+from cluster.model.ids import ClusterId, NetworkId, NodeId
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, Role
-from cluster.model.service import Service, ServiceSpec, TaskSpec
-from cluster.state.changes import Change, DeleteNode, PutCluster, PutNode, PutService
+from cluster.state.changes import Change, DeleteNode, PutCluster, PutNode
 from cluster.state.snapshot import Snapshot
 from tests.unit.dispatch.control_plane import REGISTRATION, World
 
@@ -197,33 +196,6 @@ async def test_joins_from_one_ipv6_prefix_share_a_rate_limit(
     with pytest.raises(UnavailableError, match="too many nodes have joined"):
         await rivalry.join("2001:db8::2")
     await rivalry.join("2001:db8:0:1::1")
-
-
-async def test_join_is_rejected_for_an_unsupported_release(tmp_path: Path) -> None:
-    rivalry = Rivalry(tmp_path, defeats=0)
-    await rivalry.join()
-    description = replace(REGISTRATION.description, engine_version="0.1.0")
-    registration = replace(REGISTRATION, description=description)
-    tokens = rivalry.world.cluster.join_tokens
-    for token in (tokens.manager, tokens.worker):
-        request = JoinRequest(token, new_request().csr, registration)
-        with pytest.raises(FailedPreconditionError, match=r"upgrade it to 0\.2 first"):
-            await rivalry.admission.join(request, "192.0.2.10")
-
-
-async def test_previous_release_joins_only_until_a_new_feature_is_used(tmp_path: Path) -> None:
-    rivalry = Rivalry(tmp_path, defeats=0)
-    await rivalry.join()
-    description = replace(REGISTRATION.description, engine_version="0.2.0")
-    registration = replace(REGISTRATION, description=description)
-    token = rivalry.world.cluster.join_tokens.worker
-    await rivalry.admission.join(JoinRequest(token, new_request().csr, registration), "192.0.2.10")
-
-    spec = ServiceSpec("web", TaskSpec("nginx"), labels={"hivewire.stop-delay": "1d"})
-    await rivalry.world.propose(PutService(Service(ServiceId("web"), spec)))
-    request = JoinRequest(token, new_request().csr, registration)
-    with pytest.raises(FailedPreconditionError, match="does not support the units d and w"):
-        await rivalry.admission.join(request, "192.0.2.11")
 
 
 async def test_renewal_requires_membership(tmp_path: Path) -> None:

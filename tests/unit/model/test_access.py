@@ -17,7 +17,6 @@ from cluster.model.ids import NetworkId, ServiceId, TaskId
 from cluster.model.labels import ALLOW_LABEL, ANTI_SPOOFING_LABEL, STACK_LABEL
 from cluster.model.service import NetworkAttachmentSpec, PortSpec, Service, ServiceSpec, TaskSpec
 from cluster.model.task import Task
-from cluster.state.features import service_features
 from cluster.state.snapshot import Snapshot
 
 TASK = TaskSpec("image", networks=(NetworkAttachmentSpec(NetworkId("net")),))
@@ -55,9 +54,8 @@ def test_malformed_label_is_rejected_by_name(labels: dict[str, str]) -> None:
 
 
 @pytest.mark.parametrize("label", [ALLOW_LABEL, ANTI_SPOOFING_LABEL])
-def test_label_needs_an_overlay_network_and_upgraded_nodes(label: str) -> None:
+def test_label_needs_an_overlay_network(label: str) -> None:
     spec = ServiceSpec("db", TaskSpec("image"), {label: "true"})
-    assert list(service_features(spec)) == [f"label {label}"]
     with pytest.raises(InvalidArgumentError, match="only to overlay networks"):
         check_access_labels(spec, has_overlay=False)
 

@@ -34,7 +34,6 @@ from cluster.control.standalone import CreateContainer
 from cluster.images.inventory import is_id_prefix, is_image_id
 from cluster.model.container import is_container_image
 from cluster.model.errors import (
-    FailedPreconditionError,
     InvalidArgumentError,
     NotFoundError,
     UnavailableError,
@@ -42,7 +41,6 @@ from cluster.model.errors import (
 from cluster.model.ids import TaskId, new_id
 from cluster.model.task import Task, TaskState, container_id, is_standalone
 from cluster.state.containers import is_idle
-from cluster.state.features import CONTAINER_OPTIONS, PREVIOUS_RELEASE
 
 _PRUNE_FILTERS = frozenset({"label", "label!", "until"})
 READY_TIMEOUT_S = 60.0
@@ -151,10 +149,5 @@ async def _wait_until_ready(backend: LocalNode, task_id: TaskId) -> Task:
 
 async def _finish(backend: LocalNode, creation: CreateContainer) -> None:
     task = await _wait_until_ready(backend, creation.id)
-    if creation.needs_upgrade and task.container is None:  # it has dropped the unknown fields
-        raise FailedPreconditionError(
-            f"a manager runs release {PREVIOUS_RELEASE}, which does not support "
-            f"{CONTAINER_OPTIONS}: finish the upgrade first"
-        )
     # From now on, only `docker rm --volumes` and `--rm` delete its anonymous volumes.
     await backend.volumes.set_kept(task.id, is_kept=not task.is_removed_at_end)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 from cluster.api.local_images.tags import tag_changes
@@ -10,7 +9,7 @@ from cluster.control.image_copies import decide
 from cluster.model.ids import NodeId
 from cluster.model.local_image import ImageTag
 from cluster.model.service import Platform
-from cluster.state.changes import PutNode, SetImageTag
+from cluster.state.changes import SetImageTag
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, container
 
@@ -88,13 +87,3 @@ async def test_stale_tag_does_not_return_after_the_name_was_pulled(
     assert list(tag_changes(backend.snapshot(), LOADER, {})) == []
     assert decide(backend.snapshot(), {}, ()) == []
     assert image_of(await deploy(api, "web:1")) == "web:1"
-
-
-async def test_local_image_is_rejected_during_an_upgrade(
-    api: Caller, backend: MemoryBackend
-) -> None:
-    (node,) = backend.snapshot().nodes.values()
-    old = replace(node, description=replace(node.description, engine_version="0.2.0"))
-    await backend.propose([PutNode(old), SetImageTag(NAME, tag(OLD))])
-    error = await api.post("/services/create", container(Image="web:1"), expect=400)
-    assert "does not support images that are in no registry" in str(error)

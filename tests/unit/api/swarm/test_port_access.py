@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -15,7 +14,7 @@ from cluster.model.address_lists import read_restriction
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import ServiceId
 from cluster.model.service import Endpoint, Service
-from cluster.state.changes import AllocateService, PutNode
+from cluster.state.changes import AllocateService
 from dataplane.access import contains
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, container, service_spec
@@ -32,12 +31,6 @@ def publishing(labels: dict[str, str], port: int = 8080) -> dict[str, object]:
 def stored(backend: MemoryBackend) -> Service:
     (service,) = backend.snapshot().services.values()
     return service
-
-
-async def downgrade(backend: MemoryBackend) -> None:
-    node = next(iter(backend.snapshot().nodes.values()))
-    old = replace(node, description=replace(node.description, engine_version="0.2.0"))
-    await backend.propose([PutNode(old, expect=node.meta.version)])
 
 
 async def update(api: Caller, spec: object, **query: str) -> Any:  # noqa: ANN401
@@ -76,27 +69,6 @@ async def test_ipv6_only_port_needs_ipv6_clients(api: Caller) -> None:
     assert "--ipv6-clients" in answer["message"]
     answer = await api.post("/services/create", publishing({ADDRESS: "10.0.0.5,::1"}), 201)
     assert "--ipv6-clients" in answer["Warnings"][0]
-
-
-async def test_restriction_is_rejected_during_an_upgrade(
-    api: Caller, backend: MemoryBackend
-) -> None:
-    await downgrade(backend)
-    assert FROM in (await api.post("/services/create", publishing(OFFICE), 400))["message"]
-    for is_enabled, status in ((False, 200), (True, 400)):
-        version = str((await api.get("/swarm"))["Version"]["Index"])
-        await api.post("/swarm/update", {"IPv6Clients": is_enabled}, status, version=version)
-
-
-async def test_ipv4_wildcard_of_an_old_stack_file_is_accepted_during_an_upgrade(
-    api: Caller, backend: MemoryBackend
-) -> None:
-    await downgrade(backend)
-    spec = publishing({ADDRESS: "0.0.0.0", "team": "a"})
-    for answer in (await api.post("/services/create", spec, 201), await update(api, spec)):
-        assert f"{ADDRESS} is not stored" in answer["Warnings"][0]
-        assert stored(backend).spec.labels == {"team": "a"}
-        assert not stored(backend).spec.ports[0].access.is_restricted
 
 
 async def test_restriction_applies_at_once_and_outlasts_the_ports_removal(

@@ -493,13 +493,3 @@ async def test_dry_run_checks_and_changes_nothing(api: Caller) -> None:
     answer = await api.post(f"/services/{service_id}/update", changed, version=version, dryRun="1")
     assert answer["Spec"]["Labels"] == {"a": "b"}
     assert await api.get(f"/services/{service_id}") == stored
-
-
-@pytest.mark.parametrize(("release", "status"), [("0.2.0", 400), ("0.3.0", 201)])
-async def test_duration_label_in_days_requires_upgraded_nodes(
-    api: Caller, backend: MemoryBackend, release: str, status: int
-) -> None:
-    for node in backend.snapshot().nodes.values():
-        description = replace(node.description, engine_version=release)
-        await backend.commit([PutNode(replace(node, description=description))])
-    await api.post("/services/create", service_spec(Labels={"hivewire.stop-delay": "1d"}), status)

@@ -214,9 +214,3 @@ async def test_missing_haproxy_is_reported(api: Caller, backend: MemoryBackend) 
     (finding,) = diagnose_haproxy(info)
     assert "apt install" in finding.text
     assert routing_stats(info, info.nodes[0].id, (), HaproxyStats()).lacks_haproxy
-
-
-async def test_routing_is_rejected_during_an_upgrade(api: Caller, backend: MemoryBackend) -> None:
-    await describe(backend, engine_version="0.2.0")
-    for spec in (path(), web(log="false"), web(revision="1")):
-        assert "finish the upgrade" in await api.refused("POST", "/services/create", 400, spec)

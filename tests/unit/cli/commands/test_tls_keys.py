@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from cluster.allocation.issue import Issuer
@@ -61,13 +59,6 @@ async def test_self_reported_or_malformed_constraint_is_rejected(shell: Shell) -
         assert "invalid TLS constraint key" in await shell.run(*CONSTRAIN, f"{key}!=x", code=1)
     assert "manager or worker" in await shell.run(*CONSTRAIN, "node.role!=workers", code=1)
     assert "expected one operator" in await shell.run(*CONSTRAIN, "node.id", code=1)
-
-
-async def test_constraint_is_accepted_during_an_upgrade(shell: Shell) -> None:
-    old = make_node(NodeId("m2"), "m2", Role.MANAGER, 3)
-    old = replace(old, description=replace(old.description, engine_version="0.2.0"))
-    await shell.backend.propose([PutNode(old)])
-    await shell.run(*CONSTRAIN, "node.role==manager")
 
 
 async def test_last_tls_node_is_drained_only_after_all_other_nodes(shell: Shell) -> None:

@@ -19,8 +19,7 @@ from tests.unit.cli.conftest import Shell
 async def bind_to_two_lost_workers(shell: Shell) -> None:
     for slot in (1, 2):
         node = make_node(NodeId(str(slot) * 25), f"w{slot}", Role.WORKER, slot + 1)
-        description = replace(node.description, engine_version="0.1.0")
-        node = replace(node, state=NodeState.DOWN, description=description)
+        node = replace(node, state=NodeState.DOWN)
         binding = VolumeBinding("data", "db", slot, node.id, f"w{slot}")
         await shell.backend.commit([PutNode(node), PutVolumeBinding(binding)])
 

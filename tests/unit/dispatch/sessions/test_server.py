@@ -273,35 +273,6 @@ async def test_reboot_state_keeps_the_node_version_and_is_restored(
     await end.channel.close(CloseCode.NORMAL, "")
 
 
-@pytest.mark.parametrize("flag", ["has_sctp", "lacks_ipv6", "has_address_hook"])
-async def test_new_description_field_waits_for_the_managers_and_keeps_the_node_version(
-    served: Served, flag: str
-) -> None:
-    """Managers of 0.2 drop the field, so they would compute another version and diverge."""
-    node, other = await served.new_node(), await served.new_node()
-
-    async def set_manager_release(version: str) -> None:
-        manager = served.world.snapshot().nodes[other]
-        spec = replace(manager.spec, role=Role.MANAGER)
-        description = replace(DESCRIPTION, engine_version=version)
-        await served.world.propose(PutNode(replace(manager, spec=spec, description=description)))
-
-    await set_manager_release("0.2.0")
-    reported = replace(DESCRIPTION, **dict[str, Any]({flag: True}))
-    end = NodeEnd(served.connect(node))
-    await end.send(Hello(replace(REGISTRATION, description=reported), 0))
-    await end.expect(Welcome)
-    await end.send(Heartbeat(1))
-    await end.expect(HeartbeatAck)
-    await wait_until(lambda: served.world.snapshot().nodes[node].description == DESCRIPTION)
-    before = served.world.snapshot().nodes[node]
-    await set_manager_release("0.3.0")
-    await end.send(Heartbeat(2))
-    await wait_until(lambda: served.world.snapshot().nodes[node].description == reported)
-    assert served.world.snapshot().nodes[node].meta == before.meta
-    await end.channel.close(CloseCode.NORMAL, "")
-
-
 async def test_flapping_conditions_cause_few_writes(served: Served) -> None:
     end = await served.session(await served.new_node())
     for number in range(200):
@@ -483,16 +454,6 @@ async def test_malformed_message_closes_the_session(served: Served) -> None:
             await channel.send(data)
         assert (await NodeEnd(channel).ended()).code == CloseCode.MALFORMED
     assert served.server.stats().malformed == 2
-
-
-async def test_session_is_refused_for_an_unsupported_release(served: Served) -> None:
-    node = await served.new_node()
-    end = NodeEnd(served.connect(node))
-    await end.send(Hello(Registration(replace(DESCRIPTION, engine_version="0.1.0"))))
-    closed = await end.ended()
-    assert closed.code == CloseCode.REFUSED
-    assert "upgrade it to 0.2 first" in str(closed)
-    assert not served.server.has_session(node)
 
 
 async def test_sessions_close_with_going_away_on_shutdown(tmp_path: Path) -> None:
