@@ -60,7 +60,7 @@ class WorkerState:
     statuses: dict[TaskId, TaskStatus] = field(default_factory=dict[TaskId, TaskStatus])
     gossip_view: GossipView = GossipView()
     boot_id: str = ""
-    """The kernel's boot ID when this state was saved. Empty if an earlier release saved it."""
+    """The kernel's boot ID when this state was saved. Empty if none was saved."""
     interruptions: dict[TaskId, str] = field(default_factory=dict[TaskId, str])
     """The reason, by task, for tasks that were stopped by a host reboot or shutdown.
 
@@ -103,9 +103,6 @@ class StateFile:
                 error,
             )
             return WorkerState()
-        if _tasks_with_logins(state):  # written by an earlier release
-            with contextlib.suppress(OSError):  # the next successful save removes them too
-                self.save(state)
         return state
 
     def save(self, state: WorkerState) -> None:

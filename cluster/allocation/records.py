@@ -336,7 +336,7 @@ def _unpack_networks(packed: _Networks) -> tuple[str, ...]:
 def _pack(wire: msgspec.Struct) -> bytes:
     """Encode a struct as an array, without the trailing fields that have their default values.
 
-    A record that uses no newer feature is then the same as in earlier releases.
+    This keeps the common records small.
     """
     values = list(msgspec.structs.astuple(wire))
     for default in reversed(wire.__struct_defaults__):

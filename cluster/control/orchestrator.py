@@ -38,7 +38,7 @@ from cluster.control.slots import (
     stop,
 )
 from cluster.control.stateful import takes_bound_tasks
-from cluster.model.ids import NodeId, ServiceId, TaskId
+from cluster.model.ids import NodeId, ServiceId
 from cluster.model.node import Availability, Node, NodeState, can_start_tasks
 from cluster.model.port_access import loosened
 from cluster.model.service import Service
@@ -73,10 +73,6 @@ def decide(
         tasks = _replicas(snapshot, service_id)
         if service is not None:
             changes += _decide_service(context, service, tasks)
-            # Earlier releases let a worker give its container the ID of a service.
-            impostor = snapshot.tasks.get(TaskId(service_id))
-            if impostor is not None and is_standalone(impostor):
-                changes += stop(impostor, TaskState.REMOVE, now)
         else:
             changes += [c for task in tasks for c in stop(task, TaskState.REMOVE, now)]
         if len(changes) >= CHANGES_MAX:

@@ -60,8 +60,8 @@ def adopt(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> li
     """Return the changes that create the missing volume bindings of already scheduled tasks.
 
     A volume binding records which node stores a replica's volume. The scheduler normally creates it
-    when it assigns the task. It is missing if an earlier release scheduled the task, or if the
-    service was exempt at that time because of the label `hivewire.node-bound=false`.
+    when it assigns the task. It is missing if the service was exempt at that time because of the
+    label `hivewire.node-bound=false`.
 
     Args:
         snapshot: The cluster state.

@@ -47,7 +47,7 @@ from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, T
 from cluster.model.labels import ALLOW_LABEL, AT_MOST_ONE_LABEL, NODE_BOUND_LABEL, stop_delay_s
 from cluster.model.link_local import allows_link_local
 from cluster.model.meta import Meta
-from cluster.model.node import Availability, Feature, Node, Role, without_zone
+from cluster.model.node import Availability, Feature, Node, Role
 from cluster.model.service import Endpoint, EndpointMode, Service
 from cluster.model.task import Task, TaskStatus, is_ended, is_standalone
 from cluster.model.text import printable
@@ -404,9 +404,9 @@ def _node_info(node: Node, snapshot: Snapshot) -> NodeInfo:
         hostname=printable(node.description.hostname),
         role=node.spec.role,
         state=node.state,
-        address=without_zone(node.address),
+        address=node.address,
         gossip_port=node.gossip_port,
-        data_address=without_zone(node.data_address),
+        data_address=node.data_address,
         manager_address=node.manager_address,
         tunnel_key=node.description.tunnel_key,
         gossip_key=node.description.gossip_key,

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from cluster.images.image import ImageError
 from cluster.images.inventory import DISK_FULL_RATIO, StoredImage, expired, find
 from cluster.images.locks import try_locked
+from cluster.images.manifest import chains
 from cluster.images.reference import Reference
 from cluster.images.removal import names_to_remove, without_copies
 from cluster.images.store import LOCK, ImageStore
@@ -142,7 +143,7 @@ class GarbageCollector:
             has_space = self._disk_used() <= DISK_FULL_RATIO
             for entry, _ in store.catalog.entries():
                 try:
-                    layers.update(store.layers_of(store.describe(entry)))
+                    layers.update(chains(store.describe(entry).diff_ids))
                     # needed to send it to other nodes, or to unpack it again
                     with_layers = has_space or entry.is_local or store.image(entry) is None
                     blobs.update(store.blobs_of(entry, with_layers=with_layers))

@@ -279,27 +279,13 @@ def chains(diff_ids: tuple[str, ...]) -> tuple[str, ...]:
     IDs of all layers below it, like an OCI chain ID. Images that have the same lower layers
     therefore share those directories.
 
-    Each name is `v` (for "verified") followed by 138 bits of the hash in base64. The prefix
-    distinguishes it from the names of unverified layers, which `legacy_chains` returns.
+    Each name is `v` followed by 138 bits of the hash in base64.
     """
     names: list[str] = []
     chain = b""
     for diff_id in diff_ids:
         chain = hashlib.sha256(chain + diff_id.encode()).digest()
         names.append(f"v{base64.urlsafe_b64encode(chain).decode()}"[:CHAIN_CHARS])
-    return tuple(names)
-
-
-def legacy_chains(diff_ids: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the directory names that earlier hivewire releases used for an image's layers.
-
-    Those releases did not check the content of a layer against its digest in `diff_ids`.
-    """
-    names: list[str] = []
-    chain = ""
-    for diff_id in diff_ids:
-        chain = hashlib.sha256(f"{chain} {diff_id}".encode()).hexdigest()[:CHAIN_CHARS]
-        names.append(chain)
     return tuple(names)
 
 

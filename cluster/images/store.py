@@ -14,8 +14,6 @@ Several daemons on one host may share a store.
 Invariants:
 - A reference only ever resolves to a complete image. An interrupted operation leaves nothing that
   looks complete.
-- Layers that an earlier release unpacked without verification are never given to a new task.
-  `ImageStore.restore` unpacks their blobs again.
 """
 
 from __future__ import annotations
@@ -45,7 +43,6 @@ from cluster.images.manifest import (
     ManifestOrIndex,
     chains,
     layout_index,
-    legacy_chains,
     read_description_untrusted,
     read_manifest_or_index_untrusted,
     read_manifest_untrusted,
@@ -140,21 +137,11 @@ class ImageStore:
                 description = self.describe(names[0])
             except (ImageError, FileNotFoundError):
                 continue
-            layers = self.layers_of(description)
+            layers = chains(description.diff_ids)
             if all(map(self.layers.has, layers)):
                 sizes = tuple(Layer(name, self.layers.size_bytes(name)) for name in layers)
                 found.append(StoredImage(image, tuple(names), description, sizes, used_at[image]))
         return sorted(found, key=lambda image: image.description.created, reverse=True)
-
-    def layers_of(self, description: ImageDescription) -> tuple[str, ...]:
-        """Return the directory names of an image's unpacked layers, lowest first.
-
-        If any layer is missing under its current name, the names that earlier hivewire releases
-        used are returned instead. An image pulled by such a release keeps those names until it is
-        unpacked again.
-        """
-        layers = chains(description.diff_ids)
-        return layers if all(map(self.layers.has, layers)) else legacy_chains(description.diff_ids)
 
     async def restore(self, reference: str, on_progress: OnProgress = _ignore) -> Image | None:
         """Return a locally stored image, or None if it is unavailable. No registry is contacted.

@@ -15,7 +15,7 @@ from cluster.model.floating import FloatingInfo
 from cluster.model.http_routing import RequestOptions
 from cluster.model.https import ACME_PROTOCOL
 from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.network import Network
+from cluster.model.network import MTU_OPTION, Network
 from cluster.model.node import NodeState, Role
 from cluster.model.service import Endpoint, EndpointMode
 from cluster.model.task import Task
@@ -273,7 +273,7 @@ class ClusterInfo:
     def ingress_mtu(self) -> int | None:
         """The configured MTU of the ingress network in bytes, or None for the default."""
         spec = None if self.ingress is None else self.ingress.spec
-        return spec.mtu if spec is not None and spec.has_ingress_mtu else None
+        return spec.mtu if spec is not None and MTU_OPTION in spec.options else None
 
     @property
     def restarting_nodes(self) -> frozenset[NodeId]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hmac
 from dataclasses import dataclass, field
 
 from cluster.model.floating import FloatingAddress
@@ -91,11 +90,7 @@ class ClusterSpec:
     replacement_delay_s: float = REPLACEMENT_DELAY_S
     """Seconds from a DOWN node's first missed heartbeat until its tasks are replaced."""
     serves_ipv6: bool = False
-    """Whether IPv6 clients reach published ports and HTTPS hostnames.
-
-    New clusters enable it. Those of earlier releases must opt in, because the firewalls in front of
-    them may cover only IPv4.
-    """
+    """Whether IPv6 clients reach published ports and HTTPS hostnames. New clusters enable it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,8 +125,7 @@ class Cluster:
     allocation_keys: tuple[AllocationKey, ...] = ()
     """The key pairs with which managers sign the task addresses that nodes announce to each other.
 
-    The first key signs, and all keys are accepted for verification. Empty in a cluster that was
-    created by an older release, until the leader generates a key.
+    The first key signs, and all keys are accepted for verification.
     """
     address_pool: tuple[str, ...] = DEFAULT_ADDRESS_POOL
     """CIDRs from which the subnets of overlay networks are allocated."""
@@ -166,23 +160,10 @@ class Cluster:
     """
     meta: Meta = Meta()
     backup_key: bytes = field(default=b"", repr=False)
-    """The key that encrypts backups. Empty in clusters that an older release created.
-
-    Read `effective_backup_key` instead, which works in both cases.
-    """
+    """The 32-byte key that encrypts backups."""
     guest_key: bytes = field(default=b"", repr=False)
     """The secret from which the keys of WireGuard guests are derived. Empty until needed."""
     floating_addresses: tuple[FloatingAddress, ...] = ()
-
-    @property
-    def effective_backup_key(self) -> bytes:
-        """The 32-byte key that encrypts backups.
-
-        This is `backup_key` if that is set. Otherwise, the key is derived from the CA's private key
-        as in release 0.1.0, so that a backup key which the operator saved then still works. A CA
-        rotation would change the derived key, so it first stores that key in `backup_key`.
-        """
-        return self.backup_key or hmac.digest(self.ca_key, b"hivewire backup", "sha256")
 
     @property
     def trusted_roots(self) -> bytes:

@@ -12,7 +12,7 @@ from dataplane.plan import IPV6_EXTRA_BYTES, OVERLAY_MTU, VXLAN_BYTES, WIREGUARD
 
 INGRESS_NETWORK_NAME = "ingress"
 MTU_OPTION = "com.docker.network.driver.mtu"
-"""The network option that sets the MTU in bytes (see `NetworkSpec.with_link_mtu`)."""
+"""The network option that sets the MTU of the path between nodes in bytes, as in Docker."""
 ENCRYPTED_OPTION = "encrypted"
 """The network option that encrypts and authenticates the network's traffic between nodes."""
 
@@ -42,10 +42,6 @@ class NetworkSpec:
     labels: dict[str, str] = field(default_factory=dict[str, str])
     driver: str = "overlay"
     options: dict[str, str] = field(default_factory=dict[str, str])
-    """The driver options. `MTU_OPTION` has the tasks' MTU, which is how release 0.2 reads it.
-
-    The value that the user gave is in `docker`.
-    """
     attachable: bool = False
     internal: bool = False
     ingress: bool = False
@@ -53,8 +49,6 @@ class NetworkSpec:
     """The IPv4 subnets. If empty, one subnet is allocated from the cluster's address pool."""
     docker: str = "{}"
     """The creation request as the Docker client sent it, in JSON."""
-    has_ingress_mtu: bool = False
-    """Whether `MTU_OPTION` applies to this ingress network. Release 0.2 ignored it there."""
     is_dual_stack: bool = False
     """Whether the network has IPv6 in addition to IPv4."""
     subnet6: SubnetSpec | None = None
@@ -76,15 +70,7 @@ class NetworkSpec:
     @property
     def mtu(self) -> int:
         """The MTU of the tasks' interfaces in bytes. A node with a smaller link reduces it."""
-        text = self.options.get(MTU_OPTION, "")
-        if text.isdecimal() and (self.has_ingress_mtu or not self.ingress):
-            return int(text)
-        return OVERLAY_MTU + VXLAN_BYTES - self.overhead_bytes
-
-    def with_link_mtu(self, link_mtu: int) -> NetworkSpec:
-        """Return the spec for links of `link_mtu` bytes, as Docker interprets the option."""
-        options = {**self.options, MTU_OPTION: str(link_mtu - self.overhead_bytes)}
-        return replace(self, options=options, has_ingress_mtu=self.ingress)
+        return int(self.options.get(MTU_OPTION, OVERLAY_MTU + VXLAN_BYTES)) - self.overhead_bytes
 
 
 @dataclass(frozen=True, slots=True)

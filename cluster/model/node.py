@@ -173,11 +173,6 @@ def with_status(description: NodeDescription, source: NodeDescription) -> NodeDe
     )
 
 
-def without_zone(address: str) -> str:
-    """Return an IP address without its IPv6 zone suffix, which old releases did not validate."""
-    return address.partition("%")[0]
-
-
 @dataclass(frozen=True, slots=True)
 class Absence:
     """Records how far the wait to replace the tasks of a DOWN node has progressed.

@@ -69,8 +69,8 @@ def values_of(task: Task, hostname: str, architecture: str) -> Mapping[str, Valu
 def with_hostname(task: Task, hostname: str, architecture: str) -> Task:
     """Return a copy of the task with its hostname template expanded.
 
-    An invalid template, which an earlier release may have stored, is left unchanged. It then fails
-    only its own task, when the node prepares it.
+    An invalid template is left unchanged. It then fails only its own task, when the node prepares
+    it.
 
     Args:
         task: The task, which is returned as is if its hostname has no placeholders.

@@ -329,7 +329,7 @@ class Node:
         cluster = self.snapshot().cluster
         if cluster is None:
             raise UnavailableError("this node does not have the cluster state: use a manager")
-        return format_key(cluster.effective_backup_key)
+        return format_key(cluster.backup_key)
 
     async def backup(self) -> bytes:
         """Return an encrypted backup of this manager.

@@ -76,7 +76,7 @@ class Cgroups:
         """
         file = "tasks" if self.version == 1 else "cgroup.procs"
         files = {parent: parent / name / file for parent in self.parents}
-        # Tasks that an earlier release started lack these cgroups.
+        # A task may lack these cgroups.
         for parent in (self.device_parent, *self.unlimited_parents):
             if parent and (group := parent / name).exists():
                 is_v1 = (group / "tasks").exists()

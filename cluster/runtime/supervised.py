@@ -403,16 +403,6 @@ class SupervisedRuntime:
                 f"failed to prepare task {task_id} for a restart: {error}"
             ) from error
 
-    async def keep(self, task_id: str) -> None:
-        """Make a prepared task durable. See `Runtime.keep`."""
-        directory = self._task_directory(task_id)
-        try:
-            await asyncio.to_thread(restart.mark_durable, directory)
-            if (directory / ENDED_IMAGE).exists():
-                await self._containers.hold_again(task_id, directory)
-        except (OSError, TaskRuntimeError) as error:
-            logger.warning("failed to protect container files: task=%s error=%s", task_id, error)
-
     async def retire(self, task_id: str) -> None:
         """Prevent a task from being restarted, until `reopen` is called.
 

@@ -93,11 +93,10 @@ class Command(StrEnum):
     """
     STOP = "stop"
     HANDOVER = "handover"
-    """Replace the channel to HAProxy with the attached socket, if any. 0.2.0 rejects this command.
-    """
+    """Replace the channel to HAProxy with the attached socket, if any."""
     SCALE = "scale"
     """Set the limits for the number of processes, and add the worker whose link is attached, if
-    any. The reply has no counters. The proxy of 0.2.0 rejects this command.
+    any. The reply has no counters.
     """
 
 

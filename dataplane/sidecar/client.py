@@ -36,8 +36,6 @@ class SidecarClient(ABC, Generic[_Status]):
     """File name of the control socket in the run directory."""
     log_name: ClassVar[str]
     """File name of the sidecar's log in the run directory."""
-    inline: ClassVar[bool] = False
-    """Whether small requests are sent as the packet's data instead of as a file (see `ipc`)."""
 
     def __init__(self, path: Path, *, timeout_s: float = REPLY_TIMEOUT_S) -> None:
         """Connect to the control socket at `path`.
@@ -137,7 +135,7 @@ class SidecarClient(ABC, Generic[_Status]):
     ) -> tuple[_Status, list[socket.socket]]:
         """Send a request and return the reply, with at most `sockets_max` attached sockets."""
         try:
-            send(self._connection, request, descriptors, inline=self.inline)
+            send(self._connection, request, descriptors)
             reply, received = receive(self._connection, sockets_max, REPLY_BYTES_MAX)
         except TimeoutError:
             self.close()

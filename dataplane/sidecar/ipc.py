@@ -5,10 +5,6 @@ written to an in-memory file, and the packet carries one NUL byte and that file 
 descriptor. A small message can instead be sent *inline*, as the packet's data. `receive` accepts
 both forms.
 
-After an upgrade, the daemon still talks to sidecar processes of the previous release, so it must
-keep sending the form that they accept. In 0.2.0, the DNS sidecar accepts only inline messages, and
-the HTTPS proxy and the WireGuard sidecar accept only files.
-
 Invariant: the caller owns every descriptor that is returned to it, and must close it. Source:
 unix(7), SCM_RIGHTS.
 """

@@ -54,20 +54,17 @@ class ControlServer:
     before dropping privileges.
     """
 
-    def __init__(
-        self, listening: socket.socket, handler: RequestHandler, *, inline: bool = False
-    ) -> None:
+    def __init__(self, listening: socket.socket, handler: RequestHandler) -> None:
         """Take ownership of the control socket.
 
         Args:
             listening: The listening control socket.
             handler: Called for each request.
-            inline: Whether to send small replies inline (see `ipc`).
         """
         # SO_PEERCRED reports the process that last called listen(2); that must not be the daemon.
         listening.listen(_BACKLOG)
         listening.setblocking(False)
-        self._listening, self._handler, self._inline = listening, handler, inline
+        self._listening, self._handler = listening, handler
         # Unlike the path, this descriptor remains usable after privileges are dropped.
         self._socket_file = os.open(listening.getsockname(), os.O_PATH)
         self._connections: dict[int, socket.socket] = {}
@@ -116,7 +113,7 @@ class ControlServer:
         try:
             request, descriptors = receive(connection, DESCRIPTORS_MAX)
             reply, attached = self._handler(request, as_sockets(descriptors))
-            send(connection, reply, attached, inline=self._inline)
+            send(connection, reply, attached)
         except ConnectionResetError:
             self._disconnect(connection)
         except (OSError, ValueError) as error:

@@ -117,7 +117,6 @@ def encode_status(status: WireGuardStatus) -> bytes:
             "key": status.key.hex(),
             "peers": list(peers),
             "dropped": dict(status.dropped),
-            "confined": True,  # without this key, a 0.2.0 daemon asks for a reboot
         }
     ).encode()
 

@@ -168,15 +168,6 @@ class MemoryRuntime:
         new = self._tasks[run_spec.task_id] = _Task(run_spec.arguments, self._clock_ns)
         new.lines, new.lines_written = old.lines, old.lines_written
 
-    async def keep(self, task_id: str) -> None:
-        """See `Runtime.keep`."""
-        if task_id in self._tasks:
-            self._tasks[task_id].is_kept = True
-
-    def is_kept(self, task_id: str) -> bool:
-        """Return whether `keep` was called for a task."""
-        return self._tasks[task_id].is_kept
-
     async def retire(self, task_id: str) -> None:
         """See `Runtime.retire`."""
         if task_id in self._tasks:
@@ -234,7 +225,6 @@ class _Task:
         self._changed = asyncio.Event()
         self.is_started = False
         self.is_retired = False
-        self.is_kept = False
         self.ended = asyncio.Event()
         self.exit = Exit(0)
         self.lines: deque[LogLine] = deque(maxlen=LINES_MAX)

@@ -245,7 +245,7 @@ def check_logs(layout: Layout) -> None:
 
     assert len(tasks) >= len(layout.nodes)
     assert covers_all("m2", "<ok>")
-    lab.wait_until("m3 covers all tasks", lambda: covers_all("m3", "<ok>", f"hivewire: {NOTICE}"))
+    lab.wait_until("m3 covers all tasks", lambda: covers_all("m3", "<ok>"))
 
 
 def check_features_stay_available(api: Api) -> None:

@@ -62,9 +62,6 @@ class ContainerRunner(TaskRunner):
 
     async def adopt(self) -> None:
         """Resume monitoring the container. Its policy applies however long the node was down."""
-        local = self.local
-        if local.status.state >= TaskState.READY and not local.task.is_removed_at_end:
-            await self._context.runtime.keep(local.task.id)
         await super().adopt()
         self._is_exit_final = False
 

@@ -16,7 +16,7 @@ from cluster.api.docker_json.fields import Json
 from cluster.model.assignment import Assignment, ClusterInfo, NodeInfo
 from cluster.model.ids import NetworkId, NodeId
 from cluster.model.network import Network
-from cluster.model.node import NodeState, without_zone
+from cluster.model.node import NodeState
 from cluster.model.task import container_id, is_ended, task_name
 from cluster.model.text import printable
 
@@ -97,7 +97,7 @@ def services_view(
 
     Published ports are listed only for the services that have a task on this node.
     """
-    addresses = {node.id: without_zone(node.address) for node in info.nodes}
+    addresses = {node.id: node.address for node in info.nodes}
     records = [(owner, record) for scope, owner, record in announced if scope == network.id]
     services: Json = {}
     for key, entry in assignment.directory.get(network.id, {}).items():

@@ -8,7 +8,7 @@ from dataclasses import replace
 import msgspec
 
 from cluster.api.backend.local_node import LocalTunnels
-from cluster.api.docker_json.fields import Fields, Json, as_object
+from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.formats import check_network_name, parse_bounded_int, timestamp
 from cluster.api.docker_json.request_keys import NETWORK_CREATE, canonical, unknown_key_warnings
 from cluster.api.docker_json.service_view import meta_view
@@ -16,7 +16,7 @@ from cluster.model.assignment import NodeInfo
 from cluster.model.errors import ForbiddenError, InvalidArgumentError, UnimplementedError
 from cluster.model.ids import NetworkId, NodeId
 from cluster.model.network import ENCRYPTED_OPTION, MTU_OPTION, Network, NetworkSpec, SubnetSpec
-from cluster.model.node import Node, NodeState, without_zone
+from cluster.model.node import Node, NodeState
 from cluster.model.service import Endpoint
 from cluster.model.task import Attachment, Task, TaskState, task_name
 from cluster.state.snapshot import Snapshot
@@ -97,13 +97,7 @@ def _with_mtu(spec: NetworkSpec) -> NetworkSpec:
         raise InvalidArgumentError(
             f"invalid MTU {text!r}: expected {least} to {LINK_MTU_MAX} bytes"
         )
-    return spec.with_link_mtu(link_mtu)
-
-
-def _options_view(spec: NetworkSpec) -> Json:
-    """Return the options with the MTU as it was given, which declarative clients compare."""
-    given = Fields(as_object(msgspec.json.decode(spec.docker)) or {}).text_map("Options")
-    return {**spec.options, **given}
+    return replace(spec, options={**spec.options, MTU_OPTION: str(link_mtu)})
 
 
 def network_warning(body: Json) -> str:
@@ -226,7 +220,7 @@ def network_view(
         "ConfigFrom": {"Network": ""},
         "ConfigOnly": False,
         "Containers": {},
-        "Options": {**_options_view(spec), **options},
+        "Options": {**spec.options, **options},
         "TaskMTU": spec.mtu,
         "Labels": spec.labels,
     }
@@ -272,7 +266,7 @@ def peers_view(nodes: Iterable[Node | NodeInfo], tunnels: LocalTunnels | None) -
     return [
         {
             "Name": node.id[:12],
-            "IP": without_zone(node.data_address or node.address),
+            "IP": node.data_address or node.address,
             **({} if tunnels is None else _tunnel(node.id, tunnels)),
         }
         for node in nodes
@@ -318,7 +312,7 @@ def _service_task(task: Task, attachment: Attachment, snapshot: Snapshot) -> Jso
         "Name": task_name(task),
         "EndpointID": task.id,
         "EndpointIP": attachment.address,
-        "Info": {"Host IP": without_zone(node.address) if node else ""},
+        "Info": {"Host IP": node.address if node else ""},
     }
 
 

@@ -19,7 +19,6 @@ from cluster.model.node import (
     Role,
     current_conditions,
     sanitized_description,
-    without_zone,
 )
 from cluster.volumes.driver import DRIVER
 
@@ -61,7 +60,7 @@ def node_view(node: Node, raft: RaftView, tls_info: Mapping[str, str]) -> Json:
     }
     if node.spec.name:
         spec["Name"] = node.spec.name
-    status: Json = {"State": node.state.value, "Addr": without_zone(node.address)}
+    status: Json = {"State": node.state.value, "Addr": node.address}
     if node.description.is_shutting_down:
         status["Message"] = "node is shutting down or has shut down"
     elif node.message:

@@ -1,7 +1,7 @@
 """Adds the defaults that Swarm stores in a service spec to its JSON (pure).
 
 Clients read these keys without checking that they exist. The defaults are added when a spec is
-stored, and again when it is shown, which covers the specs that earlier releases stored.
+stored, and again when it is shown.
 
 Invariant: every default equals the value that `service_spec` assumes for an absent key. Adding
 them therefore never changes the `TaskSpec`, and never replaces a task.

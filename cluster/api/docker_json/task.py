@@ -122,7 +122,7 @@ def _taken_ports(task: Task, snapshot: Snapshot) -> str:
 
 
 def _status(task: Task, snapshot: Snapshot) -> Json:
-    status = sanitized_status(task.status)  # an earlier release may have stored it unchecked
+    status = sanitized_status(task.status)  # it can quote untrusted text
     view: Json = {
         "Timestamp": timestamp(status.timestamp),
         "State": state_name(status.state),

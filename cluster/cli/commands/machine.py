@@ -314,9 +314,7 @@ def _verify_identity(daemon: Client, remote: RemoteShell, node: str) -> None:
         except ApiError as error:
             if error.status == HTTPStatus.SERVICE_UNAVAILABLE:  # its daemon may just have started
                 return unproven(error.reason)
-            raise remote.failure(
-                unproven(f"{error.reason} (it may run an older release)")
-            ) from error
+            raise remote.failure(unproven(error.reason)) from error
 
     _wait(remote, deliver, WAIT_S)
     if nonce not in remote.attempt("hivewire machine challenges").output.split():

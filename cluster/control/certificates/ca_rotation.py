@@ -51,7 +51,6 @@ def decide(snapshot: Snapshot, new_tokens: Callable[[bytes], JoinTokens]) -> lis
             cluster,
             ca_certificate=following.root.certificate,
             ca_key=following.root.key,
-            backup_key=cluster.effective_backup_key,
             next_ca=None,
         )
     return [PutCluster(changed, expect=cluster.meta.version)]

@@ -20,10 +20,7 @@ from cluster.state.tasks import Group
 
 
 def decide(snapshot: Snapshot, secret: bytes) -> list[Change]:
-    """Return the change that makes `secret` the `Cluster.guest_key`, if one is needed and missing.
-
-    It is not created earlier, because a manager of the previous release would drop it.
-    """
+    """Return the change that makes `secret` the `Cluster.guest_key`, if one is needed."""
     cluster = snapshot.cluster
     if cluster is None or cluster.guest_key:
         return []

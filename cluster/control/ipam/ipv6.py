@@ -12,7 +12,7 @@ from itertools import islice
 from cluster.model.cluster import Cluster
 from cluster.model.errors import ConflictError, InvalidArgumentError
 from cluster.model.network import MTU_OPTION, NetworkSpec, SubnetSpec
-from cluster.model.node import node_name, without_zone
+from cluster.model.node import node_name
 from cluster.state.snapshot import Snapshot
 from dataplane.dual_stack import IPV6_MTU_MIN, SubnetPair, cluster_prefix
 
@@ -154,6 +154,6 @@ def _subnets_in_use(snapshot: Snapshot) -> Iterator[tuple[str, IPv6Network]]:
 
 def _ipv6_address(text: str) -> IPv6Address | None:
     try:
-        return IPv6Address(without_zone(text))
+        return IPv6Address(text)
     except ValueError:
         return None

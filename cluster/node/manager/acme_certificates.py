@@ -31,7 +31,7 @@ from cluster.model.acme_certificate import AcmeCertificate, Challenge, Challenge
 from cluster.model.cluster import Cluster
 from cluster.model.errors import UnavailableError
 from cluster.model.https import REDIRECT_PORT, balancers_of
-from cluster.model.node import Node, NodeState, without_zone
+from cluster.model.node import Node, NodeState
 from cluster.state.changes import DeleteCertificate, PutCertificate, PutCluster
 from cluster.state.snapshot import Snapshot
 from cluster.store.proposer import Proposer
@@ -194,7 +194,7 @@ class AcmeCertificates:
         up = [n for n in nodes if n.address and n.state is not NodeState.DOWN]
         if not challenges:
             return []
-        probes = (self._probe(without_zone(n.address), challenges[-1]) for n in up)
+        probes = (self._probe(n.address, challenges[-1]) for n in up)
         answers = await asyncio.gather(*probes)
         return [node for node, is_there in zip(up, answers, strict=True) if not is_there]
 

@@ -14,7 +14,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.allocation.tokens import SECRET_BYTES
 from cluster.ca.authority import new_join_tokens
 from cluster.control import floating
-from cluster.control.certificates import allocation_key, ca_rotation, guest_key
+from cluster.control.certificates import ca_rotation, guest_key
 from cluster.control.incremental import IncrementalBatch
 from cluster.control.liveness import LivenessInputs, LivenessMonitor
 from cluster.control.volume_moves import MoveLeases
@@ -177,7 +177,4 @@ class Leader:
         if rotation := ca_rotation.decide(snapshot, new_join_tokens):
             logger.info("advancing root CA rotation")
             return rotation
-        missing = allocation_key.decide(snapshot, self._rng.randbytes(SECRET_BYTES))
-        if missing:
-            logger.info("created the cluster's key for signing network address allocations")
-        return missing or guest_key.decide(snapshot, self._rng.randbytes(SECRET_BYTES))
+        return guest_key.decide(snapshot, self._rng.randbytes(SECRET_BYTES))

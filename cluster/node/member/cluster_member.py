@@ -247,7 +247,7 @@ class ClusterMember:
 
         def make() -> bytes:
             made = Backup(self._clock(), self.record, credentials, secret, remains, encode())
-            return encrypt_backup(made, cluster.effective_backup_key)
+            return encrypt_backup(made, cluster.backup_key)
 
         return await asyncio.to_thread(make)
 

@@ -8,7 +8,7 @@ from itertools import product
 from cluster.api.backend.exposition import Metric, MetricKind
 from cluster.control.ipam.addresses import capacity
 from cluster.model.balance import Balance, balance_of
-from cluster.model.network import Network
+from cluster.model.network import MTU_OPTION, Network
 from cluster.model.service import PublishMode
 from cluster.state.snapshot import Snapshot
 from dataplane.plan import Protocol
@@ -18,7 +18,9 @@ NETWORKS_MAX = 200
 
 
 def _networks(state: Snapshot) -> list[Network]:
-    found = (it for it in state.networks.values() if not it.spec.ingress or it.spec.has_ingress_mtu)
+    found = (
+        it for it in state.networks.values() if not it.spec.ingress or MTU_OPTION in it.spec.options
+    )
     return sorted(found, key=lambda it: (it.meta.created_at, it.id))[:NETWORKS_MAX]
 
 

@@ -37,7 +37,6 @@ class DnsClient(SidecarClient[DnsStatus]):
     name = "DNS sidecar"
     package = "dataplane.dns.sidecar"
     log_name = "dns.log"
-    inline = True
     _resolv_conf = ResolvConf()
 
     def status(self) -> DnsStatus:

@@ -47,7 +47,7 @@ class DnsSidecar:
 
     def __init__(self, listening: socket.socket) -> None:
         """Take ownership of the listening control socket."""
-        self._control = ControlServer(listening, self._handle_request, inline=True)
+        self._control = ControlServer(listening, self._handle_request)
         self._upstreams: tuple[Upstream, ...] = ()
         self._dns = DnsServer(lambda: self._upstreams, SystemRandom())
         self._dhcp = DhcpServer()

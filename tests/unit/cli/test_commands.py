@@ -67,7 +67,7 @@ async def test_backup_key_rotates_on_request(shell: Shell) -> None:
         await shell.run("swarm", "backup-key", *flags)
         cluster = shell.backend.snapshot().cluster
         assert cluster is not None
-        keys.append(cluster.effective_backup_key)
+        keys.append(cluster.backup_key)
     assert keys[0] == keys[1] != keys[2]
 
 

@@ -28,6 +28,7 @@ from hypothesis import strategies as st
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.allocation.issue import Issuer
 from cluster.allocation.records import Phase, decode_body_untrusted
+from cluster.allocation.tokens import new_key
 from cluster.api.backend.exposition import collect, render
 from cluster.api.dashboard import merge, reports
 from cluster.api.dashboard.state import ServiceRows, node_row
@@ -39,7 +40,6 @@ from cluster.ca.certificates import new_request
 from cluster.cli.commands import top
 from cluster.control import guests
 from cluster.control.batch import decide_all
-from cluster.control.certificates import allocation_key
 from cluster.control.standalone import (
     ConnectContainer,
     CreateContainer,
@@ -202,7 +202,7 @@ def container(task_id: str, spec: TaskSpec = ATTACHED, name: str = "box") -> Tas
 def initial_state() -> Snapshot:
     snapshot = commit(
         Snapshot(),
-        c.PutCluster(WORLD.cluster),
+        c.PutCluster(replace(WORLD.cluster, allocation_keys=(new_key(bytes(32)),))),
         c.PutNode(make_node(WORKER, "w1", Role.WORKER)),
         c.PutNetwork(Network(NETWORK, NetworkSpec("shop", attachable=True))),
         c.PutNetwork(Network(SPARE, NetworkSpec("spare", attachable=True, subnets=(SUBNET,)))),
@@ -213,8 +213,7 @@ def initial_state() -> Snapshot:
         c.PutTask(Task(TASK, SERVICE, "web", ATTACHED, slot=1)),
         c.PutTask(container(CONTAINER)),
     )
-    key = allocation_key.decide(snapshot, bytes(32))
-    return commit(snapshot, *key, c.ReportStatus(TASK, WORKER, RUNNING))
+    return commit(snapshot, c.ReportStatus(TASK, WORKER, RUNNING))
 
 
 BASE = initial_state()

@@ -68,21 +68,15 @@ async def test_only_ended_tasks_lose_their_layers_and_can_restart(
     assert runtime.pid(running.task_id)
 
 
-@pytest.mark.parametrize("is_upgraded", [False, True])
 async def test_durable_task_keeps_its_files_under_disk_pressure(
-    process_runtime: SupervisedRuntime,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    is_upgraded: bool,
+    process_runtime: SupervisedRuntime, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runtime, disk = process_runtime, ResourceSample(Resource.DISK_BYTES, 920, 1000)
     durable, other = replace(run_spec("true"), keeps_layer=True, is_durable=True), run_spec("true")
     for task in (durable, other):
-        await runtime.prepare(replace(task, is_durable=False) if is_upgraded else task)
+        await runtime.prepare(task)
         await runtime.start(task, None)
         await runtime.wait(task.task_id)
-    if is_upgraded:
-        await runtime.keep(durable.task_id)
     canary = tmp_path / "tasks" / durable.task_id / "layer" / "canary"
     canary.parent.mkdir(exist_ok=True)
     canary.touch()

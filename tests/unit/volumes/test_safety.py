@@ -37,8 +37,6 @@ def test_volumes_are_closed_to_other_users_when_data_root_is_open(tmp_path: Path
     catalog = Catalog(tmp_path, lambda: 1.0)
     catalog.create("db", {}, {})
     assert catalog.docker_root.stat().st_mode & 0o077 == 0
-    catalog.docker_root.chmod(0o755)  # as earlier releases created it
-    assert Catalog(tmp_path, lambda: 1.0).docker_root.stat().st_mode & 0o077 == 0
 
 
 @requires(USER_NAMESPACES, OTHER_USERS)

@@ -140,12 +140,3 @@ async def test_unhealthy_container_keeps_running(tmp_path: Path) -> None:
         bench.runtime.finish(BOX.id, 137, OUT_OF_MEMORY)
         await asyncio.sleep(0.01)
     assert bench.events == ["create", "start", "health_status: unhealthy", "oom", "die"]
-
-
-@virtual
-async def test_container_of_the_previous_release_is_made_durable(tmp_path: Path) -> None:
-    bench = Bench(tmp_path)
-    async with bench.task_manager() as task_manager:
-        await start(bench, task_manager, replace(BOX, container=None))
-    async with bench.task_manager():
-        await wait_until(lambda: bench.runtime.is_kept(BOX.id))

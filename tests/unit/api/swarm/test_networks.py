@@ -6,12 +6,11 @@ import asyncio
 import re
 from dataclasses import replace
 
-import msgspec
 import pytest
 
 from cluster.api.backend.local_node import LocalTunnels
 from cluster.model.ids import NetworkId, NodeId
-from cluster.model.network import MTU_OPTION, NetworkSpec
+from cluster.model.network import MTU_OPTION
 from cluster.model.node import NodeState, Role
 from cluster.model.task import TaskState, TaskStatus
 from cluster.state.changes import DeleteService, PutNode, ReportStatus
@@ -74,20 +73,14 @@ async def test_network_has_several_subnets(api: Caller) -> None:
 
 
 @pytest.mark.parametrize(("more", "task_mtu"), [({}, 1350), ({"encrypted": ""}, 1290)])
-async def test_mtu_option_names_the_link_mtu_and_is_stored_as_release_0_2_reads_it(
+async def test_mtu_option_names_the_link_mtu(
     api: Caller, backend: MemoryBackend, more: dict[str, str], task_mtu: int
 ) -> None:
     network_id = await create(api, "n", Options={MTU_OPTION: "1400", **more})
     shown = await api.get("/networks/n")
     assert (shown["Options"][MTU_OPTION], shown["TaskMTU"]) == ("1400", task_mtu)
     stored = backend.snapshot().networks[NetworkId(network_id)]
-    assert stored.spec.options[MTU_OPTION] == str(task_mtu)
-
-
-@pytest.mark.parametrize(("is_ingress", "task_mtu"), [(False, 1400), (True, 1450)])
-def test_network_of_release_0_2_keeps_its_mtu(*, is_ingress: bool, task_mtu: int) -> None:
-    stored = {"name": "n", "options": {MTU_OPTION: "1400"}, "ingress": is_ingress}
-    assert msgspec.convert(stored, NetworkSpec).mtu == task_mtu
+    assert stored.spec.mtu == task_mtu
 
 
 async def test_unknown_field_produces_warning(api: Caller) -> None:
@@ -220,7 +213,7 @@ async def test_predefined_network_has_an_id_that_no_name_resembles(
     await api.post("/services/create", service_spec(Networks=[{"Target": ids["host"]}]), 201)
     (service,) = backend.snapshot().services.values()
     assert service.spec.task.options.network == "host"
-    assert ids["host"] not in service.spec.docker  # a 0.2 manager knows only the name
+    assert ids["host"] not in service.spec.docker
 
 
 async def test_delete_and_prune_remove_only_unused_networks(api: Caller) -> None:

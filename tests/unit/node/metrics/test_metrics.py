@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping
+from dataclasses import replace
 from itertools import count
 from typing import Any, get_type_hints
 
@@ -24,7 +25,7 @@ from cluster.dispatch.sessions.server import ServerStats
 from cluster.dispatch.sessions.statuses import StatusStats
 from cluster.model.conditions import Condition, Resource, ResourceSample
 from cluster.model.ids import NetworkId, NodeId, ServiceId
-from cluster.model.network import Network, NetworkSpec, SubnetSpec
+from cluster.model.network import MTU_OPTION, Network, NetworkSpec, SubnetSpec
 from cluster.model.service import PortSpec, Service, ServiceSpec, TaskSpec
 from cluster.model.task import TaskState
 from cluster.node.manager.runner import ManagerStats
@@ -220,7 +221,9 @@ def test_names_are_unique_and_units_are_base_units() -> None:
 
 def test_networks_ports_and_balancing_methods_are_exported() -> None:
     spec = NetworkSpec("n", subnets=(SubnetSpec("10.1.0.0/24"), SubnetSpec("10.2.0.0/24")))
-    network = Network(NetworkId("n"), spec.with_link_mtu(1400), 4097, "10.1.0.0/24", "10.1.0.1")
+    network = Network(
+        NetworkId("n"), replace(spec, options={MTU_OPTION: "1400"}), 4097, "10.1.0.0/24", "10.1.0.1"
+    )
     labels, ports = {"hivewire.balance": "local"}, (PortSpec("sctp", 80, 8080),)
     service = Service(
         ServiceId("s"), ServiceSpec("s", TaskSpec("host"), labels=labels, ports=ports)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hmac
 import os
 from contextlib import suppress
 from dataclasses import replace
@@ -15,7 +14,7 @@ from hypothesis import strategies as st
 
 from cluster.consensus.recovery import RecoveredState
 from cluster.control.certificates import ca_rotation
-from cluster.model.cluster import Cluster, NextCa, RootCa
+from cluster.model.cluster import NextCa, RootCa
 from cluster.model.errors import InvalidArgumentError, UnavailableError
 from cluster.model.node import Availability
 from cluster.model.volume import VolumeBinding
@@ -45,7 +44,7 @@ RECORD = MembershipRecord(
 )
 STATE = encode_snapshot(apply(Snapshot(), MADE.changes, 3))
 BACKUP = Backup(1.7e9, RECORD, MADE.credentials, b"s" * 32, RecoveredState(3, 1, ("disk",)), STATE)
-KEY = MADE.cluster.effective_backup_key
+KEY = MADE.cluster.backup_key
 ENCRYPTED = encrypt_backup(BACKUP, KEY)
 
 
@@ -101,18 +100,13 @@ async def test_scheduled_backup_is_retried_and_old_files_are_deleted(tmp_path: P
     assert (tmp_path / name_of(now)).read_bytes() == b"sealed"
 
 
-@pytest.mark.parametrize("is_upgraded", [False, True])
-def test_backup_key_survives_ca_rotation(*, is_upgraded: bool) -> None:
+def test_backup_key_survives_ca_rotation() -> None:
     cluster = MADE.cluster
-    derived = hmac.digest(cluster.ca_key, b"hivewire backup", "sha256")
-    if is_upgraded:
-        cluster = Cluster(cluster.id, cluster.spec, b"", cluster.ca_key, cluster.join_tokens)
     rotating = replace(cluster, next_ca=NextCa(RootCa(b"new", b"new key"), is_signing=True))
     (change,) = ca_rotation.decide(Snapshot(cluster=rotating), lambda _: cluster.join_tokens)
     assert isinstance(change, PutCluster)
     assert change.cluster.ca_key == b"new key"
-    assert change.cluster.effective_backup_key == cluster.effective_backup_key
-    assert (cluster.effective_backup_key == derived) is is_upgraded
+    assert change.cluster.backup_key == cluster.backup_key
 
 
 def test_restored_manager_is_paused_only_if_it_lacks_a_bound_volume(tmp_path: Path) -> None:
