@@ -1,4 +1,4 @@
-"""Performance of the HTTPS proxy, compared with HAProxy in HTTP mode and the previous release.
+"""Performance of the HTTPS proxy, compared with HAProxy in HTTP mode.
 
 An external client connects to node 1, which terminates TLS and forwards to nginx in three sandboxes
 on node 2. Rates are per second of the CPU time of all of a proxy's processes, because wrk and nginx
@@ -13,11 +13,9 @@ import asyncio
 import contextlib
 import os
 import statistics
-import subprocess
-import sys
 import tempfile
 import time
-from collections.abc import AsyncGenerator, Callable, Generator
+from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -27,7 +25,7 @@ from bench.support.lab import SERVER_PORT, Lab, inside, lab, node_address
 from bench.support.peers import require_program, running
 from bench.support.web import SERVERS, haproxy_config, servers, wrk
 from dataplane.addressing import GATEWAY_POOL, gateway_subnet
-from dataplane.ingress.client import SOCKET, ProxyClient
+from dataplane.ingress.client import ProxyClient
 from dataplane.ingress.controller import ProxyController
 from dataplane.ingress.listening import listen
 from dataplane.ingress.routes import (
@@ -40,7 +38,6 @@ from dataplane.ingress.routes import (
 )
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.sidecar.spawn import process_id
-from tests import previous_release
 from tests.unit.dataplane.ingress.authority import authority
 
 ROUNDS = 3
@@ -49,11 +46,6 @@ CONNECTIONS = 64
 WARM_UP_S_MAX = 20
 _BULK_CONNECTIONS = 16
 _KINDS = ("https_requests", "https_handshakes", "https_bulk")
-_START_PREVIOUS = """
-import importlib, pathlib, sys
-sys.path[0] = sys.argv[1]
-importlib.import_module("dataplane.ingress.client").Edge.start(pathlib.Path(sys.argv[2]))
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +76,6 @@ async def _main() -> None:
         subjects = {
             "one": await stack.enter_async_context(_current(testbed, 8443, pair, 1)),
             "haproxy": await stack.enter_async_context(_haproxy(testbed, 8444, pair)),
-            "previous": stack.enter_context(_previous(testbed, 8445, pair)),
             "workers": await stack.enter_async_context(_current(testbed, 8446, pair, None)),
         }
         await _start_workers(testbed, subjects["workers"])
@@ -97,8 +88,7 @@ async def _main() -> None:
         listed = ", ".join(f"{name} {rate:,.0f}" for name, rate in rates.items())
         print_line(f"{kind} per CPU second: {listed}")
         ratio(kind, rates["one"], rates["haproxy"])
-        ratio(f"{kind}_previous", rates["one"], rates["previous"])
-        ratio(f"{kind}_workers", rates["workers"], rates["previous"])
+        ratio(f"{kind}_workers", rates["workers"], rates["one"])
 
 
 async def _start_workers(testbed: Lab, subject: _Subject) -> None:
@@ -137,22 +127,6 @@ async def _current(
             supervision.cancel()
     finally:
         await controller.apply((), {}, None)
-
-
-@contextlib.contextmanager
-def _previous(testbed: Lab, port: int, pair: Credential) -> Generator[_Subject]:
-    """Run the previous release's proxy, which understands this release's requests."""
-    directory = testbed.directory / str(port)
-    directory.mkdir()
-    code = previous_release.unpack(directory / "code")
-    command = (sys.executable, "-c", _START_PREVIOUS, str(code), str(directory))
-    subprocess.run(inside(testbed.node(1), *command), check=True)
-    proxy = ProxyClient(directory / SOCKET)
-    try:
-        _serve(testbed, proxy, port, pair)
-        yield _Subject(port, lambda: [process_id(directory / SOCKET)])
-    finally:
-        proxy.stop()
 
 
 @contextlib.asynccontextmanager

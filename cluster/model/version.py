@@ -16,5 +16,5 @@ def docker_version(release: str) -> str:
 
 
 def release_of(reported: str) -> str:
-    """Return hivewire's release from a daemon's reported version. 0.2 reports the bare release."""
+    """Return hivewire's release from a daemon's reported version."""
     return reported.rpartition("+hivewire.")[2]

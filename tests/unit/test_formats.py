@@ -14,7 +14,6 @@ import pytest
 from cluster.model.version import VERSION
 from tests import previous_release
 from tests.previous_release import CHECKOUT
-from tests.renamed_types import RENAMED
 from tests.unit import schema
 from tests.unit.schema import Member, Schema
 
@@ -69,10 +68,8 @@ def test_only_new_optional_fields_are_compatible() -> None:
 def test_every_incompatible_change_is_documented(tmp_path: Path) -> None:
     release = previous_release.unpack(tmp_path / "old")
     command = [sys.executable, "-P", str(release / "tests/unit/schema.py"), str(release)]
-    described = subprocess.check_output(command, text=True)
-    renamed = re.sub(r"[\w.]+", lambda name: RENAMED.get(name[0], name[0]), described)
-    old = msgspec.json.decode(renamed, type=Schema)
-    _, heading, section = PAGE.partition(f"## Changes since {previous_release.VERSION}")
+    old = msgspec.json.decode(subprocess.check_output(command), type=Schema)
+    _, heading, section = PAGE.partition("## Changes since the previous release")
     assert heading
     explained = set(re.findall(r"^- `([\w.]+)`", section, re.MULTILINE))
     assert incompatible(old, schema.describe()) == explained

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import dns.asyncquery
 import dns.message
-import psutil
 import pytest
 
 from dataplane.dns.names import names_of
@@ -30,37 +29,28 @@ from tests import previous_release
 from tests.unit.dataplane.dns.test_zone import PLAN
 from tests.unit.dataplane.ingress.authority import authority
 from tests.unit.dataplane.ingress.site import LOOPBACK, Site, answering, replica
-from tests.unit.dataplane.ingress.workers.test_processes import has_exited
 from tests.unit.polling import wait_until
 
 TIMEOUT_S = 30.0
 # These scripts run in the previous release, so they use its module and class names.
 PROLOGUE = """
-import asyncio, importlib, sys
+import importlib, socket, sys
 from pathlib import Path
 directory, descriptors = Path(sys.argv[1]), [int(number) for number in sys.argv[2:]]
 def module(name):
     return importlib.import_module(f"dataplane.{name}")
 """
 START_DNS = """
-client, control, messages = (module(f"companion.{it}") for it in ("client", "keeper", "messages"))
-async def main():
-    path = directory / "companion-old.sock"
-    module("detached").start_detached(control._PROGRAM, path, directory / control.LOG)
-    sidecar = client.Client(path)
-    await sidecar.name(messages.decode_names((directory / "names").read_bytes(), {}))
-    await sidecar.serve("in-red", descriptors)
-asyncio.run(main())
+client, messages = module("dns.sidecar.client"), module("dns.sidecar.messages")
+with client.DnsClient.start_at(client.socket_path(directory, "old")) as sidecar:
+    sidecar.set_names(messages.decode_names((directory / "names").read_bytes(), {}), {})
+    sidecar.serve("in-red", [socket.socket(fileno=it) for it in descriptors])
 """
 START_PROXY = """
-module("ingress.client").Edge.start(directory)
-"""
-TAKE_OVER_PROXY = """
-edge = module("ingress.client").Edge.find(directory)
-assert not edge.is_current() and len(edge.retire()) == 1
+module("ingress.client").ProxyClient.start(directory)
 """
 START_WIREGUARD = """
-module("speaker.client").Speaker.start(directory, *descriptors)
+module("wireguard.client").WireGuardClient.start(directory, *descriptors)
 """
 
 
@@ -139,16 +129,7 @@ async def test_proxy_is_replaced_without_closing_a_connection(
         with ProxyClient(path) as new:
             assert new.is_current()
             await wait_until(lambda: new.stats()[0].connections == 1)
-
-        # After a downgrade, the previous release retires the worker without knowing of it.
-        clients = [await site.connect() for _ in range(2)]
-        worker = psutil.Process(process_id(directory / "edge-1.sock"))
-        await asyncio.to_thread(run_in, release, TAKE_OVER_PROXY, directory)
-        for reader, writer in clients:
-            writer.write(b"GET / HTTP/1.1\r\nHost: app.test\r\n\r\n")
-            assert await reader.readline() == b"HTTP/1.1 200 OK\r\n"
         await site.close()
-        await wait_until(lambda: has_exited(worker))
 
 
 def test_wireguard_sidecar_accepts_requests_of_this_release(release: Path, directory: Path) -> None:
