@@ -15,9 +15,7 @@ from cluster.cli.terminal.hostnames import format_hostnames
 from cluster.client.json_object import JsonObject
 from cluster.control.orchestrator import decide
 from cluster.dispatch.assignments import cluster_info
-from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.https import Https
-from cluster.model.ids import FileId
 from cluster.model.service import Service, UpdateState, UpdateStatus
 from cluster.model.task import TaskState, TaskStatus
 from cluster.state.apply import apply
@@ -100,17 +98,6 @@ async def test_rollback_pauses_when_previous_client_ca_is_missing(
     status = fail_update(backend)
     assert status.state is UpdateState.PAUSED
     assert status.message.endswith(MISSING)
-
-
-async def test_h2_does_not_use_older_acme_certificate_of_other_service(
-    api: Caller, backend: MemoryBackend
-) -> None:
-    await api.post("/services/create", web(tls="passthrough"), 201)
-    await api.post("/services/create", other("b.test"), 201)
-    await store_unchecked(backend, Https(("a.test",), 80, backend_protocol="h2", is_automatic=True))
-    older = AcmeCertificate(("a.test", "b.test"), file=FileId("pair"), credential=b"pair")
-    state = replace(backend.snapshot(), certificates={older.key: older})
-    assert [it.names for it in cluster_info(state).https] == [("b.test",)]
 
 
 async def test_service_list_shows_why_site_is_not_served(

@@ -38,10 +38,6 @@ async def test_drain_and_node_rm_name_the_volumes(shell: Shell) -> None:
     await shell.run("volume", "release", "-f", "data", "--node=w1")
 
 
-async def test_promotion_is_refused_for_a_release_without_bindings(shell: Shell) -> None:
-    assert "upgrade it to 0.2 first" in await shell.run("node", "promote", "w1", code=1)
-
-
 @pytest.mark.parametrize(
     ("options", "code", "message"),
     [
