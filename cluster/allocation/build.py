@@ -108,7 +108,7 @@ def build_records(
         allocation=task.allocation,
         service_allocation=service.endpoint.allocation,
         mode=service.endpoint_mode,
-        balance=service.balance,
+        traffic=service.settings.traffic,
         is_guest=task.guest is not None,
     )
     for attachment in task.attachments:

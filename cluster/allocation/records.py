@@ -19,8 +19,8 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec import Meta
 
-from cluster.model.balance import Balance
 from cluster.model.ids import ServiceId, TaskId
+from cluster.model.labels import TrafficSettings
 from cluster.model.service import EndpointMode
 from dataplane.access import IPV4, IPV6, OPEN, Access, of_family
 from dataplane.addressing import Address
@@ -120,7 +120,7 @@ class EndpointRecord:
     ports: tuple[RecordPort, ...] = ()
     is_guest: bool = False
     """Whether the task is a guest, whose name no other guest has."""
-    balance: Balance = Balance.ROUND_ROBIN
+    traffic: TrafficSettings = TrafficSettings()
     access: Access = OPEN
     """The restrictions of all `ports`. Ports with other restrictions are in other records."""
     serves_ipv6: bool = False
@@ -178,7 +178,7 @@ class _Body(msgspec.Struct, array_like=True):
     gateway_address: _Address
     ports: Annotated[list[tuple[Protocol, _Published, _Port]], Meta(max_length=PORTS_MAX)]
     is_guest: bool = False
-    balance: Balance = Balance.ROUND_ROBIN
+    traffic: TrafficSettings = TrafficSettings()
     access: tuple[_Networks, _Networks] | None = None
 
 
@@ -249,7 +249,7 @@ def encode_body(record: EndpointRecord) -> bytes:
             hostname=record.hostname,
             gateway_address=_packed(record.gateway_address),
             ports=[(p.protocol, p.published, p.target) for p in record.ports],
-            balance=record.balance,
+            traffic=record.traffic,
             is_guest=record.is_guest,
             access=_pack_access(record.access),
         )
@@ -306,7 +306,7 @@ def decode_body(body: bytes, phase: Phase) -> EndpointRecord:
         hostname=wire.hostname,
         gateway_address=_address(wire.gateway_address),
         ports=tuple(RecordPort(*port) for port in wire.ports),
-        balance=wire.balance,
+        traffic=wire.traffic,
         is_guest=wire.is_guest,
         access=OPEN if wire.access is None else Access(*map(_unpack_networks, wire.access)),
     )

@@ -20,14 +20,13 @@ from cluster.control.constraints import meets
 from cluster.control.replacement import down_node
 from cluster.control.slots import Slot, is_serving, serving_since
 from cluster.model.ids import NodeId
-from cluster.model.labels import drain_timeout_s
 from cluster.model.node import Availability, Node, NodeState
 from cluster.model.service import Service, UpdateOrder
 from cluster.model.task import Task, TaskState
 from cluster.model.volume import is_at_most_one, is_node_bound
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
-from cluster.state.volumes import may_be_running, service_labels
+from cluster.state.volumes import may_be_running, service_settings
 
 
 def is_displaced(snapshot: Snapshot, task: Task) -> bool:
@@ -47,14 +46,14 @@ def _is_displaced_from(snapshot: Snapshot, task: Task, node: Node) -> bool:
         return False
     if not may_be_running(task):
         return False
-    return not (task.slot and is_node_bound(task.spec, service_labels(snapshot, task)))
+    return not (task.slot and is_node_bound(task.spec, service_settings(snapshot, task)))
 
 
 def _is_evacuated(snapshot: Snapshot, task: Task, node: Node) -> bool:
     """Return whether a replica should leave its node because the host is shutting down."""
     if not node.description.is_shutting_down or not may_be_running(task):
         return False
-    return bool(task.slot) and not is_node_bound(task.spec, service_labels(snapshot, task))
+    return bool(task.slot) and not is_node_bound(task.spec, service_settings(snapshot, task))
 
 
 def must_leave(snapshot: Snapshot, task: Task) -> bool:
@@ -158,10 +157,10 @@ class Moves:
         stops_first = spec.update.order is UpdateOrder.STOP_FIRST
         has_predecessor = len(slot.tasks) > 1 or task.history is not None  # orphans are deleted
         has_run = has_predecessor or task.status.state >= TaskState.ASSIGNED
-        return has_run and (stops_first or is_at_most_one(spec.task, spec.labels))
+        return has_run and (stops_first or is_at_most_one(spec.task, spec.settings))
 
     def _has_timed_out(self, task: Task) -> bool:
-        timeout_s = drain_timeout_s(self._service.spec.labels)
+        timeout_s = self._service.spec.settings.drain_timeout_s
         if task.node is None or not timeout_s:
             return True
         changed_at = self._snapshot.nodes[task.node].meta.updated_at

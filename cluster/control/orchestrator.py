@@ -211,7 +211,7 @@ def _replicated_layout(
     spec = service.spec
     # Stateful slots are not interchangeable, so scaling must not depend on which ones are running.
     is_stateful = not spec.mode.is_job and (
-        is_node_bound(spec.task, spec.labels) or is_at_most_one(spec.task, spec.labels)
+        is_node_bound(spec.task, spec.settings) or is_at_most_one(spec.task, spec.settings)
     )
     if len(kept) > replicas:
         kept = (kept if is_stateful else _best_first(kept, context.eligible))[:replicas]
@@ -286,7 +286,7 @@ def _global_layout(
 
 
 def _is_bound_to_paused_node(service: Service, node: Node) -> bool:
-    return takes_bound_tasks(node) and is_node_bound(service.spec.task, service.spec.labels)
+    return takes_bound_tasks(node) and is_node_bound(service.spec.task, service.spec.settings)
 
 
 def _takes_new_tasks(node: Node) -> bool:

@@ -30,9 +30,9 @@ _Group = tuple[str, ...]
 
 def is_pinned(service: Service) -> bool:
     """Return whether a service must stay with its local volumes, and so cannot be rebalanced."""
-    task, labels = service.spec.task, service.spec.labels
-    return is_node_bound(task, labels) or (
-        follows_volumes(service) and bool(local_mounts(task, labels))
+    task, settings = service.spec.task, service.spec.settings
+    return is_node_bound(task, settings) or (
+        follows_volumes(service) and bool(local_mounts(task, settings))
     )
 
 

@@ -36,9 +36,7 @@ from cluster.control.slots import (
 )
 from cluster.model.cluster import REPLACEMENT_DELAY_S
 from cluster.model.container import MountKind, is_engine_socket
-from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import TaskId
-from cluster.model.labels import replacement_delay_s
 from cluster.model.node import Availability, Node, NodeState
 from cluster.model.service import Service
 from cluster.model.task import Task, TaskState
@@ -54,10 +52,8 @@ def delay_s(snapshot: Snapshot, service: Service) -> float:
     """
     cluster = snapshot.cluster
     default_s = cluster.spec.replacement_delay_s if cluster else REPLACEMENT_DELAY_S
-    try:
-        return replacement_delay_s(service.spec.labels, default_s)
-    except InvalidArgumentError:  # stored by a release that did not validate the label
-        return default_s
+    own_s = service.spec.settings.replacement_delay_s
+    return default_s if own_s is None else own_s
 
 
 def down_node(snapshot: Snapshot, task: Task) -> Node | None:
@@ -175,7 +171,7 @@ class Replacements:
         spec, absence = self._service.spec, node.absence
         if absence is None or node.spec.availability is Availability.DRAIN or spec.mode.is_global:
             return True
-        if is_node_bound(task.spec, spec.labels) or is_at_most_one(task.spec, spec.labels):
+        if is_node_bound(task.spec, spec.settings) or is_at_most_one(task.spec, spec.settings):
             return True  # the replacement stays pending, and its status names the node
         is_disposable = not spec.mode.is_job and not _has_writable_mounts(task)
         if is_disposable and task.status.state is TaskState.ASSIGNED:

@@ -27,7 +27,6 @@ from cluster.control.slots import (
     serving_since,
     should_run,
 )
-from cluster.model.labels import stop_delay_s
 from cluster.model.service import (
     FailureAction,
     RestartCondition,
@@ -165,7 +164,7 @@ class Rollout:
     def _awaits_node(self, slot: Slot) -> bool:
         """Return whether the slot's task is waiting for the slot's previous node to return."""
         earlier, spec = slot.tasks[:-1], self._service.spec
-        if is_node_bound(spec.task, spec.labels) or is_at_most_one(spec.task, spec.labels):
+        if is_node_bound(spec.task, spec.settings) or is_at_most_one(spec.task, spec.settings):
             return any(it.serving_since or is_interruption(it.status) for it in earlier)
         return bool(earlier) and is_interruption(earlier[-1].status)
 
@@ -190,7 +189,7 @@ class Rollout:
         if state >= TaskState.ASSIGNED:
             limit_s = START_MAX_S + (task.spec.health.start_period_s or 0.0)
             # A standby also waits for the old task to stop.
-            limit_s += task.spec.stop_grace_s + stop_delay_s(self._service.spec.labels)
+            limit_s += task.spec.stop_grace_s + self._service.spec.settings.stop_delay_s
         return self._clock.is_past(creation_time(task) + limit_s)
 
     def _pause_or_roll_back(

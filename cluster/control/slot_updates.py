@@ -265,7 +265,7 @@ class SlotUpdates:
         )
 
     def _is_at_most_one(self, *specs: TaskSpec) -> bool:
-        return any(is_at_most_one(spec, self._service.spec.labels) for spec in specs)
+        return any(is_at_most_one(spec, self._service.spec.settings) for spec in specs)
 
     def _after_end(self, slot: Slot) -> SlotAction:
         """Return the action for a slot whose newest task has terminated or is lost."""
@@ -314,6 +314,7 @@ class SlotUpdates:
             is_update=is_update,
             status=TaskStatus(TaskState.NEW, now, "created"),
             service_labels=service.spec.labels,
+            service_settings=service.spec.settings,
             history=history_after(before, spec, now),
             meta=Meta(created_at=max(now, begun_at, created_at), updated_at=now),
         )

@@ -25,7 +25,7 @@ from itertools import chain
 from cluster.control.slots import is_live, slots_of
 from cluster.model.container import Mount
 from cluster.model.ids import NodeId, ServiceId
-from cluster.model.labels import AT_MOST_ONE_LABEL, VOLUMES_MISSING_LABEL
+from cluster.model.labels import VOLUMES_MISSING_LABEL
 from cluster.model.node import Availability, Node, NodeState, can_start_tasks, node_name
 from cluster.model.service import Service
 from cluster.model.task import Task, TaskState, is_standalone, slot_name
@@ -41,7 +41,7 @@ from cluster.state.changes import Change, PutVolumeBinding
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, Group
 from cluster.state.volume_moves import locked_nodes
-from cluster.state.volumes import bindings_of, may_be_running, service_labels
+from cluster.state.volumes import bindings_of, may_be_running, service_settings
 
 LOCATIONS_SHOWN_MAX = 4
 """Maximum number of volume locations that the status of a pending task lists."""
@@ -98,7 +98,7 @@ def volume_nodes(snapshot: Snapshot, task: Task) -> set[NodeId]:
     follows = follows_volumes(snapshot.services.get(task.service))
     return {
         binding.node
-        for mount in local_mounts(task.spec, service_labels(snapshot, task))
+        for mount in local_mounts(task.spec, service_settings(snapshot, task))
         for binding in bindings_of(snapshot, volume_name(task, mount))
         if follows or binding.slot == task.slot
     }
@@ -139,11 +139,11 @@ def is_misplaced_reader(snapshot: Snapshot, task: Task) -> bool:
     """
     if not task.spec.mounts or not follows_volumes(snapshot.services.get(task.service)):
         return False
-    labels = service_labels(snapshot, task)
+    settings = service_settings(snapshot, task)
     return any(
         (bindings := bindings_of(snapshot, volume_name(task, mount)))
         and all(binding.node != task.node for binding in bindings)
-        for mount in local_mounts(task.spec, labels)
+        for mount in local_mounts(task.spec, settings)
         if mount.is_read_only
     )
 
@@ -192,7 +192,7 @@ class StatefulPlacement:
         if not is_bound and (
             excluded  # a stale copy must not push the task onto another replica's files
             or task.spec.placement.replicas_max_per_node == 1  # a stopped replica counts too
-            or service_labels(self._snapshot, task).get(AT_MOST_ONE_LABEL) == "true"
+            or service_settings(self._snapshot, task).at_most_one is True
         ):
             reason = "replicas of this service do not share a volume"
             excluded |= dict.fromkeys(self._sibling_nodes(task), reason)
@@ -200,12 +200,12 @@ class StatefulPlacement:
 
     def _sibling_nodes(self, task: Task) -> set[NodeId]:
         """Return the nodes on which an at-most-one task would write to another replica's volume."""
-        labels = service_labels(self._snapshot, task)
+        settings = service_settings(self._snapshot, task)
         replicas = self._replicas.get(task.service_name, 0)
         return {
             it.node
             for volume in (
-                written_volumes(task, labels) if is_at_most_one(task.spec, labels) else ()
+                written_volumes(task, settings) if is_at_most_one(task.spec, settings) else ()
             )
             for it in (self._snapshot.volumes.get(volume, {}) | self._added[volume]).values()
             if (
@@ -218,13 +218,13 @@ class StatefulPlacement:
         }
 
     def _binding_restriction(self, task: Task) -> Restriction | None:
-        labels = service_labels(self._snapshot, task)
-        is_exclusive = is_at_most_one(task.spec, labels)
+        settings = service_settings(self._snapshot, task)
+        is_exclusive = is_at_most_one(task.spec, settings)
         if is_standalone(task) or not (task.spec.mounts or is_exclusive):
             return None
         nodes = None if task.node is None else frozenset({task.node})
         locations: set[str] = set()
-        for mount in local_mounts(task.spec, labels) if task.node is None else ():
+        for mount in local_mounts(task.spec, settings) if task.node is None else ():
             if bindings := self._required(task, mount):
                 holders = frozenset(binding.node for binding in bindings)
                 nodes = holders if nodes is None else nodes & holders
@@ -261,7 +261,7 @@ class StatefulPlacement:
 
         A backup service that was scheduled first may be bound there by a volume of its own.
         """
-        written = written_volumes(task, service_labels(self._snapshot, task))
+        written = written_volumes(task, service_settings(self._snapshot, task))
         new = {it for it in written if not self._added[it] and not bindings_of(self._snapshot, it)}
         return frozenset(
             node
@@ -362,9 +362,11 @@ class StatefulPlacement:
         if found := self._assigned.get(slot) or sibling or self._leftovers.get(slot):
             return found
         # The service may have been redeployed under another name or in another mode.
-        volumes = set(written_volumes(task, service_labels(self._snapshot, task)))
+        volumes = set(written_volumes(task, service_settings(self._snapshot, task)))
         for other, node in self._leftovers.values():
-            if node in nodes and volumes.intersection(written_volumes(other, other.service_labels)):
+            if node in nodes and volumes.intersection(
+                written_volumes(other, other.service_settings)
+            ):
                 return other, node
         return None
 
@@ -456,7 +458,7 @@ def _unrecorded_bindings(snapshot: Snapshot, service: ServiceId) -> Iterator[Vol
 def _bindings_for(snapshot: Snapshot, task: Task, node: Node) -> list[VolumeBinding]:
     return [
         VolumeBinding(volume, task.service_name, task.slot, node.id, node_name(node))
-        for volume in written_volumes(task, service_labels(snapshot, task))
+        for volume in written_volumes(task, service_settings(snapshot, task))
     ]
 
 

@@ -104,7 +104,7 @@ def volume_group(
             by_slot[binding.owner].add(binding.volume)
     needed = {volume, *missing}.union(*by_slot.values())
     for task in _next_tasks(snapshot, source):
-        mounts = local_mounts(task.spec, task.service_labels)
+        mounts = local_mounts(task.spec, task.service_settings)
         by_slot[slot_name(task)] = {volume_name(task, mount) for mount in mounts} & needed
     group = {volume}
     while more := {it for names in by_slot.values() if names & group for it in names} - group:
@@ -164,7 +164,12 @@ def _next_tasks(snapshot: Snapshot, node: NodeId) -> list[Task]:
     ]
     tasks += filter(is_live, snapshot.tasks.by_node.get(node, NO_TASKS).values())
     by_slot = {
-        slot_name(task): replace(task, spec=service.spec.task, service_labels=service.spec.labels)
+        slot_name(task): replace(
+            task,
+            spec=service.spec.task,
+            service_labels=service.spec.labels,
+            service_settings=service.spec.settings,
+        )
         for task in tasks
         if (service := snapshot.services.get(task.service))
     }

@@ -30,7 +30,7 @@ from cluster.control.certificates.tls_nodes import terminates_tls
 from cluster.control.floating import floating_info
 from cluster.dispatch import directory, https_info
 from cluster.dispatch.messages import AssignmentDiff, FullAssignment, ManagerAddress, Removed
-from cluster.model.access import access_policy, anti_spoofing, service_names
+from cluster.model.access import access_policy, service_names
 from cluster.model.assignment import (
     Allocation,
     Assignment,
@@ -40,12 +40,9 @@ from cluster.model.assignment import (
     NodeInfo,
     ServiceInfo,
 )
-from cluster.model.balance import balance_of
 from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.https import balancers_of
 from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.labels import ALLOW_LABEL, AT_MOST_ONE_LABEL, NODE_BOUND_LABEL, stop_delay_s
-from cluster.model.link_local import allows_link_local
 from cluster.model.meta import Meta
 from cluster.model.node import Availability, Feature, Node, Role
 from cluster.model.service import Endpoint, EndpointMode, Service
@@ -130,7 +127,7 @@ def _service_infos(
     if any((i in before) != (i in services) for i in changed):
         # The meaning of a name in a policy depends on which services exist.
         changed += (i for i, info in before.items() if info.policy is not None)
-    has_policy = any(ALLOW_LABEL in services[i].spec.labels for i in changed if i in services)
+    has_policy = any(services[i].spec.is_restricted for i in changed if i in services)
     names = service_names(services.values() if has_policy else ())
     latest = {i: _service_info(services[i], names) if i in services else None for i in changed}
     updates = {i: info for i, info in latest.items() if info != before.get(i)}
@@ -425,20 +422,12 @@ def _service_info(service: Service, names: Container[str]) -> ServiceInfo:
         endpoint_mode=service.spec.endpoint_mode,
         endpoint=service.endpoint or Endpoint(),
         https_port=0 if service.spec.https is None else service.spec.https.port,
-        allows_link_local=allows_link_local(service.spec.labels),
-        restart_labels=_restart_labels(service),
-        stop_delay_s=stop_delay_s(service.spec.labels),
+        settings=service.spec.settings,
+        allows_local_restart=not (
+            service.spec.mode.is_job or is_at_most_one(service.spec.task, service.spec.settings)
+        ),
         policy=access_policy(service.spec, names),
-        balance=balance_of(service.spec.labels),
-        anti_spoofing=anti_spoofing(service.spec.labels),
     )
-
-
-def _restart_labels(service: Service) -> tuple[tuple[str, str], ...] | None:
-    labels = service.spec.labels
-    if service.spec.mode.is_job or is_at_most_one(service.spec.task, labels):
-        return None
-    return tuple((it, labels[it]) for it in (AT_MOST_ONE_LABEL, NODE_BOUND_LABEL) if it in labels)
 
 
 def _changed(old: Mapping[_K, _V], new: Mapping[_K, _V]) -> dict[_K, _V]:

@@ -13,7 +13,6 @@ from itertools import islice
 from cluster.allocation.records import ALIASES_MAX, is_name
 from cluster.model.assignment import Directory, DirectoryEntry
 from cluster.model.ids import NetworkId, ServiceId
-from cluster.model.labels import ALLOW_LABEL
 from cluster.model.service import Endpoint, EndpointMode, Service
 from cluster.model.templates import slot_hostnames
 
@@ -108,7 +107,7 @@ def _entries(service: Service) -> dict[NetworkId, DirectoryEntry]:
             hostnames=hostnames,
             allocation=endpoint.allocation,
             created_at=service.meta.created_at,
-            is_restricted=ALLOW_LABEL in spec.labels,
+            is_restricted=spec.is_restricted,
         )
         for attachment in spec.task.networks
     }

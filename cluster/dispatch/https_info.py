@@ -8,9 +8,9 @@ from dataclasses import replace
 
 from cluster.model.acme_certificate import Challenge, ChallengeType
 from cluster.model.assignment import HttpsInfo, PathInfo, RoutingInfo
-from cluster.model.http_routing import RequestOptions
 from cluster.model.https import ACME_PROTOCOL
 from cluster.model.ids import FileId, ServiceId
+from cluster.model.labels import RequestOptions
 from cluster.state.https import certificate_keys, covers, secrets_by_name
 from cluster.state.sites import Site, SiteMember, sites
 from cluster.state.snapshot import Snapshot

@@ -1,4 +1,4 @@
-"""The service labels that restrict callers and control anti-spoofing (pure).
+"""The access policies that restrict the callers of a service (pure).
 
 `hivewire.allow` lists names, which need not exist yet. Each name stands for the first of these that
 exists, so that nothing can gain access by taking the name of a service:
@@ -15,17 +15,12 @@ Source: decision 0038.
 
 from __future__ import annotations
 
-import re
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable
 from dataclasses import dataclass
 
-from cluster.model.errors import InvalidArgumentError
-from cluster.model.labels import ALLOW_LABEL, ANTI_SPOOFING_LABEL, STACK_LABEL
+from cluster.model.labels import STACK_LABEL
 from cluster.model.service import Service, ServiceSpec
 from cluster.model.task import Task, is_standalone
-
-ALLOWED_NAMES_MAX = 100
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,58 +44,6 @@ class AccessPolicy:
         return name.lower() in self.services
 
 
-def allowed_names(labels: Mapping[str, str]) -> tuple[str, ...] | None:
-    """Return the lowercase names in `hivewire.allow`, or None if the label is not set.
-
-    Raises:
-        InvalidArgumentError: If the label is malformed.
-    """
-    text = labels.get(ALLOW_LABEL)
-    if text is None:
-        return None
-    names = [name.strip() for name in text.split(",")] if text.strip() else []
-    if len(names) > ALLOWED_NAMES_MAX or not all(map(_NAME.fullmatch, names)):
-        raise InvalidArgumentError(
-            f"invalid label {ALLOW_LABEL} {text!r}: expected up to {ALLOWED_NAMES_MAX} names of "
-            "services or guests, separated by commas"
-        )
-    return tuple(sorted({name.lower() for name in names}))
-
-
-def anti_spoofing(labels: Mapping[str, str]) -> bool | None:
-    """Return the value of `hivewire.anti-spoofing`, or None if each network's default applies.
-
-    Raises:
-        InvalidArgumentError: If the value is neither `true` nor `false`.
-    """
-    value = labels.get(ANTI_SPOOFING_LABEL)
-    if value not in (None, "true", "false"):
-        raise InvalidArgumentError(
-            f"invalid label {ANTI_SPOOFING_LABEL} {value!r}: expected true or false"
-        )
-    return None if value is None else value == "true"
-
-
-def check_access_labels(spec: ServiceSpec, *, has_overlay: bool) -> None:
-    """Validate a service's `hivewire.allow` and `hivewire.anti-spoofing` labels.
-
-    Args:
-        spec: The service's spec.
-        has_overlay: Whether the service is attached to an overlay network.
-
-    Raises:
-        InvalidArgumentError: If a label is malformed, or would have no effect.
-    """
-    allowed_names(spec.labels)
-    anti_spoofing(spec.labels)
-    for label in (ALLOW_LABEL, ANTI_SPOOFING_LABEL):
-        if label in spec.labels and not has_overlay:
-            raise InvalidArgumentError(
-                f"label {label} applies only to overlay networks: attach the service to one with "
-                "--network, or remove the label"
-            )
-
-
 def service_names(services: Iterable[Service]) -> frozenset[str]:
     """Return the lowercase names of `services`, as `access_policy` expects them."""
     return frozenset(service.spec.name.lower() for service in services)
@@ -113,7 +56,7 @@ def access_policy(spec: ServiceSpec, existing: Container[str]) -> AccessPolicy |
         spec: The service's validated spec.
         existing: The lowercase names of all services in the cluster.
     """
-    names = allowed_names(spec.labels)
+    names = spec.settings.allowed_names
     if names is None:
         return None
     stack = spec.labels.get(STACK_LABEL, "").lower()

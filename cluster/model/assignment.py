@@ -10,11 +10,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from cluster.model.access import AccessPolicy
-from cluster.model.balance import Balance
 from cluster.model.floating import FloatingInfo
-from cluster.model.http_routing import RequestOptions
 from cluster.model.https import ACME_PROTOCOL
 from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.labels import RequestOptions, ServiceSettings
 from cluster.model.network import MTU_OPTION, Network
 from cluster.model.node import NodeState, Role
 from cluster.model.service import Endpoint, EndpointMode
@@ -32,22 +31,12 @@ class ServiceInfo:
     endpoint: Endpoint
     https_port: int = 0
     """The task port to which the HTTPS proxy connects, or 0 without HTTPS hostnames."""
-    allows_link_local: bool = False
-    """Whether the service's tasks may connect to 169.254.0.0/16 (see `link_local`)."""
-    stop_delay_s: float = 0.0
-    """Seconds between a task's removal from load balancing and its stop signal."""
-    restart_labels: tuple[tuple[str, str], ...] | None = None
-    """The service labels that a node checks before it restarts a task without a manager.
-
-    They determine whether two tasks of one replica may run at the same time. The current values are
-    sent here because a task's own copy of the labels may be outdated. None forbids such restarts
-    for all tasks of the service.
-    """
+    settings: ServiceSettings = ServiceSettings()
+    """The service's current settings. A task's own copy may be outdated."""
+    allows_local_restart: bool = False
+    """Whether a node may restart tasks without a manager, unless their own mounts forbid it."""
     policy: AccessPolicy | None = None
     """The callers that the service admits, or None if it admits all."""
-    anti_spoofing: bool | None = None
-    """The value of the label `hivewire.anti-spoofing`, or None if it is not set."""
-    balance: Balance = Balance.ROUND_ROBIN
 
 
 @dataclass(frozen=True, slots=True)

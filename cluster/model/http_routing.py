@@ -12,23 +12,21 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.labels import HOSTNAMES_MAX, HTTPS_LABEL
+from cluster.model.label_syntax import declared_labels, read_labels
+from cluster.model.labels import HOSTNAMES_MAX, HTTPS_LABEL, RequestOptions
 from cluster.model.units import SECOND_NS, parse_duration_ns
 
 OPTIONS = (
-    "strip-prefix", "http2", "sticky", "compress", "hsts", "redirect", "rate-limit", "log",
-    "revision",
-)  # fmt: skip
+    *(it.name.removeprefix(f"{HTTPS_LABEL}.") for it in declared_labels(RequestOptions).values()),
+    *("http2", "hsts", "redirect", "revision"),
+)
 """The endings of the labels that `read_routing` interprets."""
 PREFIX_LENGTH_MAX = 200
 HSTS_S_MAX = 2 * 366 * 86400
-REQUESTS_MAX = 1_000_000
 _NAME = re.compile(r"(?:\*\.)?(?:[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?\.)*[a-z0-9-]{1,63}")
 _NAME_LENGTH_MAX = 253
 _PREFIX = re.compile(r"(?:/[A-Za-z0-9._~-]+)*")
 """Path segments of unreserved characters (RFC 3986, 2.3), which need no percent-encoding."""
-_RATE = re.compile(r"([1-9][0-9]{0,6})/([smh])")
-_PERIODS_S = {"s": 1, "m": 60, "h": 3600}
 _REVISION = re.compile(r"[0-9]{1,9}")
 
 
@@ -51,26 +49,6 @@ class Redirect:
 
     source: str
     target: str
-
-
-@dataclass(frozen=True, slots=True)
-class RateLimit:
-    """The number of requests that one client address may send to one node in a period."""
-
-    requests: int
-    period_s: int
-
-
-@dataclass(frozen=True, slots=True)
-class RequestOptions:
-    """The treatment of one service's requests. Services that share a hostname may differ in it."""
-
-    strips_prefix: bool = False
-    has_cookie: bool = False
-    """Whether a cookie keeps a client on the same task."""
-    is_compressed: bool = False
-    is_logged: bool = False
-    rate_limit: RateLimit | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,17 +114,12 @@ def read_routing(
     Raises:
         InvalidArgumentError: If a value is malformed, or would have no effect.
     """
-    if labels.get("sticky", "cookie") != "cookie":
-        raise _invalid("sticky", labels, "cookie")
+    if labels.get("http2", "true") not in ("true", "false"):
+        raise _invalid("http2", labels, "true or false")
     if not _REVISION.fullmatch(labels.get("revision", "0")):
         raise _invalid("revision", labels, "a whole number with at most 9 digits")
-    options = RequestOptions(
-        strips_prefix=bool(_boolean("strip-prefix", labels)),
-        has_cookie="sticky" in labels,
-        is_compressed=bool(_boolean("compress", labels)),
-        is_logged=bool(_boolean("log", labels)),
-        rate_limit=_rate_limit(labels),
-    )
+    named = {f"{HTTPS_LABEL}.{option}": text for option, text in labels.items()}
+    options = read_labels(RequestOptions, named)
     if options.strips_prefix and not any(location.prefix for location in locations):
         raise InvalidArgumentError(
             f"label {HTTPS_LABEL}.strip-prefix has no effect without a path: add one, as in "
@@ -156,7 +129,7 @@ def read_routing(
         locations,
         options,
         _redirects(locations, labels),
-        offers_http2=_boolean("http2", labels) or is_h2 or None,
+        offers_http2=labels.get("http2") == "true" or is_h2 or None,
         hsts_s=_hsts_s(labels),
         revision=int(labels.get("revision", "0")),
     )
@@ -177,22 +150,6 @@ def _is_name(text: str) -> bool:
 def _is_prefix(text: str) -> bool:
     is_short = len(text) <= PREFIX_LENGTH_MAX
     return is_short and bool(_PREFIX.fullmatch(text)) and {".", ".."}.isdisjoint(text.split("/"))
-
-
-def _boolean(option: str, labels: Mapping[str, str]) -> bool | None:
-    if labels.get(option, "true") not in ("true", "false"):
-        raise _invalid(option, labels, "true or false")
-    return labels[option] == "true" if option in labels else None
-
-
-def _rate_limit(labels: Mapping[str, str]) -> RateLimit | None:
-    if "rate-limit" not in labels:
-        return None
-    match = _RATE.fullmatch(labels["rate-limit"])
-    if match is None or int(match[1]) > REQUESTS_MAX:
-        expected = f"1 to {REQUESTS_MAX} requests per second, minute or hour, such as 100/s or 10/m"
-        raise _invalid("rate-limit", labels, expected)
-    return RateLimit(int(match[1]), _PERIODS_S[match[2]])
 
 
 def _hsts_s(labels: Mapping[str, str]) -> int | None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from cluster.model.address_lists import read_networks, read_restriction
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.http_routing import (
     OPTIONS,
@@ -17,7 +16,8 @@ from cluster.model.http_routing import (
     read_locations,
     read_routing,
 )
-from cluster.model.labels import HTTPS_LABEL, HTTPS_SOURCES_MAX, reject_unknown_labels
+from cluster.model.label_syntax import read_networks, read_restriction
+from cluster.model.labels import HTTPS_LABEL, HTTPS_SOURCES_MAX
 
 LABEL = HTTPS_LABEL
 """The label that lists the hostnames, separated by commas. Options use `LABEL.<option>`."""
@@ -120,9 +120,8 @@ def read_https(labels: Mapping[str, str], ports: tuple[int, ...]) -> Https | Non
         The settings, or None if the service has no `hivewire.https` label.
 
     Raises:
-        InvalidArgumentError: If a setting is invalid, or a `hivewire.*` label is unknown.
+        InvalidArgumentError: If a setting is invalid.
     """
-    reject_unknown_labels(labels)
     own = {key: value for key, value in labels.items() if f"{key}.".startswith(f"{LABEL}.")}
     if not own:
         return None

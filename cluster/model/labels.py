@@ -1,31 +1,46 @@
-"""The catalog of `hivewire.*` labels, and the parsers of the duration labels (pure)."""
+"""The declarations of all `hivewire.*` labels, and the settings that they stand for (pure).
+
+The class that declares a label determines how far its value travels. Each class is passed on whole.
+
+Invariants:
+    The labels are the only source of the settings. The API parses them for every new spec, and a
+    spec stores both, so a rollback restores both.
+    A change of these labels replaces no task.
+"""
 
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+import re
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Literal
+from enum import StrEnum
+from typing import Annotated
+
+import msgspec
 
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.link_local import LINK_LOCAL_LABEL
+from cluster.model.label_syntax import (
+    BOOLEAN,
+    DURATION,
+    DURATION_S_MAX,
+    Label,
+    Requirement,
+    Syntax,
+    declared_labels,
+    one_of,
+    read_labels,
+)
 from cluster.model.port_labels import ADDRESS, FROM, PORT_LABEL, port_label, split_port_label
-from cluster.model.units import parse_duration_ns
 
 NODE_BOUND_LABEL = "hivewire.node-bound"
 AT_MOST_ONE_LABEL = "hivewire.at-most-one"
-REPLACEMENT_DELAY_LABEL = "hivewire.replacement-delay"
-DRAIN_TIMEOUT_LABEL = "hivewire.drain-timeout"
 STOP_DELAY_LABEL = "hivewire.stop-delay"
-DURATION_LABELS = (REPLACEMENT_DELAY_LABEL, DRAIN_TIMEOUT_LABEL, STOP_DELAY_LABEL)
-REPLACEMENT_DELAY_S_MAX = 24 * 3600.0
+REPLACEMENT_DELAY_S_MAX = DURATION_S_MAX
 """Longest configurable delay before the tasks of a DOWN node are replaced.
 
 A longer delay would have no effect, because such tasks are marked ORPHANED after one day.
 """
-DURATION_S_MAX = REPLACEMENT_DELAY_S_MAX
-DRAIN_TIMEOUT_S = 300.0
 VOLUMES_MISSING_LABEL = "hivewire.volumes-missing"
 """Node label that marks a manager which was restored from a backup without its volume data.
 
@@ -44,264 +59,406 @@ PORT_ADDRESSES_MAX, PORT_SOURCES_MAX = 4, 32
 """Limits for the restrictions of one port, which must fit a gossip record together."""
 HOSTNAMES_MAX = HTTPS_SOURCES_MAX = 100
 _ANY_PORT = "PORT"
-"""Stands for the number of a published port in the names of `LABELS`."""
+"""Stands for the number of a published port in the name of a label."""
 ALLOW_LABEL = "hivewire.allow"
 ANTI_SPOOFING_LABEL = "hivewire.anti-spoofing"
-BALANCE_LABEL = "hivewire.balance"
+LINK_LOCAL_LABEL = "hivewire.allow-link-local"
 STACK_LABEL = "com.docker.stack.namespace"
 """Docker's label for the name of the stack that an object belongs to."""
 _PREFIX = "hivewire."
-_BOOLEAN = "`true`, `false`"
+ALLOWED_NAMES_MAX = 100
+REQUESTS_MAX = 1_000_000
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
+_RATE = re.compile(r"([1-9][0-9]{0,6})/([smh])")
+_PERIODS_S = {"s": 1, "m": 60, "h": 3600}
+
+
+class Balance(StrEnum):
+    """The choice of replica for a connection to a VIP, a published port or an HTTPS hostname."""
+
+    ROUND_ROBIN = "round-robin"
+    CLIENT_IP = "client-ip"
+    """The same replica for all connections from one address (see `dataplane.affinity`)."""
+    LOCAL = "local"
+    """Round robin among the serving replicas of the balancing node, or all if it has none."""
 
 
 @dataclass(frozen=True, slots=True)
-class LabelDefinition:
-    """A label that hivewire interprets. The texts are Markdown, for the label reference."""
+class RateLimit:
+    """The number of requests that one client address may send to one node in a period."""
 
-    name: str
-    values: str
-    default: str
-    meaning: str
-    applies_to: Literal["service", "node"] = "service"
+    requests: int
+    period_s: int
 
 
-LABELS = (
-    LabelDefinition(
+def _callers(text: str) -> tuple[str, ...] | None:
+    names = [name.strip() for name in text.split(",")] if text.strip() else []
+    if len(names) > ALLOWED_NAMES_MAX or not all(map(_NAME.fullmatch, names)):
+        return None
+    return tuple(sorted({name.lower() for name in names}))
+
+
+def _rate_limit(text: str) -> RateLimit | None:
+    match = _RATE.fullmatch(text)
+    if match is None or int(match[1]) > REQUESTS_MAX:
+        return None
+    return RateLimit(int(match[1]), _PERIODS_S[match[2]])
+
+
+_NAMES = f"{ALLOWED_NAMES_MAX} names of services or guests, separated by commas"
+_CALLERS = Syntax(f"Up to {_NAMES}", f"up to {_NAMES}", _callers)
+_RATE_LIMIT = Syntax(
+    "Requests per second, minute or hour, such as `100/s`, `600/m` or `50/h`",
+    f"1 to {REQUESTS_MAX} requests per second, minute or hour, such as 100/s or 10/m",
+    _rate_limit,
+)
+
+
+class TrafficSettings(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The settings that reach every node that sends traffic to the service.
+
+    They are part of each signed endpoint record, whose size is limited, so values must be short.
+    """
+
+    balance: Annotated[
+        Balance,
+        Label(
+            "hivewire.balance",
+            one_of({it.value: it for it in Balance}),
+            "Selects the replica for a connection to the VIP, a published port or an HTTPS "
+            "hostname: each in turn, always the same one for a client address, or one on the same "
+            "node if any.",
+            requires=Requirement.LOAD_BALANCER,
+        ),
+    ] = Balance.ROUND_ROBIN
+
+
+class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The settings that reach the managers and the nodes that run the service's tasks."""
+
+    traffic: TrafficSettings = TrafficSettings()
+    allowed_names: Annotated[
+        tuple[str, ...] | None,
+        Label(
+            ALLOW_LABEL,
+            _CALLERS,
+            "Admits only these callers, and the service's own replicas. In a stack, `api` means "
+            "the stack's service `api` if there is one. Published ports and HTTPS hostnames stay "
+            "open.",
+            default="Everything on the service's networks may connect",
+            requires=Requirement.OVERLAY,
+        ),
+    ] = None
+    """Sorted lowercase names (see `cluster.model.access`), or None if all callers are admitted."""
+    anti_spoofing: Annotated[
+        bool | None,
+        Label(
+            ANTI_SPOOFING_LABEL,
+            BOOLEAN,
+            "Drops packets that the tasks send on overlay networks from addresses other than "
+            "their own. Set it to `false` for a task that routes for others.",
+            default="`true`",
+            requires=Requirement.OVERLAY,
+        ),
+    ] = None
+    allows_link_local: Annotated[
+        bool,
+        Label(
+            LINK_LOCAL_LABEL,
+            BOOLEAN,
+            "Allows the tasks to connect to 169.254.0.0/16. The range is blocked by default "
+            "because cloud metadata services expose the host's credentials there.",
+        ),
+    ] = False
+    node_bound: Annotated[
+        bool | None,
+        Label(
+            NODE_BOUND_LABEL,
+            BOOLEAN,
+            "Keeps each replica on the node that holds its data. With `true`, writable bind "
+            "mounts also bind a replica. With `false`, a replica may start on another node "
+            "without its data.",
+            default="Bound by writable local named volumes",
+        ),
+    ] = None
+    """None leaves it to the task's mounts. Use `volume.is_node_bound` for the result."""
+    at_most_one: Annotated[
+        bool | None,
+        Label(
+            AT_MOST_ONE_LABEL,
+            BOOLEAN,
+            "Prevents two tasks of the same replica from running at the same time.",
+            default="`true` for node-bound services, otherwise `false`",
+        ),
+    ] = None
+    """None leaves it to the task's mounts. Use `volume.is_at_most_one` for the result."""
+    replacement_delay_s: Annotated[
+        float | None,
+        Label(
+            "hivewire.replacement-delay",
+            DURATION,
+            "Sets how long the managers wait before they replace the tasks of a node that is down.",
+            default="The cluster's setting (`hivewire swarm update --replacement-delay`)",
+        ),
+    ] = None
+    drain_timeout_s: Annotated[
+        float,
+        Label(
+            "hivewire.drain-timeout",
+            DURATION,
+            "Limits how long a task may keep running on a drained node while it waits to be "
+            "replaced.",
+        ),
+    ] = 300.0
+    stop_delay_s: Annotated[
+        float,
+        Label(
+            STOP_DELAY_LABEL,
+            DURATION,
+            "Sets the time between a task's removal from load balancing and its stop signal. Use "
+            "it with proxies that connect to task addresses directly.",
+        ),
+    ] = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class RequestOptions:
+    """The treatment of one service's HTTP requests, which reaches every node's HAProxy.
+
+    Services that share a hostname may differ in it.
+    """
+
+    strips_prefix: Annotated[
+        bool,
+        Label(
+            f"{HTTPS_LABEL}.strip-prefix",
+            BOOLEAN,
+            "Removes the matched path prefix from each request. Requires HAProxy.",
+        ),
+    ] = False
+    has_cookie: Annotated[
+        bool,
+        Label(
+            f"{HTTPS_LABEL}.sticky",
+            one_of({"cookie": True}),
+            "Sets a cookie that keeps a client on the same task while it runs. Requires HAProxy.",
+            default="Each request goes to the next task",
+        ),
+    ] = False
+    is_compressed: Annotated[
+        bool,
+        Label(
+            f"{HTTPS_LABEL}.compress",
+            BOOLEAN,
+            "Compresses text responses with gzip for clients that accept it. Requires HAProxy.",
+        ),
+    ] = False
+    is_logged: Annotated[
+        bool,
+        Label(
+            f"{HTTPS_LABEL}.log",
+            BOOLEAN,
+            "Records the service's requests for `hivewire service logs --access`. Requires "
+            "HAProxy.",
+        ),
+    ] = False
+    rate_limit: Annotated[
+        RateLimit | None,
+        Label(
+            f"{HTTPS_LABEL}.rate-limit",
+            _RATE_LIMIT,
+            "Limits the requests that one client address sends to the service through one node. "
+            "Further requests get status 429. Requires HAProxy.",
+            default="No limit",
+        ),
+    ] = None
+
+
+_COMPOUND_LABELS = (
+    Label(
         HTTPS_LABEL,
-        f"Up to {HOSTNAMES_MAX} hostnames, each with an optional path, separated by commas",
-        "None",
+        Syntax(f"Up to {HOSTNAMES_MAX} hostnames, each with an optional path, separated by commas"),
         "Serves the service under these hostnames on port 443 of every node. A wildcard such as "
         f"`*.example.com` matches one DNS label, and requires `{HTTPS_LABEL}.tls`. With a path, "
         "as in `example.com/api`, the service gets only the requests for that path and those below "
         "it. Paths require HAProxy.",
+        default="None",
     ),
-    LabelDefinition(
+    Label(
         f"{HTTPS_LABEL}.port",
-        "Port number",
-        "The service's TCP target port, if it has exactly one",
+        Syntax("Port number"),
         "Sets the task port to which the HTTPS proxy forwards connections.",
+        default="The service's TCP target port, if it has exactly one",
     ),
-    LabelDefinition(
+    Label(
         f"{HTTPS_LABEL}.tls",
-        "Name of a secret, or `passthrough`",
-        "The cluster obtains a certificate through ACME",
+        Syntax("Name of a secret, or `passthrough`"),
         "Names the secret that holds the private key and certificate in PEM format. With "
         "`passthrough`, the tasks terminate TLS instead of the proxy.",
+        default="The cluster obtains a certificate through ACME",
     ),
-    LabelDefinition(
+    Label(
         f"{HTTPS_LABEL}.client-ca",
-        "Name of a secret",
-        "No client certificate is required",
+        Syntax("Name of a secret"),
         "Requires a client certificate that is signed by one of the CAs in the secret. It cannot "
         "be combined with `passthrough`.",
+        default="No client certificate is required",
     ),
-    LabelDefinition(
+    Label(
         f"{HTTPS_LABEL}.backend-protocol",
-        "`http`, `h2`, `bytes`",
-        "`http`",
+        Syntax("`http`, `h2`, `bytes`"),
         "Selects the protocol between the proxy and the tasks: HTTP/1.1, HTTP/2 or raw TCP. With "
         "`passthrough`, the protocol is always raw TCP. `h2` requires HAProxy.",
+        default="`http`",
     ),
-    LabelDefinition(
+    Label(
         f"{HTTPS_LABEL}.proxy-protocol",
-        "`1`, `2`",
-        "No header",
+        Syntax("`1`, `2`"),
         "Sends the client's address to the tasks in a PROXY protocol header of this version. It "
         "cannot be combined with the settings that require HAProxy.",
+        default="No header",
     ),
-    LabelDefinition(
+    Label(
         f"{HTTPS_LABEL}.balancers",
-        "Up to 100 IP addresses or CIDRs, separated by commas",
-        "None",
+        Syntax("Up to 100 IP addresses or CIDRs, separated by commas"),
         "Lists the external load balancers, whose connections must start with a PROXY protocol "
         "header. The list applies to all hostnames, so all services that set it must agree.",
+        default="None",
     ),
-    LabelDefinition(
+    Label(
         f"{HTTPS_LABEL}.{FROM}",
-        f"Up to {HTTPS_SOURCES_MAX} IP addresses or CIDRs, separated by commas",
-        "All clients",
+        Syntax(f"Up to {HTTPS_SOURCES_MAX} IP addresses or CIDRs, separated by commas"),
         "Serves the hostnames only to these clients. Behind a load balancer, the address in the "
         "PROXY protocol header counts.",
+        default="All clients",
     ),
-    LabelDefinition(
-        f"{HTTPS_LABEL}.strip-prefix",
-        _BOOLEAN,
-        "`false`",
-        "Removes the matched path prefix from each request. Requires HAProxy.",
-    ),
-    LabelDefinition(
+    Label(
         f"{HTTPS_LABEL}.http2",
-        _BOOLEAN,
-        "`true` if anything else makes the hostname require HAProxy",
+        BOOLEAN,
         "Offers HTTP/2 to the clients of the hostnames, whichever protocol the tasks use. Requires "
         "HAProxy.",
+        default="`true` if anything else makes the hostname require HAProxy",
     ),
-    LabelDefinition(
-        f"{HTTPS_LABEL}.sticky",
-        "`cookie`",
-        "Each request goes to the next task",
-        "Sets a cookie that keeps a client on the same task while it runs. Requires HAProxy.",
-    ),
-    LabelDefinition(
-        f"{HTTPS_LABEL}.compress",
-        _BOOLEAN,
-        "`false`",
-        "Compresses text responses with gzip for clients that accept it. Requires HAProxy.",
-    ),
-    LabelDefinition(
+    Label(
         f"{HTTPS_LABEL}.hsts",
-        "Duration of up to 2 years, such as `365d`",
-        "The value of another service of the hostname, or no header",
+        Syntax("Duration of up to 2 years, such as `365d`"),
         "Adds `Strict-Transport-Security` to all responses of the hostnames. `0` makes browsers "
         "forget an earlier value. Requires HAProxy.",
+        default="The value of another service of the hostname, or no header",
     ),
-    LabelDefinition(
+    Label(
         f"{HTTPS_LABEL}.redirect",
-        "`SOURCE` or `SOURCE=TARGET` hostnames, separated by commas",
-        "None",
+        Syntax("`SOURCE` or `SOURCE=TARGET` hostnames, separated by commas"),
         "Redirects all requests for each source to the same path of the target, by default the "
         "service's first hostname. The certificate must cover the sources. Requires HAProxy.",
+        default="None",
     ),
-    LabelDefinition(
-        f"{HTTPS_LABEL}.rate-limit",
-        "Requests per second, minute or hour, such as `100/s`, `600/m` or `50/h`",
-        "No limit",
-        "Limits the requests that one client address sends to the service through one node. "
-        "Further requests get status 429. Requires HAProxy.",
-    ),
-    LabelDefinition(
-        f"{HTTPS_LABEL}.log",
-        _BOOLEAN,
-        "`false`",
-        "Records the service's requests for `hivewire service logs --access`. Requires HAProxy.",
-    ),
-    LabelDefinition(
+    Label(
         f"{HTTPS_LABEL}.revision",
-        "Whole number",
-        "`0`",
+        Syntax("Whole number"),
         "Allows a change of the settings on which the services of a hostname must agree. Raise it "
         "in the same update. The hostname has the settings of the highest revision.",
+        default="`0`",
     ),
-    LabelDefinition(
+    Label(
         port_label(_ANY_PORT, ADDRESS),
-        f"Up to {PORT_ADDRESSES_MAX} IP addresses or CIDRs, separated by commas",
-        "All addresses",
+        Syntax(f"Up to {PORT_ADDRESSES_MAX} IP addresses or CIDRs, separated by commas"),
         f"Serves the published port `{_ANY_PORT}` only at those addresses of each node that match. "
         "`--publish ADDRESS:PORT:TARGET` and `host_ip` in a stack file set this label.",
+        default="All addresses",
     ),
-    LabelDefinition(
+    Label(
         port_label(_ANY_PORT, FROM),
-        f"Up to {PORT_SOURCES_MAX} IP addresses or CIDRs, separated by commas",
-        "All clients",
+        Syntax(f"Up to {PORT_SOURCES_MAX} IP addresses or CIDRs, separated by commas"),
         f"Serves the published port `{_ANY_PORT}` only to these clients. A list without IPv6 "
         "ranges denies all IPv6 clients.",
+        default="All clients",
     ),
-    LabelDefinition(
-        ALLOW_LABEL,
-        "Up to 100 names of services or guests, separated by commas",
-        "Everything on the service's networks may connect",
-        "Admits only these callers, and the service's own replicas. In a stack, `api` means the "
-        "stack's service `api` if there is one. Published ports and HTTPS hostnames stay open.",
-    ),
-    LabelDefinition(
-        ANTI_SPOOFING_LABEL,
-        _BOOLEAN,
-        "`true`",
-        "Drops packets that the tasks send on overlay networks from addresses other than their "
-        "own. Set it to `false` for a task that routes for others.",
-    ),
-    LabelDefinition(
-        BALANCE_LABEL,
-        "`round-robin`, `client-ip`, `local`",
-        "`round-robin`",
-        "Selects the replica for a connection to the VIP, a published port or an HTTPS hostname: "
-        "each in turn, always the same one for a client address, or one on the same node if any.",
-    ),
-    LabelDefinition(
-        LINK_LOCAL_LABEL,
-        _BOOLEAN,
-        "`false`",
-        "Allows the tasks to connect to 169.254.0.0/16. The range is blocked by default because "
-        "cloud metadata services expose the host's credentials there.",
-    ),
-    LabelDefinition(
-        NODE_BOUND_LABEL,
-        _BOOLEAN,
-        "Bound by writable local named volumes",
-        "Keeps each replica on the node that holds its data. With `true`, writable bind mounts "
-        "also bind a replica. With `false`, a replica may start on another node without its data.",
-    ),
-    LabelDefinition(
-        AT_MOST_ONE_LABEL,
-        _BOOLEAN,
-        "`true` for node-bound services, otherwise `false`",
-        "Prevents two tasks of the same replica from running at the same time.",
-    ),
-    LabelDefinition(
-        REPLACEMENT_DELAY_LABEL,
-        "Duration",
-        "The cluster's setting (`hivewire swarm update --replacement-delay`)",
-        "Sets how long the managers wait before they replace the tasks of a node that is down.",
-    ),
-    LabelDefinition(
-        DRAIN_TIMEOUT_LABEL,
-        "Duration",
-        f"`{DRAIN_TIMEOUT_S:.0f}s`",
-        "Limits how long a task may keep running on a drained node while it waits to be replaced.",
-    ),
-    LabelDefinition(
-        STOP_DELAY_LABEL,
-        "Duration",
-        "`0s`",
-        "Sets the time between a task's removal from load balancing and its stop signal. Use it "
-        "with proxies that connect to task addresses directly.",
-    ),
-    LabelDefinition(
+)
+"""The labels that depend on each other or on the service's ports, and so are parsed together.
+
+See `cluster.model.https` and `cluster.model.port_access`.
+"""
+_SETTINGS_LABELS = (
+    *declared_labels(TrafficSettings).values(),
+    *declared_labels(ServiceSettings).values(),
+)
+SERVICE_LABELS = (*_COMPOUND_LABELS, *declared_labels(RequestOptions).values(), *_SETTINGS_LABELS)
+"""All service labels. Any other with the prefix `hivewire.` is rejected as a likely misspelling."""
+NODE_LABELS = (
+    Label(
         VOLUMES_MISSING_LABEL,
-        "`true`",
-        "Not set",
+        Syntax("`true`"),
         "Marks a manager that `hivewire swarm restore` restored without its volumes. Tasks that "
         "are bound to these volumes do not start. Restore the data, and then activate the node to "
         "remove the label.",
-        applies_to="node",
+        default="Not set",
     ),
-    LabelDefinition(
+    Label(
         PUBLISH_LABEL,
-        _BOOLEAN,
-        "`false`",
+        BOOLEAN,
         "Allows the guests of a worker to publish ports in ingress mode, that is, on every "
         "node, and keeps services from taking the ports of its standalone containers. This always "
         "applies to managers.",
-        applies_to="node",
+        default="`false`",
     ),
-    LabelDefinition(
+    Label(
         UNCHECKED_LABEL,
-        "Empty",
-        "Not set",
+        Syntax("Empty"),
         "Marks a node that `hivewire machine add` has paused until it passes the connectivity "
         "checks. Run the command again to repeat the checks and activate the node.",
-        applies_to="node",
+        default="Not set",
     ),
 )
-"""The definitions of all `hivewire.*` labels.
-
-Any other service label with that prefix is rejected as a likely misspelling.
-"""
-SERVICE_LABELS = tuple(
-    label.name
-    for label in LABELS
-    if label.applies_to == "service" and not label.name.startswith(HTTPS_LABEL)
-)
-"""The names of the service labels, except for the HTTPS settings."""
 
 
-def reject_unknown_labels(labels: Iterable[str]) -> None:
-    """Check the names of a service's `hivewire.*` labels against `LABELS`.
+def read_settings(labels: Mapping[str, str]) -> ServiceSettings:
+    """Parse a service's labels.
+
+    Raises:
+        InvalidArgumentError: If a value is malformed, or a `hivewire.*` label is unknown.
+    """
+    _reject_unknown_labels(labels)
+    traffic = read_labels(TrafficSettings, labels)
+    return msgspec.structs.replace(read_labels(ServiceSettings, labels), traffic=traffic)
+
+
+def check_requirements(settings: ServiceSettings, unmet: Container[Requirement]) -> None:
+    """Reject the settings that would have no effect on a service that lacks `unmet`.
+
+    Raises:
+        InvalidArgumentError: If such a setting differs from its default.
+    """
+    for group in (settings, settings.traffic):
+        defaults = type(group)()
+        for field, label in declared_labels(type(group)).items():
+            is_set = getattr(group, field) != getattr(defaults, field)
+            if is_set and label.requires is not None and label.requires in unmet:
+                raise InvalidArgumentError(f"label {label.name} {label.requires.value}")
+
+
+def reject_service_labels(kind: str, labels: Mapping[str, str]) -> None:
+    """Reject hivewire's service labels on another `kind` of object, where they have no effect.
+
+    Raises:
+        InvalidArgumentError: If `labels` contains a service setting or an access restriction.
+    """
+    names = [label.name for label in _SETTINGS_LABELS]
+    for label in sorted(labels):
+        if label in (*names, f"{HTTPS_LABEL}.{FROM}") or split_port_label(label):
+            raise InvalidArgumentError(
+                f"invalid {kind} label {label!r}: expected it on a service "
+                "(`service create --label`, or `deploy.labels` in a stack file)"
+            )
+
+
+def _reject_unknown_labels(labels: Iterable[str]) -> None:
+    """Check the names of a service's `hivewire.*` labels against `SERVICE_LABELS`.
 
     Raises:
         InvalidArgumentError: If a name is unknown. The message suggests the closest known name.
     """
-    known = [label.name for label in LABELS if label.applies_to == "service"]
+    known = [label.name for label in SERVICE_LABELS]
     endings = [label.removeprefix(_PREFIX) for label in known]
     for label in sorted(labels):
         is_literal = label in known and not label.startswith(f"{PORT_LABEL}.")
@@ -313,62 +470,3 @@ def reject_unknown_labels(labels: Iterable[str]) -> None:
                 else f"expected one of {', '.join(known)}"
             )
             raise InvalidArgumentError(f"unknown label {label}: {hint}")
-
-
-def reject_service_labels(kind: str, labels: Mapping[str, str]) -> None:
-    """Reject hivewire's service labels on another `kind` of object, where they have no effect.
-
-    Raises:
-        InvalidArgumentError: If `labels` contains one of `SERVICE_LABELS`.
-    """
-    for label in sorted(labels):
-        if label in (*SERVICE_LABELS, f"{HTTPS_LABEL}.{FROM}") or split_port_label(label):
-            raise InvalidArgumentError(
-                f"invalid {kind} label {label!r}: expected it on a service "
-                "(`service create --label`, or `deploy.labels` in a stack file)"
-            )
-
-
-def check_duration_labels(labels: Mapping[str, str]) -> None:
-    """Validate the service labels whose value is a duration.
-
-    Raises:
-        InvalidArgumentError: If a value is malformed or longer than 24 hours.
-    """
-    for label in DURATION_LABELS:
-        _duration_s(labels, label, 0.0)
-
-
-def replacement_delay_s(labels: Mapping[str, str], default_s: float = 0.0) -> float:
-    """Return how many seconds to wait before replacing a service's tasks on a DOWN node.
-
-    Args:
-        labels: The service's labels.
-        default_s: The result if the replacement-delay label is not set.
-
-    Raises:
-        InvalidArgumentError: If the label is not a valid duration.
-    """
-    return _duration_s(labels, REPLACEMENT_DELAY_LABEL, default_s)
-
-
-def drain_timeout_s(labels: Mapping[str, str]) -> float:
-    """Return how many seconds a service's tasks may keep running on a drained node."""
-    return _duration_s(labels, DRAIN_TIMEOUT_LABEL, DRAIN_TIMEOUT_S)
-
-
-def stop_delay_s(labels: Mapping[str, str]) -> float:
-    """Return the seconds between a task's removal from load balancing and its stop signal."""
-    return _duration_s(labels, STOP_DELAY_LABEL, 0.0)
-
-
-def _duration_s(labels: Mapping[str, str], label: str, default_s: float) -> float:
-    text = labels.get(label)
-    if text is None:
-        return default_s
-    with suppress(ValueError):
-        if (duration_s := parse_duration_ns(text) / 1e9) <= DURATION_S_MAX:
-            return duration_s
-    raise InvalidArgumentError(
-        f"invalid label {label} {text!r}: expected a duration such as 90s, at most 24h"
-    )

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-from cluster.model.address_lists import read_restriction
 from cluster.model.errors import InvalidArgumentError
+from cluster.model.label_syntax import read_restriction
 from cluster.model.labels import HTTPS_LABEL, PORT_ADDRESSES_MAX, PORT_SOURCES_MAX
 from cluster.model.port_labels import ADDRESS, FROM, port_label, split_port_label
 from cluster.model.service import PortSpec, ServiceSpec

@@ -10,6 +10,7 @@ from cluster.model.container import NodeNetwork
 from cluster.model.generic_resources import GenericResource
 from cluster.model.guest import GuestSpec
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.labels import ServiceSettings
 from cluster.model.meta import Meta
 from cluster.model.service import PortSpec, TaskSpec
 from cluster.model.standalone import ContainerSettings
@@ -157,6 +158,8 @@ class Task:
     gateway_host: int = 0
     """Last octet (2 to 254) of the task's IP address in its node's local /24 gateway subnet."""
     service_labels: dict[str, str] = field(default_factory=dict[str, str])
+    service_settings: ServiceSettings = ServiceSettings()
+    """The settings in `service_labels`. A standalone task always has the defaults."""
     is_removed_at_end: bool = False
     """Whether a standalone container is deleted when it exits (`docker run --rm`)."""
     meta: Meta = Meta()

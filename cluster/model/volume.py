@@ -9,13 +9,12 @@ See `docs/guides/volumes.md` for the rules, and
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 
 from cluster.model.container import Mount, MountKind, is_engine_socket
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NodeId
-from cluster.model.labels import AT_MOST_ONE_LABEL, NODE_BOUND_LABEL
+from cluster.model.labels import NODE_BOUND_LABEL, ServiceSettings
 from cluster.model.service import TaskSpec
 from cluster.model.task import Task, is_standalone
 from cluster.model.templates import expand, is_template, values_of
@@ -70,42 +69,40 @@ class VolumeMove:
     """Whether all tasks that use the volumes are confirmed stopped, so that copying may begin."""
 
 
-def local_mounts(spec: TaskSpec, labels: Mapping[str, str]) -> list[Mount]:
+def local_mounts(spec: TaskSpec, settings: ServiceSettings) -> list[Mount]:
     """Return the mounts whose data outlives the task and exists only on its node.
 
     Args:
         spec: The task spec.
-        labels: The labels of its service.
+        settings: The settings of its service.
     """
-    setting = labels.get(NODE_BOUND_LABEL)
-    if setting == "false":
+    if settings.node_bound is False:
         return []
     return [
         mount
         for mount in spec.mounts
-        if _is_local_storage(mount, includes_bind_mounts=setting == "true")
+        if _is_local_storage(mount, includes_bind_mounts=settings.node_bound is True)
         and not _is_per_task(mount.source)
     ]
 
 
-def is_node_bound(spec: TaskSpec, labels: Mapping[str, str]) -> bool:
+def is_node_bound(spec: TaskSpec, settings: ServiceSettings) -> bool:
     """Return whether a task writes to node-local storage, so its replica must stay on one node.
 
     Args:
         spec: The task spec.
-        labels: The labels of its service.
+        settings: The settings of its service.
     """
-    return bool(spec.mounts) and any(not it.is_read_only for it in local_mounts(spec, labels))
+    return bool(spec.mounts) and any(not it.is_read_only for it in local_mounts(spec, settings))
 
 
-def is_at_most_one(spec: TaskSpec, labels: Mapping[str, str]) -> bool:
+def is_at_most_one(spec: TaskSpec, settings: ServiceSettings) -> bool:
     """Return whether a task must never run at the same time as another task of the same replica.
 
     This is the default for tasks that write to a local volume. The `hivewire.at-most-one` service
     label overrides it.
     """
-    setting = labels.get(AT_MOST_ONE_LABEL)
-    return setting == "true" or (setting != "false" and is_node_bound(spec, labels))
+    return is_node_bound(spec, settings) if settings.at_most_one is None else settings.at_most_one
 
 
 def volume_name(task: Task, mount: Mount) -> str:
@@ -126,25 +123,19 @@ def mounted_volumes(task: Task) -> set[str]:
     return {volume_name(task, it) for it in mounts}
 
 
-def written_volumes(task: Task, labels: Mapping[str, str]) -> list[str]:
+def written_volumes(task: Task, settings: ServiceSettings) -> list[str]:
     """Return the sorted names of the local volumes that a task can write to."""
-    mounts = local_mounts(task.spec, labels)
+    mounts = local_mounts(task.spec, settings)
     return sorted({volume_name(task, mount) for mount in mounts if not mount.is_read_only})
 
 
-def check_stateful_labels(spec: TaskSpec, labels: Mapping[str, str]) -> None:
-    """Validate a service's `hivewire.node-bound` and `hivewire.at-most-one` labels.
+def check_node_bound(spec: TaskSpec, settings: ServiceSettings) -> None:
+    """Validate a service's `hivewire.node-bound` label.
 
     Raises:
-        InvalidArgumentError: If a value is neither `true` nor `false`, or if the service is
-            declared node-bound but has no local mount.
+        InvalidArgumentError: If the service is declared node-bound but has no local mount.
     """
-    for label in (NODE_BOUND_LABEL, AT_MOST_ONE_LABEL):
-        if labels.get(label, "true") not in ("true", "false"):
-            raise InvalidArgumentError(
-                f"invalid label {label} {labels[label]!r}: expected true or false"
-            )
-    if labels.get(NODE_BOUND_LABEL) == "true" and not local_mounts(spec, labels):
+    if settings.node_bound and not local_mounts(spec, settings):
         raise InvalidArgumentError(
             f"invalid label {NODE_BOUND_LABEL} 'true': expected a service with a bind mount "
             "or a local named volume. Add such a mount, or remove the label"

@@ -5,8 +5,9 @@ A volume binding records which node stores a replica's local volume.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
+from cluster.model.labels import ServiceSettings
 from cluster.model.task import Task, TaskState, is_ended, is_standalone
 from cluster.model.volume import VolumeBinding, is_at_most_one
 from cluster.state.snapshot import Snapshot
@@ -29,13 +30,13 @@ def all_bindings(snapshot: Snapshot) -> Iterator[VolumeBinding]:
         yield from bindings_of(snapshot, volume)
 
 
-def service_labels(snapshot: Snapshot, task: Task) -> Mapping[str, str]:
-    """Return the current labels of a task's service.
+def service_settings(snapshot: Snapshot, task: Task) -> ServiceSettings:
+    """Return the current settings of a task's service.
 
-    If the service was deleted, return the copy of its labels that is stored in the task.
+    If the service was deleted, return the copy of its settings that is stored in the task.
     """
     service = snapshot.services.get(task.service)
-    return task.service_labels if service is None else service.spec.labels
+    return task.service_settings if service is None else service.spec.settings
 
 
 def may_be_running(task: Task) -> bool:
@@ -49,4 +50,4 @@ def needs_confirmed_stop(snapshot: Snapshot, task: Task) -> bool:
 
     This applies if the task may still be running, and its replica must never run twice at once.
     """
-    return may_be_running(task) and is_at_most_one(task.spec, service_labels(snapshot, task))
+    return may_be_running(task) and is_at_most_one(task.spec, service_settings(snapshot, task))

@@ -1,10 +1,10 @@
-"""Generates the label reference from `cluster.model.labels.LABELS`."""
+"""Generates the label reference from the declarations in `cluster.model.labels`."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from cluster.model.labels import LABELS
+from cluster.model.labels import NODE_LABELS, SERVICE_LABELS
 from docs.generate.markdown import paragraph
 
 _INTRODUCTION = """
@@ -42,9 +42,9 @@ use.
 def blocks() -> Iterator[str]:
     """Yield the blocks of the page."""
     yield _INTRODUCTION
-    for kind in dict.fromkeys(label.applies_to for label in LABELS):
-        yield f"## {kind.capitalize()} labels"
-        for label in (it for it in LABELS if it.applies_to == kind):
+    for kind, labels in (("Service", SERVICE_LABELS), ("Node", NODE_LABELS)):
+        yield f"## {kind} labels"
+        for label in sorted(labels, key=lambda it: it.name):
             yield f"### `{label.name}`"
             yield paragraph(label.meaning)
-            yield f"- Value: {label.values}\n- Default: {label.default}"
+            yield f"- Value: {label.syntax.values}\n- Default: {label.default}"

@@ -47,7 +47,13 @@ from cluster.model.logs import LogStream
 from cluster.model.meta import Meta
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, NodeState, Role
-from cluster.model.service import Endpoint, EndpointMode, Service, ServiceMode, VirtualAddress
+from cluster.model.service import (
+    Endpoint,
+    EndpointMode,
+    Service,
+    ServiceMode,
+    VirtualAddress,
+)
 from cluster.model.standalone import ProcessHistory
 from cluster.model.task import Attachment, Task, TaskState, TaskStatus, is_standalone
 from cluster.runtime.base import LogLine
@@ -433,6 +439,7 @@ class MemoryBackend:
             slot,
             spec_version=service.spec_version,
             service_labels=service.spec.labels,
+            service_settings=service.spec.settings,
             meta=Meta(created_at=now, updated_at=now),
         )
         attachments = tuple(

@@ -13,7 +13,10 @@ from cluster.control.rollout import is_paused, is_updating
 from cluster.control.slots import should_run
 from cluster.model.container import Mount, MountKind
 from cluster.model.ids import NetworkId, NodeId, ServiceId, new_id
-from cluster.model.labels import AT_MOST_ONE_LABEL, DRAIN_TIMEOUT_S
+from cluster.model.labels import (
+    AT_MOST_ONE_LABEL,
+    ServiceSettings,
+)
 from cluster.model.meta import Meta
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Availability, NodeState
@@ -38,6 +41,7 @@ from cluster.state.codec import decode_snapshot, encode_snapshot
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from cluster.state.volumes import all_bindings, bindings_of
+from tests.fakes.specs import with_labels
 from tests.sim import control_volumes
 from tests.sim.control_host import CRASHING_IMAGE, MISSING_IMAGE, Host
 from tests.sim.control_volumes import MOVE_PHASES
@@ -84,7 +88,7 @@ class Scenario:
             ServiceSpec("web", plain, replicas=3),
             ServiceSpec("logs", TaskSpec("v0"), mode=ServiceMode.GLOBAL),
         )
-        self._stack = {it.name: it for it in specs}
+        self._stack = {it.name: with_labels(it, it.labels) for it in specs}
         for _ in range(NODES):
             self.world.join()
         for name in STACK:
@@ -246,7 +250,7 @@ class Scenario:
         world, service = self.world, self._find(self._rng.choice(("web", "cron")))
         if service and not is_updating(service) and not is_paused(service):
             targets = rebalance.plan(world.snapshot, service, world.now)
-            plan = Rebalance(targets, world.now + DRAIN_TIMEOUT_S)
+            plan = Rebalance(targets, world.now + ServiceSettings().drain_timeout_s)
             world.commit([PutService(replace(service, rebalance=plan))])
             world.note("rebalance", f"{service.spec.name} {targets}")
 

@@ -98,7 +98,7 @@ def _check_orders(snapshot: Snapshot) -> None:
         if EXCLUSIVE in it.spec.labels
         and may_be_running(it)
         and not it.standby_for
-        and is_at_most_one(it.spec, it.service_labels)
+        and is_at_most_one(it.spec, it.service_settings)
     )
     for slot in (slot for slot, count in slots.items() if count > 1):
         raise ViolationError(f"two orders: two unfinished tasks of {slot} were instructed to run")

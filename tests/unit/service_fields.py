@@ -129,6 +129,7 @@ _BIND = under("task.mounts", kind="bind", source="/srv", target="/d")
 _NO_SUBPATH = Unsupported("the API rejects VolumeOptions.Subpath as not supported")
 _NOT_IN_DOCKER = Unsupported("Docker has a process limit, but no process reservation")
 _PORT_LABELS = {"hivewire.port.8080.address": "10.0.0.5", "hivewire.port.8080.from": "192.0.2.0/24"}
+_ACCESS_LABELS = {"hivewire.allow": "API", "hivewire.anti-spoofing": "false"}
 _HTTPS = {"hivewire.https": "a.test", "hivewire.https.port": "80"}
 _HTTPS_OPTIONS = {
     "hivewire.https.tls": "site", "hivewire.https.client-ca": "ca",
@@ -535,6 +536,26 @@ ROWS = [
     labeled(
         _HTTPS | {"hivewire.https.from": "192.0.2.0/24"},
         under("https", names=("a.test",), port=80, is_automatic=True, sources=("192.0.2.0/24",)),
+    ),
+    labeled(
+        {"hivewire.allow-link-local": "true", "hivewire.node-bound": "false"}
+        | {"hivewire.at-most-one": "true", "hivewire.replacement-delay": "1s"}
+        | {"hivewire.drain-timeout": "2s", "hivewire.stop-delay": "3s"},
+        under("settings", allows_link_local=True, node_bound=False, at_most_one=True)
+        | under("settings", replacement_delay_s=1, drain_timeout_s=2, stop_delay_s=3),
+    ),
+    labeled(
+        _HTTPS | {"hivewire.balance": "local"},
+        under("https", names=("a.test",), port=80, is_automatic=True)
+        | under("settings.traffic", balance="local"),
+    ),
+    Row(
+        {"labels": _ACCESS_LABELS, "task.options.network": None}
+        | under("task.networks", target="id of net", aliases=("web",))
+        | under("settings", allowed_names=("api",), anti_spoofing=False),
+        {"Labels": _ACCESS_LABELS} | task(Networks=[{"Target": "net", "Aliases": ["web"]}]),
+        "--network name=net,alias=web -l hivewire.allow=API -l hivewire.anti-spoofing=false",
+        f"networks: [net], deploy: {{labels: {_ACCESS_LABELS}}}",
     ),
     labeled(_HTTPS, under("https", names=("a.test",), port=80, is_automatic=True)),
     labeled(

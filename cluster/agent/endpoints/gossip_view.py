@@ -27,8 +27,8 @@ from cluster.allocation.records import (
     decode_untrusted,
 )
 from cluster.allocation.tokens import Verifier
-from cluster.model.balance import Balance
 from cluster.model.ids import NodeId
+from cluster.model.labels import Balance
 from dataplane.affinity import Balancing
 
 
@@ -446,4 +446,4 @@ class RecordReader:
 
 def balancing_of(record: EndpointRecord) -> Balancing:
     """Return the data plane's form of the traffic settings that a replica announces."""
-    return Balancing(is_sticky=record.balance is Balance.CLIENT_IP)
+    return Balancing(is_sticky=record.traffic.balance is Balance.CLIENT_IP)

@@ -63,9 +63,9 @@ def network_checks(assignment: Assignment) -> dict[NetworkId, SourceCheck]:
 
 def source_check(service: ServiceInfo | None, default: SourceCheck) -> SourceCheck:
     """Return the source check of a task's interface in a network with the given default."""
-    if service is None or service.anti_spoofing is None:
+    if service is None or service.settings.anti_spoofing is None:
         return default
-    return SourceCheck.REQUIRED if service.anti_spoofing else SourceCheck.OFF
+    return SourceCheck.REQUIRED if service.settings.anti_spoofing else SourceCheck.OFF
 
 
 def policies(assignment: Assignment | None) -> Mapping[ServiceId, AccessPolicy]:

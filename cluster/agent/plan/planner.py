@@ -348,7 +348,7 @@ def _sandboxes(node: _Node, cache: PlanCache) -> Iterator[Sandbox]:
             resolvers=tuple(map(ip_address, task.spec.options.dns.servers)),
             ingress_ports=frozenset((port.protocol, port.target) for port in ports),
             numbers=_interface_numbers(task),
-            allows_link_local=service is not None and service.allows_link_local,
+            allows_link_local=service is not None and service.settings.allows_link_local,
             policy=_policy(node, task, cache),
             guest=plan_guest(task, assignment),
             is_ipv6_disabled=not can_use_ipv6(task),

@@ -12,8 +12,8 @@ from dataclasses import replace
 from enum import IntEnum, auto
 
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
-from cluster.model.balance import Balance
 from cluster.model.ids import NodeId
+from cluster.model.labels import Balance
 
 
 class TrafficStatus(IntEnum):
@@ -79,7 +79,7 @@ def prefer_local(endpoints: list[Endpoint], own: NodeId) -> list[Endpoint]:
     served = {
         (it.record.service, it.record.ports)
         for it in endpoints
-        if it.record.balance is Balance.LOCAL and it.owner == own and it.is_backend
+        if it.record.traffic.balance is Balance.LOCAL and it.owner == own and it.is_backend
     }
     if not served:
         return endpoints

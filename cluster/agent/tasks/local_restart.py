@@ -53,8 +53,9 @@ class ExitCause(Enum):
 
 def is_allowed(task: Task, service: ServiceInfo | None) -> bool:
     """Return whether a task may be restarted in place while no manager is reachable."""
-    labels = None if service is None else service.restart_labels
-    return labels is not None and not is_at_most_one(task.spec, dict(labels))
+    if service is None or not service.allows_local_restart:
+        return False
+    return not is_at_most_one(task.spec, service.settings)
 
 
 def is_superseded(task: Task, endpoints: Mapping[str, Iterable[Endpoint]]) -> bool:

@@ -95,7 +95,7 @@ class TaskTable:
         The result is 0 if the service was removed.
         """
         service = self._services.get(service_id)
-        return 0.0 if service is None else service.stop_delay_s
+        return 0.0 if service is None else service.settings.stop_delay_s
 
     def forget(self, task: TaskId) -> None:
         """Drop a task from the table after it has been removed from the runtime."""
@@ -124,7 +124,7 @@ class TaskTable:
             for task in tasks
             if task.slot
             and self._allocations.get(task.id)
-            and not is_node_bound(task.spec, task.service_labels)
+            and not is_node_bound(task.spec, task.service_settings)
         }
 
     def sandboxes(self) -> frozenset[TaskId]:
@@ -170,7 +170,7 @@ def may_overlap(task: Task, others: Iterable[LocalTask], *, is_uncertain: bool) 
             This is so until a manager has sent the node's task list, and while unassigned processes
             are being stopped.
     """
-    if is_standalone(task) or not is_at_most_one(task.spec, task.service_labels):
+    if is_standalone(task) or not is_at_most_one(task.spec, task.service_settings):
         return False
     return is_uncertain or any(it.is_stopping and _conflict(task, it.task) for it in others)
 
@@ -181,5 +181,5 @@ def _conflict(task: Task, other: Task) -> bool:
     if other.service_name == task.service_name:
         return slot_name(other) == slot_name(task)
     # The service may have been redeployed under another name.
-    written = written_volumes(task, task.service_labels)
-    return not set(written).isdisjoint(written_volumes(other, other.service_labels))
+    written = written_volumes(task, task.service_settings)
+    return not set(written).isdisjoint(written_volumes(other, other.service_settings))

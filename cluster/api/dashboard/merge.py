@@ -19,9 +19,9 @@ from cluster.api.dashboard.rows import (
     TaskRow,
 )
 from cluster.model.assignment import ClusterInfo
-from cluster.model.balance import Balance, balance_of
 from cluster.model.floating import FloatingInfo
 from cluster.model.ids import NodeId, ServiceId, TaskId
+from cluster.model.labels import Balance
 from cluster.model.node import node_name
 from cluster.model.service import Endpoint, PublishMode
 from cluster.state.snapshot import Snapshot
@@ -120,7 +120,7 @@ def service_tables(
         pool: The address range of the subnets that connect tasks to their hosts.
     """
     found = snapshot.services.get(service)
-    balance = balance_of(found.spec.labels if found else {})
+    balance = found.spec.settings.traffic.balance if found else Balance.ROUND_ROBIN
     balancers: dict[str, BalancerRow] = {}
     for target in targets_of(found.endpoint if found else None):
         by_address = _tasks_by_address(target, tasks, snapshot, pool)

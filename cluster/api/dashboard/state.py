@@ -26,8 +26,6 @@ from cluster.api.dashboard.timeline import failures, has_failed, replica_name
 from cluster.control.ipam.addresses import capacity
 from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import SlotKey, slot_key
-from cluster.model.access import allowed_names, anti_spoofing
-from cluster.model.balance import balance_of
 from cluster.model.conditions import describe_conditions
 from cluster.model.ids import NetworkId, NodeId, ServiceId
 from cluster.model.network import Network
@@ -300,9 +298,9 @@ def _service_row(
         certificate=certificate,
         update=update,
         can_roll_back=service.previous_spec is not None,
-        allow=allowed_names(spec.labels),
-        balance=balance_of(spec.labels).value,
-        anti_spoofing=anti_spoofing(spec.labels),
+        allow=spec.settings.allowed_names,
+        balance=spec.settings.traffic.balance.value,
+        anti_spoofing=spec.settings.anti_spoofing,
         vips6=_addresses6(vips, snapshot.networks),
         is_routed=spec.https is not None and spec.https.needs_haproxy,
     )

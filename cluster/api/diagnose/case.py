@@ -11,11 +11,10 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_address
 from typing import Literal
 
 from cluster.api.http.lookup import find_task
-from cluster.model.balance import Balance, balance_of
 from cluster.model.container import HOST_GATEWAY
 from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
 from cluster.model.ids import NetworkId, NodeId, ServiceId
-from cluster.model.labels import ALLOW_LABEL
+from cluster.model.labels import Balance
 from cluster.model.network import Network
 from cluster.model.node import Node, NodeState, node_name
 from cluster.model.service import EndpointMode, Service
@@ -72,7 +71,9 @@ class Destination:
     @property
     def balance(self) -> Balance:
         """The method by which the target's VIP selects a replica, if it refers to one."""
-        return balance_of(self.service.spec.labels if self.service and self.is_balanced else {})
+        if self.service is None or not self.is_balanced:
+            return Balance.ROUND_ROBIN
+        return self.service.spec.settings.traffic.balance
 
 
 @dataclass(frozen=True)
@@ -158,7 +159,7 @@ class Case:
     def is_restricted(self, task: Task) -> bool:
         """Return whether a task's service has an access policy."""
         service = self.snapshot.services.get(task.service)
-        return service is not None and ALLOW_LABEL in service.spec.labels
+        return service is not None and service.spec.is_restricted
 
     def node(self, node_id: NodeId | None) -> Node | None:
         """Return a node of the cluster, or None if it does not exist."""

@@ -14,9 +14,8 @@ from cluster.api.diagnose.evidence import (
     serving,
 )
 from cluster.api.diagnose.messages import ConnectResult, ProbeResult, Step, StepResult
-from cluster.model.balance import Balance
 from cluster.model.cluster import ENCRYPTED_PATH_PORT
-from cluster.model.link_local import LINK_LOCAL_LABEL
+from cluster.model.labels import LINK_LOCAL_LABEL, Balance
 from cluster.model.network import MTU_OPTION
 from cluster.model.service import PortSpec, Service
 from cluster.model.task import Task

@@ -13,11 +13,10 @@ from cluster.api.diagnose import path_steps
 from cluster.api.diagnose.case import Case, Destination, display_name
 from cluster.api.diagnose.evidence import Evidence, doctor_error, is_internal, listed, serving
 from cluster.api.diagnose.messages import DnsResult, Step, StepResult
-from cluster.model.access import allowed_names, may_call
-from cluster.model.balance import Balance
+from cluster.model.access import may_call
 from cluster.model.container import NodeNetwork
 from cluster.model.ids import NetworkId
-from cluster.model.labels import ALLOW_LABEL
+from cluster.model.labels import ALLOW_LABEL, Balance
 from cluster.model.node import NodeState
 from cluster.model.task import Task, TaskState, can_use_ipv6, is_standalone
 from cluster.model.text import loggable
@@ -243,9 +242,9 @@ def _not_serving(case: Case, evidence: Evidence, text: str) -> tuple[str, str]:
 
 def _check_policy(case: Case, destination: Destination) -> Step:
     service, caller = destination.service, case.source.service_name
-    if service is None or ALLOW_LABEL not in service.spec.labels:
+    if service is None or not service.spec.is_restricted:
         return Step("policy", _OK, f"{destination.name} has no access policy")
-    name, allowed = service.spec.name, allowed_names(service.spec.labels) or ()
+    name, allowed = service.spec.name, service.spec.settings.allowed_names or ()
     if may_call(case.source, service, case.snapshot.services.values()):
         return Step("policy", _OK, f"the policy of {name} allows {caller}")
     text = f"the policy of {name} does not allow {caller} (allowed: {listed(allowed) or 'none'})"

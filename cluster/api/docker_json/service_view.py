@@ -19,7 +19,6 @@ from cluster.model.access import AccessPolicy, access_policy, service_names
 from cluster.model.generic_resources import GenericResource
 from cluster.model.https import Https
 from cluster.model.ids import NetworkId, ServiceId
-from cluster.model.labels import ALLOW_LABEL
 from cluster.model.local_image import ImageCopies, digest_of
 from cluster.model.meta import Meta
 from cluster.model.node import NodeState, node_name
@@ -78,7 +77,7 @@ def service_view(
         view["Certificate"] = _certificate(service.spec.https, snapshot)
     if problem := serving_problem(service, snapshot):
         view["HttpsError"] = problem
-    if ALLOW_LABEL in service.spec.labels:
+    if service.spec.is_restricted:
         view["AccessPolicy"] = _access_policy(service.spec, snapshot)
     if images := dict.fromkeys(spec.image for spec in local_specs(service)):
         view["ImageCopies"] = [_image_copies(image, snapshot) for image in images]

@@ -18,7 +18,6 @@ from cluster.api.http.routes import RouteTable
 from cluster.control import rebalance
 from cluster.control.rollout import is_paused, is_updating
 from cluster.model.errors import FailedPreconditionError
-from cluster.model.labels import drain_timeout_s
 from cluster.model.node import node_name
 from cluster.model.service import Rebalance, Service, ServiceMode
 from cluster.state.changes import PutService
@@ -44,7 +43,7 @@ async def start_rebalance(backend: ClusterStore, request: web.Request) -> web.Re
     if problem := _problem(service):
         raise FailedPreconditionError(f"failed to rebalance service {service.spec.name}: {problem}")
     targets = rebalance.plan(snapshot, service, backend.now())
-    timeout_s = max(TIMEOUT_S_MIN, drain_timeout_s(service.spec.labels))
+    timeout_s = max(TIMEOUT_S_MIN, service.spec.settings.drain_timeout_s)
     plan = Rebalance(targets, backend.now() + timeout_s) if targets else None
     if plan != service.rebalance and not query_flag(request, DRY_RUN):
         changed = replace(service, rebalance=plan)

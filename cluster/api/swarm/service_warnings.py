@@ -14,10 +14,9 @@ from posixpath import dirname
 
 from cluster.api.backend.node_context import EngineInfo
 from cluster.control.constraints import meets, required_features
-from cluster.model.access import anti_spoofing
 from cluster.model.container import ENGINE_SOCKETS, HOST_IMAGE, MountKind, is_engine_socket
 from cluster.model.https import REDIRECT_PORT
-from cluster.model.labels import ALLOW_LABEL, ANTI_SPOOFING_LABEL, STOP_DELAY_LABEL, stop_delay_s
+from cluster.model.labels import ALLOW_LABEL, ANTI_SPOOFING_LABEL, STOP_DELAY_LABEL
 from cluster.model.node import Feature, Node, NodeState, node_name
 from cluster.model.service import EndpointMode, PublishMode, Resources, ServiceSpec, TaskSpec
 from cluster.state.snapshot import Snapshot
@@ -147,7 +146,7 @@ def _low_ports(spec: ServiceSpec, facts: EngineInfo) -> list[str]:
 def access_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
     """Return a warning for each way in which a new spec weakens its own or another policy."""
     found: list[str] = []
-    is_restricted, is_exempt = ALLOW_LABEL in spec.labels, _is_exempt(spec)
+    is_restricted, is_exempt = spec.is_restricted, _is_exempt(spec)
     if is_restricted and (spec.ports or spec.https):
         found.append(f"{ALLOW_LABEL} does not restrict published ports or HTTPS hostnames")
     if is_restricted and not _CAN_CHANGE_RULES.isdisjoint(spec.task.options.capabilities_added):
@@ -162,13 +161,13 @@ def access_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
             f"{router.name} has {ANTI_SPOOFING_LABEL}=false, so it can impersonate the callers "
             f"that {restricted.name} allows"
             for router, restricted in ((spec, other), (other, spec))
-            if _is_exempt(router) and ALLOW_LABEL in restricted.labels
+            if _is_exempt(router) and restricted.is_restricted
         )
     return found
 
 
 def _is_exempt(spec: ServiceSpec) -> bool:
-    return anti_spoofing(spec.labels) is False
+    return spec.settings.anti_spoofing is False
 
 
 def traefik_warnings(spec: ServiceSpec) -> list[str]:
@@ -176,7 +175,7 @@ def traefik_warnings(spec: ServiceSpec) -> list[str]:
     enabled = {key.lower() for key, value in spec.labels.items() if value.lower() in _TRUE}
     has_vip = spec.endpoint_mode is EndpointMode.VIP
     uses_vip = has_vip and not enabled.isdisjoint(_VIP_LABELS)
-    if "traefik.enable" not in enabled or uses_vip or stop_delay_s(spec.labels):
+    if "traefik.enable" not in enabled or uses_vip or spec.settings.stop_delay_s:
         return []
     first_choice = f"{_VIP_LABELS[0]}=true, or " if has_vip else ""
     warning = (

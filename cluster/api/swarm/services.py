@@ -51,8 +51,6 @@ from cluster.control.admission import check_ingress, check_ports
 from cluster.control.constraints import parse_constraints
 from cluster.images.reference import is_same_registry
 from cluster.images.store import ImageStore
-from cluster.model.access import check_access_labels
-from cluster.model.balance import check_balance_label
 from cluster.model.errors import (
     ConflictError,
     FailedPreconditionError,
@@ -61,7 +59,14 @@ from cluster.model.errors import (
 )
 from cluster.model.ids import ServiceId, is_same_name, new_id
 from cluster.model.meta import Meta
-from cluster.model.service import Service, ServiceSpec, UpdateState, UpdateStatus, with_order_of
+from cluster.model.service import (
+    Service,
+    ServiceSpec,
+    UpdateState,
+    UpdateStatus,
+    check_label_requirements,
+    with_order_of,
+)
 from cluster.state.changes import ABSENT, DeleteService, PutService
 from cluster.state.snapshot import Snapshot
 
@@ -294,8 +299,7 @@ def _check(
     parse_constraints(spec.task.placement.constraints)
     # The dry run of `stack deploy` omits the networks that it has not created yet.
     has_overlay = bool(spec.task.networks) or (is_dry_run and spec.task.options.network is None)
-    check_access_labels(spec, has_overlay=has_overlay)
-    check_balance_label(spec, has_overlay=has_overlay)
+    check_label_requirements(spec, has_overlay=has_overlay)
     for other in snapshot.services.values():
         if is_same_name(other.spec.name, spec.name) and other.id != service_id:
             raise ConflictError(

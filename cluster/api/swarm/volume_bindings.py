@@ -30,7 +30,7 @@ from cluster.state.volumes import (
     bindings_of,
     may_be_running,
     needs_confirmed_stop,
-    service_labels,
+    service_settings,
 )
 
 routes = RouteTable()
@@ -95,7 +95,7 @@ def release_changes(snapshot: Snapshot, volume: str, node: NodeId) -> list[Chang
     """
     stops: list[Change] = []
     for task in filter(may_be_running, snapshot.tasks.by_node.get(node, NO_TASKS).values()):
-        if is_live(task) and volume in written_volumes(task, service_labels(snapshot, task)):
+        if is_live(task) and volume in written_volumes(task, service_settings(snapshot, task)):
             if down_node(snapshot, task) is None:
                 raise FailedPreconditionError(
                     f"failed to release volume {volume}: {slot_name(task)} is using it. "
@@ -112,7 +112,7 @@ def update_order_warnings(spec: ServiceSpec) -> list[str]:
     same time could corrupt their data.
     """
     orders = (spec.update.order, spec.rollback.order)
-    if UpdateOrder.START_FIRST not in orders or not is_at_most_one(spec.task, spec.labels):
+    if UpdateOrder.START_FIRST not in orders or not is_at_most_one(spec.task, spec.settings):
         return []
     warning = (
         "stop-first is used instead of start-first, because two tasks of one slot could corrupt "
@@ -125,27 +125,27 @@ def shared_volume_warnings(spec: ServiceSpec) -> list[str]:
     """Return a warning for each volume that two replicas could write to at the same time."""
     replicas = min(spec.replicas, spec.concurrency_max) if spec.mode.is_job else spec.replicas
     is_one_per_node = spec.mode.is_global or spec.task.placement.replicas_max_per_node == 1
-    if replicas <= 1 or is_one_per_node or not is_at_most_one(spec.task, spec.labels):
+    if replicas <= 1 or is_one_per_node or not is_at_most_one(spec.task, spec.settings):
         return []
     return [
         f"replicas on the same node share the volume {mount.source}, which corrupts a database. "
         "Use --replicas-max-per-node 1 or, if they can share it, set the service label "
         f"{AT_MOST_ONE_LABEL}=false"
-        for mount in local_mounts(spec.task, spec.labels)
+        for mount in local_mounts(spec.task, spec.settings)
         if not mount.is_read_only and ".Task.Slot" not in mount.source
     ]
 
 
 def second_writer_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
     """Return a warning for each volume that both this service and another service write to."""
-    if not is_at_most_one(spec.task, spec.labels):
+    if not is_at_most_one(spec.task, spec.settings):
         return []
     others = {service.spec.name for service in snapshot.services.values()} - {spec.name}
     return [
         f"service {owner} also writes to the volume {mount.source}, and two servers corrupt a "
         "database. Remove one service, mount the volume read-only or, if they can share it, set "
         f"the service label {AT_MOST_ONE_LABEL}=false"
-        for mount in local_mounts(spec.task, spec.labels)
+        for mount in local_mounts(spec.task, spec.settings)
         if not mount.is_read_only
         for owner in sorted(others & {it.service for it in bindings_of(snapshot, mount.source)})
     ]

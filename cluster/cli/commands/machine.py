@@ -35,7 +35,8 @@ from cluster.cli.terminal.values import duration_ns
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
-from cluster.model.labels import UNCHECKED_LABEL, drain_timeout_s, stop_delay_s
+from cluster.model.label_syntax import read_labels
+from cluster.model.labels import UNCHECKED_LABEL, ServiceSettings
 
 WAIT_S, POLL_S = 60.0, 0.2
 DRAIN_MARGIN_S = 300.0
@@ -427,12 +428,15 @@ def _drain_wait_s(daemon: Client, node: str) -> float:
     """Return the seconds to wait for a node to drain, based on its services' labels."""
     tasks = daemon.get("/tasks", {"filters": {"node": [node]}}).items()
     used = {task.text("ServiceID") for task in tasks}
-    label_sets = [
-        {key: str(value) for key, value in service.fields("Spec.Labels").items()}
+    settings = [
+        read_labels(
+            ServiceSettings,
+            {key: str(value) for key, value in service.fields("Spec.Labels").items()},
+        )
         for service in daemon.get("/services").items()
         if service.text("ID") in used
     ]
-    longest_s = max((drain_timeout_s(it) + stop_delay_s(it) for it in label_sets), default=0.0)
+    longest_s = max((it.drain_timeout_s + it.stop_delay_s for it in settings), default=0.0)
     return longest_s + DRAIN_MARGIN_S
 
 

@@ -7,7 +7,7 @@ from itertools import product
 
 from cluster.api.backend.exposition import Metric, MetricKind
 from cluster.control.ipam.addresses import capacity
-from cluster.model.balance import Balance, balance_of
+from cluster.model.labels import Balance
 from cluster.model.network import MTU_OPTION, Network
 from cluster.model.service import PublishMode
 from cluster.state.snapshot import Snapshot
@@ -46,7 +46,7 @@ def _ports(state: Snapshot) -> dict[tuple[str, str], float]:
 
 
 def _methods(state: Snapshot) -> dict[str, float]:
-    found = Counter(balance_of(service.spec.labels) for service in state.services.values())
+    found = Counter(service.spec.settings.traffic.balance for service in state.services.values())
     return {method.value: found[method] for method in Balance}
 
 

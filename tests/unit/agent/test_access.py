@@ -16,6 +16,7 @@ from cluster.allocation.records import Phase
 from cluster.model.access import AccessPolicy
 from cluster.model.assignment import Assignment, DirectoryEntry
 from cluster.model.ids import NodeId, ServiceId
+from cluster.model.labels import ServiceSettings
 from cluster.model.service import EndpointMode, PublishMode
 from cluster.model.task import TaskState
 from dataplane.plan import Sandbox
@@ -115,7 +116,9 @@ def test_source_check_depends_on_network_policies_and_label(
     *, has_policy: bool, label: bool | None, expected: SourceCheck
 ) -> None:
     assigned = replace(
-        assignment(task(1), services=(replace(service(), anti_spoofing=label),)),
+        assignment(
+            task(1), services=(replace(service(), settings=ServiceSettings(anti_spoofing=label)),)
+        ),
         networks={NET: network()},
         directory={NET: {ServiceId("db"): DirectoryEntry("db", is_restricted=has_policy)}},
     )

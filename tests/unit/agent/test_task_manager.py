@@ -22,7 +22,9 @@ from cluster.linux.atomic_file import next_of
 from cluster.model.assignment import Assignment, FileContent
 from cluster.model.container import ContainerOptions, FileReference, NodeNetwork
 from cluster.model.ids import FileId
-from cluster.model.labels import AT_MOST_ONE_LABEL
+from cluster.model.labels import (
+    ServiceSettings,
+)
 from cluster.model.service import EndpointMode, PublishMode
 from cluster.model.task import TaskState, TaskStatus
 from cluster.runtime.base import RunSpec, ignore
@@ -1078,7 +1080,7 @@ async def test_at_most_one_task_waits_for_a_process_that_the_managers_forgot(
         await wait_until(lambda: S.RUNNING in bench.states(ONE.id))
     if is_state_lost:
         (tmp_path / "worker" / "state").unlink()
-    successor = replace(TWO, slot=ONE.slot, service_labels={AT_MOST_ONE_LABEL: "true"})
+    successor = replace(TWO, slot=ONE.slot, service_settings=ServiceSettings(at_most_one=True))
     async with bench.task_manager() as task_manager:
         task_manager.set_cluster_info(info())
         task_manager.set_assignment(assignment(successor))
@@ -1102,7 +1104,7 @@ async def test_orphaned_task_is_reported_to_managers_restored_from_a_backup(tmp_
 @virtual
 async def test_saved_at_most_one_task_starts_only_with_a_manager(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    told = assignment(ONE, replace(TWO, service_labels={AT_MOST_ONE_LABEL: "true"}))
+    told = assignment(ONE, replace(TWO, service_settings=ServiceSettings(at_most_one=True)))
     StateFile(tmp_path / "worker").save(WorkerState(told, info()))
     async with bench.task_manager() as task_manager:
         await asyncio.sleep(60)

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from cluster.allocation.records import EndpointRecord, Phase, RecordPort, encode_body
 from cluster.allocation.tokens import TOKEN_BYTES, Signer, Verifier, new_key
-from cluster.model.balance import Balance
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
+from cluster.model.labels import Balance, TrafficSettings
 from cluster.model.service import EndpointMode
 from dataplane.access import Access
 from dataplane.plan import Protocol
@@ -47,7 +47,7 @@ OTHERS: dict[str, object] = {
     "gateway_address": IPv4Address("100.64.1.3"),
     "ports": (RecordPort(Protocol.TCP, 8080, 81),),
     "is_guest": True,
-    "balance": Balance.LOCAL,
+    "traffic": TrafficSettings(Balance.LOCAL),
     "access": Access(sources=("192.0.2.0/24",)),
 }
 TRUE = SIGNER.allocate(A, "net1", "t1", encode_body(RECORD))

@@ -14,7 +14,9 @@ from cluster.control.liveness import LivenessInputs, LivenessMonitor, LivenessSa
 from cluster.control.slots import is_live
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NodeId
-from cluster.model.labels import REPLACEMENT_DELAY_LABEL, replacement_delay_s
+from cluster.model.labels import (
+    read_settings,
+)
 from cluster.model.node import NodeState
 from cluster.state.changes import DeleteNetwork, PutCluster, PutNode
 from tests.unit.control.world import World
@@ -83,8 +85,8 @@ class Cluster(World):
     [
         ("replicas=3", 30, 30),
         ("replicas=3", 90, 90),
-        (f"replicas=3 label.{REPLACEMENT_DELAY_LABEL}=5s", 30, 5),
-        (f"replicas=3 label.{REPLACEMENT_DELAY_LABEL}=10m", 30, 600),
+        ("replicas=3 label.hivewire.replacement-delay=5s", 30, 5),
+        ("replicas=3 label.hivewire.replacement-delay=10m", 30, 600),
         (SHARED_STORAGE, 30, 30),
         ("mode=replicated-job", 30, 30),
     ],
@@ -285,7 +287,9 @@ def test_wall_clock_jump_does_not_change_the_delay(jump_s: int) -> None:
 @example("9" * 5000 + "h")
 def test_delay_label_is_rejected_or_at_most_a_day(text: str) -> None:
     with suppress(InvalidArgumentError):
-        assert 0 <= replacement_delay_s({REPLACEMENT_DELAY_LABEL: text}) <= 86400
+        parsed_s = read_settings({"hivewire.replacement-delay": text}).replacement_delay_s
+        assert parsed_s is not None
+        assert 0 <= parsed_s <= 86400
 
 
 def test_removed_database_keeps_its_slot_and_vni_until_it_has_stopped() -> None:

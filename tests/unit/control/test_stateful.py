@@ -14,7 +14,10 @@ from cluster.control.batch import decide_all
 from cluster.control.incremental import IncrementalBatch
 from cluster.model.container import Mount, MountKind
 from cluster.model.ids import NodeId, ServiceId, TaskId
-from cluster.model.labels import NODE_BOUND_LABEL
+from cluster.model.labels import (
+    NODE_BOUND_LABEL,
+    read_settings,
+)
 from cluster.model.node import NodeState
 from cluster.model.service import TaskSpec
 from cluster.model.task import TaskState, TaskStatus, slot_name
@@ -64,9 +67,9 @@ def world() -> World:
 )
 def test_only_writable_local_mounts_bind(mount: Mount, by_default: bool, with_label: bool) -> None:
     spec = TaskSpec("x", mounts=(mount,))
-    assert is_node_bound(spec, {}) is by_default
-    assert is_node_bound(spec, {NODE_BOUND_LABEL: "true"}) is with_label
-    assert not is_node_bound(spec, {NODE_BOUND_LABEL: "false"})
+    assert is_node_bound(spec, read_settings({})) is by_default
+    assert is_node_bound(spec, read_settings({NODE_BOUND_LABEL: "true"})) is with_label
+    assert not is_node_bound(spec, read_settings({NODE_BOUND_LABEL: "false"}))
 
 
 @pytest.mark.parametrize("volume", ["data", "d{{.Task.Slot}}", "{{.Node.ID}}{{.Node.Hostname}}"])

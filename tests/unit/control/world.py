@@ -41,6 +41,7 @@ from cluster.model.container import Mount, MountKind
 from cluster.model.errors import ClusterError, NotFoundError
 from cluster.model.generic_resources import parse_offers
 from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.labels import read_settings
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import (
     Availability,
@@ -397,10 +398,12 @@ def _service_spec(name: str, options: Options) -> ServiceSpec:
         ),
         networks=tuple(NetworkAttachmentSpec(NetworkId(n)) for n in several("networks")),
     )
+    labels = {k[6:]: v for k, v in options.items() if k.startswith("label.")}
     return ServiceSpec(
         options.get("name", name),
         task,
-        labels={k[6:]: v for k, v in options.items() if k.startswith("label.")},
+        labels=labels,
+        settings=read_settings(labels),
         mode=ServiceMode(options.get("mode", "replicated")),
         replicas=int(options.get("replicas", "1")),
         concurrency_max=int(options.get("concurrent", "1")),

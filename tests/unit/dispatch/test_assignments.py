@@ -63,6 +63,7 @@ from cluster.state.apply import apply
 from cluster.state.changes import ReportStatus
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of
+from tests.fakes.specs import with_labels
 
 N1, N2 = NodeId("n1"), NodeId("n2")
 SPEC = TaskSpec("host", ("true",))
@@ -107,7 +108,7 @@ def test_assignment_has_tasks_with_their_networks_and_services() -> None:
     assert list(assignment.networks) == ["w1"]
     assert assignment.services == {
         ServiceId("s1"): ServiceInfo(
-            ServiceId("s1"), "web", EndpointMode.VIP, Endpoint(), restart_labels=()
+            ServiceId("s1"), "web", EndpointMode.VIP, Endpoint(), allows_local_restart=True
         )
     }
     assert assignment_of(view, NodeId("unknown"), Issuer()) == Assignment()
@@ -416,11 +417,11 @@ def test_view_of_an_empty_snapshot_is_empty() -> None:
 @pytest.mark.parametrize("value", [None, "false", "true"])
 def test_only_the_service_label_allows_link_local(value: str | None) -> None:
     label = "hivewire.allow-link-local"
-    spec = ServiceSpec("web", SPEC, labels={} if value is None else {label: value})
+    spec = with_labels(ServiceSpec("web", SPEC), {} if value is None else {label: value})
     container = task(2, service="t2", spec=replace(SPEC, labels={label: "true"}))
     snapshot = snapshot_of([task(1), container], services=[Service(ServiceId("s1"), spec)])
     services = assignment_of(view_of(snapshot), N1, Issuer()).services
-    assert {s.id: s.allows_link_local for s in services.values()} == {
+    assert {s.id: s.settings.allows_link_local for s in services.values()} == {
         "s1": value == "true",
         "t2": False,
     }

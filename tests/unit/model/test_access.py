@@ -11,19 +11,32 @@ from hypothesis import strategies as st
 
 from cluster.api.swarm.service_warnings import access_warnings
 from cluster.dispatch.assignments import view_of
-from cluster.model.access import access_policy, allowed_names, check_access_labels, may_call
+from cluster.model.access import access_policy, may_call
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NetworkId, ServiceId, TaskId
-from cluster.model.labels import ALLOW_LABEL, ANTI_SPOOFING_LABEL, STACK_LABEL
-from cluster.model.service import NetworkAttachmentSpec, PortSpec, Service, ServiceSpec, TaskSpec
+from cluster.model.labels import (
+    ALLOW_LABEL,
+    ANTI_SPOOFING_LABEL,
+    STACK_LABEL,
+    read_settings,
+)
+from cluster.model.service import (
+    NetworkAttachmentSpec,
+    PortSpec,
+    Service,
+    ServiceSpec,
+    TaskSpec,
+    check_label_requirements,
+)
 from cluster.model.task import Task
 from cluster.state.snapshot import Snapshot
+from tests.fakes.specs import with_labels
 
 TASK = TaskSpec("image", networks=(NetworkAttachmentSpec(NetworkId("net")),))
 
 
 def service(name: str, labels: dict[str, str] | None = None) -> Service:
-    return Service(ServiceId(name), ServiceSpec(name, TASK, labels or {}))
+    return Service(ServiceId(name), with_labels(ServiceSpec(name, TASK), labels or {}))
 
 
 def snapshot_of(*services: Service) -> Snapshot:
@@ -36,9 +49,9 @@ DB = service("shop_db", {ALLOW_LABEL: "API, other_web", STACK_LABEL: "shop"})
 @given(st.text() | st.text("aZ9_-., \n"))
 def test_any_value_is_parsed_or_rejected(text: str) -> None:
     with contextlib.suppress(InvalidArgumentError):
-        names = allowed_names({ALLOW_LABEL: text})
+        names = read_settings({ALLOW_LABEL: text}).allowed_names
         assert names is not None
-        assert allowed_names({ALLOW_LABEL: ",".join(names)}) == names
+        assert read_settings({ALLOW_LABEL: ",".join(names)}).allowed_names == names
 
 
 @pytest.mark.parametrize(
@@ -50,14 +63,14 @@ def test_any_value_is_parsed_or_rejected(text: str) -> None:
 )
 def test_malformed_label_is_rejected_by_name(labels: dict[str, str]) -> None:
     with pytest.raises(InvalidArgumentError, match=next(iter(labels))):
-        check_access_labels(service("db", labels).spec, has_overlay=True)
+        read_settings(labels)
 
 
 @pytest.mark.parametrize("label", [ALLOW_LABEL, ANTI_SPOOFING_LABEL])
 def test_label_needs_an_overlay_network(label: str) -> None:
-    spec = ServiceSpec("db", TaskSpec("image"), {label: "true"})
+    spec = with_labels(ServiceSpec("db", TaskSpec("image")), {label: "true"})
     with pytest.raises(InvalidArgumentError, match="only to overlay networks"):
-        check_access_labels(spec, has_overlay=False)
+        check_label_requirements(spec, has_overlay=False)
 
 
 @pytest.mark.parametrize(

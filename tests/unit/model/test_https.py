@@ -10,6 +10,7 @@ import pytest
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.http_routing import HttpRouting
 from cluster.model.https import Https, read_https
+from cluster.model.labels import read_settings
 
 
 def read(*ports: int, **options: str) -> Https | None:
@@ -67,7 +68,7 @@ def test_invalid_label_value_is_rejected(options: dict[str, str], why: str) -> N
 )
 def test_unknown_label_is_rejected_with_a_suggestion(label: str, hint: str) -> None:
     with pytest.raises(InvalidArgumentError, match=re.escape(f"unknown label {label}: {hint}")):
-        read_https({label: "80"}, ())
+        read_settings({label: "80"})
 
 
 def test_backend_protocol_h2_needs_haproxy() -> None:

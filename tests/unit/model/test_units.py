@@ -11,7 +11,10 @@ from hypothesis import strategies as st
 from cluster.api.docker_json.formats import read_until_filter_untrusted
 from cluster.cli.terminal import values
 from cluster.model import units
-from cluster.model.labels import STOP_DELAY_LABEL, stop_delay_s
+from cluster.model.labels import (
+    STOP_DELAY_LABEL,
+    read_settings,
+)
 from tests.unit.compose.test_stack import container, deploy
 
 UNITS_NS = {
@@ -62,7 +65,7 @@ def test_duration_has_the_same_value_in_every_input(text: str, seconds: float) -
     stack = deploy(f"services: {{a: {{image: x, stop_grace_period: {text}}}}}")
     assert container(stack)["StopGracePeriod"] == seconds * 1e9
     assert values.duration_ns(text) == seconds * 1e9
-    assert stop_delay_s({STOP_DELAY_LABEL: text}) == seconds
+    assert read_settings({STOP_DELAY_LABEL: text}).stop_delay_s == seconds
     assert read_until_filter_untrusted(text, now=1e6) == 1e6 - seconds
 
 

@@ -10,9 +10,9 @@ import msgspec
 
 from cluster.api.docker_json.fields import Fields, Json, as_object
 from cluster.api.docker_json.formats import parse_bounded_int
-from cluster.model.address_lists import read_restriction
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.host_port import PORT_MAX
+from cluster.model.label_syntax import read_restriction
 from cluster.model.labels import PORT_ADDRESSES_MAX
 from cluster.model.standalone import (
     PORTS_MAX,

@@ -14,16 +14,20 @@ from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.plan.planner import PlanInputs, PlanResult, plan
 from cluster.allocation.records import INGRESS_SCOPE, PUBLISHED_BY_HOSTNAME, Phase, RecordPort
 from cluster.model.assignment import HttpsInfo
-from cluster.model.balance import Balance, check_balance_label
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.labels import BALANCE_LABEL
-from cluster.model.service import EndpointMode, ServiceSpec, TaskSpec
+from cluster.model.labels import (
+    Balance,
+    ServiceSettings,
+    TrafficSettings,
+)
+from cluster.model.service import EndpointMode, ServiceSpec, TaskSpec, check_label_requirements
 from dataplane.affinity import BUCKETS, bucket_of, bucket_table
 from dataplane.ingress.messages import Command, ProxyRequest, decode_request, encode_request
 from dataplane.ingress.routes import ProxyRoute
 from dataplane.ingress.table import Target
 from dataplane.plan import Protocol, PublishedPort, VirtualService
 from dataplane.state import desired_state
+from tests.fakes.specs import with_labels
 from tests.unit.agent import objects
 from tests.unit.agent.objects import NET, WEB, A, B, ingress_record, record, task
 
@@ -34,7 +38,9 @@ def planned(balance: Balance, phase: Phase = Phase.SERVING, local: int = 1) -> P
     """Return the plan of a rootless node, for a service that also has two replicas elsewhere."""
     web = objects.service(EndpointMode.VIP, objects.published())
     tasks = [task(10 + number) for number in range(local)]
-    assigned = objects.assignment(*tasks, services=(replace(web, https_port=80, balance=balance),))
+    traffic = TrafficSettings(balance)
+    web = replace(web, https_port=80, settings=ServiceSettings(traffic))
+    assigned = objects.assignment(*tasks, services=(web,))
     ports = (
         RecordPort(Protocol.TCP, PUBLISHED_BY_HOSTNAME, 80),
         RecordPort(Protocol.TCP, 8080, 80),
@@ -44,7 +50,7 @@ def planned(balance: Balance, phase: Phase = Phase.SERVING, local: int = 1) -> P
         INGRESS_SCOPE: [replace(ingress_record(B, number), ports=ports) for number in (2, 3)],
     }
     endpoints = {
-        scope: tuple(Endpoint(B, replace(it, balance=balance)) for it in found)
+        scope: tuple(Endpoint(B, replace(it, traffic=traffic)) for it in found)
         for scope, found in records.items()
     }
     info = replace(objects.info(), https=(HttpsInfo(WEB, ("web.example",), "bytes", None),))
@@ -110,7 +116,6 @@ def test_removing_a_backend_moves_only_its_own_buckets(backends: tuple[IPv4Addre
 
 @pytest.mark.parametrize("value", ["random", "", "local"])
 def test_label_is_rejected_if_unknown_or_without_effect(value: str) -> None:
-    with pytest.raises(InvalidArgumentError, match=BALANCE_LABEL):
-        check_balance_label(
-            ServiceSpec("web", TaskSpec("image"), {BALANCE_LABEL: value}), has_overlay=False
-        )
+    spec, label = ServiceSpec("web", TaskSpec("image")), "hivewire.balance"
+    with pytest.raises(InvalidArgumentError, match=label):
+        check_label_requirements(with_labels(spec, {label: value}), has_overlay=False)

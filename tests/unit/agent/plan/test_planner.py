@@ -16,6 +16,7 @@ from cluster.allocation.records import INGRESS_SCOPE, Phase
 from cluster.model.assignment import ClusterInfo
 from cluster.model.container import ContainerOptions, NodeNetwork
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
+from cluster.model.labels import ServiceSettings
 from cluster.model.service import EndpointMode, PublishMode
 from cluster.model.task import short_id
 from dataplane.addressing import wireguard_address
@@ -481,6 +482,6 @@ def test_only_ingress_and_https_targets_are_open_to_nodes_in_every_phase(
 
 @pytest.mark.parametrize("is_allowed", [False, True])
 def test_link_local_access_follows_the_service(*, is_allowed: bool) -> None:
-    web = replace(service(), allows_link_local=is_allowed)
+    web = replace(service(), settings=ServiceSettings(allows_link_local=is_allowed))
     seen = replace(view(), assignment=assignment(ONE, services=(web,)))
     assert planned(seen).sandboxes[0].allows_link_local == is_allowed

@@ -14,7 +14,11 @@ from cluster.allocation.records import EndpointRecord, Phase
 from cluster.model.assignment import FileContent
 from cluster.model.container import FileReference, HealthCheck, Mount, MountKind
 from cluster.model.ids import FileId
-from cluster.model.service import RestartCondition, RestartPolicy, TaskSpec
+from cluster.model.service import (
+    RestartCondition,
+    RestartPolicy,
+    TaskSpec,
+)
 from cluster.model.task import TaskState, is_ended
 from cluster.runtime.base import Exec, ExecSpec, RunSpec
 from tests.unit.agent.bench import Bench
@@ -28,7 +32,8 @@ SECRET = FileReference(FileId("secret"), "secret", "secret")
 
 
 async def start(bench: Bench, task_manager: TaskManager, spec: TaskSpec = ONE.spec) -> None:
-    told = assignment(replace(ONE, spec=spec), services=(replace(service(), restart_labels=()),))
+    web = replace(service(), allows_local_restart=True)
+    told = assignment(replace(ONE, spec=spec), services=(web,))
     task_manager.set_cluster_info(info(A, B))
     task_manager.set_assignment(replace(told, files={SECRET.id: FileContent(b"x")}))
     await wait_until(lambda: phase_of(bench) is Phase.SERVING)

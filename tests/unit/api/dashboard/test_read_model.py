@@ -46,6 +46,7 @@ from dataplane.ingress.messages import RouteStats
 from dataplane.ingress.routes import UDP, V6
 from dataplane.plan import Protocol
 from tests.fakes.backend import make_node
+from tests.fakes.specs import with_labels
 
 NODE, NET, WEB = NodeId("n1"), NetworkId("net"), ServiceId("s1")
 SERVICE = Service(
@@ -149,7 +150,7 @@ def test_balancers_are_compared_and_foreign_replica_reports_ignored() -> None:
 
 @pytest.mark.parametrize(("balance", "missing"), [("client-ip", []), ("local", ["web.2"])])
 def test_expected_backends_depend_on_the_balancing_method(balance: str, missing: list[str]) -> None:
-    service = replace(SERVICE, spec=replace(SERVICE.spec, labels={"hivewire.balance": balance}))
+    service = replace(SERVICE, spec=with_labels(SERVICE.spec, {"hivewire.balance": balance}))
     remote = replace(task(3, slot=3), node=NodeId("n2"))
     snapshot = cluster(task(1), task(2, slot=2), remote, service=service)
     reports = {NODE: ServiceReport({"net/10.0.0.99": [["10.0.0.1"]]}, {}, [], None)}

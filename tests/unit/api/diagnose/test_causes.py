@@ -16,6 +16,7 @@ from cluster.model.ids import ServiceId, TaskId
 from cluster.model.service import NetworkAttachmentSpec
 from cluster.model.task import Attachment
 from cluster.state.tasks import tasks_of
+from tests.fakes.specs import with_labels
 from tests.unit.api.diagnose.test_steps import BLOG, REPLICA, SHOP, VIP, A, case_for, cluster
 
 WORKING = ProbeResult(DnsResult(0, (VIP,)), (REPLICA,), mtu=1450, pings={REPLICA: 1450})
@@ -73,7 +74,7 @@ def test_container_does_not_shadow_a_slot() -> None:
 def test_local_replica_is_probed_among_very_many() -> None:
     snapshot = cluster()
     db, first = snapshot.services[ServiceId("shop_db")], snapshot.tasks[TaskId("t3")]
-    db = replace(db, spec=replace(db.spec, labels={"hivewire.balance": "local"}))
+    db = replace(db, spec=with_labels(db.spec, {"hivewire.balance": "local"}))
     more = [
         replace(first, id=TaskId(f"r{n}"), slot=n, attachments=(Attachment(SHOP, f"10.0.1.{n}"),))
         for n in range(2, REPLICAS_MAX + 3)

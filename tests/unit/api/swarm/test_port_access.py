@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.control.orchestrator import _rollback_problem  # pyright: ignore[reportPrivateUsage]
-from cluster.model.address_lists import read_restriction
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import ServiceId
+from cluster.model.label_syntax import read_restriction
 from cluster.model.service import Endpoint, Service
 from cluster.state.changes import AllocateService
 from dataplane.access import contains

@@ -334,6 +334,20 @@ async def test_rollback_restores_previous_spec(api: Caller) -> None:
     await api.refused("POST", "/services/web/update", 400, spec, version="1", rollback="all")
 
 
+async def test_settings_follow_updates_and_rollbacks_without_replacing_tasks(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    service_id = await create(api, service_spec(Labels={"hivewire.stop-delay": "3s"}))
+    spec_version = backend.snapshot().services[service_id].spec_version
+    for rollback, expected_s in (("none", 0), ("previous", 3)):
+        view = await api.get("/services/web")
+        spec, version = {**view["Spec"], "Labels": {"a": "b"}}, str(view["Version"]["Index"])
+        await api.post("/services/web/update", spec, version=version, rollback=rollback)
+        service = backend.snapshot().services[service_id]
+        assert service.spec.settings.stop_delay_s == expected_s
+        assert service.spec_version == spec_version
+
+
 @pytest.mark.parametrize(
     ("change", "status"),
     [({"Name": "other"}, 501), ({"Mode": {"Global": {}}}, 501), ({"Name": ""}, 400)],

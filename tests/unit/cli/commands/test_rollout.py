@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.model.labels import DRAIN_TIMEOUT_LABEL, STOP_DELAY_LABEL, VOLUMES_MISSING_LABEL
+from cluster.model.labels import (
+    STOP_DELAY_LABEL,
+    VOLUMES_MISSING_LABEL,
+)
 from tests.unit.cli.conftest import Shell
 
 
@@ -26,7 +29,7 @@ async def test_traefik_without_vip_or_delay_warns(shell: Shell, options: str, wa
     assert ("lose requests" in await create(shell, f"-l traefik.enable=true {options}")) is warns
 
 
-@pytest.mark.parametrize("label", [DRAIN_TIMEOUT_LABEL, STOP_DELAY_LABEL])
+@pytest.mark.parametrize("label", ["hivewire.drain-timeout", STOP_DELAY_LABEL])
 async def test_invalid_duration_label_is_rejected(shell: Shell, label: str) -> None:
     assert "expected a duration" in await create(shell, f"-l {label}=20", code=1)
 

@@ -13,7 +13,9 @@ from cluster.control.liveness import LivenessInputs, LivenessSample
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
 from cluster.model.errors import UnavailableError
 from cluster.model.ids import ClusterId, NodeId, ServiceId
-from cluster.model.labels import AT_MOST_ONE_LABEL
+from cluster.model.labels import (
+    AT_MOST_ONE_LABEL,
+)
 from cluster.model.meta import Meta
 from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.model.service import Service, ServiceSpec, TaskSpec
@@ -22,6 +24,7 @@ from cluster.state.changes import PutCluster, PutNode, PutService
 from cluster.store.proposer import Proposer
 from cluster.store.replica import Replica
 from tests.fakes.consensus import LocalConsensus
+from tests.fakes.specs import with_labels
 from tests.unit.virtual_time import virtual
 
 
@@ -100,7 +103,7 @@ async def test_slot_gets_one_task_although_proposals_commit_after_their_timeout(
     consensus = LocalConsensus(replica)
     description = NodeDescription("a", features=frozenset(Feature))
     node = Node(NodeId("a"), NodeSpec(Role.WORKER), description, 1, state=NodeState.READY)
-    spec = ServiceSpec("db", TaskSpec("x"), {AT_MOST_ONE_LABEL: "true"})
+    spec = with_labels(ServiceSpec("db", TaskSpec("x")), {AT_MOST_ONE_LABEL: "true"})
     cluster = Cluster(ClusterId("c"), ClusterSpec(), b"", b"", JoinTokens("", ""))
     await Proposer(consensus).propose(
         [PutCluster(cluster), PutNode(node), PutService(Service(ServiceId("db"), spec))]

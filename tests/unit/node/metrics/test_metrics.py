@@ -48,6 +48,7 @@ from dataplane.haproxy.traffic import ServiceTraffic
 from dataplane.ingress.messages import RouteStats
 from gossip.peer import PeerStats
 from gossip.views import Counters, GossipStats, TransportCounters
+from tests.fakes.specs import with_labels
 
 SUBJECTS = (*CATALOG, ("API", API))
 NOT_EXPORTED = {"ticks"}
@@ -226,7 +227,7 @@ def test_networks_ports_and_balancing_methods_are_exported() -> None:
     )
     labels, ports = {"hivewire.balance": "local"}, (PortSpec("sctp", 80, 8080),)
     service = Service(
-        ServiceId("s"), ServiceSpec("s", TaskSpec("host"), labels=labels, ports=ports)
+        ServiceId("s"), with_labels(ServiceSpec("s", TaskSpec("host"), ports=ports), labels)
     )
     state = Snapshot(networks={network.id: network}, services={service.id: service})
     assert {k: v for k, v in values(collect(NETWORKS, state)).items() if v} == {
