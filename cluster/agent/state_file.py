@@ -25,6 +25,7 @@ import msgspec
 
 from cluster.agent.endpoints.gossip_view import GossipView
 from cluster.linux.atomic_file import write_private
+from cluster.linux.state_version import text_header
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import TaskId
 from cluster.model.standalone import ProcessHistory
@@ -37,7 +38,7 @@ WITHHELD_LOGIN = "e30="
 
 It is `{}` in base64, which means an anonymous login.
 """
-_MAGIC = b"hivewire worker 1\n"
+_HEADER = text_header("worker")
 _DIGEST_BYTES = 16
 
 DOWNTIME_S_MAX = 3600.0
@@ -115,7 +116,7 @@ class StateFile:
         """
         payload = _encode(_without_logins(state))
         with self._lock:
-            write_private(self._path, _MAGIC + _digest(payload) + payload)
+            write_private(self._path, _HEADER + _digest(payload) + payload)
 
 
 def _tasks_with_logins(state: WorkerState) -> list[Task]:
@@ -133,10 +134,10 @@ def _without_logins(state: WorkerState) -> WorkerState:
 
 
 def _parse(data: bytes) -> WorkerState:
-    start = len(_MAGIC) + _DIGEST_BYTES
-    if not data.startswith(_MAGIC):
+    start = len(_HEADER) + _DIGEST_BYTES
+    if not data.startswith(_HEADER):
         raise ValueError("unknown state file format")
-    if _digest(data[start:]) != data[len(_MAGIC) : start]:
+    if _digest(data[start:]) != data[len(_HEADER) : start]:
         raise ValueError("the state file's checksum does not match its contents")
     return _decode(data[start:])  # msgspec's errors are ValueErrors
 

@@ -16,6 +16,7 @@ import msgspec
 
 from cluster.images.reference import Reference, parse_reference
 from cluster.linux.atomic_file import write_private
+from cluster.linux.state_version import encode_json
 from cluster.model.errors import InvalidArgumentError
 
 _SUFFIX = ".json"
@@ -67,7 +68,7 @@ class Catalog:
 
     def add(self, entry: Entry) -> None:
         """Store an entry atomically, replacing any existing one for the same reference."""
-        write_private(self._path(entry.reference), msgspec.json.encode(entry))
+        write_private(self._path(entry.reference), encode_json(entry))
 
     def touch(self, reference: Reference) -> None:
         """Set the last-used time of a reference to the current time."""

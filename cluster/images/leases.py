@@ -18,6 +18,7 @@ import msgspec
 from cluster.images.image import Image
 from cluster.images.reference import Reference, parse_reference
 from cluster.linux.atomic_file import write_private
+from cluster.linux.state_version import encode_json
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +62,10 @@ class ImageLeases:
         return sorted(self._directory.glob("*"))
 
 
+class _Copies(msgspec.Struct):
+    images: Sequence[str]
+
+
 class CopyLeases:
     """The images that the nodes of a store keep for the cluster, which must not be removed."""
 
@@ -75,7 +80,7 @@ class CopyLeases:
             link.unlink(missing_ok=True)
             return
         record.parent.mkdir(mode=0o700, exist_ok=True)
-        write_private(record, msgspec.json.encode(images))
+        write_private(record, encode_json(_Copies(images)))
         self._directory.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._directory.mkdir(mode=0o700, exist_ok=True)
         with contextlib.suppress(FileExistsError):
@@ -86,7 +91,7 @@ class CopyLeases:
         images: list[str] = []
         for link in self._directory.glob("*"):
             with contextlib.suppress(FileNotFoundError):  # the node has left its cluster
-                images += msgspec.json.decode(link.read_bytes(), type=list[str])
+                images += msgspec.json.decode(link.read_bytes(), type=_Copies).images
         return frozenset(parse_reference(image).pinned for image in images)
 
 

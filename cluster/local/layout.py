@@ -12,7 +12,8 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.model.errors import InvalidArgumentError
+from cluster.linux import state_version
+from cluster.model.errors import FailedPreconditionError, InvalidArgumentError
 
 NODES_MAX = 50
 """Limit on nodes per local cluster. They use 127.0.x.101 to 127.0.x.150 on the host."""
@@ -239,7 +240,7 @@ def save(layout: Layout) -> None:
         layout.shared,
         layout.is_host_writable,
     )
-    layout.file.write_bytes(msgspec.json.encode(stored))
+    layout.file.write_bytes(state_version.encode_json(stored))
 
 
 def load(directory: Path) -> Layout:
@@ -264,6 +265,21 @@ def load(directory: Path) -> Layout:
         stored.shared,
         stored.is_host_writable,
     )
+
+
+def check_version(directory: Path) -> None:
+    """Check that the local cluster in `directory`, if there is one, has this release's format.
+
+    Raises:
+        FailedPreconditionError: If it does not. `hivewire local down` can still delete it.
+    """
+    try:
+        state_version.check(directory / "local.json")
+    except state_version.StateVersionError as error:
+        raise FailedPreconditionError(
+            f"{error}: use that release, or delete the cluster and its volumes with "
+            f"{command_for('down', directory)}"
+        ) from error
 
 
 def command_for(verb: str, directory: Path) -> str:

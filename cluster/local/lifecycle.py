@@ -26,7 +26,7 @@ from cluster.linux.file_tree import remove_tree
 from cluster.linux.user_namespace import lowest_port, user_namespace
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.host_network import reserve_network, wait_until_free
-from cluster.local.layout import Layout, command_for, load, make_layout, save
+from cluster.local.layout import Layout, check_version, command_for, load, make_layout, save
 from cluster.model.errors import (
     ClusterError,
     FailedPreconditionError,
@@ -88,6 +88,7 @@ def start(
         ClusterError: If a cluster is already running in `directory`, or startup fails. A failed
             startup leaves only the logs behind.
     """
+    check_version(directory)
     if problem := unmet_requirement():
         raise FailedPreconditionError(problem)
     layout = make_layout(directory, managers, workers)

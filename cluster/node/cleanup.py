@@ -7,13 +7,15 @@ kept, so a later daemon sees the same state as after a reboot.
 from __future__ import annotations
 
 import asyncio
+import sys
 from pathlib import Path
 
 from cluster.aio.task_group import TaskGroup
 from cluster.linux.file_tree import remove_tree
+from cluster.linux.state_version import StateVersionError
 from cluster.node.daemon import hold_data_root
 from cluster.node.member.agent import TASKS_DIRECTORY
-from cluster.node.storage import config_file
+from cluster.node.storage import config_file, directories
 from cluster.node.storage.config import NodeConfig
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.supervised import SupervisedRuntime
@@ -76,6 +78,11 @@ def configured_directories() -> NodeConfig:
 def main() -> None:
     """Clean up after the daemon that uses the default configuration file."""
     config = configured_directories()
+    try:
+        directories.check(config.data_root, config.run_root, config.image_root)
+    except StateVersionError as error:  # failing would make the package impossible to remove
+        sys.stderr.write(f"hivewire: tasks and networks were left as they are: {error}\n")
+        return
     if config.run_root.exists():
         # The lock file needs the directory, which an operator may have deleted already.
         config.data_root.mkdir(mode=0o700, parents=True, exist_ok=True)

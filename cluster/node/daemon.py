@@ -27,7 +27,7 @@ from cluster.images.gc import GarbageCollector
 from cluster.model.errors import ClusterError, FailedPreconditionError, InvalidArgumentError
 from cluster.node.node import Node
 from cluster.node.process import egress, http_log, memory_tuning, open_files, rootless, systemd
-from cluster.node.storage import state_file
+from cluster.node.storage import directories, state_file
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.state_file import CorruptMembershipError
 from cluster.runtime import seccomp
@@ -47,7 +47,7 @@ LOCK_FILE = "daemon.lock"
 
 
 def run_daemon(config: NodeConfig) -> None:
-    """Run a node until SIGTERM or SIGINT.
+    """Run a node until SIGTERM or SIGINT. The caller must have run `directories.check`.
 
     Raises:
         SystemExit: With `EXIT_STORAGE` or `EXIT_CONFIG`, after logging a fatal error.
@@ -65,6 +65,7 @@ def run_daemon(config: NodeConfig) -> None:
         files_max = open_files.raise_limit()
         _make_directories(config)
         with hold_data_root(config.data_root):
+            directories.write_versions(config.data_root, config.run_root)
             if config.node_namespace is not None:
                 egress.open_first(config.node_namespace)
             asyncio.run(_run(config, files_max))

@@ -21,6 +21,7 @@ import msgspec
 
 from cluster.images.image import Image, ImageError, OnProgress
 from cluster.linux.atomic_file import write_private
+from cluster.linux.state_version import encode_json
 from cluster.runtime import oci, prepare
 from cluster.runtime.base import ExecSpec, RunSpec, TaskRuntimeError
 from cluster.runtime.id_map import unmapped_user_error
@@ -121,7 +122,7 @@ class ContainerDriver:
             if not oci.arguments(run_spec, image.config):
                 raise TaskRuntimeError("No command specified")
             prepare.check_groups(image.layers, run_spec.options.groups)
-            await asyncio.to_thread(write_private, directory / IMAGE, msgspec.json.encode(image))
+            await asyncio.to_thread(write_private, directory / IMAGE, encode_json(image))
             await self._images.hold(run_spec.task_id, image, directory / IMAGE)
         except ImageError as error:
             raise TaskRuntimeError(str(error)) from error

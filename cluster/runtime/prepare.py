@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from cluster.linux.state_version import encode_json
 from cluster.model.container import HOST_IMAGE
 from cluster.runtime.base import RunSpec, TaskRuntimeError
 from cluster.runtime.id_map import has_group, has_user, is_host_root
@@ -35,6 +36,14 @@ _LOCALHOST = """\
 127.0.0.1\tlocalhost
 ::1\tlocalhost ip6-localhost ip6-loopback
 """
+
+
+class _UserFile(msgspec.Struct):
+    user: tuple[int, int, list[int], str]
+
+
+class _MountsFile(msgspec.Struct):
+    mounts: Sequence[MountPoint]
 
 
 def check(run_spec: RunSpec, hidden: Sequence[str]) -> None:
@@ -153,13 +162,13 @@ def pinned_user(directory: Path, layers: Sequence[str], name: str, groups: Seque
     """
     record = directory / _USER
     with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
-        return User(*msgspec.json.decode(record.read_bytes(), type=tuple[int, int, list[int], str]))
+        return User(*msgspec.json.decode(record.read_bytes(), type=_UserFile).user)
     try:
         found = find_user(layers, name, groups)
     except rootfs.StartError as error:
         raise TaskRuntimeError(str(error)) from error
     with contextlib.suppress(OSError):  # exec must work on a full disk
-        record.write_bytes(msgspec.json.encode((found.uid, found.gid, found.groups, found.home)))
+        record.write_bytes(encode_json(_UserFile((found.uid, found.gid, found.groups, found.home))))
     return found
 
 
@@ -209,13 +218,13 @@ def etc_files(run_spec: RunSpec) -> dict[str, str]:
 
 def save_mounts(directory: Path, mounts: Sequence[MountPoint]) -> None:
     """Store the ordered mounts of a prepared task in its directory, for use when it starts."""
-    (directory / _MOUNTS).write_bytes(msgspec.json.encode(mounts))
+    (directory / _MOUNTS).write_bytes(encode_json(_MountsFile(mounts)))
 
 
 def load_mounts(directory: Path) -> Sequence[MountPoint]:
     """Return the mounts that `save_mounts` stored, or an empty sequence if there are none."""
     try:
-        return msgspec.json.decode((directory / _MOUNTS).read_bytes(), type=list[MountPoint])
+        return msgspec.json.decode((directory / _MOUNTS).read_bytes(), type=_MountsFile).mounts
     except FileNotFoundError:
         return ()
 

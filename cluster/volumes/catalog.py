@@ -29,6 +29,7 @@ import msgspec
 
 from cluster.linux.atomic_file import sync_directory, write_private
 from cluster.linux.free_space import check_space
+from cluster.linux.state_version import encode_json
 from cluster.model.errors import ConflictError, NotFoundError
 from cluster.volumes.driver import check_name
 
@@ -278,7 +279,7 @@ class Catalog:
         if volume.name in self._volumes or final.exists():
             raise ConflictError(f"volume {volume.name} already exists")
         kept = _File([*self._volumes.values(), volume], self._uses)
-        write_private(self._path, msgspec.json.encode(kept))
+        write_private(self._path, encode_json(kept))
         staged.rename(final)
         self._volumes[volume.name] = volume
         sync_directory(final.parent)
@@ -335,7 +336,7 @@ class Catalog:
         self._directories.mkdir(mode=0o711, parents=True, exist_ok=True)
         self.docker_root.chmod(_ROOT_MODE)
         self._deleted.mkdir(mode=0o700, exist_ok=True)  # impossible later, on a full disk
-        write_private(self._path, msgspec.json.encode(kept))
+        write_private(self._path, encode_json(kept))
         for name in self._volumes:
             data = self.data(name)
             if not data.is_dir():

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from click.testing import CliRunner
 
 from cluster.cli.main import main
+from cluster.linux import state_version
 from cluster.local.layout import Layout
+from cluster.node.storage.directories import VERSIONED_FILES
 from tests.e2e.lab import wait_until
 from tests.prerequisites import CLUSTER_CONTAINERS, requires
 
@@ -13,6 +17,23 @@ pytestmark = requires(CLUSTER_CONTAINERS)
 SCRIPT = (
     "trap 'sleep 0.3; echo stop >>/data/log; exit' TERM; echo start >>/data/log; sleep 600 & wait"
 )
+
+WITHOUT_OWN_VERSION = (
+    "certificates/*", "gossip.secret", "raft.key", "docker/**/*", "run/**/*", "**/*.next",
+    "tasks/*/layer/**/*", "tasks/*/hosts", "tasks/*/hostname", "tasks/*/resolv.conf",
+    "tasks/*/output", "tasks/*/alive", "tasks/*/exit",
+)  # fmt: skip
+"""Patterns of the files that the version of their data root or run root covers."""
+
+
+def assert_files_have_versions(root: Path) -> None:
+    """Fail if a daemon has written a file that the check at its start would not notice."""
+    files = {path for path in root.rglob("*") if path.is_file() and path.stat().st_size}
+    known = {path for it in (*VERSIONED_FILES, *WITHOUT_OWN_VERSION) for path in root.glob(it)}
+    assert not {path for path in files - known if path.exists()}
+    for pattern in VERSIONED_FILES:
+        for path in root.glob(pattern):
+            state_version.check(path)
 
 
 def test_service_keeps_its_volume_through_update_and_redeployment(layout: Layout) -> None:
@@ -45,3 +66,4 @@ def test_service_keeps_its_volume_through_update_and_redeployment(layout: Layout
     assert row.split() == ["local", "data", "w1", "db.1", "bound"]
     hivewire("volume move data m1")
     wait_for_start(4, "m1")
+    assert_files_have_versions(layout.data_root(layout.node("m1")))

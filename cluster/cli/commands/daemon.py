@@ -12,18 +12,21 @@ import click
 
 from cluster.cli.config_option import load_config, overridden_keys
 from cluster.cli.terminal.values import PORT_MAX, duration_ns, host_and_port, key_values
+from cluster.linux.state_version import StateVersionError
 from cluster.linux.user_namespace import lowest_port
 from cluster.model.errors import ClusterError
 from cluster.model.generic_resources import GenericResource, parse_offers
 from cluster.model.node import GOSSIP_PORT
 from cluster.node.process import log_format, memory_tuning, rootless
 from cluster.node.process.log_format import LogFormat
+from cluster.node.storage import directories
 from cluster.node.storage.config import BackupPlan, NodeConfig, Profile, proxy_limits
 from cluster.node.storage.config_file import NO_FILE
 from dataplane.ingress.routes import DEFAULT_PROCESSES_MAX, PROCESSES_MAX
 
 logger = logging.getLogger(__name__)
 
+_NEW_CLUSTER = ', then follow "Moving from 0.3" in the changelog to keep your volumes'
 _LEVELS = ("debug", "info", "warning", "error")
 
 
@@ -330,15 +333,6 @@ def daemon(
     if proxy_processes_max is not None and proxy_processes_max < proxy_processes_min:
         raise click.UsageError("--proxy-processes-max must not be less than --proxy-processes-min")
     defaults = NodeConfig()
-    if not rootless.has_capabilities():
-        if address_hook is not None:
-            raise click.UsageError("--address-hook needs root, because floating addresses do")
-        _enter_namespaces(
-            config_path,
-            data_root or defaults.data_root,
-            run_root or defaults.run_root,
-            max(published_port_min, lowest_port()),
-        )
     config = NodeConfig(
         data_root=data_root or defaults.data_root,
         run_root=run_root or defaults.run_root,
@@ -366,11 +360,35 @@ def daemon(
         backups=BackupPlan(backup_dir, backup_every / 1e9, backup_keep) if backup_dir else None,
         node_namespace=node_namespace,
     )
+    _check_state(config)
+    if not rootless.has_capabilities():
+        if address_hook is not None:
+            raise click.UsageError("--address-hook needs root, because floating addresses do")
+        port_min = max(published_port_min, lowest_port())
+        _enter_namespaces(config_path, config.data_root, config.run_root, port_min)
     memory_tuning.before_imports()
     with memory_tuning.without_system_ca_bundle():
         # Slow to import; `--help` and the first stage of a rootless daemon do not need it.
         from cluster.node.daemon import run_daemon  # noqa: PLC0415
     run_daemon(config)
+
+
+def _check_state(config: NodeConfig) -> None:
+    """Exit with EX_DATAERR, after which systemd does not retry, if the state has another format."""
+    try:
+        directories.check(config.data_root, config.run_root, config.image_root)
+    except StateVersionError as error:
+        remedy = "" if error.is_newer else _NEW_CLUSTER
+        logger.critical(
+            "refusing to start: %s. Nothing was changed, and running tasks keep running. Do not "
+            "delete the file: install the release that wrote it%s",
+            error,
+            remedy,
+        )
+        sys.exit(os.EX_DATAERR)
+    except OSError as error:
+        logger.critical("failed to start the daemon: error=%s", error)
+        sys.exit(os.EX_CONFIG)
 
 
 def _enter_namespaces(

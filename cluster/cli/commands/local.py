@@ -16,6 +16,7 @@ from cluster.local.control import ControlRequest, ControlResponse, ports_at, sen
 from cluster.local.layout import (
     Layout,
     LocalNode,
+    check_version,
     command_for,
     default_directory,
     fatal_error,
@@ -126,6 +127,7 @@ def down(directory: Path) -> None:
 def status(directory: Path, style: str) -> None:
     """List the local cluster's nodes, addresses and published ports."""
     try:
+        check_version(directory)
         layout = load(directory)
         response = send_request(layout.control_socket, ControlRequest(command="status"))
     except ClusterError as error:
@@ -212,6 +214,7 @@ def start_node(node: str, directory: Path) -> None:
 
 def _command(directory: Path, request: ControlRequest) -> Layout:
     try:
+        check_version(directory)
         layout = load(directory)
         send_request(layout.control_socket, request)
     except ClusterError as error:

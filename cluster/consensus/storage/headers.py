@@ -11,10 +11,7 @@ from enum import Enum
 
 from cluster.consensus.errors import StorageError
 from cluster.consensus.storage.encryption import SALT_BYTES
-
-FORMAT = 1
-"""On-disk format version. Increment it when frames, records, entries or snapshots change meaning.
-"""
+from cluster.linux.state_version import FORMAT, StateVersionError
 
 _START = struct.Struct(">8sQ")
 """Magic bytes and version. With the salt, the size is a multiple of 8, which aligns log frames."""
@@ -52,9 +49,5 @@ def read_header(kind: FileKind, name: str, data: bytes) -> bytes:
         )
     _, version = _START.unpack_from(data)
     if version != FORMAT:
-        raise StorageError(
-            f"{name} has format version {version}, but this release supports only version "
-            f"{FORMAT}; run a release that supports the file, or remove this manager from the "
-            "cluster and join it again"
-        )
+        raise StorageError(f"{StateVersionError(name, version)}: use the release that wrote it")
     return data[_START.size : HEADER_BYTES]

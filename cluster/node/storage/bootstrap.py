@@ -15,6 +15,7 @@ from cluster.ca.certificates import new_request, new_root_ca
 from cluster.ca.files import Credentials
 from cluster.ca.unlock_keys import KEY_BYTES
 from cluster.linux.atomic_file import sync_directory, write_private
+from cluster.linux.state_version import text_header
 from cluster.model.cluster import BACKUP_KEY_BYTES, Cluster
 from cluster.model.host_port import host_port
 from cluster.model.ids import ClusterId, NetworkId, new_id
@@ -25,6 +26,7 @@ from cluster.node.storage.keystore import DATA_KEY, KeyStore
 from cluster.state.changes import ABSENT, Change, PutCluster, PutNetwork, PutNode
 from cluster.state.codec import decode_changes, encode_changes
 
+_HEADER = text_header("bootstrap")
 BOOTSTRAP_FILE = "bootstrap"
 """Name of the file that holds a new cluster's initial objects until they are committed to Raft.
 
@@ -119,13 +121,13 @@ def new_cluster(
 
 def save_bootstrap(data_root: Path, changes: tuple[Change, ...]) -> None:
     """Save a new cluster's initial objects to disk, to keep until they are committed to Raft."""
-    write_private(data_root / BOOTSTRAP_FILE, encode_changes(changes))
+    write_private(data_root / BOOTSTRAP_FILE, _HEADER + encode_changes(changes))
 
 
 def load_bootstrap(data_root: Path) -> tuple[Change, ...]:
     """Return a new cluster's initial objects from `save_bootstrap`, or () if none are saved."""
     try:
-        return decode_changes((data_root / BOOTSTRAP_FILE).read_bytes())
+        return decode_changes((data_root / BOOTSTRAP_FILE).read_bytes().removeprefix(_HEADER))
     except FileNotFoundError:
         return ()
 

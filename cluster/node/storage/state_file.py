@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 
 from cluster.linux.atomic_file import sync_directory, write_private
+from cluster.linux.state_version import encode_json
 from cluster.model.ids import ClusterId, NodeId
 
 FILE_NAME = "node.json"
@@ -58,7 +59,7 @@ def load(data_root: Path) -> MembershipRecord | None:
 
 def save(data_root: Path, record: MembershipRecord) -> None:
     """Write the membership file atomically and sync it to disk."""
-    write_private(data_root / FILE_NAME, msgspec.json.format(msgspec.json.encode(record)))
+    write_private(data_root / FILE_NAME, msgspec.json.format(encode_json(record)))
 
 
 def delete(data_root: Path) -> None:

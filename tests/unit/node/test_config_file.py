@@ -18,7 +18,7 @@ from cluster.cli.commands.daemon import daemon
 from cluster.cli.config_option import options_by_key
 from cluster.node import cleanup
 from cluster.node.process import log_format, memory_tuning, rootless
-from cluster.node.storage import config_file
+from cluster.node.storage import config_file, directories
 from cluster.node.storage.config import BackupPlan, NodeConfig
 
 PACKAGE = Path(__file__).parents[3] / "deploy/package"
@@ -48,6 +48,7 @@ def command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Daemon:
     monkeypatch.setattr(rootless, "has_capabilities", lambda: True)
     monkeypatch.setattr(memory_tuning, "before_imports", ignore)
     monkeypatch.setattr(log_format, "configure", ignore)
+    monkeypatch.setattr(directories, "check", ignore)  # it would read this host's data root
     monkeypatch.setattr(cluster.node.daemon, "run_daemon", made.started.append)
     return made
 

@@ -93,11 +93,9 @@ def test_unsupported_format_error_names_both_versions(disk: SimDirectory) -> Non
     publish(store(disk), 5)
     (name,) = disk.names()
     data = disk.read(name)
-    disk.create(name).append(data[:8] + bytes(7) + b"\x02" + data[16:])
+    disk.create(name).append(data[:8] + bytes(7) + b"\x01" + data[16:])
 
-    with pytest.raises(
-        StorageError, match="has format version 2, but this release supports only version 1"
-    ):
+    with pytest.raises(StorageError, match=r"an earlier release .*format version 1, expected 2"):
         store(disk)
 
 

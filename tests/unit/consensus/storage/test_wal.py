@@ -166,7 +166,7 @@ def test_unsupported_format_error_names_both_versions(disk: SimDirectory) -> Non
 
     with pytest.raises(
         StorageError,
-        match="the Raft log has format version 99, but this release supports only version 1",
+        match=r"the Raft log is from a newer release .*format version 99, expected 2",
     ):
         Wal(disk, data_key=KEY)
 

@@ -67,6 +67,12 @@ def test_wrong_or_malformed_key_is_rejected(key: str, why: str) -> None:
         open_untrusted(ENCRYPTED, key)
 
 
+def test_backup_of_an_earlier_release_is_not_reported_as_corrupt() -> None:
+    old = ENCRYPTED[:8] + (1).to_bytes(8) + ENCRYPTED[16:]
+    with pytest.raises(InvalidArgumentError, match=r"earlier release .*use the release that wrote"):
+        open_untrusted(old, format_key(KEY))
+
+
 @given(st.integers(0, len(ENCRYPTED) - 1), st.integers(1, 255))
 def test_corrupt_backup_is_rejected(place: int, bits: int) -> None:
     damaged = bytearray(ENCRYPTED)

@@ -1,0 +1,76 @@
+"""Writes and checks the format version of state files.
+
+A JSON file has the version in its field `version`, and a binary file in its header. Files in
+standard formats, such as certificates and image blobs, have the version of their directory.
+
+Invariants:
+- A well-formed file without a version is from an earlier release. It is never treated as corrupt.
+- `check` only reads. It runs before anything is changed, so the code that decodes a file can ignore
+  the version.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import msgspec
+
+FORMAT = 2
+"""Version of all state files and backups. Increment it when one of them changes incompatibly."""
+
+_TEXT_HEADER = re.compile(rb"hivewire [a-z]+ (\d+)\n")
+_ENCRYPTED_HEADER = re.compile(rb"HW[A-Z-]{6}(.{8})", re.DOTALL)
+"""The start of the header that `cluster.consensus.storage.headers` writes."""
+_HEADER_BYTES_MAX = 32
+
+
+class StateVersionError(Exception):
+    """State was written by a release that has another format."""
+
+    def __init__(self, name: str | Path, version: int = 0) -> None:
+        """Describe the file `name`, which has the given version, or none if it is 0."""
+        self.is_newer = version > FORMAT
+        super().__init__(
+            f"{name} is from {'a newer' if self.is_newer else 'an earlier'} release of hivewire "
+            f"(format version {version or 'missing'}, expected {FORMAT})"
+        )
+
+
+class _Versioned(msgspec.Struct):
+    version: int = 0
+
+
+def encode_json(value: object) -> bytes:
+    """Return a dataclass, struct or dict as a JSON object with the additional field `version`."""
+    return msgspec.json.encode({"version": FORMAT, **msgspec.to_builtins(value)})
+
+
+def text_header(kind: str) -> bytes:
+    """Return the first line of an unencrypted binary file. `kind` is one lowercase word."""
+    return f"hivewire {kind} {FORMAT}\n".encode()
+
+
+def check(path: Path) -> None:
+    """Check a file's version. A missing, unreadable or corrupt file is left to its reader.
+
+    Raises:
+        StateVersionError: If the file has another version, or none.
+    """
+    try:
+        version = _read_version(path)
+    except (OSError, ValueError):  # msgspec's errors are ValueErrors
+        return
+    if version != FORMAT:
+        raise StateVersionError(path, version)
+
+
+def _read_version(path: Path) -> int:
+    with path.open("rb") as file:
+        start = file.read(_HEADER_BYTES_MAX)
+        if header := _TEXT_HEADER.match(start):
+            return int(header[1])
+        if header := _ENCRYPTED_HEADER.match(start):
+            return int.from_bytes(header[1])
+        rest = file.read() if b"{" in start else b""  # other files can be large
+        return msgspec.json.decode(start + rest, type=_Versioned).version
