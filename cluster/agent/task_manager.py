@@ -41,12 +41,12 @@ from cluster.agent.tasks.runner import TaskRunner
 from cluster.agent.tasks.table import TaskTable, may_overlap
 from cluster.aio.task_group import TaskGroup
 from cluster.model.assignment import Assignment, ClusterInfo
-from cluster.model.health import HealthReport
 from cluster.model.ids import ClusterId, FileId, NodeId, TaskId
 from cluster.model.standalone import RESTARTING, ProcessHistory
 from cluster.model.task import (
     NODE_RESTARTED,
     NODE_SHUT_DOWN,
+    HealthReport,
     Task,
     TaskState,
     TaskStatus,

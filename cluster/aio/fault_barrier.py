@@ -33,7 +33,7 @@ _Result = TypeVar("_Result")
 class FaultBarrier:
     """Catches and logs exceptions raised while processing one object, such as a service or task.
 
-    The caller can then continue with the remaining objects. Implements `model.barrier.Barrier`.
+    The caller can then continue with the remaining objects. Implements `model.errors.Barrier`.
     """
 
     def __init__(self, component: str) -> None:

@@ -14,8 +14,7 @@ from cluster.allocation.records import encode_body
 from cluster.allocation.tokens import Signer
 from cluster.model.assignment import Allocation, ServiceInfo
 from cluster.model.cluster import AllocationKey, Cluster
-from cluster.model.ids import ClusterId, NetworkId, TaskId
-from cluster.model.meta import Meta
+from cluster.model.ids import ClusterId, Meta, NetworkId, TaskId
 from cluster.model.network import Network
 from cluster.model.node import Node
 from cluster.model.task import Task, TaskState, TaskStatus

@@ -35,8 +35,7 @@ from cluster.api.http.request import (
     REQUEST_LINE_BYTES_MAX,
     error_response,
 )
-from cluster.model.cluster import RootCa
-from cluster.model.user import User
+from cluster.model.cluster import RootCa, User
 from gossip.connections import AcceptQueue, ConnectionLimit
 
 logger = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ from cluster.control import orchestrator, reaper, stateful, volume_moves
 from cluster.control.ipam import allocator
 from cluster.control.ipam.address_usage import UsageIndex
 from cluster.control.scheduler import assign
-from cluster.model.barrier import Barrier, no_barrier
+from cluster.model.errors import Barrier, no_barrier
 from cluster.model.ids import ServiceId
 from cluster.state.apply import apply
 from cluster.state.changes import Change

@@ -13,9 +13,14 @@ from ipaddress import ip_address, ip_network
 
 from cluster.control.certificates.tls_nodes import CONSTRAINTS_MAX, terminates_tls
 from cluster.control.constraints import meets, parse_constraints
-from cluster.model.cluster import Cluster
+from cluster.model.cluster import (
+    FLOATING_ADDRESSES_MAX,
+    Cluster,
+    FloatingAddress,
+    FloatingInfo,
+    check_interface,
+)
 from cluster.model.errors import ConflictError, FailedPreconditionError, InvalidArgumentError
-from cluster.model.floating import ADDRESSES_MAX, FloatingAddress, FloatingInfo, check_interface
 from cluster.model.ids import NodeId
 from cluster.model.node import Availability, Node, can_start_tasks, node_name
 from cluster.state.changes import Change, PutCluster
@@ -71,9 +76,9 @@ def with_address(cluster: Cluster, floating: FloatingAddress, snapshot: Snapshot
         raise InvalidArgumentError("--interface has no effect with --hook")
     if any(it.address == address for it in cluster.floating_addresses):
         raise ConflictError(f"floating address {address} already exists")
-    if len(cluster.floating_addresses) >= ADDRESSES_MAX:
+    if len(cluster.floating_addresses) >= FLOATING_ADDRESSES_MAX:
         raise FailedPreconditionError(
-            f"the cluster has reached the limit of {ADDRESSES_MAX} floating addresses"
+            f"the cluster has reached the limit of {FLOATING_ADDRESSES_MAX} floating addresses"
         )
     for node in snapshot.nodes.values():
         if address in (node.address, node.data_address, *node.description.addresses):

@@ -33,13 +33,13 @@ from cluster.model.errors import (
     ForbiddenError,
     InvalidArgumentError,
 )
-from cluster.model.guest import GuestKind, GuestSpec, check_guest
 from cluster.model.ids import NetworkId, NodeId, TaskId, is_same_name
 from cluster.model.labels import PUBLISH_LABEL, reject_service_labels
 from cluster.model.network import Network
 from cluster.model.port_access import with_access
 from cluster.model.port_labels import split_port_label
 from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode, TaskSpec
+from cluster.model.standalone import GuestKind, GuestSpec, check_guest
 from cluster.model.task import Task, TaskState, guest_state, is_ended
 from cluster.state.changes import Change, PutGuest
 from cluster.state.containers import is_container

@@ -10,10 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 
-from cluster.model.conditions import Condition
 from cluster.model.ids import NodeId
 from cluster.model.local_image import COPIES, ImageCopies, digest_of
-from cluster.model.node import Availability, Feature, Node, NodeState, Role
+from cluster.model.node import Availability, Condition, Feature, Node, NodeState, Role
 from cluster.model.task import TaskState
 from cluster.state.changes import Change, SetImageCopies, SetImageTag
 from cluster.state.local_images import images_in_use, is_up, needs_image

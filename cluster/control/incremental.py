@@ -25,7 +25,7 @@ from cluster.control.ipam import allocator
 from cluster.control.ipam.address_usage import UsageIndex
 from cluster.control.slots import all_services
 from cluster.control.stateful import volume_readers
-from cluster.model.barrier import Barrier, no_barrier
+from cluster.model.errors import Barrier, no_barrier
 from cluster.model.ids import ServiceId
 from cluster.model.node import Availability
 from cluster.state.changes import Change

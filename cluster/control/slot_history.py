@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from cluster.control.restart import SELF_TERMINATED
 from cluster.control.slots import creation_time, should_run
-from cluster.model.conditions import Condition
 from cluster.model.ids import NodeId
+from cluster.model.node import Condition
 from cluster.model.service import TaskSpec
 from cluster.model.task import ATTEMPTS_RECORDED_MAX, SlotHistory, Task, TaskState, is_ended
 from cluster.state.snapshot import Snapshot

@@ -52,8 +52,7 @@ from cluster.control.slots import (
     with_changes,
 )
 from cluster.control.stateful import is_misplaced_reader, is_slot_in_use
-from cluster.model.ids import NodeId, TaskId, new_id
-from cluster.model.meta import Meta
+from cluster.model.ids import Meta, NodeId, TaskId, new_id
 from cluster.model.node import Availability, Node, NodeState, can_start_tasks
 from cluster.model.service import (
     Placement,

@@ -26,8 +26,7 @@ from cluster.model.errors import (
     NotFoundError,
     UnavailableError,
 )
-from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId, is_id, is_same_name
-from cluster.model.meta import Meta
+from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId, is_id, is_same_name
 from cluster.model.network import Network
 from cluster.model.node import Availability, node_name
 from cluster.model.service import NetworkAttachmentSpec, TaskSpec

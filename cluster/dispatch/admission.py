@@ -27,8 +27,7 @@ from cluster.model.errors import (
     UnavailableError,
 )
 from cluster.model.host_port import host_port
-from cluster.model.ids import NodeId
-from cluster.model.meta import Meta
+from cluster.model.ids import Meta, NodeId
 from cluster.model.node import ROOTLESS_IPV6, Feature, Node, NodeSpec, Role
 from cluster.state.changes import ABSENT, Change, DescribeNode, PutNode
 from cluster.state.snapshot import Snapshot, has_ipv6_nodes

@@ -40,10 +40,9 @@ from cluster.model.assignment import (
     NodeInfo,
     ServiceInfo,
 )
-from cluster.model.barrier import Barrier, no_barrier
+from cluster.model.errors import Barrier, no_barrier
 from cluster.model.https import balancers_of
-from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.meta import Meta
+from cluster.model.ids import ClusterId, FileId, Meta, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.node import Availability, Feature, Node, Role
 from cluster.model.service import Endpoint, EndpointMode, Service
 from cluster.model.task import Task, TaskStatus, is_ended, is_standalone

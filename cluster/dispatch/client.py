@@ -33,9 +33,9 @@ from cluster.dispatch.inbox import AssignmentInbox
 from cluster.dispatch.messages import DialBack, ManagerAddress, Registration
 from cluster.dispatch.outbox import StatusOutbox
 from cluster.model.assignment import Assignment, ClusterInfo
-from cluster.model.conditions import Condition
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId, TaskId
+from cluster.model.node import Condition
 from cluster.model.task import TaskStatus
 
 logger = logging.getLogger(__name__)

@@ -38,7 +38,7 @@ from cluster.dispatch.messages import (
 )
 from cluster.dispatch.outbox import StatusOutbox
 from cluster.model.assignment import ClusterInfo
-from cluster.model.conditions import Condition
+from cluster.model.node import Condition
 
 logger = logging.getLogger(__name__)
 

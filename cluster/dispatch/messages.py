@@ -15,11 +15,10 @@ from ipaddress import IPv4Address, IPv4Network, ip_address
 import msgspec
 
 from cluster.model.assignment import Assignment, ClusterInfo, NodeInfo
-from cluster.model.conditions import Condition
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.generic_resources import check_resources
 from cluster.model.ids import ID_LENGTH, FileId, NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.node import NodeDescription, sanitized_description
+from cluster.model.node import Condition, NodeDescription, sanitized_description
 from cluster.model.task import STATUS_TEXT_LENGTH_MAX, TaskState, TaskStatus, sanitized_status
 from gossip.messages import PUBLIC_KEY_BYTES
 

@@ -10,8 +10,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from cluster.model.ids import FileId
-from cluster.model.meta import Meta
+from cluster.model.ids import FileId, Meta
 
 
 class ChallengeType(StrEnum):

@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from cluster.model.access import AccessPolicy
-from cluster.model.floating import FloatingInfo
+from cluster.model.cluster import FloatingInfo
 from cluster.model.https import ACME_PROTOCOL
 from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.labels import RequestOptions, ServiceSettings

@@ -1,10 +1,21 @@
-"""The errors with which the cluster rejects a request (pure).
+"""The errors with which the cluster rejects a request, and barriers for unexpected ones (pure).
 
 The API maps each class to one HTTP status. Messages are shown to users, so they name the affected
 object and the remedy.
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+
+Barrier = Callable[[str], "AbstractContextManager[None, bool]"]
+"""A function that returns a context manager in which to process the object with a given ID.
+
+A control loop processes each object inside `with barrier(object_id):`. In production, the barrier
+logs and suppresses an exception, so that one faulty service or task does not block the others. That
+implementation is in `cluster.aio.fault_barrier`.
+"""
 
 
 class ClusterError(Exception):
@@ -66,3 +77,11 @@ ERRORS: dict[str, type[ClusterError]] = {
 def error_code(error: ClusterError) -> str:
     """Return the key of `ERRORS` for an error, or "Internal" if its class has none."""
     return next((code for code, kind in ERRORS.items() if isinstance(error, kind)), "Internal")
+
+
+def no_barrier(_object_id: str) -> AbstractContextManager[None, bool]:
+    """Return a context manager that suppresses no exceptions.
+
+    This is the default barrier, so that tests of pure code see every exception.
+    """
+    return suppress()  # noqa: B022  (unlike nullcontext, it has the type of a barrier)

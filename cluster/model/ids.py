@@ -1,7 +1,11 @@
-"""Object IDs: 25 base36 characters as in Docker Swarm, so that prefix matching works (pure)."""
+"""The IDs, versions and timestamps of replicated objects (pure).
+
+An ID has 25 base36 characters as in Docker Swarm, so that prefix matching works.
+"""
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from random import Random
 from typing import NewType
 
@@ -16,6 +20,17 @@ FileId = NewType("FileId", str)
 ID_LENGTH = 25
 """128 random bits in base36 need at most 25 digits."""
 _DIGITS = "0123456789abcdefghijklmnopqrstuvwxyz"
+
+
+@dataclass(frozen=True, slots=True)
+class Meta:
+    """The version, creation time and modification time of a replicated object."""
+
+    version: int = 0
+    """Raft index of the object's last change (Docker's `Version.Index`). Set by `state.apply`."""
+    created_at: float = 0.0
+    """Creation time in Unix seconds, by the clock of the manager that proposed the object."""
+    updated_at: float = 0.0
 
 
 def new_id(rng: Random) -> str:

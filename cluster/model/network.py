@@ -5,8 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Address, IPv4Network, IPv6Interface, IPv6Network
 
-from cluster.model.ids import NetworkId
-from cluster.model.meta import Meta
+from cluster.model.ids import Meta, NetworkId
 from dataplane.dual_stack import SubnetPair
 from dataplane.plan import IPV6_EXTRA_BYTES, OVERLAY_MTU, VXLAN_BYTES, WIREGUARD_OVERHEAD_BYTES
 

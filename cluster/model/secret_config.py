@@ -9,8 +9,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
-from cluster.model.ids import FileId
-from cluster.model.meta import Meta
+from cluster.model.ids import FileId, Meta
 from cluster.model.templates import check
 
 SECRET_BYTES_MAX = 500 * 1024

@@ -1,19 +1,17 @@
-"""Tasks: single attempts to run one replica of a service (pure)."""
+"""Tasks: single attempts to run one replica of a service, with their health and logs (pure)."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from enum import IntEnum
+from enum import IntEnum, StrEnum
 from hashlib import sha256
 
 from cluster.model.container import NodeNetwork
 from cluster.model.generic_resources import GenericResource
-from cluster.model.guest import GuestSpec
-from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.labels import ServiceSettings
-from cluster.model.meta import Meta
 from cluster.model.service import PortSpec, TaskSpec
-from cluster.model.standalone import ContainerSettings
+from cluster.model.standalone import ContainerSettings, GuestSpec
 from cluster.model.text import printable
 
 SHORT_ID_LENGTH = 12
@@ -28,6 +26,47 @@ NODE_SHUT_DOWN = "node shut down"
 ATTEMPTS_RECORDED_MAX = 100
 """Maximum number of restart times that are stored in a `TaskStatus` or `SlotHistory`."""
 _INT32_MAX = 2**31 - 1
+
+
+class Health(StrEnum):
+    """The health status of a task, with the same values as in Docker."""
+
+    NONE = "none"
+    """The task has no health check."""
+    STARTING = "starting"
+    """The health check has not passed yet."""
+    HEALTHY = "healthy"
+    UNHEALTHY = "unhealthy"
+    """The health check has reached its limit of consecutive failures."""
+
+
+@dataclass(frozen=True, slots=True)
+class CheckResult:
+    """The result of one run of a task's health check command."""
+
+    began_at: float
+    """Start time of the check, in Unix seconds."""
+    ended_at: float
+    exit_code: int
+    """The command's exit code: 0 if the task is healthy, or -1 if the check did not finish."""
+    output: str = ""
+    """The beginning of the command's output, or the reason why the check did not finish."""
+
+    @property
+    def has_passed(self) -> bool:
+        """Whether the health check command exited with code 0."""
+        return self.exit_code == 0
+
+
+@dataclass(frozen=True, slots=True)
+class HealthReport:
+    """A task's health status and its recent health check results."""
+
+    health: Health = Health.NONE
+    failing_streak: int = 0
+    """Number of consecutive failed checks that count toward the retry limit."""
+    results: tuple[CheckResult, ...] = ()
+    """The most recent check results, oldest first."""
 
 
 class TaskState(IntEnum):
@@ -280,3 +319,27 @@ def hostname(task: Task) -> str:
 def is_ended(state: TaskState) -> bool:
     """Return whether `state` is a terminal task state, that is, any state after RUNNING."""
     return state > TaskState.RUNNING
+
+
+class LogStream(StrEnum):
+    """The output stream to which a task wrote a log line."""
+
+    STDOUT = "stdout"
+    STDERR = "stderr"
+
+
+@dataclass(frozen=True, slots=True)
+class LogOptions:
+    """Options that select the log lines to return, as in `docker logs`."""
+
+    follow: bool = False
+    tail: int | None = None
+    """Number of most recent lines to return for each task, or None for all lines."""
+    since_ns: int = 0
+    """Lines written before this Unix time, in nanoseconds, are omitted."""
+    stdout: bool = True
+    stderr: bool = True
+
+    def has(self, stream: LogStream) -> bool:
+        """Return whether the options select the lines of `stream`."""
+        return self.stdout if stream is LogStream.STDOUT else self.stderr

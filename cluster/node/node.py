@@ -33,10 +33,9 @@ from cluster.images.registry import Registry
 from cluster.images.relay import Relay
 from cluster.images.store import ImageStore
 from cluster.model.cluster import Cluster
-from cluster.model.conditions import Condition, describe_conditions
 from cluster.model.errors import UnavailableError
-from cluster.model.finding import Finding
 from cluster.model.ids import NodeId
+from cluster.model.node import Condition, Finding, describe_conditions
 from cluster.node.doctor.connectivity_checks import check_cluster
 from cluster.node.doctor.haproxy_checks import diagnose_haproxy
 from cluster.node.doctor.host_checks import check_before_joining, check_host

@@ -8,7 +8,7 @@ import socket
 from collections.abc import AsyncGenerator
 from pathlib import Path
 
-from cluster.model.logs import LogStream
+from cluster.model.task import LogStream
 from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.shim import console
 

@@ -25,7 +25,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from cluster.linux.file_tree import TreeUsage, measure_tree, remove_tree
-from cluster.model.conditions import Resource, ResourceSample
+from cluster.model.node import Resource, ResourceSample
 from cluster.model.units import human_size
 from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.oci import ETC_FILES

@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator
 from functools import partial
 from typing import cast
 
-from cluster.model.logs import LogStream
+from cluster.model.task import LogStream
 from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.shim import terminal
 

@@ -16,7 +16,7 @@ from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
 from typing import BinaryIO
 
-from cluster.model.logs import LogStream
+from cluster.model.task import LogStream
 from cluster.runtime.base import LogLine
 from cluster.runtime.shim.log_format import (
     CURRENT,

@@ -26,8 +26,7 @@ from cluster.model.errors import (
     NotFoundError,
     OutOfSequenceError,
 )
-from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId, is_same_name
-from cluster.model.meta import Meta
+from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId, is_same_name
 from cluster.model.node import REMOVED_NODES_MAX, Node, NodeDescription, RemovedNode, with_status
 from cluster.model.port_access import with_access_of
 from cluster.model.service import PublishMode, Service, host_ports

@@ -13,8 +13,7 @@ from cluster.model.errors import (
     NotFoundError,
     OutOfSequenceError,
 )
-from cluster.model.ids import FileId, ServiceId
-from cluster.model.meta import Meta
+from cluster.model.ids import FileId, Meta, ServiceId
 from cluster.model.secret_config import FILES_BYTES_MAX, FileKind, SecretOrConfig
 from cluster.model.service import Service, ServiceSpec, TaskSpec
 from cluster.state.changes import DeleteFile, PutFile, RelabelFile

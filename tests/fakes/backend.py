@@ -40,13 +40,9 @@ from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment, ServiceInfo
 from cluster.model.cluster import Cluster, JoinTokens
 from cluster.model.errors import ForbiddenError, InvalidArgumentError, UnavailableError
-from cluster.model.finding import Finding
-from cluster.model.health import HealthReport
-from cluster.model.ids import ClusterId, NetworkId, NodeId, TaskId, new_id
-from cluster.model.logs import LogStream
-from cluster.model.meta import Meta
+from cluster.model.ids import ClusterId, Meta, NetworkId, NodeId, TaskId, new_id
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
-from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, NodeState, Role
+from cluster.model.node import Feature, Finding, Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.model.service import (
     Endpoint,
     EndpointMode,
@@ -55,7 +51,15 @@ from cluster.model.service import (
     VirtualAddress,
 )
 from cluster.model.standalone import ProcessHistory
-from cluster.model.task import Attachment, Task, TaskState, TaskStatus, is_standalone
+from cluster.model.task import (
+    Attachment,
+    HealthReport,
+    LogStream,
+    Task,
+    TaskState,
+    TaskStatus,
+    is_standalone,
+)
 from cluster.runtime.base import LogLine
 from cluster.state.changes import (
     AllocateNetwork,

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cluster.images.image import Image
-from cluster.model.logs import LogStream
+from cluster.model.task import LogStream
 from cluster.runtime.base import (
     Exec,
     ExecSpec,

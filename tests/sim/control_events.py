@@ -12,12 +12,11 @@ from cluster.control.reaper import ORPHANED_AFTER_S
 from cluster.control.rollout import is_paused, is_updating
 from cluster.control.slots import should_run
 from cluster.model.container import Mount, MountKind
-from cluster.model.ids import NetworkId, NodeId, ServiceId, new_id
+from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, new_id
 from cluster.model.labels import (
     AT_MOST_ONE_LABEL,
     ServiceSettings,
 )
-from cluster.model.meta import Meta
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Availability, NodeState
 from cluster.model.service import (

@@ -22,8 +22,7 @@ from cluster.control.volume_moves import MoveLeases
 from cluster.dispatch.assignments import Sources, assignment_of, is_same, sources_of, view_of
 from cluster.model.assignment import Assignment
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
-from cluster.model.ids import ClusterId, NodeId, TaskId
-from cluster.model.meta import Meta
+from cluster.model.ids import ClusterId, Meta, NodeId, TaskId
 from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.model.task import Task, TaskStatus, slot_name
 from cluster.model.volume import is_at_most_one, mounted_volumes

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import assert_never
 
 from cluster.model.assignment import Assignment
-from cluster.model.guest import GuestKind, is_tunnel_port
+from cluster.model.standalone import GuestKind, is_tunnel_port
 from cluster.model.task import Task
 from dataplane.guests import (
     Guest,

@@ -25,10 +25,9 @@ from cluster.agent.tasks.runner import TaskRunner
 from cluster.agent.tasks.table import TaskTable
 from cluster.control.standalone import RunContainer
 from cluster.model.errors import ClusterError, UnavailableError
-from cluster.model.health import Health, HealthReport
 from cluster.model.ids import TaskId
 from cluster.model.standalone import RESTARTING, ContainerSettings, ProcessHistory, RestartMode
-from cluster.model.task import NODE_SHUT_DOWN, Task, TaskState, is_ended
+from cluster.model.task import NODE_SHUT_DOWN, Health, HealthReport, Task, TaskState, is_ended
 from cluster.runtime.base import TaskRuntimeError
 from cluster.state.containers import START_FAILED
 

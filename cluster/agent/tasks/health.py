@@ -16,7 +16,7 @@ import re
 from dataclasses import dataclass
 
 from cluster.model.container import HealthCheck
-from cluster.model.health import CheckResult, Health, HealthReport
+from cluster.model.task import CheckResult, Health, HealthReport
 
 INTERVAL_S = 30.0
 TIMEOUT_S = 30.0

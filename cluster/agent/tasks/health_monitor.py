@@ -12,7 +12,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 
 from cluster.agent.tasks.health import Probe, judge, pause_s
-from cluster.model.health import CheckResult, Health, HealthReport
+from cluster.model.task import CheckResult, Health, HealthReport
 from cluster.runtime.base import Exec, ExecSpec, TaskRuntimeError
 
 OUTPUT_BYTES_MAX = 4096

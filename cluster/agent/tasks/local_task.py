@@ -15,10 +15,9 @@ from cluster.agent.tasks.health_monitor import HealthChecks
 from cluster.agent.tasks.run_spec import NodeFacts
 from cluster.allocation.records import Phase
 from cluster.model.container import NodeNetwork
-from cluster.model.health import HealthReport
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.standalone import ProcessHistory
-from cluster.model.task import Task, TaskState, TaskStatus, is_ended
+from cluster.model.task import HealthReport, Task, TaskState, TaskStatus, is_ended
 from cluster.runtime.base import Exit, Runtime
 from dataplane.guests import GuestStatus
 

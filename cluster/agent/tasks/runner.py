@@ -29,8 +29,7 @@ from cluster.agent.tasks.run_spec import build_run_spec
 from cluster.allocation.records import Phase
 from cluster.model.container import HealthCheck
 from cluster.model.errors import ClusterError, InvalidArgumentError
-from cluster.model.health import Health, HealthReport
-from cluster.model.task import NODE_SHUT_DOWN, TaskState, TaskStatus, is_ended
+from cluster.model.task import NODE_SHUT_DOWN, Health, HealthReport, TaskState, TaskStatus, is_ended
 from cluster.runtime.base import OUT_OF_MEMORY, Exec, ExecSpec, Exit, RunSpec, TaskRuntimeError
 
 logger = logging.getLogger(__name__)

@@ -15,8 +15,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from cluster.model.health import Health
-from cluster.model.task import TaskState, is_ended
+from cluster.model.task import Health, TaskState, is_ended
 from cluster.runtime.base import Exit
 
 

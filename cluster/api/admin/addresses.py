@@ -29,6 +29,7 @@ from cluster.api.http.request import (
 )
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.control.floating import exclusions, with_address
+from cluster.model.cluster import FloatingAddress, check_interface, parse_address
 from cluster.model.errors import (
     ClusterError,
     ConflictError,
@@ -36,7 +37,6 @@ from cluster.model.errors import (
     NotFoundError,
     UnavailableError,
 )
-from cluster.model.floating import FloatingAddress, check_interface, parse_address
 from cluster.model.ids import NodeId
 from cluster.model.node import Node, NodeState, node_name
 from cluster.model.text import printable

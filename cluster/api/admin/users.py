@@ -23,14 +23,13 @@ from cluster.api.http.request import (
 )
 from cluster.api.http.routes import RouteTable
 from cluster.ca.errors import CertificateError
-from cluster.model.cluster import Cluster
+from cluster.model.cluster import USERS_MAX, Cluster, User, UserRole
 from cluster.model.errors import (
     ConflictError,
     FailedPreconditionError,
     InvalidArgumentError,
     NotFoundError,
 )
-from cluster.model.user import USERS_MAX, User, UserRole
 from cluster.state.changes import PutCluster
 
 PATH = "/hivewire/users"

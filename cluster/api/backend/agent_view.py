@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 from cluster.model.assignment import ClusterInfo
-from cluster.model.floating import FloatingAddress
+from cluster.model.cluster import FloatingAddress
 from cluster.model.ids import NodeId
 from dataplane.driver import Meter
 from dataplane.floating.driver import AddressStatus

@@ -17,11 +17,10 @@ from cluster.control.guests import StandaloneRequest
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
 from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment
-from cluster.model.finding import Finding
-from cluster.model.health import HealthReport
 from cluster.model.ids import NodeId, TaskId
+from cluster.model.node import Finding
 from cluster.model.standalone import ProcessHistory
-from cluster.model.task import Task
+from cluster.model.task import HealthReport, Task
 from cluster.runtime.base import Exec, ExecSpec, Runtime
 from cluster.runtime.container import ImageProvider
 from cluster.volumes.store import VolumeStore

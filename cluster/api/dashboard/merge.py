@@ -19,7 +19,7 @@ from cluster.api.dashboard.rows import (
     TaskRow,
 )
 from cluster.model.assignment import ClusterInfo
-from cluster.model.floating import FloatingInfo
+from cluster.model.cluster import FloatingInfo
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.labels import Balance
 from cluster.model.node import node_name

@@ -12,8 +12,8 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
+from cluster.model.cluster import FLOATING_ADDRESSES_MAX
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.floating import ADDRESSES_MAX
 
 TEXT_LENGTH_MAX = 1000
 """The maximum number of characters in a log line or in health check output."""
@@ -66,7 +66,7 @@ class Load(Struct, frozen=True):
     sent_bytes: Number = 0
     tunnels: dict[str, Number] = {}
     """Bytes per second sent to other nodes through VXLAN, by network ID."""
-    floating_addresses: Annotated[list[Text], Meta(max_length=ADDRESSES_MAX)] = []
+    floating_addresses: Annotated[list[Text], Meta(max_length=FLOATING_ADDRESSES_MAX)] = []
     """The floating addresses that the node holds."""
 
 

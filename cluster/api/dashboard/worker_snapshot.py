@@ -14,8 +14,7 @@ from dataclasses import replace
 
 from cluster.allocation.records import PUBLISHED_BY_HOSTNAME, EndpointRecord, Phase
 from cluster.model.assignment import Assignment, ClusterInfo, HttpsInfo
-from cluster.model.http_routing import HttpRouting, Location
-from cluster.model.https import Https
+from cluster.model.https import HttpRouting, Https, Location
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.node import Node, NodeDescription, NodeSpec
 from cluster.model.service import (

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 from cluster.api.diagnose.case import Case
 from cluster.api.diagnose.messages import ConnectResult, DoctorFinding, ProbeResult
-from cluster.model.finding import Severity
 from cluster.model.ids import NodeId
+from cluster.model.node import Severity
 from cluster.model.task import Task
 from cluster.model.text import loggable
 

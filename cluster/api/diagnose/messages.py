@@ -69,7 +69,7 @@ class ProbeResult(Struct, frozen=True, rename="pascal"):
 
 
 class DoctorFinding(Struct, frozen=True, rename="pascal"):
-    """One line of a node's `hivewire doctor` report (see `cluster.model.finding`)."""
+    """One line of a node's `hivewire doctor` report (see `cluster.model.node`)."""
 
     node: str
     check: str

@@ -19,11 +19,12 @@ from cluster.api.docker_json.run.settings import read_port, verbatim_config
 from cluster.images.image import Image, ImageConfig
 from cluster.model.assignment import Assignment
 from cluster.model.container import NodeNetwork, is_container_image
-from cluster.model.health import Health, HealthReport
 from cluster.model.network import Network, SubnetSpec
 from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode
 from cluster.model.standalone import RESTARTING, ProcessHistory
 from cluster.model.task import (
+    Health,
+    HealthReport,
     Task,
     TaskState,
     can_use_ipv6,

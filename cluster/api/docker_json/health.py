@@ -6,7 +6,7 @@ from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.formats import nanoseconds, timestamp
 from cluster.model.container import HealthCheck
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.health import HealthReport
+from cluster.model.task import HealthReport
 
 _SHORTEST_NS = 1_000_000
 """Shortest duration in a health check: 1 ms, as in Swarm."""

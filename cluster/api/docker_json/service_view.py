@@ -18,9 +18,8 @@ from cluster.api.docker_json.updates import update_config_view, update_status_vi
 from cluster.model.access import AccessPolicy, access_policy, service_names
 from cluster.model.generic_resources import GenericResource
 from cluster.model.https import Https
-from cluster.model.ids import NetworkId, ServiceId
+from cluster.model.ids import Meta, NetworkId, ServiceId
 from cluster.model.local_image import ImageCopies, digest_of
-from cluster.model.meta import Meta
 from cluster.model.node import NodeState, node_name
 from cluster.model.secret_config import FileKind
 from cluster.model.service import (

@@ -22,8 +22,7 @@ from cluster.api.engine.hijack import attach_streams, is_upgrade
 from cluster.api.http.request import query_flag
 from cluster.api.http.routes import RouteTable
 from cluster.model.errors import ConflictError
-from cluster.model.logs import LogStream
-from cluster.model.task import Task, is_standalone
+from cluster.model.task import LogStream, Task, is_standalone
 from cluster.runtime.base import Streams, TaskRuntimeError
 
 routes = RouteTable()

@@ -33,8 +33,8 @@ from cluster.model.errors import (
     NotFoundError,
     UnavailableError,
 )
-from cluster.model.guest import GuestKind, GuestSpec
 from cluster.model.ids import TaskId, is_same_name, new_id
+from cluster.model.standalone import GuestKind, GuestSpec
 from cluster.model.task import Task, TaskState, is_ended
 from cluster.state.guests import guests, is_attached
 from dataplane.guests import GuestLink, GuestTarget, GuestUnavailableError

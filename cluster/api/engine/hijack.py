@@ -24,7 +24,7 @@ from aiohttp import web
 from cluster.aio.task_group import TaskGroup
 from cluster.api.http.streaming import read_chunks, stream
 from cluster.api.swarm.logs import content_type
-from cluster.model.logs import LogStream
+from cluster.model.task import LogStream
 from cluster.runtime.base import Streams
 
 if TYPE_CHECKING:

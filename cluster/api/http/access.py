@@ -19,8 +19,8 @@ from aiohttp import web
 
 from cluster.api.http.forwarding import READABLE, redact_private_fields
 from cluster.api.http.routes import Route
+from cluster.model.cluster import UserRole
 from cluster.model.errors import ForbiddenError
-from cluster.model.user import UserRole
 
 logger = logging.getLogger(__name__)
 

@@ -29,7 +29,7 @@ from cluster.model.errors import (
     UnavailableError,
 )
 from cluster.model.host_port import split_host_port
-from cluster.model.meta import Meta
+from cluster.model.ids import Meta
 from cluster.state.snapshot import Snapshot
 
 API_VERSION = "1.51"

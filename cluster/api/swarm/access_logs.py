@@ -40,9 +40,8 @@ from cluster.model.errors import (
 )
 from cluster.model.https import LABEL
 from cluster.model.ids import NodeId, ServiceId
-from cluster.model.logs import LogOptions
 from cluster.model.node import Node, node_name
-from cluster.model.task import Task, slot_name
+from cluster.model.task import LogOptions, Task, slot_name
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from dataplane.addressing import gateway_subnet

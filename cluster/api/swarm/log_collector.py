@@ -34,9 +34,8 @@ from cluster.api.swarm.node_logs import (
 )
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId, ServiceId, TaskId
-from cluster.model.logs import LogOptions, LogStream
 from cluster.model.node import NodeState, node_name
-from cluster.model.task import Task, TaskState, is_ended
+from cluster.model.task import LogOptions, LogStream, Task, TaskState, is_ended
 from cluster.runtime.base import LogLine
 from gossip.messages import MemberState
 

@@ -31,9 +31,8 @@ from cluster.api.swarm.log_collector import (
 )
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NodeId, ServiceId
-from cluster.model.logs import LogOptions, LogStream
 from cluster.model.node import node_name
-from cluster.model.task import Task, slot_name
+from cluster.model.task import LogOptions, LogStream, Task, slot_name
 
 _MULTIPLEXED = "application/vnd.docker.multiplexed-stream"
 _RAW = "application/vnd.docker.raw-stream"

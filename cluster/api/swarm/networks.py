@@ -55,8 +55,7 @@ from cluster.model.errors import (
     InvalidArgumentError,
     NotFoundError,
 )
-from cluster.model.ids import NetworkId, is_same_name, new_id
-from cluster.model.meta import Meta
+from cluster.model.ids import Meta, NetworkId, is_same_name, new_id
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import ENCRYPTION_NEEDS, Feature, NodeState
 from cluster.model.task import Task, TaskState, is_standalone

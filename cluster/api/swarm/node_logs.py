@@ -27,7 +27,7 @@ from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import Write, lines, stream_written
 from cluster.model.errors import InvalidArgumentError, UnavailableError
 from cluster.model.ids import NodeId, TaskId
-from cluster.model.logs import LogOptions
+from cluster.model.task import LogOptions
 from cluster.runtime.base import LogLine, Runtime, TaskRuntimeError
 
 logger = logging.getLogger(__name__)

@@ -38,8 +38,7 @@ from cluster.api.swarm import rotation
 from cluster.api.swarm.hostnames import check_new_secret
 from cluster.api.swarm.https_commit import commit_file
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.ids import FileId, new_id
-from cluster.model.meta import Meta
+from cluster.model.ids import FileId, Meta, new_id
 from cluster.model.secret_config import FileKind, SecretOrConfig, check_template
 from cluster.model.service import Service
 from cluster.state.changes import DeleteFile, PutFile, RelabelFile

@@ -57,8 +57,7 @@ from cluster.model.errors import (
     InvalidArgumentError,
     UnimplementedError,
 )
-from cluster.model.ids import ServiceId, is_same_name, new_id
-from cluster.model.meta import Meta
+from cluster.model.ids import Meta, ServiceId, is_same_name, new_id
 from cluster.model.service import (
     Service,
     ServiceSpec,

@@ -12,7 +12,7 @@ import hmac
 from dataclasses import replace
 
 from cluster.model.cluster import Cluster
-from cluster.model.guest import GuestKind
+from cluster.model.standalone import GuestKind
 from cluster.model.task import Task
 from cluster.state.changes import Change, PutCluster
 from cluster.state.snapshot import Snapshot

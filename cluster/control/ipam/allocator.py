@@ -28,9 +28,15 @@ from cluster.control.ipam import container_claims as claims
 from cluster.control.ipam.address_usage import UsageIndex
 from cluster.control.ipam.addresses import AddressPool, find_free_subnet, parse_subnet
 from cluster.control.ipam.ipv6 import allocate_subnet6
-from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.cluster import Cluster
-from cluster.model.errors import ClusterError, ConflictError, FailedPreconditionError, NotFoundError
+from cluster.model.errors import (
+    Barrier,
+    ClusterError,
+    ConflictError,
+    FailedPreconditionError,
+    NotFoundError,
+    no_barrier,
+)
 from cluster.model.ids import NetworkId, ServiceId, TaskId
 from cluster.model.network import Network, SubnetSpec
 from cluster.model.service import (

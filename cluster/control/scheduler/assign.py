@@ -11,7 +11,7 @@ from cluster.control.scheduler.filters import Filters
 from cluster.control.scheduler.ranking import NodeRanking, Rank, eligible_nodes
 from cluster.control.slot_history import avoided_nodes, preferred_nodes
 from cluster.control.stateful import Restriction, StatefulPlacement
-from cluster.model.barrier import Barrier, no_barrier
+from cluster.model.errors import Barrier, no_barrier
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.service import PortSpec
 from cluster.model.task import Task, TaskState

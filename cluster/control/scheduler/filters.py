@@ -14,9 +14,8 @@ from cluster.control.reboots import RebootShares
 from cluster.control.scheduler.candidates import Candidate
 from cluster.control.slot_history import slot_nodes
 from cluster.control.stateful import is_bound_to, takes_bound_tasks, volume_nodes
-from cluster.model.conditions import Condition
 from cluster.model.ids import NodeId
-from cluster.model.node import Availability, Feature, can_start_tasks, go_architecture
+from cluster.model.node import Availability, Condition, Feature, can_start_tasks, go_architecture
 from cluster.model.service import PortSpec, publishes_sctp
 from cluster.model.task import Task, can_use_ipv6
 from cluster.state.ports import TASK_PORTS, used_ports

@@ -9,10 +9,9 @@ from dataclasses import replace
 from cluster.dispatch.admission import describe_change
 from cluster.dispatch.messages import Registration
 from cluster.dispatch.sessions.statuses import RETRY_S, Propose
-from cluster.model.conditions import Condition
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId
-from cluster.model.node import with_status
+from cluster.model.node import Condition, with_status
 from cluster.store.replica import Replica
 from gossip.timers import TokenBuckets
 

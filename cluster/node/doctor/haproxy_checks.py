@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from cluster.model.assignment import ClusterInfo
-from cluster.model.finding import Finding, Severity
-from cluster.model.node import NodeState
+from cluster.model.node import Finding, NodeState, Severity
 from dataplane.haproxy.program import INSTALL_COMMAND
 
 CHECK = "haproxy"

@@ -12,8 +12,7 @@ from pathlib import Path
 
 from cluster.linux import syscalls
 from cluster.model.cluster import ENCRYPTED_PATH_PORT
-from cluster.model.finding import Finding, Severity
-from cluster.model.node import GOSSIP_PORT
+from cluster.model.node import GOSSIP_PORT, Finding, Severity
 from cluster.node.member import conditions
 from cluster.node.storage import state_file
 from cluster.node.storage.config import CONTROL_PORT, NodeConfig

@@ -1,7 +1,7 @@
 """Detects when this node runs low on disk space, conntrack entries or neighbor (ARP) entries.
 
 Each shortage is a "condition", such as `DiskPressure`, as in Kubernetes. The thresholds are in
-`cluster.model.conditions`. The node sends its conditions to the managers in each heartbeat. The
+`cluster.model.node`. The node sends its conditions to the managers in each heartbeat. The
 measurements stay on the node, for `hivewire doctor` and the metrics.
 """
 
@@ -14,16 +14,19 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster.model.conditions import (
+from cluster.model.node import (
     CONDITION_OF,
     Condition,
     ConditionTracker,
+    Finding,
+    Node,
     Resource,
     ResourceSample,
+    Severity,
+    current_conditions,
     describe_conditions,
+    node_name,
 )
-from cluster.model.finding import Finding, Severity
-from cluster.model.node import Node, current_conditions, node_name
 from cluster.model.units import human_size
 from cluster.runtime.eviction import sample_disk
 from dataplane.kernel.host import tables

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.api.backend.exposition import Metric, MetricKind, metrics_of
-from cluster.model.conditions import Condition
+from cluster.model.node import Condition
 from cluster.node.member.conditions import ConditionStats
 
 CONDITIONS = metrics_of(

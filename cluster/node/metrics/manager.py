@@ -8,8 +8,7 @@ from cluster.api.backend.exposition import Metric, MetricKind, metrics_of
 from cluster.consensus.node import NodeStats
 from cluster.dispatch.listener import PortStats
 from cluster.dispatch.sessions.server import ServerStats
-from cluster.model.conditions import Condition
-from cluster.model.node import NodeState, current_conditions
+from cluster.model.node import Condition, NodeState, current_conditions
 from cluster.model.service import RestartCondition
 from cluster.model.task import TaskState
 from cluster.state.local_images import copies_wanted, images_in_use, live_copies

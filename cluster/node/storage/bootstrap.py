@@ -18,8 +18,7 @@ from cluster.linux.atomic_file import sync_directory, write_private
 from cluster.linux.state_version import text_header
 from cluster.model.cluster import BACKUP_KEY_BYTES, Cluster
 from cluster.model.host_port import host_port
-from cluster.model.ids import ClusterId, NetworkId, new_id
-from cluster.model.meta import Meta
+from cluster.model.ids import ClusterId, Meta, NetworkId, new_id
 from cluster.model.network import ENCRYPTED_OPTION, INGRESS_NETWORK_NAME, Network, NetworkSpec
 from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.node.storage.keystore import DATA_KEY, KeyStore

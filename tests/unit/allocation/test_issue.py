@@ -12,7 +12,7 @@ from cluster.allocation.records import Phase, decode_body_untrusted
 from cluster.allocation.tokens import Verifier, new_key
 from cluster.model.assignment import Allocation
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
-from cluster.model.meta import Meta
+from cluster.model.ids import Meta
 from cluster.model.network import Network
 from cluster.model.node import Node, NodeDescription, NodeSpec, Role
 from cluster.model.service import EndpointMode

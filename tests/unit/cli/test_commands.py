@@ -13,7 +13,7 @@ from cluster.cli.main import main
 from cluster.client.errors import EXIT_UNREACHABLE
 from cluster.model.cluster import Acme
 from cluster.model.container import Mount, MountKind
-from cluster.model.finding import Finding, Severity
+from cluster.model.node import Finding, Severity
 from cluster.model.service import PublishMode, ServiceMode
 from cluster.volumes.store import VolumeStore
 from tests.unit.cli.conftest import Shell

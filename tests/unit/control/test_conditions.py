@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cluster.control.slots import is_live
-from cluster.model.conditions import Condition
+from cluster.model.node import Condition
 from cluster.model.task import TaskState
 from tests.unit.control.world import World
 

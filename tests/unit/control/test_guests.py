@@ -17,12 +17,12 @@ from cluster.control.guests import AttachGuest, decide
 from cluster.control.ipam.allocator import DYNAMIC_PORTS
 from cluster.control.standalone import RemoveContainer
 from cluster.model.errors import ClusterError
-from cluster.model.guest import PORTS_MAX, GuestKind, GuestSpec
 from cluster.model.https import Https
 from cluster.model.ids import NetworkId, NodeId, TaskId
 from cluster.model.labels import PUBLISH_LABEL
 from cluster.model.node import Availability, NodeState, Role
 from cluster.model.service import PortSpec, PublishMode
+from cluster.model.standalone import GUEST_PORTS_MAX, GuestKind, GuestSpec
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state.changes import (
     DeleteNetwork,
@@ -163,8 +163,8 @@ def test_parser_raises_only_cluster_errors(changes: dict[str, object]) -> None:
 
 
 def with_ports_of_a_worker(snapshot: Snapshot, numbers: range) -> Snapshot:
-    for first in numbers[::PORTS_MAX]:
-        block = range(first, min(first + PORTS_MAX, numbers.stop))
+    for first in numbers[::GUEST_PORTS_MAX]:
+        block = range(first, min(first + GUEST_PORTS_MAX, numbers.stop))
         ports = (replace(HOST_MODE, published_port=it) for it in block)
         snapshot = attached(snapshot, WORKER, request(f"g{first}", *ports, number=first))
     return snapshot

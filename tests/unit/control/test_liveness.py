@@ -14,8 +14,7 @@ from cluster.control.liveness import (
     LivenessMonitor,
     LivenessSample,
 )
-from cluster.model.ids import NodeId
-from cluster.model.meta import Meta
+from cluster.model.ids import Meta, NodeId
 from cluster.model.node import Absence, Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.state.apply import apply
 from cluster.state.changes import Change, PutNode, SetNodeState

@@ -36,7 +36,6 @@ from cluster.control.incremental import IncrementalBatch
 from cluster.control.ipam import allocator
 from cluster.control.scheduler import assign
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
-from cluster.model.conditions import Condition
 from cluster.model.container import Mount, MountKind
 from cluster.model.errors import ClusterError, NotFoundError
 from cluster.model.generic_resources import parse_offers
@@ -45,6 +44,7 @@ from cluster.model.labels import read_settings
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import (
     Availability,
+    Condition,
     Feature,
     Node,
     NodeDescription,

@@ -45,8 +45,7 @@ from cluster.model.assignment import (
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
 from cluster.model.container import FileReference
 from cluster.model.https import Https
-from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.meta import Meta
+from cluster.model.ids import ClusterId, FileId, Meta, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.model.secret_config import FileKind, SecretOrConfig

@@ -58,7 +58,6 @@ from cluster.dispatch.handlers import Handlers
 from cluster.model.assignment import Assignment
 from cluster.model.container import FileReference
 from cluster.model.errors import ClusterError, InvalidArgumentError
-from cluster.model.guest import GuestKind, GuestSpec
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import ListeningPort, NodeDescription, Role
@@ -70,7 +69,14 @@ from cluster.model.service import (
     ServiceSpec,
     TaskSpec,
 )
-from cluster.model.standalone import ContainerRestart, ContainerSettings, PortRequest, RestartMode
+from cluster.model.standalone import (
+    ContainerRestart,
+    ContainerSettings,
+    GuestKind,
+    GuestSpec,
+    PortRequest,
+    RestartMode,
+)
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.node.metrics.manager import CLUSTER
 from cluster.state import changes as c

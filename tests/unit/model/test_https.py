@@ -8,8 +8,7 @@ from dataclasses import replace
 import pytest
 
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.http_routing import HttpRouting
-from cluster.model.https import Https, read_https
+from cluster.model.https import HttpRouting, Https, read_https
 from cluster.model.labels import read_settings
 
 

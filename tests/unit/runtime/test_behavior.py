@@ -9,7 +9,7 @@ import signal
 
 import pytest
 
-from cluster.model.logs import LogStream
+from cluster.model.task import LogStream
 from cluster.runtime.base import Exit, LogLine, RunSpec, Runtime, TaskRuntimeError
 
 _numbers = itertools.count(1)

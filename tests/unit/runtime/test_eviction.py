@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.model.conditions import Resource, ResourceSample
+from cluster.model.node import Resource, ResourceSample
 from cluster.runtime import eviction
 from cluster.runtime.base import Exit, TaskRuntimeError
 from cluster.runtime.eviction import HISTORY_SAMPLES_MAX, Pressure

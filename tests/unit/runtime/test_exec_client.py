@@ -12,7 +12,7 @@ import pytest
 from cluster.images.image import ImageConfig
 from cluster.linux import syscalls
 from cluster.model.container import ContainerOptions, Ulimit
-from cluster.model.logs import LogStream
+from cluster.model.task import LogStream
 from cluster.runtime.base import ExecSpec, RunSpec, TaskRuntimeError
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.images import DirectoryImages, copy_programs, directory_image

@@ -9,7 +9,7 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.model.logs import LogStream
+from cluster.model.task import LogStream
 from cluster.runtime.base import LogLine
 from cluster.runtime.logs import LogReader, read_logs, split_records
 from cluster.runtime.shim.log_format import (

@@ -11,7 +11,7 @@ from typing import Protocol
 import pytest
 
 from cluster.model.container import ContainerOptions
-from cluster.model.logs import LogStream
+from cluster.model.task import LogStream
 from cluster.runtime.base import RunSpec, TaskRuntimeError
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.images import DirectoryImages, copy_programs, directory_image

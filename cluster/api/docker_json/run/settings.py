@@ -15,7 +15,7 @@ from cluster.model.host_port import PORT_MAX
 from cluster.model.label_syntax import read_restriction
 from cluster.model.labels import PORT_ADDRESSES_MAX
 from cluster.model.standalone import (
-    PORTS_MAX,
+    CONTAINER_PORTS_MAX,
     ContainerRestart,
     ContainerSettings,
     PortRequest,
@@ -88,10 +88,10 @@ def check_restart(restart: ContainerRestart) -> None:
 def check_settings(settings: ContainerSettings) -> None:
     """Raise `InvalidArgumentError` unless `docker run` could have produced these settings."""
     check_restart(settings.restart)
-    if len(settings.ports) > PORTS_MAX or len(settings.docker) > VERBATIM_BYTES_MAX:
+    if len(settings.ports) > CONTAINER_PORTS_MAX or len(settings.docker) > VERBATIM_BYTES_MAX:
         raise InvalidArgumentError(
-            f"invalid HostConfig: expected at most {PORTS_MAX} published ports, and at most "
-            f"{VERBATIM_BYTES_MAX} bytes of ports and mounts"
+            f"invalid HostConfig: expected at most {CONTAINER_PORTS_MAX} published ports, and "
+            f"at most {VERBATIM_BYTES_MAX} bytes of ports and mounts"
         )
     fixed: set[tuple[str, int]] = set()
     for port in settings.ports:

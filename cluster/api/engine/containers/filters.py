@@ -18,8 +18,7 @@ from cluster.api.docker_json.run.config import mounts_view
 from cluster.api.docker_json.run.settings import read_port_range
 from cluster.api.http.filters import Filters
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.health import Health
-from cluster.model.task import Task, container_id, is_standalone, task_name
+from cluster.model.task import Health, Task, container_id, is_standalone, task_name
 
 FILTERS = frozenset({
     "ancestor", "before", "exited", "expose", "health", "id", "is-task", "isolation", "label",

@@ -13,9 +13,8 @@ from cluster.agent.endpoints.start_gate import DELAY_S_MAX, QUIET_S, StackStart
 from cluster.agent.plan.planner import PlanInputs, plan
 from cluster.allocation.records import EndpointRecord, Phase
 from cluster.model.assignment import Assignment, DirectoryEntry
-from cluster.model.ids import ServiceId
+from cluster.model.ids import Meta, ServiceId
 from cluster.model.labels import STACK_LABEL
-from cluster.model.meta import Meta
 from cluster.model.task import Task
 from dataplane.dns.codec import Rcode, Type
 from dataplane.dns.names import names_of

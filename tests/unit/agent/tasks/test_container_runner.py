@@ -11,7 +11,6 @@ import pytest
 from cluster.agent.task_manager import TaskManager
 from cluster.agent.tasks.local_restart import backoff_s
 from cluster.model.container import HealthCheck
-from cluster.model.health import Health
 from cluster.model.ids import ServiceId
 from cluster.model.standalone import (
     RESTARTING,
@@ -20,7 +19,7 @@ from cluster.model.standalone import (
     ProcessHistory,
     RestartMode,
 )
-from cluster.model.task import Task, TaskState, TaskStatus, is_ended
+from cluster.model.task import Health, Task, TaskState, TaskStatus, is_ended
 from cluster.runtime.base import OUT_OF_MEMORY
 from tests.unit.agent.bench import Bench
 from tests.unit.agent.objects import A, assignment, info, service, task

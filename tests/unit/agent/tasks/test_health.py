@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from cluster.agent.tasks.health import RESULTS_MAX, Probe, failure_message, judge, pause_s, probe_of
 from cluster.model.container import HealthCheck
-from cluster.model.health import CheckResult, Health, HealthReport
+from cluster.model.task import CheckResult, Health, HealthReport
 
 PASSED, FAILED = CheckResult(0.0, 0.1, 0), CheckResult(0.0, 0.1, 1, "no")
 STARTING = HealthReport(Health.STARTING)

@@ -8,8 +8,7 @@ from pathlib import Path
 from cluster.agent.tasks.health_monitor import OUTPUT_BYTES_MAX
 from cluster.allocation.records import Phase, decode_untrusted
 from cluster.model.container import HealthCheck
-from cluster.model.health import Health
-from cluster.model.task import TaskState
+from cluster.model.task import Health, TaskState
 from cluster.runtime.base import Exec, ExecSpec, RunSpec
 from tests.fakes.runtime import MemoryRuntime
 from tests.unit.agent.bench import Bench

@@ -10,8 +10,7 @@ from hypothesis import strategies as st
 
 from cluster.agent.tasks import state_machine as machine
 from cluster.agent.tasks.state_machine import Report, TaskView, next_step
-from cluster.model.health import Health
-from cluster.model.task import TaskState, is_ended
+from cluster.model.task import Health, TaskState, is_ended
 from cluster.runtime.base import Exit
 
 S = TaskState

@@ -24,10 +24,8 @@ from cluster.api.dashboard.sampling import (
 from cluster.api.dashboard.state import RECENT_S, ServiceRows, node_row, task_rows
 from cluster.api.dashboard.worker_snapshot import worker_snapshot
 from cluster.model.assignment import Assignment, ClusterInfo
-from cluster.model.floating import FloatingAddress, FloatingInfo
-from cluster.model.guest import GuestKind, GuestSpec
-from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.meta import Meta
+from cluster.model.cluster import FloatingAddress, FloatingInfo
+from cluster.model.ids import ClusterId, Meta, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Availability, Role
 from cluster.model.service import (
@@ -38,6 +36,7 @@ from cluster.model.service import (
     TaskSpec,
     VirtualAddress,
 )
+from cluster.model.standalone import GuestKind, GuestSpec
 from cluster.model.task import Attachment, Task, TaskState, TaskStatus
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of

@@ -11,8 +11,8 @@ from cluster.api.diagnose.case import REPLICAS_MAX, Target, resolve_case
 from cluster.api.diagnose.evidence import Evidence
 from cluster.api.diagnose.messages import DnsResult, DoctorFinding, ProbeResult, Step, StepResult
 from cluster.api.diagnose.steps import explain
-from cluster.model.finding import Severity
 from cluster.model.ids import ServiceId, TaskId
+from cluster.model.node import Severity
 from cluster.model.service import NetworkAttachmentSpec
 from cluster.model.task import Attachment
 from cluster.state.tasks import tasks_of

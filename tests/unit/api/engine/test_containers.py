@@ -6,8 +6,7 @@ import asyncio
 
 import pytest
 
-from cluster.model.health import Health, HealthReport
-from cluster.model.task import Task, container_id, hostname, task_name
+from cluster.model.task import Health, HealthReport, Task, container_id, hostname, task_name
 from cluster.runtime.base import Streams, TaskRuntimeError
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, container, filters

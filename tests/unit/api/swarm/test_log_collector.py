@@ -31,9 +31,8 @@ from cluster.api.swarm.node_logs import LINE_BYTES_MAX, LogEvent, decode_event_u
 from cluster.model.assignment import Assignment
 from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId, TaskId
-from cluster.model.logs import LogOptions, LogStream
 from cluster.model.node import Role
-from cluster.model.task import Task
+from cluster.model.task import LogOptions, LogStream, Task
 from cluster.runtime.base import LogLine
 from cluster.runtime.logs import read_logs
 from cluster.runtime.shim.log_format import STDOUT, LogWriter

@@ -16,8 +16,8 @@ from cluster.api.server import serve
 from cluster.api.swarm.logs import frame, read_options_untrusted
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NodeId, ServiceId, TaskId
-from cluster.model.logs import LogStream
 from cluster.model.node import NodeState
+from cluster.model.task import LogStream
 from cluster.runtime.base import LogLine
 from cluster.state.changes import SetNodeState
 from cluster.state.snapshot import Snapshot

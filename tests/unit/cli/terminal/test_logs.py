@@ -18,7 +18,7 @@ from cluster.cli.main import main
 from cluster.cli.terminal.logs import read_lines
 from cluster.client.errors import CliError
 from cluster.model.ids import NodeId, ServiceId, TaskId
-from cluster.model.logs import LogStream
+from cluster.model.task import LogStream
 from cluster.runtime.base import LogLine
 
 

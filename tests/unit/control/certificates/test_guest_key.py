@@ -7,10 +7,9 @@ from dataclasses import replace
 from cluster.allocation.issue import Issuer
 from cluster.control.certificates import guest_key
 from cluster.dispatch.assignments import assignment_of, view_of
-from cluster.model.guest import GuestKind, GuestSpec
-from cluster.model.ids import FileId, NodeId, ServiceId, TaskId
-from cluster.model.meta import Meta
+from cluster.model.ids import FileId, Meta, NodeId, ServiceId, TaskId
 from cluster.model.service import TaskSpec
+from cluster.model.standalone import GuestKind, GuestSpec
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state.changes import PutCluster
 from tests.unit.dispatch.test_assignments import N1, allocating

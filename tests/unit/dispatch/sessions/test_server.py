@@ -37,10 +37,9 @@ from cluster.dispatch.sessions.reporter import ISOLATION_TIMEOUT_S
 from cluster.dispatch.sessions.server import SessionServer
 from cluster.dispatch.sessions.write_budget import BURST_BYTES, BYTES_PER_S
 from cluster.model.assignment import ClusterInfo
-from cluster.model.conditions import Condition
 from cluster.model.errors import UnavailableError
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
-from cluster.model.node import NodeDescription, Role
+from cluster.model.node import Condition, NodeDescription, Role
 from cluster.model.service import TaskSpec
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state.changes import (

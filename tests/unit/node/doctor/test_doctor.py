@@ -9,9 +9,8 @@ import pytest
 from cluster.api.backend.local_node import LocalTunnels
 from cluster.dispatch.client import ClientStats
 from cluster.model.assignment import NodeInfo
-from cluster.model.finding import Severity
 from cluster.model.ids import NodeId
-from cluster.model.node import NodeState, Role
+from cluster.model.node import NodeState, Role, Severity
 from cluster.node.doctor.connectivity_checks import (
     diagnose_clock,
     diagnose_member,

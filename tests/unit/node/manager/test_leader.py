@@ -12,11 +12,10 @@ from cluster.consensus.node import PROPOSE_S
 from cluster.control.liveness import LivenessInputs, LivenessSample
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
 from cluster.model.errors import UnavailableError
-from cluster.model.ids import ClusterId, NodeId, ServiceId
+from cluster.model.ids import ClusterId, Meta, NodeId, ServiceId
 from cluster.model.labels import (
     AT_MOST_ONE_LABEL,
 )
-from cluster.model.meta import Meta
 from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.model.service import Service, ServiceSpec, TaskSpec
 from cluster.node.manager.leader import Leader

@@ -6,8 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.model.conditions import Condition, Resource, ResourceSample
-from cluster.model.finding import Severity
+from cluster.model.node import Condition, Resource, ResourceSample, Severity
 from cluster.node.member.conditions import diagnose_nodes, diagnose_samples, measure
 from tests.unit.control.world import World
 

@@ -9,7 +9,7 @@ import pytest
 
 from cluster.agent.plan.readiness import Reachable, Serving
 from cluster.model.assignment import ClusterInfo, NodeInfo
-from cluster.model.floating import FloatingAddress
+from cluster.model.cluster import FloatingAddress
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import NodeState, Role
 from cluster.node.member.floating import FloatingAddresses

@@ -23,9 +23,9 @@ from cluster.dispatch.client import ClientStats
 from cluster.dispatch.listener import PortStats
 from cluster.dispatch.sessions.server import ServerStats
 from cluster.dispatch.sessions.statuses import StatusStats
-from cluster.model.conditions import Condition, Resource, ResourceSample
 from cluster.model.ids import NetworkId, NodeId, ServiceId
 from cluster.model.network import MTU_OPTION, Network, NetworkSpec, SubnetSpec
+from cluster.model.node import Condition, Resource, ResourceSample
 from cluster.model.service import PortSpec, Service, ServiceSpec, TaskSpec
 from cluster.model.task import TaskState
 from cluster.node.manager.runner import ManagerStats

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.model.logs import LogStream
+from cluster.model.task import LogStream
 from cluster.runtime.console_client import ConsoleClient, attach
 from cluster.runtime.shim import console
 from cluster.runtime.shim.console import Console

@@ -9,8 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.http_routing import OPTIONS, HttpRouting, Location, Redirect, read_locations
-from cluster.model.https import Https
+from cluster.model.https import OPTIONS, HttpRouting, Https, Location, Redirect, read_locations
 from cluster.model.labels import RateLimit, RequestOptions
 from dataplane.haproxy import sites
 from tests.unit.model.test_https import read

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.model.conditions import (
-    RECOVERY_S,
+from cluster.model.node import (
+    CONDITION_RECOVERY_S,
     Condition,
     ConditionTracker,
     Resource,
@@ -47,12 +47,12 @@ def test_condition_does_not_flap() -> None:
     assert observe(80, 1) == {Condition.CONNTRACK_PRESSURE}
     assert all(observe(76, now) for now in range(2, 100))
     assert all(observe(10 if now % 5 else 90, now) for now in range(100, 201))
-    assert observe(74, 199 + RECOVERY_S)
-    assert not observe(74, 200 + RECOVERY_S)
-    assert not observe(79, 201 + RECOVERY_S)
+    assert observe(74, 199 + CONDITION_RECOVERY_S)
+    assert not observe(74, 200 + CONDITION_RECOVERY_S)
+    assert not observe(79, 201 + CONDITION_RECOVERY_S)
 
 
 def test_condition_ends_when_its_resource_is_no_longer_measured() -> None:
     tracker = ConditionTracker()
     assert tracker.observe([ResourceSample(Resource.DISK_INODES, 100, 100)], 0)
-    assert not tracker.observe([], RECOVERY_S)
+    assert not tracker.observe([], CONDITION_RECOVERY_S)
