@@ -27,7 +27,6 @@ from bench.support.web import SERVERS, haproxy_config, servers, wrk
 from dataplane.addressing import GATEWAY_POOL, gateway_subnet
 from dataplane.ingress.client import ProxyClient
 from dataplane.ingress.controller import ProxyController
-from dataplane.ingress.listening import listen
 from dataplane.ingress.routes import (
     Credential,
     ProcessLimits,
@@ -36,6 +35,7 @@ from dataplane.ingress.routes import (
     ProxyPort,
     ProxyRoute,
 )
+from dataplane.ingress.sockets import listen
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.sidecar.spawn import process_id
 from tests.unit.dataplane.ingress.authority import authority

@@ -5,14 +5,44 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
+from ipaddress import IPv6Address
 from pathlib import Path
 from typing import Annotated, Protocol, TypeVar
 
+from dataplane.access import IPV4, Access, contains, of_family
+from dataplane.addressing import Address
 from dataplane.guests import GuestStatus, GuestTarget
-from dataplane.listener import Listener
 from dataplane.plan import NodePlan
 
 T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Listener:
+    """A listening TCP or SCTP socket, or an unconnected UDP socket."""
+
+    protocol: str
+    port: int
+    address: Address
+    """The bound address, which is unspecified if the socket listens on all addresses."""
+
+    @property
+    def socket(self) -> tuple[str, int, int]:
+        """The protocol, the port and the socket's IP version."""
+        return self.protocol, self.port, self.address.version
+
+    def overlaps(self, access: Access) -> bool:
+        """Return whether a port with these restrictions shares an address with the socket."""
+        address = self.address
+        if isinstance(address, IPv6Address):
+            if address.is_unspecified:
+                return True  # such a socket usually accepts IPv4 too
+            address = address.ipv4_mapped or address
+        if not access.addresses:
+            return True
+        if address.is_unspecified:
+            return bool(of_family(access.addresses, IPV4))
+        return contains(access.addresses, str(address))
 
 
 class DriverError(Exception):

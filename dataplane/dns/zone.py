@@ -1,8 +1,8 @@
 """Resolves the names that one sandbox can see, which are those of its own networks (pure).
 
 `Zone.answer` is called once per query. Unknown names are forwarded upstream if there is an
-upstream. `dataplane.dns.names` builds these structures from a plan, so that the DNS sidecar does
-not have to import the plan's types.
+upstream. `dataplane.dns.from_plan` builds these structures from a plan, so that the DNS sidecar
+does not have to import the plan's types.
 
 A network's names include `web`, `tasks.web`, `web.1.TASK_ID` and aliases. As in Swarm, a name is
 first looked up unchanged in each network, in the order of the sandbox's interfaces, and then split

@@ -18,8 +18,8 @@ from dataplane.affinity import bucket_table
 from dataplane.haproxy.descriptors import ROOT_VARIABLE, Descriptor
 from dataplane.haproxy.records import LINE_BYTES_MAX, LOG_FORMAT
 from dataplane.haproxy.sites import Affinity, Hsts, PathRule, Site, Upstream, upstreams_of
+from dataplane.ingress.connections import FIRST_REQUEST_S_MAX, HTTP_IDLE_S_MAX, STREAM_IDLE_S_MAX
 from dataplane.ingress.connector import CONNECT_S_MAX
-from dataplane.ingress.deadlines import FIRST_REQUEST_S_MAX, HTTP_IDLE_S_MAX, STREAM_IDLE_S_MAX
 from dataplane.ingress.handover import SEPARATOR, SessionField, site_key
 from dataplane.ingress.http1 import HEAD_BYTES_MAX
 from dataplane.ingress.routes import ProxyBackend

@@ -38,8 +38,7 @@ from dataplane.ingress.routes import ProtocolMode, ProxyPort
 from dataplane.ingress.scheduler import Scheduler
 from dataplane.ingress.shares import holder_of
 from dataplane.ingress.table import RouteTable
-from dataplane.ingress.tls import TlsStream
-from dataplane.ingress.tls_contexts import TlsContexts
+from dataplane.ingress.tls import TlsContexts, TlsStream
 from dataplane.sidecar.privileges import reset_connection
 
 HANDSHAKES_MAX = 4096

@@ -23,7 +23,7 @@ from dataplane.ingress.http1 import RequestRewriter
 from dataplane.ingress.http2 import TrailerGuard
 from dataplane.ingress.messages import Failure
 from dataplane.ingress.proxy_protocol import AddressPair
-from dataplane.ingress.routes import ProxyBackend
+from dataplane.ingress.routes import ProtocolMode, ProxyBackend
 from dataplane.ingress.shares import Shares
 from dataplane.ingress.table import RouteTable, Target
 from dataplane.ingress.tls import TlsStream
@@ -32,6 +32,15 @@ IN, OUT, EDGE_TRIGGERED = select.EPOLLIN, select.EPOLLOUT, select.EPOLLET
 """Short names for the epoll event flags."""
 EVENTS_MAX = 256
 """Maximum number of events read per poll."""
+FIRST_REQUEST_S_MAX = 30.0
+BODY_STALL_S_MAX = 50.0
+HTTP_IDLE_S_MAX = 3600.0
+STREAM_IDLE_S_MAX = 24 * 3600.0
+"""Idle timeout for WebSocket, HTTP/2 and other protocols that the proxy does not parse."""
+PUBLISHED_PORT_IDLE_S_MAX = 5 * 24 * 3600.0
+"""Idle timeout for published TCP ports. It matches nf_conntrack_tcp_timeout_established, which
+applies where the kernel forwards them.
+"""
 
 
 class State(Enum):
@@ -313,3 +322,30 @@ class Connections:
             self.close(connection)
         self.release()
         self.epoll.close()
+
+
+def deadline(client: Connection, replica: Connection) -> float:
+    """Return when a connection expires unless it makes progress, in monotonic seconds.
+
+    The limits are listed in `docs/guides/https.md`. They are checked by a periodic sweep, so
+    relaying data costs no timer operation. Responses are not parsed: a long poll looks like an idle
+    keep-alive connection, and both get the same limit.
+    """
+    active_at = max(client.opened_at, client.active_at, replica.active_at)
+    if client.target.route.mode is ProtocolMode.PLAIN:
+        return active_at + PUBLISHED_PORT_IDLE_S_MAX
+    if not _has_started(client, replica):
+        return client.opened_at + FIRST_REQUEST_S_MAX
+    if client.rewriter is None or client.rewriter.is_upgraded:
+        return active_at + STREAM_IDLE_S_MAX
+    if client.rewriter.is_in_body and replica.held is None:  # otherwise the replica is the slow one
+        return active_at + BODY_STALL_S_MAX
+    return active_at + HTTP_IDLE_S_MAX
+
+
+def _has_started(client: Connection, replica: Connection) -> bool:
+    if client.rewriter is not None:
+        return client.rewriter.requests > 0
+    if client.target.route.mode is ProtocolMode.ROUTED:
+        return bool(client.active_at)  # servers send SETTINGS unprompted
+    return bool(client.active_at or replica.active_at)

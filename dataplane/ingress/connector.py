@@ -14,7 +14,7 @@ from dataplane.ingress.proxy_protocol import write_proxy_header
 from dataplane.ingress.relay import Relay
 from dataplane.ingress.responses import unavailable
 from dataplane.ingress.routes import ProtocolMode, ProxyBackend, TproxyConfig
-from dataplane.ingress.transparent import bind_to_client_address
+from dataplane.ingress.sockets import bind_to_client_address
 from dataplane.sidecar.privileges import reset_connection
 
 CONNECT_S_MAX = 1.0

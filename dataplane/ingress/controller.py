@@ -18,7 +18,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from dataplane.ingress.client import LOG, SOCKET, ProxyClient
-from dataplane.ingress.listening import has_ipv6, listen
 from dataplane.ingress.messages import RouteStats
 from dataplane.ingress.routes import (
     ONE_PROCESS,
@@ -30,6 +29,7 @@ from dataplane.ingress.routes import (
     TproxyConfig,
     socket_of,
 )
+from dataplane.ingress.sockets import has_ipv6, listen
 from dataplane.ingress.workers.launcher import Configure, InNamespace, Launcher
 from dataplane.sidecar.controller import SidecarController
 

@@ -19,17 +19,17 @@ from ipaddress import ip_address
 from time import monotonic
 
 from dataplane.ingress.messages import Failure, RouteStats
-from dataplane.ingress.packet_info import (
+from dataplane.ingress.routes import ProxyBackend, ProxyPort, ProxyRoute, TproxyConfig
+from dataplane.ingress.scheduler import ROUND_S
+from dataplane.ingress.shares import Shares, holder_of
+from dataplane.ingress.sockets import (
     ANCILLARY_BYTES,
+    bind_to_client_address,
     destination_of,
     request_packet_info,
     send_from,
 )
-from dataplane.ingress.routes import ProxyBackend, ProxyPort, ProxyRoute, TproxyConfig
-from dataplane.ingress.scheduler import ROUND_S
-from dataplane.ingress.shares import Shares, holder_of
 from dataplane.ingress.table import Target
-from dataplane.ingress.transparent import bind_to_client_address
 
 IDLE_S_MAX = 120.0
 """Idle timeout of a UDP flow. It matches Linux's nf_conntrack_udp_timeout_stream."""

@@ -15,17 +15,16 @@ from time import monotonic
 
 from dataplane.access import Access
 from dataplane.ingress.acceptor import Acceptor
-from dataplane.ingress.connections import EVENTS_MAX, IN, Connection, Connections, State
+from dataplane.ingress.connections import EVENTS_MAX, IN, Connection, Connections, State, deadline
 from dataplane.ingress.connector import Connector
 from dataplane.ingress.datagrams import UdpRelay
-from dataplane.ingress.deadlines import deadline
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.relay import Relay
 from dataplane.ingress.responses import REQUEST_TIMEOUT
 from dataplane.ingress.routes import UDP, Credential, ProtocolMode, ProxyPort, TproxyConfig
 from dataplane.ingress.scheduler import Scheduler
 from dataplane.ingress.table import RouteTable, Target
-from dataplane.ingress.tls_contexts import TlsContexts
+from dataplane.ingress.tls import TlsContexts
 
 ACCEPTS_MAX = 256
 """Maximum number of connections accepted per listener and event loop iteration."""

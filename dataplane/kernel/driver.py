@@ -38,7 +38,16 @@ from dataplane.diff import (
     forbidden_flows,
     operations,
 )
-from dataplane.driver import ApplyResult, Driver, DriverError, DriverStats, PathMtus, T, TunnelStats
+from dataplane.driver import (
+    ApplyResult,
+    Driver,
+    DriverError,
+    DriverStats,
+    Listener,
+    PathMtus,
+    T,
+    TunnelStats,
+)
 from dataplane.guests import GuestStatus, GuestTarget
 from dataplane.kernel import encryption, ipv6, names, pmtu, resets
 from dataplane.kernel.deferred_flows import DeferredFlows
@@ -53,7 +62,6 @@ from dataplane.kernel.observe import observe
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import find_nft
 from dataplane.kernel.watch import Drift, DriftWatcher
-from dataplane.listener import Listener
 from dataplane.plan import IPV6_EXTRA_BYTES, OVERLAY_MTU, VXLAN_BYTES, NodePlan
 from dataplane.state import IngressRules, NodeState, Port, desired_state
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -13,12 +14,12 @@ from typing import assert_never
 from dataplane import diff
 from dataplane.kernel import encryption, filters, names, networks, node, resets, sandboxes
 from dataplane.kernel.guests.router import GuestRouters
+from dataplane.kernel.names import FILTER_TABLE, GENERATION, GUEST_TABLE_PATTERN, TABLE
 from dataplane.kernel.netlink import conntrack, dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netlink.rtnetlink import AF_INET, family_of
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.rules import nft
-from dataplane.kernel.rules.generations import clear_generations
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import Nft, NftError
 from dataplane.kernel.rules.rule_writer import RuleWriter
@@ -69,6 +70,12 @@ SUBJECTS: dict[type[diff.Operation], str] = {
 }
 _EXPECTED_ERRORS = (OSError, NftError, ValueError)
 """Exceptions with which the kernel or nftables rejects an operation. Any other indicates a bug."""
+CHAINS_MAX = 256
+"""Limit on the chains deleted at once. A namespace has more only if its task has created them."""
+_FAMILIES = {1: "inet", 2: "ip", 7: "bridge"}
+"""The NFPROTO_* families. An `ip6` table is always rewritten together with the `ip` table."""
+_TABLE = re.compile(f"{TABLE}|{FILTER_TABLE}|{GUEST_TABLE_PATTERN}")
+_CHAIN = re.compile(GENERATION + "[0-9a-f]{24}")
 
 
 @dataclass(slots=True)
@@ -364,3 +371,29 @@ def subject(operation: diff.Operation) -> str:
         if identifier is not None:
             return f"{name} ({kind} {identifier})"
     return name
+
+
+def clear_generations(nft: Nft) -> None:
+    """Make the driver rewrite all of its tables in the calling thread's network namespace.
+
+    Each table has an empty chain whose name holds the hash of its contents
+    (`nft.generation_chain`). The driver rewrites a table that lacks the expected chain.
+
+    Invariant: a name that was read from the kernel becomes part of a command only if it has the
+    exact form that hivewire uses. A task with CAP_NET_ADMIN can choose any name in its sandbox,
+    such as `x; include "/etc/shadow"`, and nftables commands run with the daemon's privileges and
+    files.
+
+    Raises:
+        NftError: If the chains cannot be deleted.
+        OSError: If they cannot be listed.
+    """
+    with Channel(NETLINK_NETFILTER) as channel:
+        chains = dumps.read_all_chains(channel.dump(dumps.list_chains()))
+    commands = [
+        f"delete chain {_FAMILIES[it.family]} {it.table} {it.name}\n"
+        for it in chains
+        if it.family in _FAMILIES and _TABLE.fullmatch(it.table) and _CHAIN.fullmatch(it.name)
+    ]
+    if commands:
+        nft.run("".join(commands[:CHAINS_MAX]))

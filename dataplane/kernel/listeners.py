@@ -17,10 +17,10 @@ from itertools import islice
 from pathlib import Path
 from socket import AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP
 
+from dataplane.driver import Listener
 from dataplane.kernel.netlink.channel import NETLINK_SOCK_DIAG, Channel
 from dataplane.kernel.netlink.codec import MalformedNetlinkError, Message, Received
 from dataplane.kernel.netns import run_in_namespace
-from dataplane.listener import Listener
 
 TASK_SOCKETS_MAX = 2048
 """The most sockets of one protocol and family to read from a task, which can open millions."""

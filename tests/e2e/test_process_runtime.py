@@ -30,7 +30,7 @@ from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.launcher import Launcher
 from cluster.runtime.shim.config import ShimConfig, encode
 from cluster.runtime.supervised import SupervisedRuntime
-from dataplane.dns.names import names_of
+from dataplane.dns.from_plan import names_of
 from dataplane.dns.server import DnsServer, open_listening_sockets
 from dataplane.kernel.names import RESOLVER_LISTENER
 from dataplane.kernel.netns import create_namespace, delete_namespace, run_in_namespace

@@ -16,9 +16,17 @@ from pathlib import Path
 
 from dataplane.addressing import Address
 from dataplane.diff import operations
-from dataplane.driver import ApplyResult, Driver, DriverStats, PathMtus, T, Tunnel, TunnelStats
+from dataplane.driver import (
+    ApplyResult,
+    Driver,
+    DriverStats,
+    Listener,
+    PathMtus,
+    T,
+    Tunnel,
+    TunnelStats,
+)
 from dataplane.guests import GuestLink, GuestStatus, GuestTarget
-from dataplane.listener import Listener
 from dataplane.plan import NodePlan, Protocol
 from dataplane.state import NodeState, desired_state
 from tests.fakes.round_robin import RoundRobin

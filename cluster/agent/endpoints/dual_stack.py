@@ -23,8 +23,8 @@ from cluster.model.assignment import Allocation, Assignment, ClusterInfo
 from cluster.model.ids import TaskId
 from cluster.model.task import Task, can_use_ipv6
 from dataplane.addressing import Address
+from dataplane.driver import Listener
 from dataplane.dual_stack import gateway_pool6
-from dataplane.listener import Listener
 from dataplane.plan import Network, PublishedPort
 
 _EPHEMERAL_PORT_MIN = 32768

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from cluster.agent.endpoints.dual_stack import PortsByTask, TaskPorts, task_ports
 from cluster.allocation.records import Phase
 from cluster.model.ids import TaskId
-from dataplane.listener import Listener
+from dataplane.driver import Listener
 
 logger = logging.getLogger(__name__)
 

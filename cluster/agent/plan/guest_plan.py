@@ -8,6 +8,7 @@ from typing import assert_never
 from cluster.model.assignment import Assignment
 from cluster.model.standalone import GuestKind, is_tunnel_port
 from cluster.model.task import Task
+from dataplane.driver import Listener
 from dataplane.guests import (
     Guest,
     GuestDevice,
@@ -17,7 +18,6 @@ from dataplane.guests import (
     WireGuardDevice,
     host_interface,
 )
-from dataplane.listener import Listener
 
 
 def plan_guest(task: Task, assignment: Assignment) -> Guest | None:

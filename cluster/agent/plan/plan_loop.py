@@ -53,10 +53,9 @@ from cluster.model.https import PORT
 from cluster.model.ids import FileId, NodeId, TaskId
 from cluster.model.task import Task, TaskState
 from dataplane.addressing import gateway_subnet
-from dataplane.driver import ApplyResult, Driver, DriverError
+from dataplane.driver import ApplyResult, Driver, DriverError, Listener
 from dataplane.guests import GuestStatus
 from dataplane.ingress.routes import socket_of
-from dataplane.listener import Listener
 from dataplane.plan import NodePlan
 
 logger = logging.getLogger(__name__)

@@ -50,7 +50,7 @@ from cluster.model.task import Attachment, Task, can_use_ipv6, is_standalone
 from cluster.state.containers import is_container
 from dataplane.addressing import Address, endpoint_mac, gateway_subnet, wireguard_address
 from dataplane.affinity import ROUND_ROBIN, Balancing
-from dataplane.listener import Listener
+from dataplane.driver import Listener
 from dataplane.plan import (
     EncryptedPeer,
     IngressBackend,

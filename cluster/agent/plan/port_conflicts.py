@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 
-from dataplane.listener import Listener
+from dataplane.driver import Listener
 
 Port = tuple[str, int]
 """A protocol name and a port number."""

@@ -16,8 +16,7 @@ from contextlib import ExitStack
 from dataclasses import fields, replace
 from pathlib import Path
 
-from dataplane.dns.dhcp.leases import PlannedLease, leases_of
-from dataplane.dns.names import names_of
+from dataplane.dns.from_plan import PlannedLease, leases_of, names_of
 from dataplane.dns.server import DnsStats, Sockets
 from dataplane.dns.sidecar.client import DnsClient, socket_path
 from dataplane.dns.sidecar.messages import DnsStatus

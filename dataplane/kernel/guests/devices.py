@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import socket
 from collections.abc import Callable
 from ipaddress import IPv4Network
@@ -30,13 +31,14 @@ from dataplane.guests import (
     WireGuardDevice,
 )
 from dataplane.kernel import tuntap
-from dataplane.kernel.guests import namespaces, resolved, rules, tables, tunnels
+from dataplane.kernel.guests import namespaces, resolved, rules, tunnels
 from dataplane.kernel.host.uplink import own_networks
-from dataplane.kernel.names import GUEST_DEVICE, UPLINK_MAC
+from dataplane.kernel.names import GUEST_DEVICE, GUEST_TABLE_PATTERN, UPLINK_MAC
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
-from dataplane.kernel.netlink.channel import Channel
+from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netns import open_namespace, run_in_namespace, write_sysctl
+from dataplane.kernel.rules.nft import delete_table
 from dataplane.kernel.rules.nftables import Nft
 
 _LOOPBACK_INDEX = 1
@@ -126,7 +128,7 @@ def _ensure_host(sandbox: Path, state: GuestState, interface: str, nft: Nft) -> 
             raise GuestUnavailableError(
                 f"the network's subnet {subnet} overlaps the host's route to {network}"
             )
-    tables.ensure_table(rules.host_table(state, interface), nft)
+    ensure_table(rules.host_table(state, interface), nft)
     if not _is_current(sandbox, state):
         _create_pair(sandbox, state, interface, _OWN_NAMESPACE)
     _configure_guest(state, interface)
@@ -185,3 +187,27 @@ def _configure_guest(state: GuestState, interface: str) -> None:
         )
         if state.has_egress:
             channel.request(rt.set_route(_DEFAULT_ROUTE, index=index, via=state.gateway))
+
+
+def ensure_table(table: rules.Table, nft: Nft) -> None:
+    """Install an nftables table in the calling thread's namespace, unless it is up to date."""
+    if table.generation not in _chains(table.name):
+        nft.run(table.commands)
+
+
+def remove_unused_tables(nft: Nft) -> None:
+    """Delete the node's tables for host interfaces that no longer exist."""
+    if tables := _tables():
+        for table in tables - {rules.host_table_name(name) for _, name in socket.if_nameindex()}:
+            nft.run(delete_table(f"inet {table}"))
+
+
+def _tables() -> set[str]:
+    with Channel(NETLINK_NETFILTER) as channel:
+        names = dumps.read_table_names(channel.dump(dumps.list_tables()))
+    return {name for name in names if re.fullmatch(GUEST_TABLE_PATTERN, name)}
+
+
+def _chains(table: str) -> list[str]:
+    with Channel(NETLINK_NETFILTER) as channel:
+        return [name for _, name in dumps.read_chains(channel.dump(dumps.list_chains()), table)]

@@ -20,7 +20,7 @@ from ipaddress import IPv4Network
 from pathlib import Path
 
 from dataplane.guests import GuestLink, GuestState, GuestStatus, GuestUnavailableError
-from dataplane.kernel.guests import devices, rules, tables
+from dataplane.kernel.guests import devices, rules
 from dataplane.kernel.names import GUEST_DEVICE, interface_name, sandbox_path
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import Channel
@@ -64,7 +64,7 @@ class GuestRouters:
         keep retrying, and would read the whole node's state for every plan.
         """
         path = sandbox_path(self._directory, sandbox)
-        run_in_namespace(path, lambda: tables.ensure_table(rules.sandbox_table(state), self._nft))
+        run_in_namespace(path, lambda: devices.ensure_table(rules.sandbox_table(state), self._nft))
         try:
             devices.ensure_device(path, state, self._nft)
         except GuestUnavailableError as error:
@@ -79,7 +79,7 @@ class GuestRouters:
         """Clean up after the removal of sandboxes."""
         for sandbox in sandboxes:
             self._errors.pop(sandbox, None)
-        tables.remove_unused_tables(self._nft)
+        devices.remove_unused_tables(self._nft)
 
     def status(self, sandbox: str) -> GuestStatus:
         """Return the state of a sandbox's guest.

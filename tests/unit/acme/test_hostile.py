@@ -33,7 +33,7 @@ from cluster.state.codec import decode_changes, encode_changes
 from cluster.store.proposer import Proposer
 from cluster.store.replica import Replica
 from dataplane.ingress.routes import Credential, ProtocolMode
-from dataplane.ingress.tls_contexts import server_context
+from dataplane.ingress.tls import server_context
 from tests.fakes.consensus import LocalConsensus
 from tests.unit.acme.directory import EXPIRES_AT, ISSUED_AT, Directory, issue
 

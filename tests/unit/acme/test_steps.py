@@ -17,7 +17,7 @@ from cluster.model.acme_certificate import AcmeCertificate, ChallengeType, Order
 from cluster.state.changes import PutCertificate
 from cluster.state.codec import decode_changes, encode_changes
 from dataplane.ingress.routes import Credential, ProtocolMode
-from dataplane.ingress.tls_contexts import server_context
+from dataplane.ingress.tls import server_context
 from tests.unit.acme.directory import EXPIRES_AT, ISSUED_AT, Directory
 
 NAMES = ("a.org", "b.org")

@@ -14,7 +14,7 @@ from dataplane.addressing import Address
 from dataplane.affinity import Balancing
 from dataplane.diff import operations
 from dataplane.dns.codec import decode_query_untrusted, encode_response, reverse_address
-from dataplane.dns.names import names_of
+from dataplane.dns.from_plan import names_of
 from dataplane.dns.sidecar.messages import decode_names, encode_names
 from dataplane.dns.zone import Reply
 from dataplane.dual_stack import SubnetPair, cluster_prefix, gateway_pool6

@@ -12,7 +12,7 @@ from cluster.agent.endpoints.listener_monitor import ListenerMonitor
 from cluster.allocation.records import Phase, decode_untrusted, encode
 from cluster.model.assignment import Allocation, Assignment
 from cluster.model.ids import TaskId
-from dataplane.listener import Listener
+from dataplane.driver import Listener
 from dataplane.plan import IngressBackend, Protocol, PublishedPort
 from tests.unit.virtual_time import virtual
 

@@ -15,7 +15,7 @@ from cluster.allocation.records import EndpointRecord, Phase
 from cluster.model.ids import ServiceId
 from cluster.model.service import EndpointMode
 from dataplane.dns.codec import Type
-from dataplane.dns.names import names_in
+from dataplane.dns.from_plan import names_in
 from dataplane.dns.sidecar.messages import decode_names, encode_names
 from dataplane.dns.zone import Names, Reply, View, Zone
 from tests.unit.agent.objects import B, network, record

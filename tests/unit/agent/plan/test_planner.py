@@ -20,7 +20,7 @@ from cluster.model.labels import ServiceSettings
 from cluster.model.service import EndpointMode, PublishMode
 from cluster.model.task import short_id
 from dataplane.addressing import wireguard_address
-from dataplane.listener import Listener
+from dataplane.driver import Listener
 from dataplane.plan import (
     EncryptedPeer,
     IngressBackend,

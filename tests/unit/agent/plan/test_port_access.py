@@ -23,7 +23,7 @@ from cluster.model.labels import PORT_ADDRESSES_MAX, PORT_SOURCES_MAX
 from cluster.model.service import EndpointMode, PortSpec, PublishMode
 from dataplane.access import OPEN, Access
 from dataplane.addressing import GATEWAY_POOL, gateway_subnet
-from dataplane.listener import Listener
+from dataplane.driver import Listener
 from tests.unit.agent.objects import INDEX, A, B, C, assignment, info, published, service, task
 
 OFFICE = Access(sources=("203.0.113.0/28",))

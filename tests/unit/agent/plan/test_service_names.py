@@ -17,7 +17,7 @@ from cluster.model.ids import Meta, ServiceId
 from cluster.model.labels import STACK_LABEL
 from cluster.model.task import Task
 from dataplane.dns.codec import Rcode, Type
-from dataplane.dns.names import names_of
+from dataplane.dns.from_plan import names_of
 from dataplane.dns.sidecar.messages import decode_names, encode_names
 from dataplane.dns.zone import Forward, Reply, Zone
 from dataplane.plan import NodePlan, VirtualService

@@ -18,7 +18,7 @@ import pytest
 
 from dataplane.dns.codec import Rcode
 from dataplane.dns.forwarder import Forwarder, Timeouts
-from dataplane.dns.names import names_of
+from dataplane.dns.from_plan import names_of
 from dataplane.dns.server import DnsServer, open_listening_sockets
 from dataplane.plan import Name, NodePlan
 from tests.unit.dataplane.dns.test_zone import PLAN, RED, address

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from dataplane.dns.codec import RD, AnswerRecords, Query, Rcode
-from dataplane.dns.names import names_in, names_of
+from dataplane.dns.from_plan import names_in, names_of
 from dataplane.dns.zone import TASK_TTL_S, VIP_TTL_S, Forward, Reply, Zone
 from dataplane.plan import Interface, Name, Network, NodePlan, Pointer, Sandbox, VirtualService
 

@@ -14,7 +14,7 @@ import dns.asyncquery
 import dns.message
 import pytest
 
-from dataplane.dns.names import names_of
+from dataplane.dns.from_plan import names_of
 from dataplane.dns.server import Sockets, open_listening_sockets
 from dataplane.dns.sidecar.client import DnsClient, socket_path
 from dataplane.dns.sidecar.controller import DnsController

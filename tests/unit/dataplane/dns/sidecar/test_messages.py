@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from dataplane.dns.names import names_of
+from dataplane.dns.from_plan import names_of
 from dataplane.dns.sidecar.messages import (
     Command,
     DnsRequest,
