@@ -1,15 +1,29 @@
-"""Metrics of the session, tasks, network driver and DNS on every node (pure)."""
+"""Metrics of every node: session, tasks, data plane, conditions and tunnels (pure)."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from itertools import islice
 
 from cluster.agent.task_manager import TaskManagerStats
 from cluster.api.backend.exposition import Metric, MetricKind, metrics_of
+from cluster.api.backend.local_node import LocalTunnels
 from cluster.dispatch.client import ClientStats
+from cluster.model.node import Condition
 from cluster.model.task import TaskState
+from cluster.node.member.conditions import ConditionStats
+from cluster.node.member.floating import FloatingStats
 from dataplane.dns.server import DnsStats
-from dataplane.driver import DriverStats, FilteredPackets, GuestTunnel
+from dataplane.driver import DriverStats, FilteredPackets, GuestTunnel, Tunnel
+from dataplane.floating.driver import AddressState
+
+NODES_MAX = 200
+"""Maximum number of WireGuard peers that get their own Prometheus series, in order of node ID.
+
+Every node exports series for each of its peers, so their total would grow quadratically.
+"""
+_TUNNEL_LABELS = ("node", "hostname")
+
 
 SESSION = metrics_of(
     ClientStats,
@@ -66,5 +80,103 @@ GUEST_TUNNELS: tuple[Metric[Mapping[str, GuestTunnel]], ...] = (
         "Unix time of the latest handshake with each WireGuard guest, or 0 if there was none.",
         lambda s: {name: it.peer.handshake_at or 0 for name, it in s.items()},
         ("attachment",),
+    ),
+)
+
+
+CONDITIONS = metrics_of(
+    ConditionStats,
+    Metric(
+        MetricKind.GAUGE,
+        "hivewire_node_condition",
+        "1 while this node reports `DiskPressure`, `ConntrackPressure` or `NeighborPressure`.",
+        lambda s: {it.value: int(it in s.conditions) for it in Condition},
+        ("condition",),
+    ),
+    Metric(
+        MetricKind.GAUGE,
+        "hivewire_node_resource_used",
+        (
+            "Amount in use, by resource: `disk_bytes` (including reserved blocks) and "
+            "`disk_inodes` on the data root's file system, and `conntrack_entries` and "
+            "`neighbor_entries` in the kernel's tables."
+        ),
+        lambda s: {it.resource.value: it.used for it in s.samples if it.limit},
+        ("resource",),
+    ),
+    Metric(
+        MetricKind.GAUGE,
+        "hivewire_node_resource_limit",
+        "Limit of each resource in `hivewire_node_resource_used`. Unlimited resources are omitted "
+        "from both.",
+        lambda s: {it.resource.value: it.limit for it in s.samples if it.limit},
+        ("resource",),
+    ),
+)
+
+
+FLOATING = metrics_of(
+    FloatingStats,
+    Metric(
+        MetricKind.GAUGE,
+        "hivewire_floating_address_state",
+        (
+            "1 for this node's state for each floating address: `holder`, `standby`, `conflict` or "
+            "`unavailable`."
+        ),
+        lambda s: {
+            (address, state.value): int(status.state is state)
+            for address, status in s.statuses.items()
+            for state in AddressState
+        },
+        ("address", "state"),
+    ),
+)
+
+
+def _each_tunnel(
+    read: Callable[[Tunnel], float],
+) -> Callable[[LocalTunnels], dict[tuple[str, str], float]]:
+    def read_all(tunnels: LocalTunnels) -> dict[tuple[str, str], float]:
+        found = islice(tunnels.by_node.items(), NODES_MAX)
+        return {(node, tunnels.names[node]): read(tunnel) for node, tunnel in found}
+
+    return read_all
+
+
+TUNNELS = metrics_of(
+    LocalTunnels,
+    Metric(
+        MetricKind.GAUGE,
+        "hivewire_tunnel_nodes",
+        "Nodes that share an encrypted network with this node: `answered` (a WireGuard handshake "
+        "has succeeded) or `silent` (none has: UDP port 7947 is blocked, or the peer has new "
+        "keys).",
+        lambda s: {
+            "answered": sum(t.handshake_at is not None for t in s.by_node.values()),
+            "silent": sum(t.handshake_at is None for t in s.by_node.values()),
+        },
+        ("state",),
+    ),
+    Metric(
+        MetricKind.GAUGE,
+        "hivewire_tunnel_last_handshake_timestamp_seconds",
+        "Time of the last WireGuard handshake with a node, as Unix time, or 0 if there was none.",
+        _each_tunnel(lambda tunnel: round(tunnel.handshake_at or 0)),
+        _TUNNEL_LABELS,
+    ),
+    Metric(
+        MetricKind.COUNTER,
+        "hivewire_tunnel_received_bytes_total",
+        "Bytes received from a node through its tunnel, including WireGuard headers.",
+        _each_tunnel(lambda tunnel: tunnel.received_bytes),
+        _TUNNEL_LABELS,
+    ),
+    Metric(
+        MetricKind.COUNTER,
+        "hivewire_tunnel_sent_bytes_total",
+        "Bytes sent to a node through its tunnel, including WireGuard headers and handshakes.",
+        _each_tunnel(lambda tunnel: tunnel.sent_bytes),
+        _TUNNEL_LABELS,
     ),
 )

@@ -13,16 +13,21 @@ from cluster.api.backend.exposition import Metric, MetricFamily, collect
 from cluster.api.backend.local_node import LocalTunnels
 from cluster.node.manager.runner import ManagerStats
 from cluster.node.member.agent import AgentStats
-from cluster.node.metrics.agent import DNS, DRIVER, FILTERS, GUEST_TUNNELS, SESSION, WORKER
-from cluster.node.metrics.conditions import CONDITIONS
-from cluster.node.metrics.floating import FLOATING
+from cluster.node.metrics.agent import (
+    CONDITIONS,
+    DNS,
+    DRIVER,
+    FILTERS,
+    FLOATING,
+    GUEST_TUNNELS,
+    SESSION,
+    TUNNELS,
+    WORKER,
+)
 from cluster.node.metrics.gossip import GOSSIP
-from cluster.node.metrics.http_routing import HTTP_ROUTING
-from cluster.node.metrics.https_proxy import HTTPS_PROXY
-from cluster.node.metrics.manager import CLUSTER, PORT, RAFT, SESSIONS
-from cluster.node.metrics.networks import NETWORKS
+from cluster.node.metrics.https_proxy import HTTP_ROUTING, HTTPS_PROXY
+from cluster.node.metrics.manager import CLUSTER, NETWORKS, PORT, RAFT, SESSIONS
 from cluster.node.metrics.process import PROCESS, ProcessStats
-from cluster.node.metrics.tunnels import TUNNELS
 from dataplane.driver import FilteredPackets
 
 CATALOG: tuple[tuple[str, Sequence[Metric[Any]]], ...] = (

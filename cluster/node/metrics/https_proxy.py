@@ -1,6 +1,7 @@
-"""Metrics of this node's HTTPS proxy (pure).
+"""Metrics of this node's HTTPS proxy, and of the requests that its HAProxy routes (pure).
 
-Label values are configured hostnames only, so clients cannot create new series.
+Label values are configured hostnames, service names and valid status codes only, so clients cannot
+create new series.
 """
 
 from __future__ import annotations
@@ -8,24 +9,30 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
-from cluster.api.backend.exposition import Metric, MetricKind, metrics_of
+from cluster.api.backend.exposition import Histogram, Metric, MetricKind, metrics_of
+from cluster.node.member.http_routing import RoutingStats
 from cluster.node.member.https_proxy import ProxyStats
+from dataplane.haproxy.traffic import LATENCY_BOUNDS_MS, ServiceTraffic
 from dataplane.ingress.messages import RouteStats
 
 NAMES_MAX = 1000
 """Maximum number of hostnames with their own series, chosen in alphabetical order."""
 OTHERS = "others"
 """Label value that aggregates the remaining hostnames. It is not a valid HTTPS hostname."""
+SERVICES_MAX = 500
+"""Maximum number of services with series, chosen in alphabetical order."""
+_CODES = range(100, 600)
+_BOUNDS_S = tuple(bound / 1000 for bound in LATENCY_BOUNDS_MS)
 
 
-def _shown(names: Iterable[str]) -> Mapping[str, str]:
+def _shown_names(names: Iterable[str]) -> Mapping[str, str]:
     """Return each hostname's label value, omitting ACME routes (names with a space)."""
     ordered = sorted(name for name in set(names) if " " not in name)
     return {name: name if at < NAMES_MAX else OTHERS for at, name in enumerate(ordered)}
 
 
 def _by_name(stats: ProxyStats, read: Callable[[RouteStats], int]) -> dict[str, float]:
-    labels, found = _shown(route.name for route in stats.routes), Counter[str]()
+    labels, found = _shown_names(route.name for route in stats.routes), Counter[str]()
     for route in stats.routes:
         if route.name in labels:
             found[labels[route.name]] += read(route)
@@ -33,7 +40,7 @@ def _by_name(stats: ProxyStats, read: Callable[[RouteStats], int]) -> dict[str, 
 
 
 def _failures(stats: ProxyStats) -> dict[tuple[str, str], float]:
-    labels, found = _shown(route.name for route in stats.routes), Counter[tuple[str, str]]()
+    labels, found = _shown_names(route.name for route in stats.routes), Counter[tuple[str, str]]()
     for route in stats.routes:
         for reason, number in route.failures.items() if route.name in labels else ():
             found[labels[route.name], reason] += number
@@ -41,7 +48,7 @@ def _failures(stats: ProxyStats) -> dict[tuple[str, str], float]:
 
 
 def _expiries(stats: ProxyStats) -> dict[str, float]:
-    labels = _shown(stats.expiries)
+    labels = _shown_names(stats.expiries)
     ends: dict[str, float] = {}
     for name, label in labels.items():
         ends[label] = min(stats.expiries[name], ends.get(label, stats.expiries[name]))
@@ -79,5 +86,44 @@ HTTPS_PROXY = metrics_of(
         "Expiry of the certificate that this node serves for a hostname, as Unix time.",
         _expiries,
         ("name",),
+    ),
+)
+
+
+def _shown_services(stats: RoutingStats) -> list[tuple[str, ServiceTraffic]]:
+    return [(name, stats.traffic[name]) for name in sorted(stats.traffic)[:SERVICES_MAX]]
+
+
+def _requests(stats: RoutingStats) -> dict[tuple[str, str], float]:
+    found = Counter[tuple[str, str]]()
+    for name, traffic in _shown_services(stats):
+        for code, number in traffic.statuses.items():
+            found[name, str(code) if code in _CODES else "other"] += number
+    return dict(found)
+
+
+def _latencies(stats: RoutingStats) -> dict[str, Histogram]:
+    return {
+        name: Histogram(_BOUNDS_S, traffic.latency_counts, traffic.latency_sum_ms / 1000)
+        for name, traffic in _shown_services(stats)
+    }
+
+
+HTTP_ROUTING = metrics_of(
+    RoutingStats,
+    Metric(
+        MetricKind.COUNTER,
+        "hivewire_http_requests_total",
+        "Requests that HAProxy handled, by service and status code. The service is empty if none "
+        "matched. Code 499 means that the client left before the response.",
+        _requests,
+        ("service", "code"),
+    ),
+    Metric(
+        MetricKind.HISTOGRAM,
+        "hivewire_http_response_seconds",
+        "Time from a request to the headers of its response, by service.",
+        _latencies,
+        ("service",),
     ),
 )

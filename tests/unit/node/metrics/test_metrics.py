@@ -34,11 +34,11 @@ from cluster.node.member.conditions import ConditionStats
 from cluster.node.member.floating import FloatingStats
 from cluster.node.member.http_routing import RoutingStats
 from cluster.node.member.https_proxy import ProxyStats
+from cluster.node.metrics.agent import NODES_MAX
 from cluster.node.metrics.catalog import CATALOG, families
 from cluster.node.metrics.https_proxy import HTTPS_PROXY, NAMES_MAX
-from cluster.node.metrics.networks import NETWORKS
+from cluster.node.metrics.manager import NETWORKS
 from cluster.node.metrics.process import ProcessStats, read_process
-from cluster.node.metrics.tunnels import NODES_MAX
 from cluster.state.snapshot import Snapshot
 from dataplane.dns.server import DnsStats
 from dataplane.driver import DriverStats, Tunnel
