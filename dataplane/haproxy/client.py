@@ -8,12 +8,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
+
 from dataplane.haproxy.messages import (
     CollectorReply,
     CollectorRequest,
     Command,
     decode_reply,
-    encode_request,
 )
 from dataplane.haproxy.records import read_entry_untrusted
 from dataplane.haproxy.traffic import AccessPage, ServiceTraffic
@@ -82,7 +83,7 @@ class CollectorClient(SidecarClient[CollectorReply]):
 
     def channel(self) -> Channel:
         """Return the handover channel. The caller closes it."""
-        request = encode_request(CollectorRequest(Command.CHANNEL))
+        request = msgspec.json.encode(CollectorRequest(Command.CHANNEL))
         match self._exchange(request, sockets_max=2)[1]:
             case [accept, handover]:
                 return Channel(accept, handover)
@@ -107,4 +108,4 @@ class CollectorClient(SidecarClient[CollectorReply]):
         return decode_reply(reply)
 
     def _request(self, request: CollectorRequest) -> CollectorReply:
-        return self._exchange(encode_request(request))[0]
+        return self._exchange(msgspec.json.encode(request))[0]

@@ -6,16 +6,19 @@ has replaced it. Fields may be added, with a default for when they are absent.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import Annotated
+
+from msgspec import Meta
 
 from dataplane.haproxy.records import LINE_BYTES_MAX
-from dataplane.haproxy.traffic import LATENCY_BOUNDS_MS, PAGE_ENTRIES_MAX, ServiceTraffic
+from dataplane.haproxy.traffic import PAGE_ENTRIES_MAX, ServiceTraffic
 from dataplane.sidecar import replies
+from dataplane.sidecar.replies import Count, Text
 
-_STATUS_MAX = 599
+_Line = Annotated[bytes, Meta(max_length=LINE_BYTES_MAX)]
 
 
 class Command(StrEnum):
@@ -46,56 +49,12 @@ class CollectorRequest:
 class CollectorReply:
     """The collector's reply to every request. It has only the parts that were requested."""
 
-    version: str
+    version: Text
     """Digest of the code that the collector runs."""
     traffic: tuple[ServiceTraffic, ...] = ()
-    lines: tuple[bytes, ...] = ()
-    cursor: int = 0
+    lines: Annotated[tuple[_Line, ...], Meta(max_length=PAGE_ENTRIES_MAX)] = ()
+    cursor: Count = 0
 
 
-def encode_request(request: CollectorRequest) -> bytes:
-    """Encode a request as JSON."""
-    return json.dumps(asdict(request)).encode()
-
-
-def decode_request(document: bytes) -> CollectorRequest:
-    """Decode a request from the daemon, or raise ValueError."""
-    try:
-        read = json.loads(document)
-        command = Command(read["command"])
-        return CollectorRequest(command, read["services"], read["service"], read["cursor"])
-    except replies.DECODE_ERRORS as error:
-        raise ValueError(f"invalid request to the collector: {error!r:.200}") from error
-
-
-def encode_reply(reply: CollectorReply) -> bytes:
-    """Encode the collector's reply as JSON."""
-    traffic = [
-        [it.service, list(it.statuses.items()), it.latency_counts, it.latency_sum_ms]
-        for it in reply.traffic
-    ]
-    lines = [line.decode("latin-1") for line in reply.lines]
-    return json.dumps(
-        {"version": reply.version, "traffic": traffic, "lines": lines, "cursor": reply.cursor}
-    ).encode()
-
-
-def decode_reply(document: bytes) -> CollectorReply:
-    """Decode and validate a reply from the collector, or raise ValueError."""
-    try:
-        read = json.loads(document)
-        traffic = tuple(
-            ServiceTraffic(
-                replies.text(service),
-                {min(replies.integer(code), _STATUS_MAX): replies.integer(n) for code, n in codes},
-                tuple(replies.integer(counts[at]) for at in range(len(LATENCY_BOUNDS_MS) + 1)),
-                replies.integer(sum_ms),
-            )
-            for service, codes, counts, sum_ms, *_ in read["traffic"]
-        )
-        lines = (it[:LINE_BYTES_MAX].encode("latin-1") for it in read["lines"][:PAGE_ENTRIES_MAX])
-        return CollectorReply(
-            replies.text(read["version"]), traffic, tuple(lines), replies.integer(read["cursor"])
-        )
-    except replies.DECODE_ERRORS as error:
-        raise ValueError(f"invalid reply from the collector: {error!r:.200}") from error
+decode_request = replies.decoder(CollectorRequest, "request to the collector")
+decode_reply = replies.decoder(CollectorReply, "reply from the collector")

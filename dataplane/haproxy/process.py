@@ -14,7 +14,9 @@ import socket
 import time
 from collections.abc import Sequence
 
-from dataplane.haproxy.messages import CollectorReply, Command, decode_request, encode_reply
+import msgspec
+
+from dataplane.haproxy.messages import CollectorReply, Command, decode_request
 from dataplane.haproxy.records import Records
 from dataplane.sidecar.privileges import COLLECTOR, drop_privileges
 from dataplane.sidecar.server import ORPHAN_CHECK_S, ControlServer, log, prepare_process
@@ -88,4 +90,6 @@ class _Collector:
                 self.is_stopping = True
             case Command.STATUS | Command.CHANNEL:
                 pass
-        return encode_reply(reply), self._channel if request.command is Command.CHANNEL else ()
+        return msgspec.json.encode(
+            reply
+        ), self._channel if request.command is Command.CHANNEL else ()

@@ -4,26 +4,34 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Annotated
+
+from msgspec import Meta
+
+from dataplane.sidecar.replies import Count, Text
 
 LATENCY_BOUNDS_MS = (5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000)
 """Inclusive upper bounds of the latency histogram's buckets, the same as Prometheus's defaults."""
 PAGE_ENTRIES_MAX = 1000
+_BUCKETS = len(LATENCY_BOUNDS_MS) + 1
+_Buckets = Annotated[tuple[Count, ...], Meta(min_length=_BUCKETS, max_length=_BUCKETS)]
+_Status = Annotated[int, Meta(ge=0, le=599)]
 
 
 @dataclass(frozen=True, slots=True)
 class ServiceTraffic:
     """Counters of one service's finished requests on this node. They may restart from zero."""
 
-    service: str
+    service: Text
     """The service's ID, or empty for the requests that matched no service."""
-    statuses: Mapping[int, int] = field(default_factory=dict[int, int])
+    statuses: Mapping[_Status, Count] = field(default_factory=dict[int, int])
     """Number of requests by status code. 499 means that the client left before the response."""
-    latency_counts: tuple[int, ...] = (0,) * (len(LATENCY_BOUNDS_MS) + 1)
+    latency_counts: _Buckets = (0,) * _BUCKETS
     """Number of requests in each bucket, not cumulative. The last bucket has no upper bound.
 
     Latency ends with the response's headers, so that downloads and streams do not distort it.
     """
-    latency_sum_ms: int = 0
+    latency_sum_ms: Count = 0
 
 
 @dataclass(frozen=True, slots=True)

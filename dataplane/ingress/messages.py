@@ -8,7 +8,6 @@ removed.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from ipaddress import IPv4Address, IPv4Network, ip_network
@@ -27,6 +26,7 @@ from dataplane.ingress.routes import (
     TproxyConfig,
 )
 from dataplane.sidecar import replies
+from dataplane.sidecar.replies import Count, Counters, Text
 
 
 class Failure(StrEnum):
@@ -68,17 +68,17 @@ class Failure(StrEnum):
 class RouteStats:
     """Counters of one route since its port was opened."""
 
-    port: int
-    name: str
+    port: Count
+    name: Text
     """The hostname or other key of the route that the counters belong to (see `ProxyRoute.name`).
 
     The empty name is the default route. It also counts the failures of clients that matched no
     route.
     """
-    connections: int = 0
-    requests: int = 0
+    connections: Count = 0
+    requests: Count = 0
     """Number of HTTP/1.1 requests."""
-    failures: Mapping[str, int] = field(default_factory=dict[str, int])
+    failures: Counters = field(default_factory=dict[str, int])
     """Number of failures, keyed by the values of `Failure`."""
 
 
@@ -128,15 +128,18 @@ class ProxyRequest:
 class ProxyStatus:
     """The HTTPS proxy's reply to every request."""
 
-    ports: frozenset[int]
+    ports: frozenset[Count]
     """The ports that the proxy listens on. Sockets attached to the reply are sorted by port."""
     routes: tuple[RouteStats, ...] = ()
-    version: str = ""
+    version: Text = ""
     """Digest of the code that the proxy runs."""
-    processes: int = 1
+    processes: Count = 1
     """Number of processes, including the main one."""
     needs_worker: bool = False
     """Whether the daemon should start another worker process."""
+
+
+decode_status = replies.decoder(ProxyStatus, "status reply from the HTTPS proxy")
 
 
 def encode_request(request: ProxyRequest) -> bytes:
@@ -183,58 +186,6 @@ def decode_request(document: bytes) -> ProxyRequest:
     except (ValueError, LookupError, TypeError, AttributeError) as error:
         # The original error may quote the input, which contains private keys.
         raise ValueError(f"invalid request to the HTTPS proxy: {type(error).__name__}") from None
-
-
-def encode_status(status: ProxyStatus) -> bytes:
-    """Encode the proxy's status as JSON."""
-    return json.dumps(
-        {
-            "ports": sorted(status.ports),
-            "routes": plain_stats(status.routes),
-            "version": status.version,
-            "processes": status.processes,
-            "needs_worker": status.needs_worker,
-        }
-    ).encode()
-
-
-def decode_status(document: bytes) -> ProxyStatus:
-    """Decode and validate a reply from the proxy.
-
-    Raises:
-        ValueError: If the reply is malformed.
-    """
-    try:
-        read = json.loads(document)
-        return ProxyStatus(
-            frozenset(map(replies.integer, read["ports"])),
-            read_stats(read["routes"]),
-            replies.text(read.get("version", "")),
-            replies.integer(read.get("processes", 1)),
-            read.get("needs_worker") is True,
-        )
-    except replies.DECODE_ERRORS as error:
-        raise ValueError(f"invalid status reply from the HTTPS proxy: {error!r:.200}") from error
-
-
-def plain_stats(routes: Iterable[RouteStats]) -> list[object]:
-    """Convert counters to JSON values."""
-    return [[it.port, it.name, it.connections, it.requests, dict(it.failures)] for it in routes]
-
-
-def read_stats(plain: Any) -> tuple[RouteStats, ...]:  # noqa: ANN401  (JSON from `plain_stats`)
-    """Validate counters and convert them back. Raises one of `replies.DECODE_ERRORS`."""
-    # A proxy of a later version may send additional fields.
-    return tuple(
-        RouteStats(
-            replies.integer(port),
-            replies.text(name),
-            replies.integer(connections),
-            replies.integer(requests),
-            replies.counters(failures),
-        )
-        for port, name, connections, requests, failures, *_ in plain
-    )
 
 
 def _plain_port(port: ProxyPort) -> dict[str, object]:

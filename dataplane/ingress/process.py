@@ -12,7 +12,9 @@ import socket
 from collections.abc import Sequence
 from time import monotonic
 
-from dataplane.ingress.messages import Command, ProxyStatus, decode_request, encode_status
+import msgspec
+
+from dataplane.ingress.messages import Command, ProxyStatus, decode_request
 from dataplane.ingress.proxy import Proxy
 from dataplane.ingress.routes import ProcessLimits
 from dataplane.ingress.workers.member import Member
@@ -145,11 +147,11 @@ class ProxyProcess:
             case Command.STOP:
                 self._is_stopping = True
             case Command.SCALE:
-                return encode_status(self._scale(request.limits, sockets)), ()
+                return msgspec.json.encode(self._scale(request.limits, sockets)), ()
             case Command.STATUS:
                 pass
         status = ProxyStatus(self._proxy.ports, self._proxy.stats(), self._version)
-        return encode_status(status), attached
+        return msgspec.json.encode(status), attached
 
     def _scale(self, limits: ProcessLimits, links: list[socket.socket]) -> ProxyStatus:
         pool = self._role

@@ -1,65 +1,50 @@
-"""Validates the values in a sidecar's JSON reply (pure).
+"""Decodes the messages of sidecars, and bounds the values in their replies (pure).
 
-A sidecar may be compromised, and the daemon puts these values into logs, metrics and arithmetic.
-Each function returns its argument or raises ValueError. Sidecars import this module with their
-messages, so it uses only the standard library.
+A sidecar may be compromised, and the daemon puts the values of a reply into logs, metrics and
+arithmetic. Every field of a reply must therefore have a bounded type, such as those below. The
+bounds are checked only when a message is decoded.
+
+Messages are dataclasses, encoded with `msgspec.json.encode`. Decoding ignores unknown fields and
+fills in defaults, so a release may add a field that has a default. Renaming one changes the format.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from typing import Annotated, TypeVar
+
+import msgspec
+from msgspec import Meta
 
 REPLY_BYTES_MAX = 8 * 1024 * 1024
 """Maximum size of a sidecar's reply, enough for the counters of about 40,000 routes or peers."""
-TEXT_LENGTH_MAX = 512
-COUNTERS_MAX = 64
-NUMBER_MAX = 2**64
 DECODE_ERRORS = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
-"""The exceptions that JSON of an unexpected shape can cause."""
+"""The exceptions that JSON of an unexpected shape can cause in a hand-written decoder."""
+
+Count = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+Seconds = Annotated[float, Meta(ge=-(2**32), le=2**32)]
+Text = Annotated[str, Meta(max_length=512, pattern=r"\A[ -~]*\Z")]
+"""Printable ASCII, which cannot forge a log line."""
+Counters = Annotated[Mapping[Text, Count], Meta(max_length=64)]
+_Message = TypeVar("_Message")
 
 
-def integer(value: object) -> int:
-    """Return `value` if it is an unsigned 64-bit integer.
+def decoder(kind: type[_Message], description: str) -> Callable[[bytes], _Message]:
+    """Return a function that decodes and validates a JSON message, or raises ValueError.
 
-    Raises:
-        ValueError: If it is not.
+    Call this on import. It resolves the types, which may import modules, and a confined process
+    cannot do that.
+
+    Args:
+        kind: The message's dataclass.
+        description: Names the message in errors.
     """
-    if not isinstance(value, int) or not 0 <= value < NUMBER_MAX:
-        raise ValueError("invalid value in a sidecar's reply: expected an unsigned 64-bit integer")
-    return value
+    typed = msgspec.json.Decoder(kind)
 
+    def decode(document: bytes) -> _Message:
+        try:
+            return typed.decode(document)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            raise ValueError(f"invalid {description}: {error!r:.200}") from error
 
-def seconds(value: object) -> float:
-    """Return `value` if it is a duration of at most 2**32 seconds.
-
-    Raises:
-        ValueError: If it is not.
-    """
-    if not isinstance(value, int | float) or not abs(value) <= 2**32:
-        raise ValueError("invalid duration in a sidecar's reply: expected a number of seconds")
-    return value
-
-
-def text(value: object) -> str:
-    """Return `value` if it is a short string without control characters or surrogates.
-
-    Raises:
-        ValueError: If it is not.
-    """
-    if not isinstance(value, str) or len(value) > TEXT_LENGTH_MAX or not value.isprintable():
-        raise ValueError(
-            f"invalid string in a sidecar's reply: expected at most {TEXT_LENGTH_MAX} printable "
-            "characters"
-        )
-    return value
-
-
-def counters(value: Mapping[object, object]) -> dict[str, int]:
-    """Return a validated copy of a mapping from counter names to unsigned 64-bit integers.
-
-    Raises:
-        ValueError: If a name or value is invalid, or there are more than `COUNTERS_MAX` entries.
-    """
-    if len(value) > COUNTERS_MAX:
-        raise ValueError(f"too many counters in a sidecar's reply: expected at most {COUNTERS_MAX}")
-    return {text(name): integer(count) for name, count in value.items()}
+    return decode

@@ -7,15 +7,17 @@ added, with a default for when they are absent, but not changed or removed.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import Any
+from typing import Annotated, Any
+
+from msgspec import Meta
 
 from dataplane.sidecar import replies
+from dataplane.sidecar.replies import Count, Counters, Seconds, Text
 
-_KEY_BYTES = 32
+_Key = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Endpoint = tuple[IPv4Address | IPv6Address, int]
 """A peer's outer IP address and UDP port."""
 
@@ -37,13 +39,13 @@ class WireGuardPeer:
 class PeerState:
     """The current status of one WireGuard peer."""
 
-    key: bytes
-    endpoint: Endpoint | None
+    key: _Key
+    endpoint: tuple[Text, Count] | None
     """Source of the latest authenticated datagram, otherwise the configured endpoint."""
-    last_handshake_s_ago: float | None
+    last_handshake_s_ago: Seconds | None
     """Seconds since the latest handshake, or None if there has been none."""
-    received_bytes: int
-    sent_bytes: int
+    received_bytes: Count
+    sent_bytes: Count
 
 
 class Command(StrEnum):
@@ -67,11 +69,14 @@ class WireGuardRequest:
 class WireGuardStatus:
     """The WireGuard sidecar's reply to every request."""
 
-    key: bytes
+    key: _Key
     """The sidecar's 32-byte public key."""
     peers: tuple[PeerState, ...] = ()
-    dropped: Mapping[str, int] = field(default_factory=dict[str, int])
+    dropped: Counters = field(default_factory=dict[str, int])
     """Number of dropped packets, by reason."""
+
+
+decode_status = replies.decoder(WireGuardStatus, "status reply from the WireGuard sidecar")
 
 
 def encode_request(request: WireGuardRequest) -> bytes:
@@ -100,62 +105,9 @@ def decode_request(document: bytes) -> WireGuardRequest:
         raise ValueError(f"invalid request to the WireGuard sidecar: {error!r}") from error
 
 
-def encode_status(status: WireGuardStatus) -> bytes:
-    """Encode the sidecar's status as JSON."""
-    peers: Iterable[dict[str, object]] = (
-        {
-            "key": peer.key.hex(),
-            "endpoint": _plain(peer.endpoint),
-            "last_handshake_s_ago": peer.last_handshake_s_ago,
-            "received_bytes": peer.received_bytes,
-            "sent_bytes": peer.sent_bytes,
-        }
-        for peer in status.peers
-    )
-    return json.dumps(
-        {
-            "key": status.key.hex(),
-            "peers": list(peers),
-            "dropped": dict(status.dropped),
-        }
-    ).encode()
-
-
-def decode_status(document: bytes) -> WireGuardStatus:
-    """Decode and validate a reply from the sidecar.
-
-    Raises:
-        ValueError: If the reply is malformed.
-    """
-    try:
-        read = json.loads(document)
-        peers = tuple(
-            PeerState(
-                _key(peer["key"]),
-                _endpoint(peer["endpoint"]),
-                None if (age_s := peer["last_handshake_s_ago"]) is None else replies.seconds(age_s),
-                replies.integer(peer["received_bytes"]),
-                replies.integer(peer["sent_bytes"]),
-            )
-            for peer in read["peers"]
-        )
-        return WireGuardStatus(_key(read["key"]), peers, replies.counters(read["dropped"]))
-    except replies.DECODE_ERRORS as error:
-        raise ValueError(
-            f"invalid status reply from the WireGuard sidecar: {error!r:.200}"
-        ) from error
-
-
-def _key(digits: str) -> bytes:
-    key = bytes.fromhex(digits)
-    if len(key) != _KEY_BYTES:
-        raise ValueError(f"invalid WireGuard public key: expected {_KEY_BYTES} bytes")
-    return key
-
-
 def _plain(endpoint: Endpoint | None) -> tuple[str, int] | None:
     return None if endpoint is None else (str(endpoint[0]), endpoint[1])
 
 
 def _endpoint(plain: Any) -> Endpoint | None:  # noqa: ANN401  (JSON from `_plain`)
-    return None if plain is None else (ip_address(plain[0]), replies.integer(plain[1]))
+    return None if plain is None else (ip_address(plain[0]), plain[1])

@@ -13,7 +13,6 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from ipaddress import ip_address
 from math import inf
 
 from dataplane.wireguard.macs import Address, CookieGenerator
@@ -177,7 +176,7 @@ class Peer:
         """Return the peer's endpoint, counters and handshake age at `now` (monotonic seconds)."""
         return PeerState(
             self.key,
-            None if self._address is None else (ip_address(self._address[0]), self._address[1]),
+            None if self._address is None else self._address[:2],
             None if self._handshake_at is None else now - self._handshake_at,
             self._received_bytes,
             self._sent_bytes,

@@ -16,10 +16,12 @@ import socket
 from collections.abc import Callable, Sequence
 from time import CLOCK_REALTIME, clock_gettime, monotonic
 
+import msgspec
+
 from dataplane.sidecar.privileges import WIREGUARD, drop_privileges
 from dataplane.sidecar.server import ORPHAN_CHECK_S, ControlServer, log, prepare_process
 from dataplane.wireguard.device import Device
-from dataplane.wireguard.messages import Command, WireGuardStatus, decode_request, encode_status
+from dataplane.wireguard.messages import Command, WireGuardStatus, decode_request
 from dataplane.wireguard.udp import UdpSocket
 
 FILE_BYTES_MAX = 16 * 1024 * 1024
@@ -156,7 +158,7 @@ class WireGuardProcess:
                 self._is_stopping = True
             case Command.STATUS:
                 pass
-        return encode_status(self._status()), ()
+        return msgspec.json.encode(self._status()), ()
 
     def _status(self) -> WireGuardStatus:
         dropped = {

@@ -67,7 +67,7 @@ def test_sidecars_forward_packets_after_client_disconnects(nodes: Nodes) -> None
         assert found.public_key() == key
         (state,) = found.peers()
         assert state.key == second.public_key()
-        assert state.endpoint == (nodes[1].address, 51900)
+        assert state.endpoint == (str(nodes[1].address), 51900)
         assert state.received_bytes > 6000
         here.sendto(b"still", (str(nodes[1].inside), PORT))
         assert there.recv(100) == b"still"

@@ -8,7 +8,7 @@ An upgrade loses no query. The new sidecar receives copies of the old one's sock
 serving them. The old one then stops reading, finishes its in-flight queries and exits. Both run at
 the same time for a moment, so each version has its own control socket.
 
-Invariants: the process imports only the standard library and a few modules of `dataplane`, to keep
-its memory use low on every node. It keeps its log file, `dns.log` in the run directory, open.
-`hivewire local kill --tasks` finds the process by that open file.
+Invariants: the process imports only the standard library, msgspec and a few modules of `dataplane`,
+to keep its memory use low on every node. It keeps its log file, `dns.log` in the run directory,
+open. `hivewire local kill --tasks` finds the process by that open file.
 """

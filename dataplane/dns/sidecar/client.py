@@ -6,6 +6,8 @@ import socket
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+import msgspec
+
 from dataplane.dns.dhcp.codec import Lease
 from dataplane.dns.resolv_conf import ResolvConf
 from dataplane.dns.sidecar.messages import (
@@ -15,7 +17,6 @@ from dataplane.dns.sidecar.messages import (
     decode_status,
     encode_lease,
     encode_names,
-    encode_request,
 )
 from dataplane.dns.zone import Names, NetworkNames
 from dataplane.sidecar.client import SidecarClient
@@ -82,7 +83,7 @@ class DnsClient(SidecarClient[DnsStatus]):
         sockets: Sequence[socket.socket] = (),
     ) -> tuple[DnsStatus, list[socket.socket]]:
         return self._exchange(
-            encode_request(DnsRequest(command, sandbox_id, self._resolv_conf.read(), names)),
+            msgspec.json.encode(DnsRequest(command, sandbox_id, self._resolv_conf.read(), names)),
             [sock.fileno() for sock in sockets],
             sockets_max=_SOCKETS_PER_SANDBOX if command is Command.SOCKETS else 0,
         )

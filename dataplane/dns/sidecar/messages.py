@@ -1,6 +1,6 @@
 """JSON requests and replies between the daemon and the DNS sidecar (pure).
 
-The sidecar replies to every request with a `DnsStatus`. JSON keeps it free of third-party packages.
+The sidecar replies to every request with a `DnsStatus`.
 
 Compatibility: to replace a sidecar of another version, the daemon sends only STATUS, SOCKETS and
 STOP, and uses only the reply's list of sandboxes. These must not change between releases.
@@ -19,6 +19,7 @@ from dataplane.dns.dhcp.codec import Lease
 from dataplane.dns.zone import Names, NetworkNames, View
 from dataplane.dual_stack import SubnetPair
 from dataplane.sidecar import replies
+from dataplane.sidecar.replies import Counters, Text
 
 
 class Command(StrEnum):
@@ -57,60 +58,16 @@ class DnsRequest:
 class DnsStatus:
     """The DNS sidecar's reply to every request."""
 
-    sandboxes: frozenset[str] = frozenset()
+    sandboxes: frozenset[Text] = frozenset()
     """IDs of the sandboxes that the sidecar serves."""
-    dns: Mapping[str, int] = field(default_factory=dict[str, int])
+    dns: Counters = field(default_factory=dict[str, int])
     """The sidecar's counters, keyed by the field names of `DnsStats`."""
-    dhcp: frozenset[str] = frozenset()
+    dhcp: frozenset[Text] = frozenset()
     """IDs of the sandboxes in which the sidecar serves DHCP."""
 
 
-def encode_request(request: DnsRequest) -> bytes:
-    """Encode a request as one line of JSON, followed by its DNS records if it has any."""
-    optional = {"upstreams": request.upstreams} if request.upstreams else {}
-    header = json.dumps(
-        {"command": request.command, "sandbox": request.sandbox, **optional}
-    ).encode()
-    return header + b"\n" + request.names if request.names else header
-
-
-def decode_request(packet: bytes) -> DnsRequest:
-    """Decode a request from the daemon.
-
-    Raises:
-        ValueError: If the request is malformed or has an unknown command.
-    """
-    header, _, names = packet.partition(b"\n")
-    try:
-        read = json.loads(header)
-        upstreams = tuple((host, port) for host, port in read.get("upstreams", ()))
-        return DnsRequest(Command(read["command"]), read["sandbox"], upstreams, names)
-    except replies.DECODE_ERRORS as error:
-        raise ValueError(f"invalid request to the DNS sidecar: {error!r}") from error
-
-
-def encode_status(status: DnsStatus) -> bytes:
-    """Encode the sidecar's status as JSON."""
-    optional = {"dhcp": sorted(status.dhcp)} if status.dhcp else {}
-    plain = {"sandboxes": sorted(status.sandboxes), "dns": dict(status.dns), **optional}
-    return json.dumps(plain).encode()
-
-
-def decode_status(packet: bytes) -> DnsStatus:
-    """Decode and validate a reply from the sidecar.
-
-    Raises:
-        ValueError: If the reply is malformed.
-    """
-    try:
-        read = json.loads(packet)
-        return DnsStatus(
-            frozenset(map(replies.text, read["sandboxes"])),
-            replies.counters(read["dns"]),
-            frozenset(map(replies.text, read.get("dhcp", ()))),
-        )
-    except replies.DECODE_ERRORS as error:
-        raise ValueError(f"invalid status reply from the DNS sidecar: {error!r:.200}") from error
+decode_request = replies.decoder(DnsRequest, "request to the DNS sidecar")
+decode_status = replies.decoder(DnsStatus, "status reply from the DNS sidecar")
 
 
 def encode_lease(lease: Lease) -> bytes:

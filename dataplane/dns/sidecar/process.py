@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from dataclasses import asdict, replace
 from random import SystemRandom
 
+import msgspec
+
 from dataplane.dns.dhcp.server import DhcpServer
 from dataplane.dns.server import DnsServer
 from dataplane.dns.sidecar.messages import (
@@ -18,7 +20,6 @@ from dataplane.dns.sidecar.messages import (
     decode_lease,
     decode_names,
     decode_request,
-    encode_status,
 )
 from dataplane.dns.upstreams import Upstream
 from dataplane.sidecar.privileges import DNS, drop_privileges
@@ -112,4 +113,4 @@ class DnsSidecar:
         dhcp = self._dhcp
         stats = replace(self._dns.stats(), dhcp_replies=dhcp.replies, dhcp_malformed=dhcp.malformed)
         status = DnsStatus(frozenset(self._dns.sandboxes), asdict(stats), dhcp.sandboxes)
-        return encode_status(status), attached
+        return msgspec.json.encode(status), attached

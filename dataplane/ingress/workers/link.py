@@ -11,13 +11,16 @@ serve the unconfirmed clients itself.
 
 from __future__ import annotations
 
-import json
 import socket
 import struct
 from dataclasses import dataclass
+from typing import Annotated
 
-from dataplane.ingress.messages import RouteStats, plain_stats, read_stats
+import msgspec
+
+from dataplane.ingress.messages import RouteStats
 from dataplane.sidecar import ipc, replies
+from dataplane.sidecar.replies import Count
 
 UNCONFIRMED_MAX = 128
 """Maximum number of sockets that are on their way to one worker."""
@@ -39,13 +42,16 @@ class Handover:
 class Report:
     """A worker's state, sent after it receives connections and once per second."""
 
-    confirmed: int
+    confirmed: Count
     """Number of handovers received since the previous report."""
-    clients: int
+    clients: Count
     """Number of open client connections, including the confirmed ones."""
-    load: float
+    load: Annotated[float, msgspec.Meta(ge=0, le=1)]
     routes: tuple[RouteStats, ...] = ()
     """Increments of the counters since they were last reported."""
+
+
+_decode_report = replies.decoder(Report, "report from a worker")
 
 
 class Link:
@@ -82,8 +88,7 @@ class Link:
 
     def send_report(self, report: Report) -> None:
         """Send a report to the main process."""
-        fields = [report.confirmed, report.clients, report.load, plain_stats(report.routes)]
-        ipc.send(self._sock, json.dumps(fields).encode(), inline=True)
+        ipc.send(self._sock, msgspec.json.encode(report), inline=True)
 
     def receive_report(self) -> Report:
         """Receive a worker's report.
@@ -93,16 +98,7 @@ class Link:
         """
         message, descriptors = self._receive()
         ipc.close_all(descriptors)
-        try:
-            confirmed, clients, load, routes = json.loads(message)
-            return Report(
-                replies.integer(confirmed),
-                replies.integer(clients),
-                replies.seconds(load),
-                read_stats(routes),
-            )
-        except replies.DECODE_ERRORS as error:
-            raise ValueError(f"invalid report from a worker: {error!r:.200}") from error
+        return _decode_report(message)
 
     def _receive(self) -> tuple[bytes, list[int]]:
         try:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 from dataclasses import astuple
 
+import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dataplane.haproxy.messages import CollectorReply, decode_reply, encode_reply
+from dataplane.haproxy.messages import CollectorReply, decode_reply
 from dataplane.haproxy.records import LINES_MAX, Records, read_entry_untrusted
 
 START = b"web 200 -- 30 24 1700000000.250 192.0.2.1 GET HTTP/2.0 99 10.0.0.1:80 app.test "
@@ -51,7 +52,7 @@ def test_any_output_yields_valid_replies_and_printable_entries(kept: int, rest: 
     records = records_of("web")
     records.feed_untrusted(START[:kept] + rest + b"\n")
     reply = CollectorReply("v", records.traffic(), tuple(records.lines_after("web", 0)[0]))
-    assert decode_reply(encode_reply(reply)) == reply
+    assert decode_reply(msgspec.json.encode(reply)) == reply
     for entry in filter(None, map(read_entry_untrusted, reply.lines)):
         assert all(str(it).isprintable() and str(it).isascii() for it in astuple(entry))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network
 
+import msgspec
 import pytest
 
 from dataplane.ingress.messages import (
@@ -15,7 +16,6 @@ from dataplane.ingress.messages import (
     decode_request,
     decode_status,
     encode_request,
-    encode_status,
 )
 from dataplane.ingress.routes import (
     Credential,
@@ -42,7 +42,7 @@ def test_request_and_status_round_trip() -> None:
     status = ProxyStatus(
         frozenset({443}), (RouteStats(443, "a.test", 2, 3, {"handshake": 1}),), "v"
     )
-    assert decode_status(encode_status(status)) == status
+    assert decode_status(msgspec.json.encode(status)) == status
 
 
 def test_malformed_request_is_rejected_without_quoting_keys() -> None:

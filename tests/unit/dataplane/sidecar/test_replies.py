@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import json
 import os
@@ -10,6 +11,7 @@ import socket
 from collections.abc import AsyncGenerator, Callable, Sequence
 from pathlib import Path
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -17,6 +19,7 @@ from hypothesis import strategies as st
 from dataplane.dns.server import DnsStats, Sockets
 from dataplane.dns.sidecar import messages as dns
 from dataplane.dns.sidecar.controller import DnsController
+from dataplane.haproxy import messages as collector
 from dataplane.ingress import messages as proxy
 from dataplane.ingress.client import ProxyClient
 from dataplane.memfd import memfd_create
@@ -25,21 +28,32 @@ from dataplane.sidecar.controller import RETRY_S
 from dataplane.wireguard import messages as wireguard
 from tests.unit.dataplane.dns.test_zone import PLAN
 
-KEY = "00" * 32
-PEER = {"key": KEY, "endpoint": None, "last_handshake_s_ago": 1.5, "received_bytes": 7}
+KEY = base64.b64encode(bytes(32)).decode()
+PEER = {"key": KEY, "endpoint": ["text", 7], "last_handshake_s_ago": 1.5, "received_bytes": 7}
+ROUTE = {"port": 7, "name": "text", "connections": 7, "requests": 7, "failures": {"text": 7}}
+BUCKETS, LINES = [7] * 12, [base64.b64encode(b"log").decode()]
+TRAFFIC = {"service": "text", "statuses": {200: 7}, "latency_counts": BUCKETS, "latency_sum_ms": 7}
 REPLIES: dict[Callable[[bytes], object], str] = {
-    dns.decode_status: '{"sandboxes": ["text"], "dns": {"text": 7}}',
-    proxy.decode_status: '{"ports": [7], "routes": [[7, "text", 7, 7, {"text": 7}]]}',
+    dns.decode_status: '{"sandboxes": ["text"], "dns": {"text": 7}, "dhcp": ["text"]}',
+    proxy.decode_status: json.dumps(
+        {"ports": [7], "routes": [ROUTE], "version": "text", "processes": 7}
+    ),
     wireguard.decode_status: json.dumps(
         {"key": KEY, "peers": [{**PEER, "sent_bytes": 7}], "dropped": {"text": 7}}
     ),
+    collector.decode_reply: json.dumps(
+        {"version": "text", "traffic": [TRAFFIC], "lines": LINES, "cursor": 7}
+    ),
 }
 INVALID = {
-    "7": ['"x"', "null", "-1", "NaN", "9" * 400, "[" * 100_000],
-    "1.5": ['"x"', "NaN", "1e300", "9" * 400],
-    '"text"': ["0", r'"\ud800"', r'"forged\nlog line"', json.dumps("x" * 10_000)],
+    "7": ['"x"', "null", "-1", "NaN", "9" * 400, "[" * 100_000, str(2**64 - 1), str(2**64)],
+    "1.5": ['"x"', "NaN", "1e300", "9" * 400, "-1e300", "1e999"],
+    '"text"': ["0", r'"\ud800"', r'"forged\nlog line"', r'"line\n"', json.dumps("x" * 10_000)],
     '{"text": 7}': ["null", "[]", json.dumps(dict.fromkeys(range(1000), 0))],
-    KEY: ["00", KEY * 2],
+    KEY: [base64.b64encode(bytes(size)).decode() for size in (1, 64)],
+    '"200"': ['"600"', '"-1"', '"x"'],
+    json.dumps(BUCKETS): ["[]", json.dumps(BUCKETS * 2)],
+    json.dumps(LINES): [json.dumps(LINES * 1001), json.dumps([LINES[0] * 1000])],
 }
 VALUES = st.recursive(
     st.none() | st.integers() | st.floats() | st.text(max_size=3),
@@ -53,14 +67,28 @@ def substitutions(reply: str, old: str, new: str) -> list[bytes]:
     return [(reply[:at] + new + reply[at + len(old) :]).encode() for at in starts]
 
 
-@pytest.mark.parametrize("decode", REPLIES, ids=["dns", "proxy", "wireguard"])
+@pytest.mark.parametrize("decode", REPLIES, ids=["dns", "proxy", "wireguard", "collector"])
 def test_invalid_value_is_rejected_in_every_field(decode: Callable[[bytes], object]) -> None:
     decode(REPLIES[decode].encode())
     for old, values in INVALID.items():
         for new in values:
             for reply in substitutions(REPLIES[decode], old, new):
-                with pytest.raises(ValueError, match="status"):
+                with pytest.raises(ValueError, match="reply from"):
                     decode(reply)
+
+
+@pytest.mark.parametrize("decode", REPLIES, ids=["dns", "proxy", "wireguard", "collector"])
+def test_unknown_field_is_ignored_unless_deeply_nested(decode: Callable[[bytes], object]) -> None:
+    valid = REPLIES[decode].encode()
+    assert decode(b'{"later": [1], ' + valid[1:]) == decode(valid)
+    with pytest.raises(ValueError, match="reply from"):
+        decode(b'{"later": ' + b"[" * 1_000_000)
+
+
+@pytest.mark.parametrize("decode", REPLIES, ids=["dns", "proxy", "wireguard", "collector"])
+def test_invalid_utf8_is_rejected(decode: Callable[[bytes], object]) -> None:
+    with pytest.raises(ValueError, match="reply from"):
+        decode(REPLIES[decode].encode().replace(b"text", b"\xff"))
 
 
 @given(st.sampled_from([*INVALID, "null", *REPLIES.values()]), VALUES)
@@ -135,7 +163,7 @@ async def hostile_dns(
                     RETRY_S / 5
                 )  # the controller's idle connection is closed, too
                 ipc.close_all(ipc.receive(connection)[1])
-                ipc.send(connection, dns.encode_status(status), descriptors, inline=True)
+                ipc.send(connection, msgspec.json.encode(status), descriptors, inline=True)
                 times.put_nowait(loop.time())
 
     def no_sockets(sandbox: str) -> Sockets:

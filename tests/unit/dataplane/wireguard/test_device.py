@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from ipaddress import IPv4Address
 from random import Random
 
 import pytest
@@ -156,7 +155,7 @@ def test_endpoint_follows_roaming_peer() -> None:
     link.run(1)
 
     assert one.received == [b"found"]
-    assert link.state(two).endpoint == (IPv4Address("198.18.7.7"), 1234)
+    assert link.state(two).endpoint == ("198.18.7.7", 1234)
 
 
 def test_replayed_datagram_is_dropped_and_keeps_endpoint() -> None:
@@ -169,7 +168,7 @@ def test_replayed_datagram_is_dropped_and_keeps_endpoint() -> None:
     link.run(1)
 
     assert two.received == [b"once"]
-    assert link.state(two).endpoint == (IPv4Address(one.address[0]), one.address[1])
+    assert link.state(two).endpoint == one.address
     assert two.device.dropped["replayed"] >= 2
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ipaddress import IPv4Address
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -17,7 +18,6 @@ from dataplane.wireguard.messages import (
     decode_request,
     decode_status,
     encode_request,
-    encode_status,
 )
 from dataplane.wireguard.udp import BATCH_BYTES_MAX, SEGMENTS_MAX, batches
 
@@ -32,9 +32,9 @@ def test_requests_and_status_round_trip() -> None:
         WireGuardRequest(Command.STOP),
     ):
         assert decode_request(encode_request(request)) == request
-    states = (PeerState(KEY, None, None, 0, 0), PeerState(KEY, (HOST, 1), 1.5, 2, 3))
+    states = (PeerState(KEY, None, None, 0, 0), PeerState(KEY, (str(HOST), 1), 1.5, 2, 3))
     status = WireGuardStatus(KEY, states, {"load": 4})
-    assert decode_status(encode_status(status)) == status
+    assert decode_status(msgspec.json.encode(status)) == status
 
 
 @pytest.mark.parametrize("document", [b"{}", b"[]"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import msgspec
 import pytest
 
 from dataplane.dns.from_plan import names_of
@@ -15,17 +16,17 @@ from dataplane.dns.sidecar.messages import (
     decode_request,
     decode_status,
     encode_names,
-    encode_request,
-    encode_status,
 )
 from tests.unit.dataplane.dns.test_zone import BLUE, PLAN, RED, address
 
 
 def test_requests_and_status_round_trip() -> None:
     status = DnsStatus(frozenset({"a", "b"}), {"queries": 7})
-    assert decode_status(encode_status(status)) == status
+    assert decode_status(msgspec.json.encode(status)) == status
     for command in Command:
-        assert decode_request(encode_request(DnsRequest(command, "a"))) == DnsRequest(command, "a")
+        assert decode_request(msgspec.json.encode(DnsRequest(command, "a"))) == DnsRequest(
+            command, "a"
+        )
     with pytest.raises(ValueError, match="dance"):
         decode_request(b'{"command": "dance", "sandbox": ""}')
 
@@ -42,10 +43,12 @@ def test_unchanged_networks_are_not_sent_again() -> None:
 
 
 def test_takeover_messages_keep_their_format() -> None:
-    assert (
-        encode_request(DnsRequest(Command.SOCKETS, "a"))
-        == b'{"command": "sockets", "sandbox": "a"}'
-    )
-    assert encode_request(DnsRequest(Command.STATUS)) == b'{"command": "status", "sandbox": ""}'
-    assert encode_request(DnsRequest(Command.STOP)) == b'{"command": "stop", "sandbox": ""}'
+    for command, name in (
+        (Command.SOCKETS, b"sockets"),
+        (Command.STATUS, b"status"),
+        (Command.STOP, b"stop"),
+    ):
+        start = b'{"command":"%s","sandbox":"a"' % name
+        assert msgspec.json.encode(DnsRequest(command, "a")).startswith(start)
+        assert decode_request(start + b',"added_later":1}') == DnsRequest(command, "a")
     assert decode_status(b'{"sandboxes": ["a"], "dns": {}}').sandboxes == {"a"}

@@ -169,10 +169,12 @@ def test_connection_limit_applies_to_all_processes_together(
             client.recv(1)
 
 
-_JSON = st.sampled_from([b"0", b"-1", b"1e999", b"null", b"[]", b'[[1,"",1,1,{"x":1}]]', b"[[1]]"])
+_ROUTES = b'[{"port":1,"name":"","failures":{"x":1}}]'
+_JSON = st.sampled_from([b"0", b"-1", b"1e999", b"null", b"[]", _ROUTES, b"[[1]]"])
+_REPORT = b'{"confirmed":%b,"clients":%b,"load":%b,"routes":%b}'
 
 
-@given(st.binary(min_size=2) | st.lists(_JSON).map(lambda it: b"[%b]" % b",".join(it)))
+@given(st.binary(min_size=2) | st.tuples(_JSON, _JSON, _JSON, _JSON).map(lambda it: _REPORT % it))
 def test_malformed_report_raises_only_value_error(message: bytes) -> None:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs, contextlib.suppress(ValueError):
