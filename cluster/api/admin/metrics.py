@@ -6,11 +6,13 @@ It is served on the API socket, and optionally on a dedicated TCP address.
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import dataclass, field
+from typing import Annotated
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from cluster.api.backend.exposition import OPEN_METRICS, TEXT, Metric, MetricKind, collect, render
+from cluster.api.backend.exposition import OPEN_METRICS, TEXT, collect, metrics_of, render
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.http.routes import RouteTable
 
@@ -20,13 +22,24 @@ _METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "DELETE"})
 routes = RouteTable()
 
 
+@dataclass(slots=True)
 class RequestStats:
     """Counters of completed and in-progress API requests."""
 
-    def __init__(self) -> None:
-        self.completed: Counter[tuple[str, str]] = Counter()
-        """Counts by method and status code. Unknown methods share one key, to bound the size."""
-        self.in_progress = 0
+    completed: Annotated[
+        Counter[tuple[str, str]],
+        "hivewire_api_requests_total",
+        "Completed API requests by method and status code. The code is `none` if the client "
+        "disconnected.",
+        "method",
+        "code",
+    ] = field(default_factory=Counter[tuple[str, str]])
+    """Unknown methods share one key, to bound the size."""
+    in_progress: Annotated[
+        int,
+        "hivewire_api_requests_in_progress",
+        "API requests in progress, including event streams and followed logs.",
+    ] = 0
 
     @web.middleware
     async def count(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -44,24 +57,7 @@ class RequestStats:
 
 
 REQUEST_STATS = web.AppKey("request_stats", RequestStats)
-API: tuple[Metric[RequestStats], ...] = (
-    Metric(
-        MetricKind.COUNTER,
-        "hivewire_api_requests_total",
-        (
-            "Completed API requests by method and status code. The code is `none` if the client "
-            "disconnected."
-        ),
-        lambda s: dict(s.completed),
-        ("method", "code"),
-    ),
-    Metric(
-        MetricKind.GAUGE,
-        "hivewire_api_requests_in_progress",
-        "API requests in progress, including event streams and followed logs.",
-        lambda s: s.in_progress,
-    ),
-)
+API = metrics_of(RequestStats)
 
 
 @routes.get(PATH)
