@@ -10,15 +10,17 @@ import sys
 import threading
 import time
 import uuid
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
 from cluster.local import whoami
+from cluster.local.bootstrap import CLUSTER_SPEC
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout, LocalNode
 from cluster.local.lifecycle import start, stop
+from cluster.model.cluster import REPLACEMENT_DELAY_S
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
 from deploy.demo.traffic import fetch_whoami
@@ -48,6 +50,25 @@ def local_cluster(
         yield layout
     finally:
         stop(layout)
+
+
+@contextmanager
+def default_replacement_delay(layout: Layout) -> Generator[None]:
+    """Use the replacement delay of a real cluster during the block.
+
+    A local cluster replaces the tasks of a node sooner than a daemon restarts on a busy host.
+    """
+
+    def update(spec: Mapping[str, object]) -> None:
+        version = json.loads(api.call("GET", "/swarm"))["Version"]["Index"]
+        api.call("POST", f"/swarm/update?version={version}", spec)
+
+    api = api_of(layout, "m1")
+    update({"Orchestration": {"ReplacementDelay": int(REPLACEMENT_DELAY_S * 1e9)}})
+    try:
+        yield
+    finally:
+        update(CLUSTER_SPEC)
 
 
 def short_directory() -> Path:

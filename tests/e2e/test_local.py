@@ -26,6 +26,7 @@ from tests.e2e.lab import (
     WAIT_S,
     create_web,
     daemon_of,
+    default_replacement_delay,
     local_cluster,
     namespaces,
     resolve,
@@ -220,17 +221,19 @@ def test_tasks_and_connections_survive_the_daemon(layout: Layout, name: str) -> 
     node = layout.node(name)
     api = Api(layout.socket(layout.nodes[0]))
     before = {t.id for t in api.running("web")}
-    with connect(layout, node, PORT) as held:
-        send_request(layout.control_socket, ControlRequest(command="kill", node=name))
-        for _ in range(8):  # the kernel keeps forwarding
-            assert fetch(layout, node)["task"].startswith("web.")
-        send_request(layout.control_socket, ControlRequest(command="start", node=name))
-        wait_until("the API answers", lambda: api.running("web"))
-        assert get(held)["task"].startswith("web.")
+    with default_replacement_delay(layout):
+        with connect(layout, node, PORT) as held:
+            send_request(layout.control_socket, ControlRequest(command="kill", node=name))
+            for _ in range(8):  # the kernel keeps forwarding
+                assert fetch(layout, node)["task"].startswith("web.")
+            send_request(layout.control_socket, ControlRequest(command="start", node=name))
+            wait_until("the daemon is back", lambda: Api(layout.socket(node)).call("GET", "/_ping"))
+            wait_until("the API answers", lambda: api.running("web"))
+            assert get(held)["task"].startswith("web.")
 
-    wait_until("all nodes are ready", lambda: _all_ready(api))
-    assert {t.id for t in api.running("web")} == before
-    wait_until("all replicas answer", lambda: has_all(layout, node))
+        wait_until("all nodes are ready", lambda: _all_ready(api))
+        assert {t.id for t in api.running("web")} == before
+        wait_until("all replicas answer", lambda: has_all(layout, node))
 
 
 def test_node_keeps_forwarding_without_its_daemon(layout: Layout) -> None:

@@ -21,7 +21,10 @@ SUBNET, GATEWAY = "10.77.0.0/24", "10.77.0.1"
 
 @pytest.fixture(scope="module")
 def layout() -> Generator[Layout]:
-    with lab.local_cluster(lab.short_directory(), managers=1, workers=1) as made:
+    with (
+        lab.local_cluster(lab.short_directory(), managers=1, workers=1) as made,
+        lab.default_replacement_delay(made),
+    ):
         api = lab.api_of(made, MANAGER)
         ipam = {"Config": [{"Subnet": SUBNET}]}
         shop = {"Name": "shop", "Driver": "overlay", "Attachable": True, "IPAM": ipam}

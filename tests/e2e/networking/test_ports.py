@@ -20,7 +20,6 @@ import pytest
 
 from cluster.local.control import ControlRequest, send_request, send_request_with_socket
 from cluster.local.layout import UNDERLAY_CLIENTS, Layout
-from cluster.model.cluster import REPLACEMENT_DELAY_S
 from deploy.demo.api import Api
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, requires
@@ -39,11 +38,11 @@ PARTIAL_CLIENT_HELLO = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(3
 def layout() -> Generator[Layout]:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    with lab.local_cluster(lab.short_directory(), managers=1, workers=1) as made:
+    with (
+        lab.local_cluster(lab.short_directory(), managers=1, workers=1) as made,
+        lab.default_replacement_delay(made),
+    ):
         api = Api(made.socket(made.nodes[0]))
-        version = json.loads(api.call("GET", "/swarm"))["Version"]["Index"]
-        default = {"Orchestration": {"ReplacementDelay": int(REPLACEMENT_DELAY_S * 1e9)}}
-        api.call("POST", f"/swarm/update?version={version}", default)
         lab.create_web(api, replicas=2, port=8080)
         yield made
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
