@@ -149,7 +149,7 @@ async def run(directory: Path, number: int) -> None:
     async with asyncio.TaskGroup() as group:
         running = group.create_task(raft.run())
         accepting = group.create_task(port.run())
-        serve = request_handler(raft, Proposer(raft))
+        serve = request_handler(raft, Proposer(raft, replica))
         server = await asyncio.get_running_loop().create_server(
             lambda: HttpFrontend(serve, group), "127.0.0.1", settings["http"][number]
         )

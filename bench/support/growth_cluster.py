@@ -136,7 +136,7 @@ class SimulatedCluster:
     def __init__(self, snapshot: Snapshot, rng: Random) -> None:
         self.replica = Replica()
         self.replica.restore(encode_snapshot(snapshot))
-        self.proposer = Proposer(LocalConsensus(self.replica))
+        self.proposer = Proposer(LocalConsensus(self.replica), self.replica)
         self._rng = rng
         self._dead: set[NodeId] = set()
         self._agents: dict[NodeId, _Agent] = {}

@@ -20,6 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
@@ -28,6 +29,7 @@ from cluster.linux.atomic_file import write_private
 from cluster.linux.state_version import text_header
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import TaskId
+from cluster.model.protocol_level import check_readable
 from cluster.model.standalone import ProcessHistory
 from cluster.model.task import Task, TaskStatus
 
@@ -75,7 +77,30 @@ class WorkerState:
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(WorkerState).decode
+_T = TypeVar("_T")
+
+
+class _Level(msgspec.Struct):
+    level: int = 0
+
+
+class _LevelOnly(msgspec.Struct):
+    """The part of `WorkerState` that can be decoded whatever a newer release has added."""
+
+    info: _Level | None = None
+
+
+def check_level(directory: Path) -> None:
+    """Check the protocol level of the saved state. A missing or corrupt file is left to its reader.
+
+    Raises:
+        NewerStateError: If this release would ignore settings of the saved tasks.
+    """
+    try:
+        info = _parse((directory / "state").read_bytes(), _LevelOnly).info
+    except (OSError, ValueError):
+        return
+    check_readable(0 if info is None else info.level)
 
 
 class StateFile:
@@ -93,7 +118,7 @@ class StateFile:
         except FileNotFoundError:
             return WorkerState()
         try:
-            state = _parse(data)
+            state = _parse(data, WorkerState)
         except ValueError as error:
             aside = self._path.with_suffix(".corrupt")
             self._path.replace(aside)
@@ -133,13 +158,13 @@ def _without_logins(state: WorkerState) -> WorkerState:
     return replace(state, assignment=replace(state.assignment, tasks=tasks))
 
 
-def _parse(data: bytes) -> WorkerState:
+def _parse(data: bytes, kind: type[_T]) -> _T:
     start = len(_HEADER) + _DIGEST_BYTES
     if not data.startswith(_HEADER):
         raise ValueError("unknown state file format")
     if _digest(data[start:]) != data[len(_HEADER) : start]:
         raise ValueError("the state file's checksum does not match its contents")
-    return _decode(data[start:])  # msgspec's errors are ValueErrors
+    return msgspec.msgpack.decode(data[start:], type=kind)  # msgspec's errors are ValueErrors
 
 
 def _digest(payload: bytes) -> bytes:

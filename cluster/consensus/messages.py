@@ -20,7 +20,7 @@ import msgspec
 from cluster.consensus.errors import MalformedMessageError
 from cluster.consensus.members import Member
 
-PROTOCOL = 1
+PROTOCOL = 2
 FRAME_BYTES_MAX = 8 * 1024 * 1024
 """Maximum message size, enough for a full batch plus one command and their metadata."""
 

@@ -25,6 +25,7 @@ import msgspec
 
 from cluster.consensus.errors import StorageError
 from cluster.consensus.members import CommandEntry
+from cluster.model.protocol_level import NewerStateError
 
 _log = logging.getLogger(__name__)
 
@@ -33,7 +34,11 @@ class StateMachine(Protocol):
     """The deterministic state machine that Raft replicates."""
 
     def apply(self, index: int, command: bytes) -> bytes:
-        """Apply a committed command and return the response for its proposer. Must not raise."""
+        """Apply a committed command and return the response for its proposer.
+
+        Raises:
+            NewerStateError: If this manager is too old to continue. Any other exception is a bug.
+        """
         ...
 
     def dump(self) -> Callable[[], bytes]:
@@ -141,7 +146,7 @@ class Sessions:
         """Replace the sessions and the state with those serialized by `dump`.
 
         Raises:
-            StorageError: If the data cannot be decoded.
+            StorageError: If the data cannot be decoded, or needs a newer release.
         """
         try:
             dump = _decoder.decode(data)
@@ -149,7 +154,10 @@ class Sessions:
             raise StorageError(
                 f"failed to decode the state in the Raft snapshot: {error}"
             ) from error
-        self._machine.restore(dump.state)
+        try:
+            self._machine.restore(dump.state)
+        except NewerStateError as error:
+            raise StorageError(str(error)) from error
         self._sessions = dict(dump.sessions)
 
     def _apply_new(self, index: int, command: bytes) -> ApplyResult:
@@ -159,6 +167,8 @@ class Sessions:
             return ApplyResult(ApplyStatus.APPLIED, self._machine.apply(index, command))
         except MemoryError:
             raise
+        except NewerStateError as error:
+            raise StorageError(str(error)) from error
         except Exception as error:  # noqa: BLE001
             _log.exception("failed to apply Raft command: index=%d", index)
             return ApplyResult(ApplyStatus.FAILED, f"{type(error).__name__}: {error}".encode())

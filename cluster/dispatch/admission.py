@@ -29,6 +29,7 @@ from cluster.model.errors import (
 from cluster.model.host_port import host_port
 from cluster.model.ids import Meta, NodeId
 from cluster.model.node import ROOTLESS_IPV6, Feature, Node, NodeSpec, Role
+from cluster.model.protocol_level import without_newer_fields
 from cluster.state.changes import ABSENT, Change, DescribeNode, PutNode
 from cluster.state.snapshot import Snapshot, has_ipv6_nodes
 from cluster.store.replica import Replica
@@ -91,7 +92,7 @@ def new_node(
     return Node(
         id=node,
         spec=NodeSpec(role=role, availability=request.availability),
-        description=registration.description,
+        description=without_newer_fields(registration.description, snapshot.level),
         index=choose(free),
         address=address,
         gossip_port=registration.gossip_port,

@@ -330,6 +330,7 @@ def cluster_info(snapshot: Snapshot) -> ClusterInfo:
         ca=cluster.trusted_roots,
         issuer=sha256(cluster.signer.certificate).digest(),
         serves_ipv6=cluster.spec.serves_ipv6,
+        level=snapshot.level,
     )
 
 

@@ -56,6 +56,7 @@ from cluster.dispatch.requests import (
     JOIN_PATH,
     LIVENESS_PATH,
     NODE_API_PATH,
+    OBSOLETE_PATH,
     RAFT_JOIN_PATH,
     RENEW_PATH,
     REPORT_BYTES_MAX,
@@ -81,7 +82,13 @@ from cluster.dispatch.sessions.write_budget import WriteBudget
 from cluster.dispatch.splice import MESSAGE_BYTES_MAX, splice
 from cluster.images.manifest import is_digest
 from cluster.model.container import is_engine_socket
-from cluster.model.errors import ClusterError, ForbiddenError, UnavailableError, error_code
+from cluster.model.errors import (
+    ClusterError,
+    FailedPreconditionError,
+    ForbiddenError,
+    UnavailableError,
+    error_code,
+)
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.task import TaskState, is_ended, is_standalone
 from cluster.model.text import loggable
@@ -157,6 +164,7 @@ class Handlers:
         )
         application.add_routes(
             [
+                web.route("*", OBSOLETE_PATH, self._obsolete),
                 web.get(CA_PATH, self._ca),
                 web.post(JOIN_PATH, self._join),
                 web.post(RENEW_PATH, self._renew),
@@ -175,6 +183,12 @@ class Handlers:
         return application
 
     # Endpoints for any client.
+
+    async def _obsolete(self, _: web.Request) -> web.Response:
+        raise FailedPreconditionError(
+            "this node runs a release before 0.4, which has no protocol level: install the release "
+            "that the managers run"
+        )
 
     async def _ca(self, _: web.Request) -> web.Response:
         return web.Response(

@@ -19,6 +19,7 @@ from cluster.model.errors import InvalidArgumentError
 from cluster.model.generic_resources import check_resources
 from cluster.model.ids import ID_LENGTH, FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.node import Condition, NodeDescription, sanitized_description
+from cluster.model.protocol_level import LEVEL_MAX
 from cluster.model.task import STATUS_TEXT_LENGTH_MAX, TaskState, TaskStatus, sanitized_status
 from gossip.messages import PUBLIC_KEY_BYTES
 
@@ -274,6 +275,8 @@ def validated_registration(registration: Registration) -> Registration:
         MalformedMessageError: If a field is too long or out of range.
     """
     _check_description(registration.description)
+    if not 0 < (level := registration.description.protocol_level) < LEVEL_MAX:
+        raise MalformedMessageError(f"invalid protocol level {level}")
     for port in (registration.gossip_port, registration.control_port):
         if not 1 <= port <= PORT_MAX:
             raise MalformedMessageError(f"invalid port {port}: expected 1 to {PORT_MAX}")

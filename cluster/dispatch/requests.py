@@ -36,29 +36,31 @@ ERROR_HEADER = "Hivewire-Error"
 
 It exists because a client cannot read the response body when its WebSocket upgrade is rejected.
 """
-CA_PATH = "/v1/ca"
-JOIN_PATH = "/v1/join"
-RENEW_PATH = "/v1/renew"
-RAFT_JOIN_PATH = "/v1/raft/join"
-SESSION_PATH = "/v1/session"
-LIVENESS_PATH = "/v1/liveness"
-CONTAINERS_PATH = "/v1/containers"
-VOLUME_REMOVAL_PATH = "/v1/volume-removal"
-DIAL_BACK_PATH = "/v1/dial-back"
+OBSOLETE_PATH = "/v1/{rest:.*}"
+"""The paths of the releases before 0.4, whose requests are all rejected."""
+CA_PATH = "/v2/ca"
+JOIN_PATH = "/v2/join"
+RENEW_PATH = "/v2/renew"
+RAFT_JOIN_PATH = "/v2/raft/join"
+SESSION_PATH = "/v2/session"
+LIVENESS_PATH = "/v2/liveness"
+CONTAINERS_PATH = "/v2/containers"
+VOLUME_REMOVAL_PATH = "/v2/volume-removal"
+DIAL_BACK_PATH = "/v2/dial-back"
 """The URL path at which a node connects to a manager to open a reverse tunnel to its own API.
 
 The query parameter `ticket` holds the one-time token from the manager's request.
 """
-NODE_API_PATH = "/v1/node-api"
+NODE_API_PATH = "/v2/node-api"
 """The URL path at which a manager asks another manager to relay a connection to a node's API.
 
 The query parameter `node` holds the node's ID.
 """
-IMAGE_SOURCES_PATH = "/v1/images/{image}/sources"
+IMAGE_SOURCES_PATH = "/v2/images/{image}/sources"
 """The URL path at which a node asks for the nodes that may have the image with digest `image`."""
-IMAGE_BLOB_PATH = "/v1/images/{image}/sources/{source}/blobs/{blob}"
+IMAGE_BLOB_PATH = "/v2/images/{image}/sources/{source}/blobs/{blob}"
 """The URL path at which a node reads one blob of an image from the node `source`."""
-API_PATH = "/v1/api"
+API_PATH = "/v2/api"
 """Prefix of the Engine API endpoints that workers may read."""
 REQUEST_BYTES_MAX = 64 * 1024
 """Maximum body size of a request from a worker or an unauthenticated client."""

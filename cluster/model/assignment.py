@@ -257,6 +257,8 @@ class ClusterInfo:
     ingress: Network | None = None
     """The ingress network. None if there is none."""
     floating: tuple[FloatingInfo, ...] = ()
+    level: int = 0
+    """The cluster's protocol level (see `cluster.model.protocol_level`)."""
 
     @property
     def ingress_mtu(self) -> int | None:

@@ -271,6 +271,8 @@ class NodeDescription:
     generic_resources: tuple[GenericResource, ...] = ()
     has_haproxy: bool = False
     """Whether HAProxy is installed, so that the node can route HTTP requests."""
+    protocol_level: int = 1
+    """The level of the node's release (see `cluster.model.protocol_level`)."""
 
 
 def sanitized_description(description: NodeDescription) -> NodeDescription:

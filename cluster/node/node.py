@@ -36,6 +36,7 @@ from cluster.model.cluster import Cluster
 from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.node import Condition, Finding, describe_conditions
+from cluster.model.protocol_level import check_features
 from cluster.node.doctor.connectivity_checks import check_cluster
 from cluster.node.doctor.haproxy_checks import diagnose_haproxy
 from cluster.node.doctor.host_checks import check_before_joining, check_host
@@ -206,6 +207,8 @@ class Node:
                 "containers need a cluster: use `docker swarm init` or `docker swarm join` first"
             )
         if member.manager is None:
+            # An older manager would drop new fields instead of rejecting them.
+            check_features(request, member.agent.info.level)
             await member.agent.managers.change_container(request)
             return
 

@@ -4,6 +4,7 @@ Invariants:
 - Names of services, networks, secrets and configs are unique within their kind.
 - A task's state and desired state never decrease, except when a container begins a new run.
 - A removed node cannot be added again.
+- The protocol level never decreases, and no node is below it.
 - A rejected transaction changes nothing.
 
 Status messages that this module writes into objects are replicated state, and must be identical in
@@ -29,6 +30,7 @@ from cluster.model.errors import (
 from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId, is_same_name
 from cluster.model.node import REMOVED_NODES_MAX, Node, NodeDescription, RemovedNode, with_status
 from cluster.model.port_access import with_access_of
+from cluster.model.protocol_level import check_node_level
 from cluster.model.service import PublishMode, Service, host_ports
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state import changes as c
@@ -86,6 +88,8 @@ class SnapshotDraft:
     """
 
     def __init__(self, base: Snapshot, index: int) -> None:
+        self.level = base.level
+        """The protocol level after the changes so far."""
         self._index = index
         self._cluster = base.cluster
         self._nodes = base.nodes
@@ -105,6 +109,7 @@ class SnapshotDraft:
         """Return the resulting snapshot. Do not modify the draft while that snapshot is in use."""
         return Snapshot(
             index=self._index,
+            level=self.level,
             cluster=self._cluster,
             nodes=self._nodes,
             networks=self._networks,
@@ -143,9 +148,16 @@ class SnapshotDraft:
             case c.PutCluster():
                 self._put_cluster(change)
             case c.PutNode():
+                self._check_level(change.node.description)
                 self._put_node(change)
+                self._raise_level()
+            case c.DescribeNode():
+                self._check_level(change.description)
+                self._merge_node(change)
+                self._raise_level()
             case c.DeleteNode():
                 self._delete_node(change)
+                self._raise_level()
             case c.PutNetwork():
                 self._put_network(change)
             case c.DeleteNetwork():
@@ -178,7 +190,7 @@ class SnapshotDraft:
                 self._change_networks(change)
             case c.ChangeContainer() | c.RequestRun() | c.BeginRun():
                 self._change_container(change)
-            case c.SetNodeState() | c.DescribeNode():
+            case c.SetNodeState():
                 self._merge_node(change)
             case c.PutFile() | c.RelabelFile() | c.DeleteFile():
                 self._files = changed_files(self._files, change, self._services, self._index)
@@ -216,6 +228,13 @@ class SnapshotDraft:
 
     def _stamp(self, meta: Meta) -> Meta:
         return Meta(self._index, meta.created_at, meta.updated_at)
+
+    def _check_level(self, description: NodeDescription) -> None:
+        check_node_level(description.hostname, description.protocol_level, self.level)
+
+    def _raise_level(self) -> None:
+        levels = (node.description.protocol_level for node in self._nodes.values())
+        self.level = max(self.level, min(levels, default=0))
 
     def _release_volume(self, change: c.ReleaseVolume) -> None:
         """Mark the bindings as released; delete those of services that no longer exist."""

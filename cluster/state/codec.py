@@ -16,6 +16,7 @@ from typing import Any, cast, get_type_hints
 import msgspec
 
 from cluster.model.ids import TaskId
+from cluster.model.protocol_level import check_readable
 from cluster.model.service import TaskSpec
 from cluster.model.task import Task
 from cluster.state.changes import CHANGES, Change
@@ -100,11 +101,15 @@ def decode_snapshot(data: bytes) -> Snapshot:
 
     Raises:
         CorruptStateError: If `data` is not a valid snapshot.
+        NewerStateError: If its protocol level is too high for this release.
     """
     try:
+        tables = _tables.decode(data)
+        if "level" in tables:  # first, because newer tables may fail to decode
+            check_readable(_table_decoders["level"].decode(tables["level"]))
         found: dict[str, Any] = {
             name: _table_decoders[name].decode(raw)
-            for name, raw in _tables.decode(data).items()
+            for name, raw in tables.items()
             if name in _table_decoders  # a later release may add tables
         }
         tasks = tasks_of(_with_specs(found.pop("tasks", {}).values()))

@@ -29,6 +29,8 @@ class Snapshot:
 
     index: int = 0
     """Raft index of the last transaction that was applied."""
+    level: int = 0
+    """The protocol level (see `cluster.model.protocol_level`). 0 before the first node."""
     cluster: Cluster | None = None
     nodes: dict[NodeId, Node] = field(default_factory=dict[NodeId, Node])
     networks: dict[NetworkId, Network] = field(default_factory=dict[NetworkId, Network])

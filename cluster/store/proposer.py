@@ -6,9 +6,10 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from cluster.model.errors import InvalidArgumentError
+from cluster.model.protocol_level import check_features
 from cluster.state.changes import Change
 from cluster.state.codec import encode_changes
-from cluster.store.replica import read_outcome
+from cluster.store.replica import Replica, read_outcome
 
 COMMAND_BYTES_MAX = 1280 * 1024
 """Maximum size of an encoded transaction that Raft accepts (see `consensus.config`)."""
@@ -31,16 +32,20 @@ class Consensus(Protocol):
 class Proposer:
     """Submits transactions that modify the replicated state."""
 
-    def __init__(self, consensus: Consensus) -> None:
+    def __init__(self, consensus: Consensus, replica: Replica) -> None:
         self._consensus = consensus
+        self._replica = replica
 
     async def propose(self, changes: Sequence[Change]) -> int:
         """Commit `changes` as one transaction and return its Raft index.
 
         Raises:
             UnavailableError: If it is unknown whether the transaction was committed.
-            ClusterError: If the transaction is rejected or too large. Nothing was changed.
+            ClusterError: If the transaction is rejected, is too large, or uses a feature that
+                some node lacks. Nothing was changed.
         """
+        # The level never decreases, so an outdated replica can only reject too much.
+        check_features(changes, self._replica.level)
         command = encode_changes(changes)
         if len(command) > COMMAND_BYTES_MAX:
             raise InvalidArgumentError(

@@ -18,6 +18,7 @@ from functools import partial
 import msgspec
 
 from cluster.model.errors import ERRORS, ClusterError, error_code
+from cluster.model.protocol_level import check_readable
 from cluster.state.apply import SnapshotDraft, apply
 from cluster.state.changes import Change
 from cluster.state.codec import (
@@ -47,14 +48,25 @@ class Replica:
             self._snapshot, self._draft = self._draft.snapshot(), None
         return self._snapshot
 
+    @property
+    def level(self) -> int:
+        """The cluster's protocol level. Unlike `snapshot`, this never builds a snapshot."""
+        return (self._draft or self._snapshot).level
+
     def apply(self, index: int, command: bytes) -> bytes:
-        """Apply one committed command and return its encoded result (see `read_outcome`)."""
+        """Apply one committed command and return its encoded result (see `read_outcome`).
+
+        Raises:
+            NewerStateError: If the command raises the protocol level above that of this release.
+                No further command may be applied.
+        """
         try:
             self._apply(index, decode_changes(command))
         except ClusterError as error:
             return _encode((error_code(error), str(error), index))
         except CorruptStateError as error:
             return _encode(("Invalid", str(error), index))
+        check_readable(self.level)
         self._wake()
         return _encode(("", "", index))
 
@@ -67,6 +79,7 @@ class Replica:
 
         Raises:
             CorruptStateError: If `data` is not a valid snapshot.
+            NewerStateError: If its protocol level is too high for this release.
         """
         self._snapshot, self._draft = decode_snapshot(data), None
         self._wake()

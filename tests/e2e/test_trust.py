@@ -254,10 +254,10 @@ async def test_member_can_open_session(world: World, manager: Manager) -> None:
 
 async def test_requests_are_rejected_without_certificate(manager: Manager) -> None:
     async with http_session() as session:
-        for path in ("/v1/session", "/v1/node-api"):
+        for path in ("/v2/session", "/v2/node-api"):
             with pytest.raises(ForbiddenError, match="certificate of this cluster is required"):
                 await call(session, manager.address, path, context=pinning_context())
-        for path in ("/v1/renew", "/v1/raft/join", "/v1/liveness"):
+        for path in ("/v2/renew", "/v2/raft/join", "/v2/liveness"):
             with pytest.raises(ForbiddenError, match="certificate of this cluster is required"):
                 await call(
                     session,

@@ -168,7 +168,7 @@ class MemoryBackend:
         self.runtime = _RuntimeWithSampleLogs(clock_ns=lambda: int(self.now() * 1e9))
         self.health: dict[TaskId, HealthReport] = {}
         """The health reports of the tasks that have a health check."""
-        self._proposer = Proposer(LocalConsensus(self.replica))
+        self._proposer = Proposer(LocalConsensus(self.replica), self.replica)
         self._membership = Membership()
         self._hostname = hostname
         self._rng = Random(1)

@@ -17,6 +17,7 @@ from cluster.linux.user_namespace import lowest_port
 from cluster.model.errors import ClusterError
 from cluster.model.generic_resources import GenericResource, parse_offers
 from cluster.model.node import GOSSIP_PORT
+from cluster.model.protocol_level import NewerStateError
 from cluster.node.process import log_format, memory_tuning, rootless
 from cluster.node.process.log_format import LogFormat
 from cluster.node.storage import directories
@@ -375,8 +376,14 @@ def daemon(
 
 def _check_state(config: NodeConfig) -> None:
     """Exit with EX_DATAERR, after which systemd does not retry, if the state has another format."""
+    from cluster.agent.state_file import check_level  # noqa: PLC0415  (slow to import)
+
     try:
         directories.check(config.data_root, config.run_root, config.image_root)
+        check_level(config.data_root / "worker")
+    except NewerStateError as error:
+        logger.critical("refusing to start: %s", error)
+        sys.exit(os.EX_DATAERR)
     except StateVersionError as error:
         remedy = "" if error.is_newer else _NEW_CLUSTER
         logger.critical(

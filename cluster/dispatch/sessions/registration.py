@@ -12,6 +12,7 @@ from cluster.dispatch.sessions.statuses import RETRY_S, Propose
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId
 from cluster.model.node import Condition, with_status
+from cluster.model.protocol_level import without_newer_fields
 from cluster.store.replica import Replica
 from gossip.timers import TokenBuckets
 
@@ -51,6 +52,8 @@ class RegistrationSync:
         self._propose = propose
         self._rate_limit = rate_limit
         self._is_outdated = asyncio.Event()
+        self._level = replica.level
+        """The cluster's protocol level when the description was last compared with the state."""
 
     async def run(self) -> None:
         """Write the node's description to the cluster state whenever it changes, until canceled."""
@@ -71,18 +74,24 @@ class RegistrationSync:
 
         Writing the status (see `with_status`) does not increment the node object's version. A
         concurrent `node update` therefore passes its version check, and can write the old status
-        back.
+        back. After an upgrade, this also stores the fields that had to wait for the new level.
         """
         node = self._replica.snapshot().nodes.get(self._node)
-        reported = self._registration.description
-        if node is not None and node.description != with_status(node.description, reported):
+        reported = self._storable().description
+        is_stale = node is not None and node.description != with_status(node.description, reported)
+        if is_stale or self._level != self._replica.level:
             self._is_outdated.set()
+
+    def _storable(self) -> Registration:
+        description = without_newer_fields(self._registration.description, self._level)
+        return replace(self._registration, description=description)
 
     async def _store(self) -> None:
         while True:
+            self._level = self._replica.level
             node = self._replica.snapshot().nodes.get(self._node)
             change = (
-                None if node is None else describe_change(node, self._registration, self._address)
+                None if node is None else describe_change(node, self._storable(), self._address)
             )
             if change is None:
                 return

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Annotated, assert_never
 
@@ -49,8 +49,10 @@ from cluster.dispatch.sessions.registration import (
 from cluster.dispatch.sessions.reporter import LivenessReporter, SendReport
 from cluster.dispatch.sessions.statuses import Propose, StatusBatcher, StatusStats
 from cluster.dispatch.sessions.write_budget import WriteBudget
-from cluster.model.errors import NotFoundError
+from cluster.model.errors import FailedPreconditionError, NotFoundError
 from cluster.model.ids import NodeId, new_id
+from cluster.model.node import NodeDescription
+from cluster.model.protocol_level import check_node_level, without_newer_fields
 from cluster.model.text import loggable
 from cluster.state.tasks import NO_TASKS
 from cluster.store.replica import Replica
@@ -273,6 +275,7 @@ class SessionServer:
             hello = self._decode(await channel.receive())
         if not isinstance(hello, Hello):
             raise MalformedMessageError("protocol error: the node's first message must be Hello")
+        self._check_level(hello.registration.description)
         return hello
 
     async def _serve(
@@ -299,7 +302,7 @@ class SessionServer:
         logger.info("session opened: node=%s address=%s", node, address)
         try:
             async with TaskGroup() as group:
-                group.create_task(self._send_updates(session))
+                group.create_task(self._send_updates(session, hello.registration.description))
                 group.create_task(registration.run())
                 group.create_task(self._receive_messages(session, group))
         finally:
@@ -308,7 +311,7 @@ class SessionServer:
                 self._liveness.record_disconnect(node, self._loop.time())
                 self._reporter.report_soon()
 
-    async def _send_updates(self, session: _Session) -> None:
+    async def _send_updates(self, session: _Session, description: NodeDescription) -> None:
         """Send the cluster info and the node's assignment, and then every change to them."""
         period_s = self._shared.refresh().info.heartbeat_period_s
         await session.send(Welcome(session.id, period_s))
@@ -323,6 +326,7 @@ class SessionServer:
             view = self._shared.refresh()
             if session.node not in view.snapshot.nodes:
                 raise _removed()
+            self._check_level(description)  # the level can rise before a downgrade is recorded
             if (info := session.feed.info_update(view)) is not None:
                 await session.send(info)
             if (pages := session.feed.assignment_update(view)) is not None:
@@ -367,6 +371,12 @@ class SessionServer:
                 CloseCode.GOING_AWAY, "this manager has lost contact with the leader"
             )
 
+    def _check_level(self, description: NodeDescription) -> None:
+        try:
+            check_node_level(description.hostname, description.protocol_level, self._replica.level)
+        except FailedPreconditionError as error:
+            raise SessionClosedError(CloseCode.REFUSED, str(error)) from error
+
     def _record_contact(self, session: _Session) -> None:
         if self._clock() > session.identity.not_after:
             raise SessionClosedError(CloseCode.REFUSED, "the node's certificate has expired")
@@ -403,7 +413,12 @@ class SessionServer:
         assigned = tasks.by_node.get(session.node, NO_TASKS)
         # A status for a pending task would bypass the scheduler. An unknown task may be newer than
         # this manager's state; if it is not, applying its status changes nothing.
-        if reports := [r for r in batch.statuses if r.task in assigned or r.task not in tasks]:
+        reports = [
+            replace(it, status=without_newer_fields(it.status, self._replica.level))
+            for it in batch.statuses
+            if it.task in assigned or it.task not in tasks
+        ]
+        if reports:
             await self._statuses.submit(session.node, reports)
         await session.send(StatusAck(batch.number))
 

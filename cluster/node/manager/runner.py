@@ -152,7 +152,7 @@ class Manager:
             rng=rng,
             locate=locate,
         )
-        self.proposer = Proposer(self.raft)
+        self.proposer = Proposer(self.raft, self.replica)
         if fd_budget.sessions < INDEX_MAX:
             logger.warning(
                 (

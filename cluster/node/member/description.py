@@ -10,6 +10,7 @@ from pathlib import Path
 from cluster.api.backend.node_context import EngineInfo
 from cluster.dispatch.messages import MACHINE_FACTS_MAX
 from cluster.model.node import Feature, ListeningPort, NodeDescription
+from cluster.model.protocol_level import LEVEL
 from cluster.model.version import VERSION
 from cluster.node.member.addresses import is_behind_nat
 from cluster.node.storage.config import NodeConfig
@@ -73,6 +74,7 @@ def describe_node(engine: EngineInfo, run_root: Path, address: str = "") -> Node
         nano_cpus=engine.cpus * 1_000_000_000,
         memory_bytes=engine.memory_bytes,
         engine_version=engine.version,
+        protocol_level=LEVEL,
         engine_labels=engine.labels,
         has_address_hook=engine.has_address_hook,
         generic_resources=engine.generic_resources,

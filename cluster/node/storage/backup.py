@@ -20,6 +20,7 @@ from cluster.consensus.storage.encrypted_files import decrypt_file, encrypt_file
 from cluster.consensus.storage.headers import FileKind
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import base36
+from cluster.model.protocol_level import NewerStateError
 from cluster.node.storage.state_file import MembershipRecord
 from cluster.state.codec import CorruptStateError, decode_snapshot
 
@@ -73,6 +74,8 @@ def open_untrusted(data: bytes, key: str) -> Backup:
         is_whole = is_key_of(backup.credentials.key, backup.credentials.certificate)
     except (StorageError, msgspec.MsgspecError, CorruptStateError, CertificateError) as error:
         raise InvalidArgumentError(f"invalid backup: {error}") from error
+    except NewerStateError as error:
+        raise InvalidArgumentError(f"failed to restore the backup: {error}") from error
     if not is_whole:
         raise InvalidArgumentError("invalid backup: its private key does not match its certificate")
     return backup

@@ -148,7 +148,7 @@ def test_worker_reconnects_despite_slow_unauthenticated_requests(
                 continue
         for made in held:
             try:
-                made.sendall(b"POST /v1/join HTTP/1.1\r\nX-Slow: ")
+                made.sendall(b"POST /v2/join HTTP/1.1\r\nX-Slow: ")
             except OSError:
                 continue
         restart_worker(layout, victim)
@@ -160,12 +160,12 @@ def test_oversized_and_malformed_requests_are_rejected(layout: Layout, victim: A
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     for data in (
-        b"POST /v1/join HTTP/1.1\r\nHost: x\r\nContent-Length: 99999999999\r\n\r\n" + bytes(65536),
-        b"POST /v1/join HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n10000\r\n"
+        b"POST /v2/join HTTP/1.1\r\nHost: x\r\nContent-Length: 99999999999\r\n\r\n" + bytes(65536),
+        b"POST /v2/join HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n10000\r\n"
         + bytes(65536) + b"\r\n",
         b"GET /" + b"a" * 100_000 + b" HTTP/1.1\r\n\r\n",
         b"GET / HTTP/1.1\r\n" + b"X: y\r\n" * 20_000 + b"\r\n",
-        b"GET /v1/session HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: upgrade\r\n\r\n",
+        b"GET /v2/session HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: upgrade\r\n\r\n",
         b"\xff" * 65536,
         os.urandom(65536),
     ):  # fmt: skip

@@ -94,7 +94,7 @@ class Server:
 
     async def renew(self) -> AcmeCertificate:
         """Return the certificate once its renewal has succeeded or failed."""
-        proposer = Proposer(LocalConsensus(self.replica))
+        proposer = Proposer(LocalConsensus(self.replica), self.replica)
         spec = ClusterSpec(acme=Acme(self.url("directory"), is_agreed=True))
         service = ServiceSpec("web", TaskSpec("host"), https=Https(NAMES, 80, is_automatic=True))
         await proposer.propose([

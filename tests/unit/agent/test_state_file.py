@@ -10,7 +10,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from cluster.agent.endpoints.gossip_view import GossipView, RawRecord
-from cluster.agent.state_file import StateFile, WorkerState
+from cluster.agent.state_file import StateFile, WorkerState, check_level
+from cluster.model.assignment import ClusterInfo
+from cluster.model.ids import ClusterId
+from cluster.model.protocol_level import LEVEL, NewerStateError
 from cluster.model.service import EndpointMode
 from cluster.model.task import TaskState, TaskStatus
 from tests.unit.agent.objects import NET, B, assignment, info, published, service, task
@@ -73,3 +76,12 @@ def test_invalid_state_file_is_set_aside(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "state").write_bytes(data)
     assert StateFile(tmp_path).load() == WorkerState()
     assert not (tmp_path / "state").exists()
+
+
+def test_state_above_the_protocol_level_is_refused(tmp_path: Path) -> None:
+    check_level(tmp_path)
+    StateFile(tmp_path).save(WorkerState(info=ClusterInfo(ClusterId("c"), level=LEVEL)))
+    check_level(tmp_path)
+    StateFile(tmp_path).save(WorkerState(info=ClusterInfo(ClusterId("c"), level=LEVEL + 1)))
+    with pytest.raises(NewerStateError):
+        check_level(tmp_path)

@@ -74,7 +74,7 @@ class World:
             ca_key=root.key,
             join_tokens=new_join_tokens(root.certificate),
         )
-        self.proposer = Proposer(LocalConsensus(self.replica))
+        self.proposer = Proposer(LocalConsensus(self.replica), self.replica)
 
     @property
     def root(self) -> RootCa:

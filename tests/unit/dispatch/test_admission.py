@@ -23,6 +23,7 @@ from cluster.dispatch.admission import (
 from cluster.dispatch.join import with_port
 from cluster.dispatch.messages import Registration
 from cluster.dispatch.requests import JoinRequest
+from cluster.model import protocol_level
 from cluster.model.errors import (
     ConflictError,
     FailedPreconditionError,
@@ -272,3 +273,16 @@ def test_invalid_manager_address_is_rejected(typed: str) -> None:
 def test_host_port_brackets_ipv6_addresses() -> None:
     assert host_port("192.0.2.1", 5) == "192.0.2.1:5"
     assert host_port("::1", 5) == "[::1]:5"
+
+
+async def test_join_is_rejected_below_the_protocol_level(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(protocol_level, "LEVEL", 2)
+    rivalry = Rivalry(tmp_path, defeats=0)
+    await rivalry.join()
+    (node,) = rivalry.world.snapshot().nodes.values()
+    description = replace(node.description, protocol_level=2)
+    await rivalry.world.propose(PutNode(replace(node, description=description)))
+    with pytest.raises(FailedPreconditionError, match="upgrade the node"):
+        await rivalry.join()

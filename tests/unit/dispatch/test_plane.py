@@ -27,10 +27,12 @@ from cluster.control.standalone import (
 )
 from cluster.dispatch.client import SessionClient
 from cluster.dispatch.connections import WORKER_CONNECTIONS_MAX, PortLimits
+from cluster.dispatch.http_client import call, http_session
 from cluster.dispatch.messages import ManagerAddress
 from cluster.dispatch.sessions import write_budget
 from cluster.model.container import ENGINE_SOCKETS, Mount, MountKind
 from cluster.model.errors import (
+    FailedPreconditionError,
     ForbiddenError,
     InvalidArgumentError,
     NotFoundError,
@@ -282,7 +284,7 @@ async def test_worker_reads_the_api_only_if_a_task_mounts_the_socket(world: Worl
         with pytest.raises(ForbiddenError, match="mounts the engine's socket"):
             await ask()
         await world.propose(PutTask(task))
-        assert await ask() == (404, b'{"message": "/v1/api/v1.51/services?filters=%7B%7D"}')
+        assert await ask() == (404, b'{"message": "/v2/api/v1.51/services?filters=%7B%7D"}')
         assert (await ask("x" * 60_000))[0] == 404
         with pytest.raises(InvalidArgumentError, match="send it to a manager"):
             await ask("x" * 200_000)
@@ -443,3 +445,10 @@ async def test_container_request_waits_for_the_write_budget_of_its_node_only(
                 await flooding.change_container([manager.at], container_request(2))
         await honest.change_container([manager.at], container_request(3))
         assert {task.service_name for task in world.snapshot().tasks.values()} == {"box1", "box3"}
+
+
+async def test_node_of_a_release_without_a_level_is_rejected(world: World) -> None:
+    async with running(Manager(world)) as manager, http_session() as http:
+        for path in ("/v1/ca", "/v1/session"):
+            with pytest.raises(FailedPreconditionError, match=r"release before 0\.4"):
+                await call(http, manager.address, path, context=pinning_context())

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import pytest
 
@@ -32,14 +32,16 @@ from cluster.dispatch.messages import (
 )
 from cluster.dispatch.requests import LivenessEntry, LivenessReport
 from cluster.dispatch.sessions.liveness import REPORT_INTERVAL_S
-from cluster.dispatch.sessions.registration import DESCRIPTIONS_BURST
+from cluster.dispatch.sessions.registration import DESCRIPTIONS_BURST, RegistrationSync
 from cluster.dispatch.sessions.reporter import ISOLATION_TIMEOUT_S
 from cluster.dispatch.sessions.server import SessionServer
 from cluster.dispatch.sessions.write_budget import BURST_BYTES, BYTES_PER_S
+from cluster.model import protocol_level
 from cluster.model.assignment import ClusterInfo
 from cluster.model.errors import UnavailableError
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from cluster.model.node import Condition, NodeDescription, Role
+from cluster.model.protocol_level import Since
 from cluster.model.service import TaskSpec
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state.changes import (
@@ -53,6 +55,7 @@ from cluster.state.changes import (
     ReportStatus,
     SetDesiredState,
 )
+from gossip.timers import TokenBuckets
 from tests.fakes.channel import MemoryChannel, channel_pair
 from tests.unit import polling
 from tests.unit.dispatch.control_plane import LOCALHOST, REGISTRATION, World
@@ -504,3 +507,57 @@ async def test_status_flood_is_throttled(tmp_path: Path) -> None:
         beating.cancel()
         elapsed_s = asyncio.get_running_loop().time() - began
     assert 12 * len(encode(batch)) <= BURST_BYTES + BYTES_PER_S * elapsed_s
+
+
+async def set_level(served: Served, node: NodeId, level: int) -> None:
+    stored = served.world.snapshot().nodes[node]
+    description = replace(stored.description, protocol_level=level)
+    await served.world.propose(PutNode(replace(stored, description=description)))
+
+
+@pytest.mark.parametrize("is_connected", [False, True])
+async def test_session_is_refused_below_the_protocol_level(
+    served: Served, monkeypatch: pytest.MonkeyPatch, *, is_connected: bool
+) -> None:
+    monkeypatch.setattr(protocol_level, "LEVEL", 2)
+    node = await served.new_node()
+    if is_connected:  # a downgraded node, whose description is not stored in time
+        served.has_quorum = False
+        end = await served.session(node)
+        await set_level(served, node, 2)
+    else:
+        await set_level(served, node, 2)
+        end = NodeEnd(served.connect(node))
+        await end.send(Hello(REGISTRATION))
+    closed = await end.ended()
+    assert closed.code == CloseCode.REFUSED
+    assert "upgrade the node" in str(closed)
+
+
+@dataclass(frozen=True, slots=True)
+class NewDescription(NodeDescription):
+    is_new: Annotated[bool, Since(2, "a new field")] = False
+
+
+async def test_new_description_field_is_stored_once_the_level_rises(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(protocol_level, "LEVEL", 2)
+    node, other = await served.new_node(), await served.new_node()
+    reported = NewDescription("new", protocol_level=2, is_new=True)
+    sync = RegistrationSync(
+        node=node,
+        registration=Registration(reported),
+        address=LOCALHOST,
+        replica=served.world.replica,
+        propose=served.propose,
+        rate_limit=TokenBuckets(rate=1, burst=2),
+    )
+    running = served.group.create_task(sync.run())
+    await wait_until(lambda: served.world.snapshot().nodes[node].description.protocol_level == 2)
+    await set_level(served, other, 2)
+    sync.repair_status()
+    await wait_until(lambda: len(served.proposed) == 2)
+    running.cancel()
+    stored = [it.description for (it,) in served.proposed if isinstance(it, DescribeNode)]
+    assert stored == [replace(reported, is_new=False), reported]

@@ -35,7 +35,7 @@ async def test_validation_waits_for_the_nodes_that_are_up(caplog: pytest.LogCapt
         return address != "late"
 
     replica = Replica()
-    proposer = Proposer(LocalConsensus(replica))
+    proposer = Proposer(LocalConsensus(replica), replica)
     states = {"a": NodeState.READY, "late": NodeState.READY, "dead": NodeState.DOWN}
     await proposer.propose([PutNode(node(n, i, s)) for i, (n, s) in enumerate(states.items())])
     loop = AcmeCertificates(replica, proposer, lambda: 0.0, probe)
@@ -53,7 +53,7 @@ async def test_order_failure_is_stored_and_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     replica = Replica()
-    proposer = Proposer(LocalConsensus(replica))
+    proposer = Proposer(LocalConsensus(replica), replica)
     spec = ClusterSpec(acme=Acme("http://127.0.0.1:1/dir", is_agreed=True))
     https = Https(("a.org",), 80, is_automatic=True)
     await proposer.propose([

@@ -29,7 +29,7 @@ from tests.unit.virtual_time import virtual
 
 async def test_leader_creates_allocation_key_when_missing() -> None:
     replica = Replica()
-    proposer = Proposer(LocalConsensus(replica))
+    proposer = Proposer(LocalConsensus(replica), replica)
     cluster = Cluster(ClusterId("c"), ClusterSpec(), b"", b"", JoinTokens("", ""))
     spec = NodeSpec(Role.MANAGER)
     node = Node(NodeId("a"), spec, NodeDescription("a"), 1, state=NodeState.READY)
@@ -54,7 +54,7 @@ async def test_leader_creates_allocation_key_when_missing() -> None:
 @virtual
 async def test_heartbeat_grace_period_is_unaffected_by_clock_steps(step_s: int) -> None:
     replica, epoch = Replica(), 1_800_000_000.0
-    proposer = Proposer(LocalConsensus(replica))
+    proposer = Proposer(LocalConsensus(replica), replica)
     spec, meta = NodeSpec(Role.WORKER), Meta(created_at=epoch)
     node = Node(NodeId("a"), spec, NodeDescription("a"), 1, state=NodeState.READY, meta=meta)
     await proposer.propose([PutNode(node)])
@@ -104,13 +104,13 @@ async def test_slot_gets_one_task_although_proposals_commit_after_their_timeout(
     node = Node(NodeId("a"), NodeSpec(Role.WORKER), description, 1, state=NodeState.READY)
     spec = with_labels(ServiceSpec("db", TaskSpec("x")), {AT_MOST_ONE_LABEL: "true"})
     cluster = Cluster(ClusterId("c"), ClusterSpec(), b"", b"", JoinTokens("", ""))
-    await Proposer(consensus).propose(
+    await Proposer(consensus, replica).propose(
         [PutCluster(cluster), PutNode(node), PutService(Service(ServiceId("db"), spec))]
     )
     disk = StalledDisk(consensus)
     leader = Leader(
         replica=replica,
-        proposer=Proposer(disk),
+        proposer=Proposer(disk, replica),
         liveness_inputs=lambda at: LivenessInputs(
             at, {node.id: LivenessSample(node.id, epoch + loop.time(), True)}, ()
         ),
@@ -123,7 +123,7 @@ async def test_slot_gets_one_task_although_proposals_commit_after_their_timeout(
         await disk.resume()
         await asyncio.sleep(2 * PROPOSE_S)
         assert [task.node for task in replica.snapshot().tasks.values()] == [node.id]
-        await Proposer(consensus).propose(
+        await Proposer(consensus, replica).propose(
             [PutService(Service(ServiceId("2"), replace(spec, name="2")))]
         )
         await asyncio.sleep(1)

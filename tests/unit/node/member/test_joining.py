@@ -39,7 +39,7 @@ class LosingProposer(Proposer):
 
 async def test_join_uses_new_key_after_its_node_was_removed(tmp_path: Path) -> None:
     world = World(tmp_path / "world", lambda: datetime.now(UTC).timestamp())
-    world.proposer = proposer = LosingProposer(LocalConsensus(world.replica))
+    world.proposer = proposer = LosingProposer(LocalConsensus(world.replica), world.replica)
     node = Node(
         NodeConfig(data_root=tmp_path, run_root=tmp_path, gossip_port=free_port()),
         LIMIT_MIN,
