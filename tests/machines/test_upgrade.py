@@ -3,12 +3,15 @@
 Clients run throughout, with a new connection per request. From outside, they use every node's
 published port, an HTTPS hostname and an HTTP/2 hostname. A task on every node calls a service and a
 standalone container by name. All networks are encrypted.
+
+The cluster is upgraded to `tests.next_release`, which always has a feature that the old nodes lack.
 """
 
 from __future__ import annotations
 
 import base64
 import compileall
+import contextlib
 import itertools
 import json
 import logging
@@ -31,15 +34,12 @@ from cluster.local import whoami
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout, LocalNode
 from cluster.model.errors import ClusterError
-from cluster.model.network import MTU_OPTION
 from cluster.model.version import VERSION
 from deploy.demo.api import Api
-from deploy.demo.registry.packing import archive
 from deploy.demo.traffic import HTTPS_HOSTNAME, PORT
-from tests import previous_release
+from tests import next_release, previous_release
 from tests.e2e import lab
 from tests.e2e.networking.test_encryption import encrypted_ingress
-from tests.image_archives import docker_entries, text_layer
 from tests.machines.upgrade_load import (
     CALLER,
     H2_HOSTNAME,
@@ -54,11 +54,9 @@ from tests.unit.dataplane.ingress.authority import authority
 
 logger = logging.getLogger(__name__)
 pytestmark = [
-    requires(LOCAL_CLUSTER, TUN, program("haproxy"), program("skopeo")),
+    requires(LOCAL_CLUSTER, TUN, program("haproxy")),
     pytest.mark.timeout(600),
 ]
-OLD_MTU = 1300
-"""The MTU option as the previous release reads it: the MTU of the tasks."""
 PYTHON = (sys.executable, "-I", "-S")
 """The command with which tasks run Python."""
 WHOAMI = (*PYTHON, whoami.__file__, "80")
@@ -88,18 +86,17 @@ volumes: {data: {}}
 secrets: {site: {external: true}}
 networks: {safe: {external: true}}
 """
-UNSUPPORTED = "finish the upgrade first"
+NEW_FEATURE = f"service update --detach --label-add {next_release.LABEL}=1 web"
 
 
 @pytest.fixture
 def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return the `.pth` file that selects the daemons' code, initially the previous release."""
     old = previous_release.unpack(tmp_path / "old")
-    for process in ("companion", "ingress"):  # a sidecar is replaced only if its code differs
-        (old / "dataplane" / process / "differs.py").write_text("# forces a different code hash\n")
-    with (old / "cluster/local/layout.py").open("a") as layout:
-        layout.write("NODES_PER_CORE_MAX = 0\n")  # use the production gossip timers
-    compileall.compile_dir(old, quiet=1)
+    for release in (old, next_release.build(tmp_path / "next")):
+        with (release / "cluster/local/layout.py").open("a") as layout:
+            layout.write("NODES_PER_CORE_MAX = 0\n")  # use the production gossip timers
+        compileall.compile_dir(release, quiet=1)
     venv.create(tmp_path, symlinks=True)
     (packages,) = tmp_path.glob("lib/*/site-packages")
     (packages / "libraries.pth").write_text(sysconfig.get_path("purelib"))
@@ -116,17 +113,17 @@ def test_rolling_upgrade_fails_no_request(installed: Path) -> None:
         assert set(versions(api).values()) == {previous_release.VERSION}
         deploy(layout, api)
         before = tasks(api)
-        installed.write_text(str(previous_release.CHECKOUT))
+        installed.write_text(str(Path.cwd() / "next"))
         with load(layout) as outcomes:
             for name in ("m2", "w1", "m1", "m3"):
+                if name != "m2":
+                    rejected = hivewire(lab.api_of(layout, "m2"), NEW_FEATURE).output
+                    assert f"{next_release.FEATURE}: finish the upgrade first" in rejected
                 upgrade(layout, name)
                 check_control_plane(layout, f"after-{name}")
                 check_logs(layout)
-                if name == "m2":
-                    check_features_stay_available(lab.api_of(layout, name))
-                    check_new_features_are_rejected(lab.api_of(layout, name))
-                if name in ("m2", "w1"):
-                    check_container_options_are_rejected(lab.api_of(layout, name))
+            accepted = hivewire(api, NEW_FEATURE)
+            assert accepted.exit_code == 0, accepted.output
             redeploy(api)
             add_path_service(layout, api)
         calls = api.call("GET", "/services/caller/logs?stdout=1").decode(errors="replace")
@@ -141,8 +138,8 @@ def test_rolling_upgrade_fails_no_request(installed: Path) -> None:
         logger.info("tasks of nodes that were back in time: %d of %d", len(kept), len(before))
         assert kept <= tasks(api).keys()
         check_container_was_not_restarted(lab.api_of(layout, "w1"))
-        assert json.loads(api.call("GET", "/swarm"))["Spec"]["IPv6Clients"] is False
-        assert json.loads(api.call("GET", "/networks/safe"))["TaskMTU"] == OLD_MTU
+        installed.write_text(str(Path.cwd() / "old"))
+        check_older_node_is_refused(layout, api)
 
 
 def tasks(api: Api) -> dict[str, str]:
@@ -185,7 +182,7 @@ def create(api: Api, name: str, command: Sequence[str], **more: object) -> None:
 
 def deploy(layout: Layout, api: Api) -> None:
     encrypted_ingress(api)
-    options = {"encrypted": "", MTU_OPTION: str(OLD_MTU)}
+    options = {"encrypted": ""}
     network = {"Name": "safe", "Driver": "overlay", "Attachable": True, "Options": options}
     subnets = {"Config": [{"Subnet": "10.77.0.0/24"}]}
     api.call("POST", "/networks/create", {**network, "IPAM": subnets})
@@ -201,7 +198,11 @@ def deploy(layout: Layout, api: Api) -> None:
     worker.call("POST", "/containers/box/start")
     ports = {"Ports": [{"TargetPort": 80, "PublishedPort": PORT}]}
     create(api, "web", WHOAMI, Labels=WEB_LABELS, EndpointSpec=ports)
-    h2 = {"hivewire.https": H2_HOSTNAME, "hivewire.https.tls": "h2", "hivewire.https.speaks": "h2"}
+    h2 = {
+        "hivewire.https": H2_HOSTNAME,
+        "hivewire.https.tls": "h2",
+        "hivewire.https.backend-protocol": "h2",
+    }
     create(api, "h2", [*PYTHON, "-c", H2_SERVER], Labels=WEB_LABELS | h2)
 
     def reaches_all(client: Client, node: LocalNode) -> bool:
@@ -213,13 +214,17 @@ def deploy(layout: Layout, api: Api) -> None:
     lab.wait_until("the stack runs", lambda: api.running("shop_idle"))
 
 
-def upgrade(layout: Layout, name: str) -> None:
-    """Restart a daemon as systemd does, and wait until the managers report its new version."""
+def restart(layout: Layout, name: str) -> None:
+    """Restart a daemon as systemd does, with the installed release."""
     os.kill(lab.daemon_of(layout, layout.node(name)), signal.SIGTERM)
     lab.wait_until(
         "the daemon starts",
         lambda: send_request(layout.control_socket, ControlRequest(command="start", node=name)),
     )
+
+
+def upgrade(layout: Layout, name: str) -> None:
+    restart(layout, name)
     lab.wait_until(
         "the node reports the new version",
         lambda: versions(lab.api_of(layout, "m2"))[name] == VERSION,
@@ -234,68 +239,34 @@ def check_control_plane(layout: Layout, name: str) -> None:
 
 
 def check_logs(layout: Layout) -> None:
-    """Check that an upgraded manager reads all logs, and that the others name the missing ones."""
-    upgraded = lab.api_of(layout, "m2")
-    tasks = [task.id for task in upgraded.running("caller")]
-
-    def covers_all(manager: str, *texts: str) -> bool:
-        path = "/services/caller/logs?stdout=1&stderr=1&details=1&tail=1"
-        output = lab.api_of(layout, manager).call("GET", path).decode(errors="replace")
-        return all(any(f"{task} {text}" in output for text in texts) for task in tasks)
-
+    """Check that the first and the last manager to be upgraded read the logs of all nodes."""
+    tasks = [task.id for task in lab.api_of(layout, "m2").running("caller")]
     assert len(tasks) >= len(layout.nodes)
-    assert covers_all("m2", "<ok>")
-    lab.wait_until("m3 covers all tasks", lambda: covers_all("m3", "<ok>"))
+    path = "/services/caller/logs?stdout=1&stderr=1&details=1&tail=1"
+    for manager in ("m2", "m3"):
+        output = lab.api_of(layout, manager).call("GET", path).decode(errors="replace")
+        assert all(f"{task} <ok>" in output for task in tasks), output
 
 
-def check_features_stay_available(api: Api) -> None:
-    """Check that the previous release's features work while the managers' releases differ."""
-    for arguments in ("swarm update --cert-renewal-grace 1h", "user add ann --role admin"):
-        result = hivewire(api, arguments)
-        assert result.exit_code == 0, result.output
+def check_older_node_is_refused(layout: Layout, api: Api) -> None:
+    """Check that the installed release can neither join, nor use the state of an upgraded node."""
+    worker = lab.api_of(layout, "w1")
+    worker.call("POST", "/swarm/leave?force=1")
+    restart(layout, "w1")
+    token = json.loads(api.call("GET", "/swarm"))["JoinTokens"]["Worker"]
+    address = json.loads(api.call("GET", "/nodes/m1"))["ManagerStatus"]["Addr"]
+    with pytest.raises(ClusterError, match="upgrade the node"):
+        worker.call("POST", "/swarm/join", {"RemoteAddrs": [address], "JoinToken": token})
 
+    manager = layout.node("m3")
+    os.kill(lab.daemon_of(layout, manager), signal.SIGTERM)
 
-def check_new_features_are_rejected(api: Api) -> None:
-    """Check that an upgraded manager stores nothing that the previous release would misread."""
-    Path("image.tar").write_bytes(archive(docker_entries((["loaded:1"], [text_layer("a")]))))
-    loaded = hivewire(api, "image load --input image.tar")
-    assert loaded.exit_code == 0, loaded.output
-    for arguments in (
-        "network create --ipv6 new",
-        "network create --subnet 10.8.0.0/24 --subnet 10.9.0.0/24 new",
-        "network create --subnet 10.8.0.0/24 --aux-address a=10.8.0.9 new",
-        "service update --detach --label-add hivewire.allow=caller web",
-        "service update --detach --label-add hivewire.balance=local web",
-        f"service update --detach --label-add hivewire.port.{PORT}.from=192.0.2.0/24 web",
-        "service update --detach --publish-add 81:81/sctp web",
-        "swarm update --ipv6-clients",
-        "address add 192.0.2.99",
-        f"service update --detach --label-add hivewire.https={HTTPS_HOSTNAME}/api web",
-        f"service update --detach --label-add hivewire.https={HTTPS_HOSTNAME}/ web",
-        "service update --detach --label-add hivewire.https.http2=true web",
-        "service update --detach --generic-resource-add gpu=1 web",
-        "service create --detach --name new loaded:1",
-    ):
-        assert UNSUPPORTED in hivewire(api, arguments).output, arguments
+    def is_refused() -> bool:
+        with contextlib.suppress(ClusterError):
+            send_request(layout.control_socket, ControlRequest(command="start", node="m3"))
+        return "this release supports only level" in layout.log(manager).read_text()
 
-
-def check_container_options_are_rejected(api: Api) -> None:
-    """Check the new options of containers. A worker may send its requests to either release."""
-    static = {"safe": {"IPAMConfig": {"IPv4Address": "10.77.0.200"}}}
-    for options in (
-        {"HostConfig": {"RestartPolicy": {"Name": "always"}}},
-        {"HostConfig": {"PortBindings": {"80/tcp": [{"HostPort": "8099"}]}}},
-        {"HostConfig": {"NetworkMode": "safe"}, "NetworkingConfig": {"EndpointsConfig": static}},
-    ):
-        with pytest.raises(ClusterError, match=UNSUPPORTED):
-            api.call("POST", "/containers/create", {"Image": "host", "Cmd": ["true"], **options})
-    api.call("POST", "/containers/create?name=once", {"Image": "host", "Cmd": ["true"]})
-    api.call("POST", "/containers/once/start")
-    api.call("POST", "/containers/once/wait")
-    for action in ("rename?name=other", "start"):
-        with pytest.raises(ClusterError, match=UNSUPPORTED):
-            api.call("POST", f"/containers/once/{action}")
-    api.call("DELETE", "/containers/once")
+    lab.wait_until("the daemon refuses its state", is_refused)
 
 
 def redeploy(api: Api) -> None:
@@ -308,11 +279,6 @@ def redeploy(api: Api) -> None:
 
 def add_path_service(layout: Layout, api: Api) -> None:
     """Move a path of the live hostname to a new service, which hands the hostname to HAProxy."""
-
-    def all_have_haproxy() -> bool:  # they report it with their next heartbeat
-        return api.call("GET", "/nodes").count(b'"HAProxy":true') == len(layout.nodes)
-
-    lab.wait_until("all nodes report HAProxy", all_have_haproxy)
     create(api, "api", WHOAMI, Labels=WEB_LABELS | {"hivewire.https": f"{HTTPS_HOSTNAME}/api"})
 
     def is_served(path: str, service: bytes, node: LocalNode) -> bool:

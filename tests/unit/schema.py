@@ -16,10 +16,12 @@ MODULES = (
     "cluster.consensus.messages", "cluster.consensus.sessions:_Dump",
     "cluster.consensus.storage.snapshots:Snapshot", "cluster.consensus.storage.wal:_Record",
     "cluster.dispatch.messages", "cluster.dispatch.requests", "cluster.images.catalog:Entry",
-    "cluster.node.storage.backup", "cluster.state.changes", "cluster.state.snapshot",
+    "cluster.node.storage.backup",
     "cluster.volumes.catalog:_File",
 )  # fmt: skip
 """Locations of the types: `module:name` for one type, or `module` for all of its classes."""
+REPLICATED = ("cluster.state.changes", "cluster.state.snapshot")
+"""Locations of the types in the cluster state."""
 TAGS = (
     "cluster.dispatch.messages:NODE_MESSAGES",
     "cluster.dispatch.messages:MANAGER_MESSAGES",
@@ -33,6 +35,8 @@ class Member(msgspec.Struct):
     shape: str
     """The member's type, and its position if the encoding depends on it."""
     is_optional: bool = False
+    level: int | None = None
+    """In the cluster state, the field's declared protocol level, or 0. None elsewhere."""
 
 
 Schema = dict[str, dict[str, Member]]
@@ -46,13 +50,20 @@ def _find(place: str) -> list[Any]:
     return [each for each in found.values() if getattr(each, "__module__", "") == name]
 
 
-def _members(kind: Any) -> dict[str, Member]:  # noqa: ANN401 - any class
+def _level(hint: object) -> int:
+    return max((getattr(it, "level", 0) for it in getattr(hint, "__metadata__", ())), default=0)
+
+
+def _members(kind: Any, *, is_replicated: bool) -> dict[str, Member]:  # noqa: ANN401 - any class
     info = msgspec.inspect.type_info(kind)
     assert isinstance(info, msgspec.inspect.StructType | msgspec.inspect.DataclassType)
     hints, is_array = get_type_hints(kind), getattr(info, "array_like", False)
+    annotated = get_type_hints(kind, include_extras=True)
     return {"(tag)": Member(str(getattr(info, "tag", None)))} | {
         field.encode_name: Member(
-            f"{hints[field.name]} {at if is_array else ''}", not field.required
+            f"{hints[field.name]} {at if is_array else ''}",
+            not field.required,
+            _level(annotated[field.name]) if is_replicated else None,
         )
         for at, field in enumerate(info.fields)
     }
@@ -66,18 +77,23 @@ def describe() -> Schema:
     }
     (raft,) = _find("cluster.consensus.messages:Message")
     schema["cluster.consensus.messages.Message"] = {k.__name__: Member("") for k in get_args(raft)}
-    pending = [kind for place in MODULES for kind in _find(place)]
+    _add_types(schema, REPLICATED)
+    _add_types(schema, MODULES)
+    return schema
+
+
+def _add_types(schema: Schema, places: tuple[str, ...]) -> None:
+    pending = [kind for place in places for kind in _find(place)]
     while pending:
         kind = pending.pop()
         pending += get_args(kind)
         if not isinstance(kind, type) or (name := f"{kind.__module__}.{kind.__name__}") in schema:
             continue
         if hasattr(kind, "__struct_fields__") or hasattr(kind, "__dataclass_fields__"):
-            schema[name] = _members(kind)
+            schema[name] = _members(kind, is_replicated=places is REPLICATED)
             pending += get_type_hints(kind).values()
         elif issubclass(kind, Enum):
             schema[name] = {each.name: Member(repr(each.value)) for each in kind}
-    return schema
 
 
 if __name__ == "__main__":
