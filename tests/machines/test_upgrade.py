@@ -253,6 +253,7 @@ def check_older_node_is_refused(layout: Layout, api: Api) -> None:
     worker = lab.api_of(layout, "w1")
     worker.call("POST", "/swarm/leave?force=1")
     restart(layout, "w1")
+    lab.wait_until("the daemon responds", lambda: worker.call("GET", "/_ping"))
     token = json.loads(api.call("GET", "/swarm"))["JoinTokens"]["Worker"]
     address = json.loads(api.call("GET", "/nodes/m1"))["ManagerStatus"]["Addr"]
     with pytest.raises(ClusterError, match="upgrade the node"):
