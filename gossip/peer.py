@@ -167,6 +167,8 @@ class Peer:
 
         Packets from nodes that are not on the list are dropped.
         """
+        # Before `run`, nothing else notices if the clock was set while waiting for the first list.
+        self._protocol.set_wall_offset(_unix_s() - self._clock())
         self._protocol.set_members(listed, now=self._clock())
         self._flush()
 

@@ -21,14 +21,12 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Annotated
 
-from cluster.agent.endpoints.gossip_view import DecodedRecords
 from cluster.agent.endpoints.host_probe import HostProbe
 from cluster.agent.endpoints.publisher import Gossip
 from cluster.agent.plan.access_plan import policies, with_retained_policies
 from cluster.agent.plan.https_routes import HttpsRoutes
 from cluster.agent.plan.plan_loop import ApplyNames, LocalState, PlanLoop, PlanStats
 from cluster.agent.plan.port_conflicts import ProxySocket
-from cluster.agent.plan.readiness import Serving
 from cluster.agent.state_file import StateFile, WorkerState, record_uptime, was_down_briefly
 from cluster.agent.tasks import local_restart
 from cluster.agent.tasks.container_runner import ContainerRunner, LocalContainers
@@ -58,7 +56,6 @@ from cluster.runtime.base import Exec, ExecSpec, Runtime, TaskRuntimeError
 from dataplane.addressing import gateway_address, gateway_subnet
 from dataplane.dns.resolv_conf import ResolvConf
 from dataplane.driver import Driver
-from dataplane.guests import GuestStatus
 from dataplane.plan import NodePlan
 
 logger = logging.getLogger(__name__)
@@ -172,7 +169,8 @@ class TaskManager:
         self._file = StateFile(state_directory)
         self._saved = self._file.load()
         self._boot_id = boot_id
-        self._has_rebooted = self._saved.predates(boot_id)
+        self.has_rebooted = self._saved.predates(boot_id)
+        """Whether the host has rebooted since the state file was written."""
         self._is_shutting_down = False
         self._tasks = TaskTable()
         self._info = self._saved.info
@@ -195,7 +193,7 @@ class TaskManager:
         self._emptied = asyncio.Event()
         self._adopted = 0
         self._drains: Counter[bool] = Counter()
-        self._plans = PlanLoop(
+        self.network = PlanLoop(
             node_id,
             driver=driver,
             gossip=gossip,
@@ -208,17 +206,20 @@ class TaskManager:
             proxy_ports=proxy_ports,
             on_yield=on_yield,
         )
+        """Maintains the tasks' data plane and endpoints. Other classes only read its state."""
         self._context = TaskContext(
             runtime=runtime,
-            network=self._plans,
+            network=self.network,
             memory=self._memory,
             contents=lambda: self._contents,
             declared_ports=self._tasks.declared_ports,
             stop_delay_s=self._tasks.stop_delay_s,
-            open_ports=self._plans.open_ports,
+            open_ports=self.network.open_ports,
             may_overlap=self._may_overlap,
             may_restart=lambda task: local_restart.is_allowed(task, self._tasks.service_of(task)),
-            is_superseded=lambda task: local_restart.is_superseded(task, self.reading().endpoints),
+            is_superseded=lambda task: local_restart.is_superseded(
+                task, self.network.reading.endpoints
+            ),
             is_shutdown_near=self._is_shutdown_near,
             is_shutting_down=lambda: self._is_shutting_down,
             was_down_briefly=was_down_briefly(state_directory, now()),
@@ -233,6 +234,11 @@ class TaskManager:
             spawn=self._spawn,
         )
         self.containers = LocalContainers(self._tasks, self._context)
+
+    @property
+    def saved(self) -> WorkerState:
+        """The contents of the state file."""
+        return self._saved
 
     def saved_tasks(self) -> list[Task]:
         """Return the tasks in the state file, each with its saved status."""
@@ -253,7 +259,7 @@ class TaskManager:
                     self._take(self._saved.assignment)
                 if self._received is not None:
                     self._take(self._received)
-                group.create_task(self._plans.run())
+                group.create_task(self.network.run())
                 group.create_task(self._save_changes())
                 group.create_task(record_uptime(self._directory, self._context.now))
         finally:
@@ -318,7 +324,7 @@ class TaskManager:
     @property
     def has_last_replica(self) -> bool:
         """Whether this node has the only serving replica of a service that could run elsewhere."""
-        endpoints = (it for scope in self.reading().endpoints.values() for it in scope)
+        endpoints = (it for scope in self.network.reading.endpoints.values() for it in scope)
         served = {it.record.service for it in endpoints if it.is_backend}
         return not served.issuperset(self._tasks.movable_services())
 
@@ -347,10 +353,6 @@ class TaskManager:
         content = self._contents.get(FileId(task_id))
         return b"" if content is None else content.data
 
-    async def guest_status(self, task: Task) -> GuestStatus | None:
-        """Return the state of a guest, or None until its settings are in effect."""
-        return await self._plans.guest_status(task)
-
     def assignment(self) -> Assignment:
         """Return this node's assignment, with each task's latest status and expanded hostname."""
         assignment = self._tasks.assignment or Assignment()
@@ -374,34 +376,6 @@ class TaskManager:
             return None
         return gateway_subnet(own.index, IPv4Network(self._info.gateway_pool))
 
-    @property
-    def has_published(self) -> bool:
-        """Whether this node has announced its tasks to the other nodes through gossip.
-
-        This includes the tasks that were already running when the daemon started.
-        """
-        return self._plans.has_published
-
-    def plan(self) -> NodePlan | None:
-        """Return the most recently applied data plane plan, or None if there is none yet."""
-        return self._plans.plan
-
-    def sandbox(self, task: TaskId) -> Path | None:
-        """Return the path of a task's network namespace, or None if it is not ready."""
-        return self._plans.sandbox(task)
-
-    def has_networks(self, task: Task) -> bool:
-        """Return whether a task's interfaces match its networks, and are ready for traffic."""
-        return self._plans.has_networks(task)
-
-    def serving(self) -> Serving | None:
-        """Return the traffic that the applied plan serves, or None if there is no plan yet."""
-        return self._plans.serving
-
-    def reading(self) -> DecodedRecords:
-        """Return the other nodes' verified gossip records."""
-        return self._plans.reading
-
     def stats(self) -> TaskManagerStats:
         """Return the task counts by state, and the drain and data plane counters."""
         guests = (it.local for it in self._tasks.runners.values() if it.local.task.guest)
@@ -410,7 +384,7 @@ class TaskManager:
             adopted=self._adopted,
             drains=self._drains.total(),
             drains_timed_out=self._drains[False],
-            plan=self._plans.stats(),
+            plan=self.network.stats(),
             guests=Counter(guest_state(replace(it.task, status=it.status)) for it in guests),
             restarting=sum(it.message == RESTARTING for it in self._tasks.statuses().values()),
         )
@@ -458,7 +432,7 @@ class TaskManager:
         if local.is_adopting:
             if saved := self._saved.interruptions.get(local.task.id):
                 return saved
-            if self._has_rebooted and not self._runtime.pid(local.task.id):
+            if self.has_rebooted and not self._runtime.pid(local.task.id):
                 return NODE_RESTARTED
         return NODE_SHUT_DOWN if self._is_shutting_down else ""
 
@@ -532,7 +506,7 @@ class TaskManager:
         assignment = self._tasks.assignment
         if assignment is None or self._info is None or self._tasks.is_adopting:
             return
-        self._plans.update(
+        self.network.update(
             LocalState(
                 assignment,
                 self._info,
@@ -551,7 +525,7 @@ class TaskManager:
             runner.wake()
 
     def _check_emptied(self) -> None:
-        has_plan = self._info is not None and self._plans.plan != NodePlan()
+        has_plan = self._info is not None and self.network.plan != NodePlan()
         if self._is_leaving and not self._tasks.runners and not has_plan:
             self._emptied.set()
 
@@ -587,7 +561,7 @@ class TaskManager:
             self._received or self._saved.assignment,
             self._info,
             self._tasks.statuses(),
-            self._plans.gossip_view,
+            self.network.gossip_view,
             boot_id=self._boot_id,
             interruptions=self._tasks.interruptions(),
             histories=self._tasks.histories(),

@@ -80,7 +80,7 @@ async def check_cluster(
         text = "the cluster has no leader: start enough managers to restore a majority"
         found.append(Finding(hostname, "managers", Severity.ERROR, text))
     others = [node for node in agent.info.nodes if node.id != member.record.node]
-    views = {} if agent.peer is None else {view.node_id: view for view in agent.peer.members()}
+    views = {view.node_id: view for view in agent.peer.members()}
     alive = {n.id: n for n in others if n.id in views and views[n.id].state is MemberState.ALIVE}
     pool = IPv4Network(agent.info.gateway_pool)
     blocked = await asyncio.to_thread(

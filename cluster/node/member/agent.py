@@ -1,4 +1,8 @@
-"""The agent that runs on every member: manager session, gossip, tasks and data plane."""
+"""The agent that runs on every member: manager session, gossip, tasks and data plane.
+
+All components exist from the start, but they begin to run in two phases. The session comes first.
+The others need the cluster information, which is either saved or arrives over that session.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +13,9 @@ import platform
 import socket
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from random import Random
 
 from cluster.agent.plan.readiness import Serving
-from cluster.agent.state_file import StateFile
 from cluster.agent.task_manager import TaskManager, TaskManagerStats
 from cluster.agent.tasks.container_runner import start_stopped
 from cluster.aio.fault_barrier import FaultBarrier
@@ -34,9 +36,9 @@ from cluster.images.peers.provider import ClusterImages
 from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.errors import UnavailableError
-from cluster.model.ids import NodeId, TaskId
+from cluster.model.ids import NodeId
 from cluster.model.node import NodeDescription, go_architecture
-from cluster.model.task import Task, TaskStatus
+from cluster.model.task import Task
 from cluster.node.member.addresses import gossip_host, is_behind_nat
 from cluster.node.member.conditions import ConditionMonitor, ConditionStats
 from cluster.node.member.floating import FloatingAddresses, FloatingStats
@@ -69,7 +71,7 @@ from dataplane.kernel.guests.tunnels import GuestTunnels
 from dataplane.kernel.host.uplink import node_addresses
 from dataplane.kernel.names import RESOLVER_LISTENER
 from dataplane.plan import NodePlan
-from gossip.peer import MemberState, Peer, PeerStats
+from gossip.peer import MemberState, PeerStats
 
 logger = logging.getLogger(__name__)
 
@@ -122,7 +124,7 @@ class AgentStats:
 class Agent:
     """Runs a member's manager session, gossip peer, tasks and data plane."""
 
-    def __init__(  # noqa: PLR0915  (one statement per component)
+    def __init__(
         self,
         *,
         config: NodeConfig,
@@ -159,7 +161,6 @@ class Agent:
         self._config = config
         self._volumes, self._events, self._barrier = volumes, events, FaultBarrier("events")
         self._record = record
-        self._contexts = contexts
         self.managers = ManagerConnections(peers, record, self._gossip_address, rng)
         self._needs_registration = asyncio.Event()
         """Set when the node's description has changed since it last registered."""
@@ -168,11 +169,9 @@ class Agent:
         """The reason why other nodes cannot reach this node, or "" if they can."""
         self._on_cluster_info = on_cluster_info
         self._clock = clock
-        self._rng = rng
         fetcher = PeerFetcher(images, self.managers, go_architecture(platform.machine()))
-        self._copies = CopyKeeper(
-            images, fetcher, record.node, self._worker_directory / COPIES_FILE
-        )
+        state_directory = config.data_root / WORKER_DIRECTORY
+        self._copies = CopyKeeper(images, fetcher, record.node, state_directory / COPIES_FILE)
         self._images = ClusterImages(images, fetcher)
         self.runtime = SupervisedRuntime(
             config.data_root / TASKS_DIRECTORY,
@@ -189,30 +188,12 @@ class Agent:
             keepalive_s=KEEPALIVE_S if is_behind_nat(record.address, node_addresses()) else 0,
             on_new_key=self._needs_registration.set,
         )
-        self._gossip_keys = gossip_keys.load(keystore)
+        keys = gossip_keys.load(keystore)
+        self.peer = create_peer(record, config.profile, keys, contexts, rng)
         self._dns = DnsController(
             config.run_root, self._open_resolver, open_dhcp_socket=self._open_dhcp_socket
         )
-        self._guest_tunnels = GuestTunnels(
-            config.run_root,
-            self.driver.sandbox_path,
-            lambda task: b"" if self.tasks is None else self.tasks.tunnel_key(task),
-            self._clock,
-        )
         self._proxy = HttpsProxy(config.run_root, config.node_namespace, config.proxy_processes)
-        self._info: asyncio.Future[ClusterInfo] = asyncio.get_running_loop().create_future()
-        saved = StateFile(self._worker_directory).load()
-        if saved.info is not None:
-            self._info.set_result(saved.info)
-        self._boot_id = boot_id(config.run_root)
-        self.has_rebooted = saved.predates(self._boot_id)
-        self._is_restart = saved.assignment is not None
-        self.info = saved.info or ClusterInfo(record.cluster)
-        """The latest cluster information received from a manager."""
-        self._network_names = _network_names(saved.assignment or Assignment())
-        self._running = asyncio.Event()
-        self.peer: Peer | None = None
-        self.tasks: TaskManager | None = None
         self.monitor = ConditionMonitor(config.data_root, config.node_namespace)
         self.client = SessionClient(
             agent=self,
@@ -221,7 +202,7 @@ class Agent:
                 description=replace(
                     self._haproxy_watcher.describe(),
                     tunnel_key=self.driver.tunnel_key,
-                    gossip_key=self._gossip_keys.public,
+                    gossip_key=keys.public,
                     conditions=self.monitor.stats.conditions,
                 ),
                 address=record.address,
@@ -232,6 +213,35 @@ class Agent:
             managers=[ManagerAddress(node, address) for node, address in record.managers],
             rng=rng,
         )
+        self.tasks = TaskManager(
+            node_id=record.node,
+            architecture=platform.machine(),
+            runtime=self.runtime,
+            driver=self.driver,
+            gossip=self.peer,
+            apply_names=self._apply_names,
+            apply_routes=self._proxy.apply,
+            report=lambda task, status: self.client.report({task: status}),
+            wait_until_committed=self.client.wait_until_committed,
+            state_directory=state_directory,
+            boot_id=boot_id(config.run_root),
+            probe_host=probe_host,
+            now=clock,
+            proxy_ports=self._proxy_ports(),
+            on_yield=self.announce,
+            on_event=self._emit,
+        )
+        self._guest_tunnels = GuestTunnels(
+            config.run_root, self.driver.sandbox_path, self.tasks.tunnel_key, clock
+        )
+        saved = self.tasks.saved
+        self.info = saved.info or ClusterInfo(record.cluster)
+        """The latest cluster information received from a manager."""
+        self._informed = asyncio.Event()
+        if saved.info is not None:
+            self._informed.set()
+        self._network_names = _network_names(saved.assignment or Assignment())
+        self._running = asyncio.Event()
         self._session: asyncio.Task[None] | None = None
         self._disconnected_at: float | None = clock()
         self.has_session = asyncio.Event()
@@ -241,34 +251,37 @@ class Agent:
             config, record.node, self.info, self.readiness, lambda: self._disconnected_at is None
         )
 
+    @property
+    def is_started(self) -> bool:
+        """Whether the node has the cluster information, without which only the session runs."""
+        return self._informed.is_set()
+
     async def run(self) -> None:
         """Run the agent until canceled. Cancellation leaves the tasks running."""
         async with TaskGroup() as group:
             self._session = group.create_task(self.client.run())
             group.create_task(self.monitor.run(self.client.report_conditions))
-            info = await self._info
-            peer = create_peer(
-                self._record, self._config.profile, self._gossip_keys, self._contexts, self._rng
-            )
-            tasks = self._make_task_manager(peer)
-            self.peer, self.tasks = peer, tasks
-            self._apply_cluster_info(info)
+            await self._informed.wait()
+            is_restart = self.tasks.saved.assignment is not None
+            self._apply_cluster_info(self.info)
             group.create_task(self.floating.run())
             group.create_task(self._dns.run())
             group.create_task(self._guest_tunnels.run())
             group.create_task(self._proxy.run())
-            group.create_task(tasks.run())
-            group.create_task(start_stopped(tasks.saved_tasks(), self.managers.change_container))
+            group.create_task(self.tasks.run())
+            group.create_task(
+                start_stopped(self.tasks.saved_tasks(), self.managers.change_container)
+            )
             group.create_task(self._copies.run())
             group.create_task(self.runtime.watch_disk())
             group.create_task(self.driver.run())
             group.create_task(self._invalidate())
             group.create_task(self._register_again())
             group.create_task(self._haproxy_watcher.run(self.announce))
-            if self._is_restart:
-                await _wait_until_published(tasks)
+            if is_restart:
+                await _wait_until_published(self.tasks)
             group.create_task(
-                peer.run(
+                self.peer.run(
                     (gossip_host(self._record.address), self._config.gossip_port),
                     (self._record.address, self._config.gossip_port),
                 )
@@ -313,43 +326,38 @@ class Agent:
         """
         if self._session is not None:
             self._session.cancel()
-        if self._info.done():
+        if self.is_started:
             # Wait for startup, so that tasks adopted from the saved state are stopped too.
             await self._running.wait()
         self.readiness.begin_stop()
         await self.floating.leave()
-        if self.tasks is not None:
+        if self._running.is_set():
             await self.tasks.leave()
-        if self.peer is not None:
             await self.peer.leave()
 
     def dead_nodes(self) -> frozenset[NodeId]:
         """Return the nodes that gossip has declared dead."""
-        if self.peer is None:
-            return frozenset()
         gone = (MemberState.DEAD, MemberState.LEFT)
         return frozenset(NodeId(m.node_id) for m in self.peer.members() if m.state in gone)
 
     def _serving(self) -> Serving | None:
-        serving = None if self.tasks is None else self.tasks.serving()
+        serving = self.tasks.network.serving
         if serving is None or self._proxy.has_all_ports:
             return serving
         return replace(serving, has_all_ports=False)
 
     def _alive_nodes(self) -> frozenset[str]:
-        members = () if self.peer is None else self.peer.members()
-        return frozenset(it.node_id for it in members if it.state is MemberState.ALIVE)
+        return frozenset(it.node_id for it in self.peer.members() if it.state is MemberState.ALIVE)
 
     def unseen_nodes(self) -> frozenset[NodeId]:
         """Return the nodes that gossip has not seen since this daemon started."""
-        members = () if self.peer is None else self.peer.members()
-        seen = {it.node_id for it in members}
+        seen = {it.node_id for it in self.peer.members()}
         return frozenset(node.id for node in self.info.nodes if node.id not in seen)
 
     @property
     def gateway_pool(self) -> str:
         """The CIDR range of the subnets for tasks' outbound traffic, or "" if not known yet."""
-        return self._info.result().gateway_pool if self._info.done() else ""
+        return self.info.gateway_pool if self.is_started else ""
 
     def stats(self) -> AgentStats:
         """Return the current statistics of the agent's components."""
@@ -359,8 +367,8 @@ class Agent:
             dns=self._dns.stats(),
             proxy=self._proxy.stats(),
             conditions=self.monitor.stats,
-            gossip=None if self.peer is None else self.peer.stats(),
-            tasks=None if self.tasks is None else self.tasks.stats(),
+            gossip=self.peer.stats() if self.is_started else None,
+            tasks=self.tasks.stats() if self.is_started else None,
             guest_tunnels=self._tunnels_by_name(),
             floating=self.floating.stats(),
             routing=routing_stats(
@@ -393,21 +401,22 @@ class Agent:
 
         Returns None while the agent is starting.
         """
-        if self.peer is None:
+        if not self.is_started:
             return None
         names = self._network_names | {node.id: node.hostname for node in self.info.nodes}
         return LocalGossip(self.peer, names)
 
     def view(self) -> AgentView | None:
         """Return the agent's state for the dashboard, or None during startup."""
-        if self.tasks is None:
+        if not self.is_started:
             return None
-        config, scopes = self._config, self.tasks.reading().endpoints
+        config, network = self._config, self.tasks.network
+        scopes = network.reading.endpoints
         return AgentView(
             self.info,
             self._disconnected_at,
             lambda: ((scope, e.owner, e.record) for scope in scopes for e in scopes[scope]),
-            KernelMeter(config.run_root, config.node_namespace, self.tasks.plan() or NodePlan()),
+            KernelMeter(config.run_root, config.node_namespace, network.plan or NodePlan()),
             self._proxy.routes,
             self._proxy.stats().expiries,
             self.floating,
@@ -421,7 +430,7 @@ class Agent:
 
         Returns None while the agent is starting.
         """
-        if self.tasks is None:
+        if not self.is_started:
             return None
         tasks = self.tasks
         assignment = tasks.assignment()
@@ -434,9 +443,11 @@ class Agent:
             tasks.execute,
             tasks.containers,
             tasks.subnet,
-            LocalGuests(guests, self.driver, tasks.guest_status, self._guest_tunnels.tunnels),
-            tasks.sandbox,
-            has_networks=tasks.has_networks,
+            LocalGuests(
+                guests, self.driver, tasks.network.guest_status, self._guest_tunnels.tunnels
+            ),
+            tasks.network.sandbox,
+            has_networks=tasks.network.has_networks,
             volumes=self._volumes.used_by,
             images=self._images,
         )
@@ -445,8 +456,9 @@ class Agent:
 
     async def informed(self, info: ClusterInfo) -> None:
         """Apply new cluster information from the manager."""
-        if not self._info.done():
-            self._info.set_result(info)
+        if not self.is_started:
+            self.info = info
+            self._informed.set()
         self.managers.update(info)
         self._on_cluster_info(info)
         await self._running.wait()
@@ -455,8 +467,7 @@ class Agent:
     async def assigned(self, assignment: Assignment) -> None:
         """Apply the manager's full list of tasks for this node, with the objects that they use."""
         await self._running.wait()
-        if self.tasks is not None:
-            self.tasks.set_assignment(assignment)
+        self.tasks.set_assignment(assignment)
         self._copies.assign(assignment.images.values())
         self._network_names = _network_names(assignment)
         self._disconnected_at = None
@@ -469,10 +480,6 @@ class Agent:
         """
         await self.managers.dial_back(ticket, self._config.api_socket)
 
-    @property
-    def _worker_directory(self) -> Path:
-        return self._config.data_root / WORKER_DIRECTORY
-
     async def _open_session(self, manager: ManagerAddress) -> Channel:
         self._disconnected_at = self._disconnected_at or self._clock()
         if self._address_error:
@@ -481,28 +488,8 @@ class Agent:
 
     def _gossip_address(self, node: str) -> str:
         """Return the address that a node gossips from, or "" if it is unknown."""
-        members = () if self.peer is None else self.peer.members()
+        members = self.peer.members()
         return next((m.address for m in members if m.node_id == node and m.address), "")
-
-    def _make_task_manager(self, peer: Peer) -> TaskManager:
-        return TaskManager(
-            node_id=self._record.node,
-            architecture=platform.machine(),
-            runtime=self.runtime,
-            driver=self.driver,
-            gossip=peer,
-            apply_names=self._apply_names,
-            apply_routes=self._proxy.apply,
-            report=self._report,
-            wait_until_committed=self.client.wait_until_committed,
-            state_directory=self._worker_directory,
-            boot_id=self._boot_id,
-            probe_host=probe_host,
-            now=self._clock,
-            proxy_ports=self._proxy_ports(),
-            on_yield=self._needs_registration.set,
-            on_event=self._emit,
-        )
 
     def _emit(self, task: Task, action: str, attributes: Mapping[str, str]) -> None:
         if (local := self.local_tasks()) is not None:
@@ -541,7 +528,7 @@ class Agent:
 
     def _tunnels_by_name(self) -> dict[str, GuestTunnel]:
         tunnels = self._guest_tunnels.tunnels
-        tasks = self.tasks.assignment().tasks if tunnels and self.tasks is not None else {}
+        tasks = self.tasks.assignment().tasks if tunnels else {}
         return {task.service_name: tunnels[key] for key, task in tasks.items() if key in tunnels}
 
     def _open_resolver(self, sandbox_id: str) -> Sockets:
@@ -550,13 +537,8 @@ class Agent:
             sandbox_id, lambda: open_listening_sockets(RESOLVER_LISTENER)
         )
 
-    def _report(self, task: TaskId, status: TaskStatus) -> None:
-        self.client.report({task: status})
-
     def _apply_cluster_info(self, info: ClusterInfo) -> None:
         """Pass the cluster information to gossip and the task manager."""
-        if self.peer is None or self.tasks is None:
-            return
         self.peer.set_members(gossip_keys.member_entries(info))
         self.info = info
         self.tasks.set_cluster_info(info)
@@ -575,5 +557,5 @@ async def _wait_until_published(tasks: TaskManager) -> None:
     """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(FIRST_RECORDS_S):
-            while not tasks.has_published:  # noqa: ASYNC110  (bounded, once, at the start)
+            while not tasks.network.has_published:  # noqa: ASYNC110  (bounded, once, at the start)
                 await asyncio.sleep(FIRST_RECORDS_POLL_S)

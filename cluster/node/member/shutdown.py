@@ -53,7 +53,7 @@ class ShutdownCoordinator:
         self._node = node
         self._agent = agent
         self._manager = manager
-        self._has_just_rebooted = agent.has_rebooted
+        self._has_just_rebooted = agent.tasks.has_rebooted
 
     def annotate(self, description: NodeDescription) -> NodeDescription:
         """Return the node description with the shutdown and reboot flags set."""
@@ -108,8 +108,8 @@ class ShutdownCoordinator:
                 move_timeout_s,
             )
         await self._divert_traffic(hook_handover_s)
-        if tasks := agent.tasks:
-            await self._stop_tasks(tasks)
+        if agent.is_started:
+            await self._stop_tasks(agent.tasks)
         await self._hand_over()
         await asyncio.sleep(RELAY_S)
         logger.info("ready for shutdown")
@@ -124,8 +124,7 @@ class ShutdownCoordinator:
         logger.info("shutdown canceled")
         self.has_begun = False
         self._agent.readiness.cancel_stop()
-        if self._agent.tasks is not None:
-            self._agent.tasks.cancel_shutdown()
+        self._agent.tasks.cancel_shutdown()
         await self._agent.client.disconnect()
 
     def _is_announced(self) -> bool:
@@ -142,7 +141,7 @@ class ShutdownCoordinator:
     def _awaits_move(self) -> bool:
         tasks = self._agent.tasks
         has_manager = self._agent.client.stats().manager is not None or self._is_announced()
-        return bool(has_manager and tasks and self._remaining_nodes() and tasks.has_last_replica)
+        return bool(has_manager and self._remaining_nodes() and tasks.has_last_replica)
 
     async def _divert_traffic(self, hook_handover_s: float) -> None:
         await self._agent.divert_traffic()

@@ -244,7 +244,7 @@ async def test_nothing_is_planned_before_the_manager_keys_arrive(tmp_path: Path)
     async with bench.task_manager() as task_manager:
         task_manager.set_assignment(TOLD)
         await wait_until(lambda: task_manager.stats().tasks)
-        assert task_manager.plan() is None
+        assert task_manager.network.plan is None
         task_manager.set_cluster_info(info())
         await wait_until(lambda: bench.driver.plans)
         assert [len(n.remotes) for n in bench.driver.plans[0].networks] == [1]

@@ -395,7 +395,7 @@ async def test_failing_driver_is_reported_and_tried_again(tmp_path: Path) -> Non
             await asyncio.sleep(60.0)
             task_manager.set_cluster_info(info())
             await asyncio.sleep(2.0)
-            serving = task_manager.serving()
+            serving = task_manager.network.serving
             assert serving is not None
             assert serving.is_current == (not failure)
 
