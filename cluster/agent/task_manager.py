@@ -192,7 +192,6 @@ class TaskManager:
         self._memory = _SavedTasks(self._saved)
         self._emptied = asyncio.Event()
         self._adopted = 0
-        self._drains: Counter[bool] = Counter()
         self.network = PlanLoop(
             node_id,
             driver=driver,
@@ -210,6 +209,7 @@ class TaskManager:
         self._context = TaskContext(
             runtime=runtime,
             network=self.network,
+            drains=self.network.drains,
             memory=self._memory,
             contents=lambda: self._contents,
             declared_ports=self._tasks.declared_ports,
@@ -230,7 +230,6 @@ class TaskManager:
             now=now,
             changed=self._changed,
             emit=on_event,
-            drained=self._count_drain,
             spawn=self._spawn,
         )
         self.containers = LocalContainers(self._tasks, self._context)
@@ -382,8 +381,8 @@ class TaskManager:
         return TaskManagerStats(
             tasks=Counter(status.state for status in self._tasks.statuses().values()),
             adopted=self._adopted,
-            drains=self._drains.total(),
-            drains_timed_out=self._drains[False],
+            drains=self.network.drains.finished,
+            drains_timed_out=self.network.drains.timed_out,
             plan=self.network.stats(),
             guests=Counter(guest_state(replace(it.task, status=it.status)) for it in guests),
             restarting=sum(it.message == RESTARTING for it in self._tasks.statuses().values()),
@@ -490,9 +489,6 @@ class TaskManager:
             gateway=str(gateway_address(own.index, IPv4Network(info.gateway_pool))),
             resolvers=tuple(address for address, _ in self._resolv_conf.read()),
         )
-
-    def _count_drain(self, in_time: bool) -> None:
-        self._drains[in_time] += 1
 
     def _spawn(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
         if self._group is None:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterable
 from collections.abc import Set as AbstractSet
 
 from cluster.agent.endpoints.drain_acks import task_hash
 from cluster.agent.endpoints.gossip_view import DecodedRecords
+from cluster.allocation.records import RecordKey
 from cluster.model.ids import NodeId, TaskId
 
 ScopeMember = tuple[str, NodeId]
@@ -46,3 +47,52 @@ def unacknowledged(
         for row in rows.keys() | pending
         if row[1] in reading.live and expected not in rows.get(row, frozenset())
     )
+
+
+class DrainTracker:
+    """Tells which nodes have stopped sending new connections to this node's draining tasks."""
+
+    def __init__(
+        self, published: Callable[[], Iterable[RecordKey]], reading: Callable[[], DecodedRecords]
+    ) -> None:
+        """Store the sources of this node's published records, and of those of the other nodes."""
+        self._published = published
+        self._reading = reading
+        self.applied: AbstractSet[tuple[str, TaskId]] | None = None
+        """The (scope, task) pairs that the applied plan drains, or None if there is no plan yet."""
+        self.finished = 0
+        self.timed_out = 0
+        """The number of finished drains that some node did not acknowledge in time."""
+
+    def count(self, *, is_in_time: bool) -> None:
+        """Count a finished drain."""
+        self.finished += 1
+        self.timed_out += not is_in_time
+
+    def is_drained(self, task: TaskId, pending: AbstractSet[ScopeMember]) -> bool:
+        """Return whether all nodes, including this one, send no new connections to a task.
+
+        Args:
+            task: The draining task.
+            pending: (network, node) pairs to wait for as long as the node is alive, even if its
+                gossip data is missing, for example because its daemon is restarting.
+        """
+        if self.applied is None:
+            return False
+        scopes = self._scopes(task)
+        if any((scope, task) not in self.applied for scope in scopes):
+            return False
+        return not unacknowledged(task, scopes, self._reading(), pending)
+
+    def suspects(self, task: TaskId) -> frozenset[ScopeMember]:
+        """Return the possibly failed nodes that may still send connections to a draining task.
+
+        These nodes are in gossip's SUSPECT state, and have not acknowledged the drain. Each is
+        paired with the network (an ID, or `ingress`) for which its acknowledgment is missing.
+        """
+        reading = self._reading()
+        pending = unacknowledged(task, self._scopes(task), reading)
+        return frozenset(row for row in pending if row[1] in reading.suspects)
+
+    def _scopes(self, task: TaskId) -> set[str]:
+        return {it.scope for it in self._published() if it.key.partition(".")[0] == task}

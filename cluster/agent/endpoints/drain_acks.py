@@ -23,7 +23,7 @@ APPLIED_KEY = "applied"
 All other gossip keys of a node are based on task IDs, which never equal this value.
 """
 KNOWN_KEY = "known"
-"""The gossip key of a record in the same format that lists starting tasks (see `start_gate`)."""
+"""The gossip key of a record in the same format that lists starting tasks (see `start_delays`)."""
 TASK_HASH_BYTES = 6
 """Length of the hash that stands for a task ID when a node acknowledges that task's drain.
 

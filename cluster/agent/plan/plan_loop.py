@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Protocol
 
-from cluster.agent.endpoints.drain import ScopeMember, unacknowledged
+from cluster.agent.endpoints.drain import DrainTracker
 from cluster.agent.endpoints.drain_acks import APPLIED_KEY, KNOWN_KEY, encode_applied
 from cluster.agent.endpoints.dual_stack import PortsByTask, is_dual_stack
 from cluster.agent.endpoints.gossip_view import DecodedRecords, GossipView
@@ -31,12 +31,6 @@ from cluster.agent.endpoints.host_probe import HostProbe
 from cluster.agent.endpoints.listener_monitor import ListenerMonitor
 from cluster.agent.endpoints.local_records import endpoint_values
 from cluster.agent.endpoints.publisher import Gossip, Publication, Publisher
-from cluster.agent.endpoints.start_gate import (
-    START_WAIT_S_MAX,
-    StackStart,
-    StartWaits,
-    unaware_nodes,
-)
 from cluster.agent.plan import planner
 from cluster.agent.plan.access_plan import restricted_networks
 from cluster.agent.plan.guest_plan import without_reservations
@@ -44,6 +38,7 @@ from cluster.agent.plan.https_routes import HttpsRoutes, secrets_of
 from cluster.agent.plan.planner import PlanCache
 from cluster.agent.plan.port_conflicts import HostPortMonitor, Port, ProxySocket
 from cluster.agent.plan.readiness import Reachable, Serving
+from cluster.agent.plan.start_gate import StartGate
 from cluster.aio.reconcile import reconcile
 from cluster.aio.task_group import TaskGroup
 from cluster.allocation.build import gateway_address
@@ -51,7 +46,7 @@ from cluster.allocation.records import INGRESS_SCOPE, Phase, RecordKey
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.https import PORT
 from cluster.model.ids import FileId, NodeId, TaskId
-from cluster.model.task import Task, TaskState
+from cluster.model.task import Task
 from dataplane.addressing import gateway_subnet
 from dataplane.driver import ApplyResult, Driver, DriverError, Listener
 from dataplane.guests import GuestStatus
@@ -79,8 +74,6 @@ After each update, the loop pauses for as long as the update took, up to this li
 start, their changes are thus combined into fewer updates, which reduces the kernel's work.
 """
 _DOUBLINGS_MAX = 10
-_TIMER_SLACK_S = 0.01
-"""Timers can fire early by the resolution of the clock."""
 _WAITING = "waiting for the network"
 
 
@@ -288,8 +281,8 @@ class PlanLoop:
         self._last_apply_ms = 0.0
         self._plans = 0
         self._cache = PlanCache()
-        self._stack_start = StackStart()
-        self._start_waits = StartWaits()
+        self._gate = StartGate(node, driver, self._watcher, on_change)
+        self.drains = DrainTracker(lambda: self._publisher.published.records, lambda: self.reading)
         self._conflicts = 0
         self._failures = 0
         self._error = ""
@@ -340,35 +333,7 @@ class PlanLoop:
 
     def has_names(self, task: Task) -> bool:
         """Return whether a task can already resolve and reach the peers on its networks."""
-        if self._stack_start.is_delayed(task.id, asyncio.get_running_loop().time()):
-            return False
-        return (
-            all(
-                self._watcher.is_synced(attachment.network, before=self._planned_at)
-                for attachment in task.attachments
-            )
-            and (self._is_key_known() or not self._is_encrypted(task))
-            and self._is_announced(task)
-        )
-
-    def _is_announced(self, task: Task) -> bool:
-        """Return whether a starting task need not wait any longer for other nodes' policies."""
-        if self._local is None or self._local.phases.get(task.id) is not Phase.STARTING:
-            return True
-        unaware = unaware_nodes(task, self._watcher.reading)
-        if not unaware or task.desired_state is not TaskState.RUNNING:
-            return not unaware
-        loop = asyncio.get_running_loop()
-        if self._start_waits.begin(task.id, loop.time()):
-            loop.call_later(START_WAIT_S_MAX + _TIMER_SLACK_S, self._on_change)
-        if self._start_waits.expire(task.id, loop.time()):
-            logger.warning(
-                "starting task that the access policies of other nodes may not include yet: "
-                "task=%s nodes=%s",
-                task.id,
-                ",".join(sorted(unaware)),
-            )
-        return self._start_waits.has_expired(task.id)
+        return self._gate.is_open(task, self._planned_at)
 
     def has_networks(self, task: Task) -> bool:
         """Return whether a task's interfaces match its networks, and are ready for traffic."""
@@ -383,19 +348,6 @@ class PlanLoop:
             and [str(interface.address) for interface in it.interfaces] == addresses
             for it in plan.sandboxes
         )
-
-    def _is_encrypted(self, task: Task) -> bool:
-        if self._local is not None and self._local.info.is_ingress_encrypted:
-            return True
-        networks = {} if self._local is None else self._local.assignment.networks
-        attached = (networks.get(attachment.network) for attachment in task.attachments)
-        return any(network is not None and network.spec.is_encrypted for network in attached)
-
-    def _is_key_known(self) -> bool:
-        """Return whether the managers have distributed this node's current WireGuard public key."""
-        nodes = () if self._local is None else self._local.info.nodes
-        registered = next((node.tunnel_key for node in nodes if node.id == self._node), b"")
-        return bool(registered) and registered == self._driver.tunnel_key
 
     def last_error(self, task: TaskId) -> str:
         """Return the error that is delaying a task's sandbox, or an empty string."""
@@ -425,10 +377,7 @@ class PlanLoop:
     def update(self, local: LocalState) -> None:
         """Set the node's local state, publish its endpoints, and schedule a new plan."""
         self._local = local
-        loop = asyncio.get_running_loop()
-        for ends_at in self._stack_start.update(local.assignment, loop.time()):
-            loop.call_at(ends_at + _TIMER_SLACK_S, self._on_change)
-        self._start_waits.retain(local.phases)
+        self._gate.update(local.assignment, local.info, local.phases)
         self._watcher.trust(local.info)
         tasks = filter(None, map(local.assignment.tasks.get, local.phases))
         dual_stack = (task.id for task in tasks if is_dual_stack(task, local.assignment))
@@ -454,32 +403,6 @@ class PlanLoop:
             return await asyncio.to_thread(self._driver.guest_status, task.id)
         except OSError:
             return None  # the sandbox was removed
-
-    def is_drained(self, task: TaskId, pending: AbstractSet[ScopeMember]) -> bool:
-        """Return whether all nodes, including this one, send no new connections to a task.
-
-        Args:
-            task: The draining task.
-            pending: (network, node) pairs to wait for as long as the node is alive, even if its
-                gossip data is missing, for example because its daemon is restarting.
-        """
-        if self._applied is None:
-            return False
-        scopes = {p.scope for p in self._publisher.published.records if _task_of(p) == task}
-        if any((scope, task) not in self._applied.draining for scope in scopes):
-            return False
-        return not unacknowledged(task, scopes, self._watcher.reading, pending)
-
-    def suspects(self, task: TaskId) -> frozenset[ScopeMember]:
-        """Return the possibly failed nodes that may still send connections to a draining task.
-
-        These nodes are in gossip's SUSPECT state, and have not acknowledged the drain. Each is
-        paired with the network (an ID, or `ingress`) for which its acknowledgment is missing.
-        """
-        scopes = {p.scope for p in self._publisher.published.records if _task_of(p) == task}
-        reading = self._watcher.reading
-        pending = unacknowledged(task, scopes, reading)
-        return frozenset(row for row in pending if row[1] in reading.suspects)
 
     async def run(self) -> None:
         """Compute and apply a plan after every change, until canceled."""
@@ -520,7 +443,7 @@ class PlanLoop:
             restricted=sum(it.policy is not None for it in plan.sandboxes),
             sticky=sum(it.balancing.is_sticky for it in plan.ports)
             + sum(it.balancing.is_sticky for it in vips),
-            start_timeouts=self._start_waits.timeouts,
+            start_timeouts=self._gate.waits.timeouts,
             restricted_ports=sum(it.access.is_restricted for it in (self.plan or NodePlan()).ports),
         )
 
@@ -630,6 +553,7 @@ class PlanLoop:
                 raise
             self._take(outcome)
             self._applied, self._error = desired, ""
+            self.drains.applied = desired.draining
             self._sandboxes = frozenset(kept - outcome.broken.keys())
             self._applied_at, self._planned_at = clock(), begun
             self._last_apply_ms = (self._applied_at - begun) * 1e3
@@ -669,10 +593,6 @@ class PlanLoop:
             )
         self._incomplete = 0 if outcome.is_complete else self._incomplete + 1
         self._failures += not outcome.is_complete
-
-
-def _task_of(key: RecordKey) -> str:
-    return key.key.partition(".")[0]
 
 
 def _publication(

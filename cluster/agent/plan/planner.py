@@ -27,7 +27,7 @@ from cluster.agent.endpoints.dual_stack import (
 )
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint, balancing_of
 from cluster.agent.endpoints.local_records import endpoint_records
-from cluster.agent.endpoints.start_gate import starting_tasks
+from cluster.agent.endpoints.start_delays import starting_tasks
 from cluster.agent.plan import access_plan
 from cluster.agent.plan.guest_plan import plan_guest
 from cluster.agent.plan.https_routes import HttpsRoutes, plain_ports, plan_https_routes, proxy_ports

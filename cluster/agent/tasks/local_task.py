@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
-from cluster.agent.endpoints.drain import ScopeMember
+from cluster.agent.endpoints.drain import DrainTracker
 from cluster.agent.tasks.files import Contents
 from cluster.agent.tasks.health_monitor import HealthChecks
 from cluster.agent.tasks.run_spec import NodeFacts
@@ -138,24 +138,6 @@ class TaskNetwork(Protocol):
         """Return an error if one of a task's host-mode ports is in use, or an empty string."""
         ...
 
-    def is_drained(self, task: TaskId, pending: AbstractSet[ScopeMember]) -> bool:
-        """Return whether all nodes, including this one, send no new connections to a task.
-
-        Args:
-            task: The draining task.
-            pending: (network, node) pairs to wait for as long as the node is alive, even if its
-                gossip data is missing, for example because its daemon is restarting.
-        """
-        ...
-
-    def suspects(self, task: TaskId) -> frozenset[ScopeMember]:
-        """Return the possibly failed nodes that may still send connections to a draining task.
-
-        These nodes are in gossip's SUSPECT state, and have not acknowledged the drain. Each is
-        paired with the network (an ID, or `ingress`) for which its acknowledgment is missing.
-        """
-        ...
-
 
 class TaskStateStore(Protocol):
     """Reports which tasks are saved in the agent's state file."""
@@ -176,6 +158,7 @@ class TaskContext:
 
     runtime: Runtime
     network: TaskNetwork
+    drains: DrainTracker
     memory: TaskStateStore
     contents: Callable[[], Contents]
     """Returns the secrets and configs that managers have sent since the daemon started."""
@@ -216,7 +199,5 @@ class TaskContext:
     """Notifies the task manager that a task's local state changed. Does not block."""
     emit: Callable[[Task, str, Mapping[str, str]], None]
     """Reports one of Docker's container events: the task, the action and additional attributes."""
-    drained: Callable[[bool], None]
-    """Updates the drain counters. Called with True if a task drained fully, False on a timeout."""
     spawn: Callable[[Coroutine[None, None, None]], asyncio.Task[None]]
     """Runs a coroutine in the task manager's task group."""

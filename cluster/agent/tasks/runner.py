@@ -543,7 +543,7 @@ class TaskRunner:
         if was_serving:
             in_time = await self._wait_until_acknowledged()
             if local.has_process:
-                self._context.drained(in_time)
+                self._context.drains.count(is_in_time=in_time)
                 await asyncio.sleep(DRAIN_GRACE_S)
                 await self._delay_stop()
         local.is_drained = True
@@ -563,12 +563,12 @@ class TaskRunner:
             self._wake.clear()
 
     async def _wait_until_acknowledged(self) -> bool:
-        local, network = self.local, self._context.network
+        local, drains = self.local, self._context.drains
         clock = asyncio.get_running_loop().time
         begun = clock()
         pending: frozenset[ScopeMember] = frozenset()
-        while local.has_process and not network.is_drained(local.task.id, pending):
-            pending |= network.suspects(local.task.id)
+        while local.has_process and not drains.is_drained(local.task.id, pending):
+            pending |= drains.suspects(local.task.id)
             limit_s = DRAIN_SUSPECT_S if pending else DRAIN_TIMEOUT_S
             if self._context.is_shutdown_near():
                 limit_s = DRAIN_SHUTDOWN_S

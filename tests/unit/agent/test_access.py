@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
-from cluster.agent.endpoints.start_gate import START_WAIT_S_MAX
+from cluster.agent.endpoints.start_delays import START_WAIT_S_MAX
 from cluster.agent.plan.planner import PlanInputs, plan
 from cluster.allocation.records import Phase
 from cluster.model.access import AccessPolicy

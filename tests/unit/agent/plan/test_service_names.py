@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
-from cluster.agent.endpoints.start_gate import DELAY_S_MAX, QUIET_S, StackStart
+from cluster.agent.endpoints.start_delays import DELAY_S_MAX, QUIET_S, StackStart
 from cluster.agent.plan.planner import PlanInputs, plan
 from cluster.allocation.records import EndpointRecord, Phase
 from cluster.model.assignment import Assignment, DirectoryEntry
