@@ -33,13 +33,13 @@ from cluster.agent.tasks.container_runner import ContainerRunner, LocalContainer
 from cluster.agent.tasks.files import Contents
 from cluster.agent.tasks.guest_runner import GuestRunner
 from cluster.agent.tasks.health_monitor import HealthChecks
-from cluster.agent.tasks.local_task import LocalTask, TaskContext
+from cluster.agent.tasks.local_task import LocalTask, Port
 from cluster.agent.tasks.run_spec import NodeFacts
 from cluster.agent.tasks.runner import TaskRunner
 from cluster.agent.tasks.table import TaskTable, may_overlap
 from cluster.aio.task_group import TaskGroup
 from cluster.model.assignment import Assignment, ClusterInfo
-from cluster.model.ids import ClusterId, FileId, NodeId, TaskId
+from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId, TaskId
 from cluster.model.standalone import RESTARTING, ProcessHistory
 from cluster.model.task import (
     NODE_RESTARTED,
@@ -103,22 +103,13 @@ class TaskManagerStats:
     ] = 0
 
 
-class _SavedTasks:
-    """Tracks the tasks in the state file. Only those may start (see `tasks.state_machine`)."""
-
-    def __init__(self, state: WorkerState) -> None:
-        self.state = state
-        self.last_error = ""
-
-    def holds(self, task: TaskId, run: int = 0) -> bool:
-        assignment, status = self.state.assignment, self.state.statuses.get(task, TaskStatus())
-        return assignment is not None and task in assignment.tasks and run in (0, status.run)
-
-
 class TaskManager:
-    """Runs a node's assigned tasks and maintains its data plane."""
+    """Runs a node's assigned tasks and maintains its data plane.
 
-    def __init__(
+    It is the `TaskContext` of its task runners, which documents the attributes that they use.
+    """
+
+    def __init__(  # noqa: PLR0915  (one statement per attribute)
         self,
         *,
         node_id: NodeId,
@@ -163,20 +154,27 @@ class TaskManager:
         self._node_id = node_id
         self._architecture = architecture
         self._resolv_conf = ResolvConf()
-        self._runtime = runtime
+        self.runtime = runtime
         self._report = report
+        self.wait_until_committed = wait_until_committed
+        self.emit = on_event
+        self.now = now
+        self.starts = asyncio.Semaphore(STARTS_MAX)
+        self.health_checks = HealthChecks(asyncio.Semaphore(CHECKS_MAX), now)
         self._directory = state_directory
         self._file = StateFile(state_directory)
-        self._saved = self._file.load()
+        self.saved = self._file.load()
+        """The contents of the state file."""
         self._boot_id = boot_id
-        self.has_rebooted = self._saved.predates(boot_id)
+        self.has_rebooted = self.saved.predates(boot_id)
         """Whether the host has rebooted since the state file was written."""
-        self._is_shutting_down = False
+        self.was_down_briefly = was_down_briefly(state_directory, now())
+        self.is_shutting_down = False
         self._tasks = TaskTable()
-        self._info = self._saved.info
+        self._info = self.saved.info
         self._received: Assignment | None = None
         """The last assignment from a manager, without secrets and configs."""
-        self._contents: Contents = {}
+        self.contents: Contents = {}
         """The secrets and configs of that assignment."""
         self._unknown = set[str]()
         """Tasks that exist in the runtime but have not appeared in an assignment."""
@@ -189,7 +187,7 @@ class TaskManager:
         self._unsaved = asyncio.Event()
         self._awaited = asyncio.Event()
         """Set when a task is waiting for the state file to be written."""
-        self._memory = _SavedTasks(self._saved)
+        self.save_error = ""
         self._emptied = asyncio.Event()
         self._adopted = 0
         self.network = PlanLoop(
@@ -197,52 +195,22 @@ class TaskManager:
             driver=driver,
             gossip=gossip,
             apply_names=apply_names,
-            apply_routes=lambda edges: apply_routes(edges, self._contents),
+            apply_routes=lambda edges: apply_routes(edges, self.contents),
             on_change=self._wake,
-            remembered=self._saved.gossip_view,
+            remembered=self.saved.gossip_view,
             probe_host=probe_host,
-            has_predecessor=self._saved.assignment is not None,
+            has_predecessor=self.saved.assignment is not None,
             proxy_ports=proxy_ports,
             on_yield=on_yield,
         )
         """Maintains the tasks' data plane and endpoints. Other classes only read its state."""
-        self._context = TaskContext(
-            runtime=runtime,
-            network=self.network,
-            drains=self.network.drains,
-            memory=self._memory,
-            contents=lambda: self._contents,
-            declared_ports=self._tasks.declared_ports,
-            stop_delay_s=self._tasks.stop_delay_s,
-            open_ports=self.network.open_ports,
-            may_overlap=self._may_overlap,
-            may_restart=lambda task: local_restart.is_allowed(task, self._tasks.service_of(task)),
-            is_superseded=lambda task: local_restart.is_superseded(
-                task, self.network.reading.endpoints
-            ),
-            is_shutdown_near=self._is_shutdown_near,
-            is_shutting_down=lambda: self._is_shutting_down,
-            was_down_briefly=was_down_briefly(state_directory, now()),
-            wait_until_committed=wait_until_committed,
-            starts=asyncio.Semaphore(STARTS_MAX),
-            health=HealthChecks(asyncio.Semaphore(CHECKS_MAX), now),
-            node=self._node_facts,
-            now=now,
-            changed=self._changed,
-            emit=on_event,
-            spawn=self._spawn,
-        )
-        self.containers = LocalContainers(self._tasks, self._context)
-
-    @property
-    def saved(self) -> WorkerState:
-        """The contents of the state file."""
-        return self._saved
+        self.drains = self.network.drains
+        self.containers = LocalContainers(self._tasks, self)
 
     def saved_tasks(self) -> list[Task]:
         """Return the tasks in the state file, each with its saved status."""
-        tasks = (self._saved.assignment or Assignment()).tasks.values()
-        return [replace(it, status=self._saved.statuses.get(it.id, it.status)) for it in tasks]
+        tasks = (self.saved.assignment or Assignment()).tasks.values()
+        return [replace(it, status=self.saved.statuses.get(it.id, it.status)) for it in tasks]
 
     async def run(self) -> None:
         """Run the tasks until canceled. Call it only once.
@@ -252,15 +220,15 @@ class TaskManager:
         try:
             async with TaskGroup() as group:
                 self._group = group
-                self._unknown.update(await self._runtime.adopt())
+                self._unknown.update(await self.runtime.adopt())
                 self._has_begun = True
-                if self._saved.assignment is not None:
-                    self._take(self._saved.assignment)
+                if self.saved.assignment is not None:
+                    self._take(self.saved.assignment)
                 if self._received is not None:
                     self._take(self._received)
                 group.create_task(self.network.run())
                 group.create_task(self._save_changes())
-                group.create_task(record_uptime(self._directory, self._context.now))
+                group.create_task(record_uptime(self._directory, self.now))
         finally:
             self._group = None
             if (state := self._unsaved_state()) is not None:
@@ -276,8 +244,8 @@ class TaskManager:
         """
         if self._is_leaving:
             return
-        self._contents = assignment.files
-        assignment = with_retained_policies(assignment, self._received or self._saved.assignment)
+        self.contents = assignment.files
+        assignment = with_retained_policies(assignment, self._received or self.saved.assignment)
         self._received = assignment = replace(assignment, files={})
         if self._group is not None and self._has_begun:
             self._take(assignment)
@@ -300,7 +268,7 @@ class TaskManager:
 
     def shut_down(self) -> None:
         """Begin to drain and stop all tasks, and start no more. This needs no manager."""
-        self._is_shutting_down = True
+        self.is_shutting_down = True
         for runner in self._tasks.runners.values():
             runner.local.interruption = runner.local.interruption or NODE_SHUT_DOWN
         self._awaited.set()
@@ -308,7 +276,7 @@ class TaskManager:
 
     def cancel_shutdown(self) -> None:
         """Allow tasks to start again after `shut_down`. Tasks already stopping still stop."""
-        self._is_shutting_down = False
+        self.is_shutting_down = False
         for local in (runner.local for runner in self._tasks.runners.values()):
             if not local.is_started and not local.is_adopting:
                 local.interruption = ""
@@ -349,14 +317,14 @@ class TaskManager:
 
     def tunnel_key(self, task_id: str) -> bytes:
         """Return a WireGuard guest's private key, or empty bytes until a manager sends it."""
-        content = self._contents.get(FileId(task_id))
+        content = self.contents.get(FileId(task_id))
         return b"" if content is None else content.data
 
     def assignment(self) -> Assignment:
         """Return this node's assignment, with each task's latest status and expanded hostname."""
         assignment = self._tasks.assignment or Assignment()
         statuses = self._tasks.statuses()
-        node = self._node_facts()
+        node = self.node_facts()
         tasks = {
             t: replace(with_hostname(task, node.hostname, node.architecture), status=statuses[t])
             for t, task in assignment.tasks.items()
@@ -381,59 +349,121 @@ class TaskManager:
         return TaskManagerStats(
             tasks=Counter(status.state for status in self._tasks.statuses().values()),
             adopted=self._adopted,
-            drains=self.network.drains.finished,
-            drains_timed_out=self.network.drains.timed_out,
+            drains=self.drains.finished,
+            drains_timed_out=self.drains.timed_out,
             plan=self.network.stats(),
             guests=Counter(guest_state(replace(it.task, status=it.status)) for it in guests),
             restarting=sum(it.message == RESTARTING for it in self._tasks.statuses().values()),
         )
 
+    # The methods of `TaskContext`.
+
+    def declared_ports(self, task: TaskId) -> AbstractSet[Port]:
+        """See `TaskContext`."""
+        return self._tasks.declared_ports(task)
+
+    def stop_delay_s(self, service: ServiceId) -> float:
+        """See `TaskContext`."""
+        return self._tasks.stop_delay_s(service)
+
+    def is_saved(self, task: TaskId, run: int = 0) -> bool:
+        """See `TaskContext`."""
+        assignment, status = self.saved.assignment, self.saved.statuses.get(task, TaskStatus())
+        return assignment is not None and task in assignment.tasks and run in (0, status.run)
+
+    def may_restart(self, task: Task) -> bool:
+        """See `TaskContext`."""
+        return local_restart.is_allowed(task, self._tasks.service_of(task))
+
+    def is_superseded(self, task: Task) -> bool:
+        """See `TaskContext`."""
+        return local_restart.is_superseded(task, self.network.reading.endpoints)
+
+    def node_facts(self) -> NodeFacts:
+        """See `TaskContext`."""
+        info = self._info or ClusterInfo(ClusterId(""))
+        own = next((node for node in info.nodes if node.id == self._node_id), None)
+        if own is None:
+            return NodeFacts()
+        return NodeFacts(
+            hostname=own.hostname,
+            architecture=self._architecture,
+            gateway=str(gateway_address(own.index, IPv4Network(info.gateway_pool))),
+            resolvers=tuple(address for address, _ in self._resolv_conf.read()),
+        )
+
+    def may_overlap(self, task: Task) -> bool:
+        """See `TaskContext`."""
+        others = (runner.local for runner in self._tasks.runners.values())
+        is_uncertain = self._received is None or bool(self._stopping_unknown)
+        return may_overlap(task, others, is_uncertain=is_uncertain)
+
+    def is_shutdown_near(self) -> bool:
+        """See `TaskContext`."""
+        nodes = () if self._info is None else self._info.nodes
+        is_announced = any(it.id == self._node_id and it.is_shutting_down for it in nodes)
+        return is_announced or self.is_shutting_down
+
+    def changed(self, task_id: TaskId) -> None:
+        """See `TaskContext`."""
+        if task_id not in self._tasks.runners:
+            return  # removed while a background coroutine was still watching it
+        status = self._tasks.to_report(task_id)
+        if status is not None:
+            self._report(task_id, status)
+            if status.run and not self.is_saved(task_id, status.run):
+                self._awaited.set()
+        if self._tasks.runners[task_id].local.exit is not None:
+            for runner in self._tasks.runners.values():  # see `may_overlap`
+                if runner.local.status.state is TaskState.STARTING and not runner.local.is_started:
+                    runner.wake()
+        self._update()
+
+    def spawn(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
+        """See `TaskContext`."""
+        if self._group is None:
+            raise RuntimeError("the task manager is not running")
+        return self._group.create_task(coroutine)
+
     def _take(self, assignment: Assignment) -> None:
         """Reconcile the local tasks with `assignment`."""
         for task in self._tasks.take(assignment):
             self._begin(task)
-        if any(not self._memory.holds(task) for task in assignment.tasks):
+        if any(not self.is_saved(task) for task in assignment.tasks):
             self._awaited.set()
-        if policies(assignment) != policies(self._saved.assignment):
+        if policies(assignment) != policies(self.saved.assignment):
             self._awaited.set()  # a daemon that restarts without a manager applies the saved ones
         for task_id, status in self._tasks.ahead_of(assignment).items():
             self._report(task_id, status)
         if self._received is not None:
             for unknown in sorted(self._unknown):
-                self._spawn(self._remove_unknown(unknown))
+                self.spawn(self._remove_unknown(unknown))
             self._stopping_unknown |= self._unknown
             self._unknown.clear()
         self._wake()
         self._update()
 
     def _begin(self, task: Task) -> None:
-        saved = self._saved.statuses.get(task.id, task.status)
+        saved = self.saved.statuses.get(task.id, task.status)
         status = max(saved, task.status, key=lambda s: (s.state, s.restarts))
         if saved.run != task.status.run:
             status = saved  # the runner begins the new run
-        local = LocalTask(
-            task, status, history=self._saved.histories.get(task.id, ProcessHistory())
-        )
+        local = LocalTask(task, status, history=self.saved.histories.get(task.id, ProcessHistory()))
         local.is_adopting = task.id in self._unknown or status.state is TaskState.RUNNING
         local.interruption = self._interruption(local)
         self._unknown.discard(task.id)
         kind = ContainerRunner if is_standalone(task) else TaskRunner
-        runner = (kind if task.guest is None else GuestRunner)(self._context, local)
+        runner = (kind if task.guest is None else GuestRunner)(self, local)
         self._tasks.runners[task.id] = runner
-        self._spawn(self._run(runner))
-
-    def _is_shutdown_near(self) -> bool:
-        nodes = () if self._info is None else self._info.nodes
-        is_announced = any(it.id == self._node_id and it.is_shutting_down for it in nodes)
-        return is_announced or self._is_shutting_down
+        self.spawn(self._run(runner))
 
     def _interruption(self, local: LocalTask) -> str:
         if local.is_adopting:
-            if saved := self._saved.interruptions.get(local.task.id):
+            if saved := self.saved.interruptions.get(local.task.id):
                 return saved
-            if self.has_rebooted and not self._runtime.pid(local.task.id):
+            if self.has_rebooted and not self.runtime.pid(local.task.id):
                 return NODE_RESTARTED
-        return NODE_SHUT_DOWN if self._is_shutting_down else ""
+        return NODE_SHUT_DOWN if self.is_shutting_down else ""
 
     async def _run(self, runner: TaskRunner | GuestRunner) -> None:
         local = runner.local
@@ -449,51 +479,15 @@ class TaskManager:
         logger.warning("removing task that is not assigned to this node: task=%s", task_id)
         for _ in range(UNKNOWN_ATTEMPTS_MAX):
             try:
-                await self._runtime.stop(task_id, signal="SIGTERM", grace_s=UNKNOWN_GRACE_S)
+                await self.runtime.stop(task_id, signal="SIGTERM", grace_s=UNKNOWN_GRACE_S)
                 self._stopping_unknown.discard(task_id)
                 self._wake()
-                await self._runtime.remove(task_id)
+                await self.runtime.remove(task_id)
             except Exception:
                 logger.exception("failed to remove unassigned task, retrying: task=%s", task_id)
                 await asyncio.sleep(UNKNOWN_RETRY_S)
             else:
                 return
-
-    def _may_overlap(self, task: Task) -> bool:
-        others = (runner.local for runner in self._tasks.runners.values())
-        is_uncertain = self._received is None or bool(self._stopping_unknown)
-        return may_overlap(task, others, is_uncertain=is_uncertain)
-
-    def _changed(self, task_id: TaskId) -> None:
-        if task_id not in self._tasks.runners:
-            return  # removed while a background coroutine was still watching it
-        status = self._tasks.to_report(task_id)
-        if status is not None:
-            self._report(task_id, status)
-            if status.run and not self._memory.holds(task_id, status.run):
-                self._awaited.set()
-        if self._tasks.runners[task_id].local.exit is not None:
-            for runner in self._tasks.runners.values():  # see `_may_overlap`
-                if runner.local.status.state is TaskState.STARTING and not runner.local.is_started:
-                    runner.wake()
-        self._update()
-
-    def _node_facts(self) -> NodeFacts:
-        info = self._info or ClusterInfo(ClusterId(""))
-        own = next((node for node in info.nodes if node.id == self._node_id), None)
-        if own is None:
-            return NodeFacts()
-        return NodeFacts(
-            hostname=own.hostname,
-            architecture=self._architecture,
-            gateway=str(gateway_address(own.index, IPv4Network(info.gateway_pool))),
-            resolvers=tuple(address for address, _ in self._resolv_conf.read()),
-        )
-
-    def _spawn(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        if self._group is None:
-            raise RuntimeError("the task manager is not running")
-        return self._group.create_task(coroutine)
 
     def _update(self) -> None:
         """Pass the local state to the plan loop, once all tasks are adopted."""
@@ -508,7 +502,7 @@ class TaskManager:
                 self._info,
                 self._tasks.sandboxes(),
                 self._tasks.phases(),
-                frozenset(self._contents),
+                frozenset(self.contents),
                 self._is_leaving,
             )
         )
@@ -540,12 +534,12 @@ class TaskManager:
         try:
             await asyncio.to_thread(self._file.save, state)
         except OSError as error:
-            if str(error) != self._memory.last_error:  # a full disk repeats the error every second
+            if str(error) != self.save_error:  # a full disk repeats the error every second
                 logger.warning("failed to save worker state, retrying: error=%s", error)
-            self._memory.last_error = str(error)
+            self.save_error = str(error)
             self._wake()
         else:
-            self._saved, self._memory.state, self._memory.last_error = state, state, ""
+            self.saved, self.save_error = state, ""
             for runner in self._tasks.runners.values():
                 runner.wake()
 
@@ -554,7 +548,7 @@ class TaskManager:
         if not self._has_begun:
             return None
         state = WorkerState(
-            self._received or self._saved.assignment,
+            self._received or self.saved.assignment,
             self._info,
             self._tasks.statuses(),
             self.network.gossip_view,
@@ -562,4 +556,4 @@ class TaskManager:
             interruptions=self._tasks.interruptions(),
             histories=self._tasks.histories(),
         )
-        return None if state == self._saved else state
+        return None if state == self.saved else state

@@ -129,7 +129,7 @@ class ContainerRunner(TaskRunner):
         local.status, local.exit, local.failure = status, None, ""
         local.is_prepared = True
         local.is_started = local.is_draining = local.is_drained = False
-        local.interruption = NODE_SHUT_DOWN if context.is_shutting_down() else ""
+        local.interruption = NODE_SHUT_DOWN if context.is_shutting_down else ""
         local.history = structs.replace(local.history, retries=0, backoff_s=0.0)
         context.changed(local.task.id)
 
@@ -198,7 +198,7 @@ class ContainerRunner(TaskRunner):
             retries=local.history.retries + 1 if is_retry else 0,
             backoff_s=delay_s if is_retry else 0.0,
         )
-        local.interruption = NODE_SHUT_DOWN if context.is_shutting_down() else ""
+        local.interruption = NODE_SHUT_DOWN if context.is_shutting_down else ""
         local.status = replace(
             local.status,
             timestamp=context.now(),

@@ -75,7 +75,7 @@ class GuestRunner:
             is_detached=local.is_deleted or is_ended(task.desired_state),
             is_removed_at_end=task.is_removed_at_end,
             failure=network.fatal_error(task.id) or network.port_conflict(task),
-            is_ready=self._context.memory.holds(task.id) and network.has_names(task),
+            is_ready=self._context.is_saved(task.id) and network.has_names(task),
             guest=guest,
             missing_s=max(0.0, now - self._missing_since),
         )

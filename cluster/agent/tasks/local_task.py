@@ -134,70 +134,87 @@ class TaskNetwork(Protocol):
         """Return the state of a guest, or None until its settings are in effect."""
         ...
 
+    async def open_ports(self, task: TaskId) -> AbstractSet[Port] | None:
+        """Return the ports that a task listens on, or None if that is unknown."""
+        ...
+
     def port_conflict(self, task: Task) -> str:
         """Return an error if one of a task's host-mode ports is in use, or an empty string."""
         ...
 
 
-class TaskStateStore(Protocol):
-    """Reports which tasks are saved in the agent's state file."""
-
-    def holds(self, task: TaskId, run: int = 0) -> bool:
-        """Return whether the task is in the assignment on disk, with a status of run `run`."""
-        ...
-
-    @property
-    def last_error(self) -> str:
-        """The error from the last attempt to write the state file, or an empty string."""
-        ...
-
-
-@dataclass(frozen=True, slots=True)
-class TaskContext:
-    """The dependencies and callbacks that all task runners on a node share."""
+class TaskContext(Protocol):
+    """The part of the task manager that task runners use."""
 
     runtime: Runtime
-    network: TaskNetwork
-    drains: DrainTracker
-    memory: TaskStateStore
-    contents: Callable[[], Contents]
-    """Returns the secrets and configs that managers have sent since the daemon started."""
-    declared_ports: Callable[[TaskId], AbstractSet[Port]]
-    """Returns the ports that the task's service declares."""
-    stop_delay_s: Callable[[ServiceId], float]
-    """Returns the delay between draining a task of the service and sending its stop signal."""
-    open_ports: Callable[[TaskId], Awaitable[AbstractSet[Port] | None]]
-    """Returns the ports that the task listens on, or None if that is unknown."""
-    may_overlap: Callable[[Task], bool]
-    """Returns whether a task must wait to start because a previous instance may still be running.
-
-    This applies only to tasks that must never have two instances running at once.
-    """
-    may_restart: Callable[[Task], bool]
-    """Returns whether a task may restart without a manager."""
-    is_superseded: Callable[[Task], bool]
-    """Returns whether a newer task on another node has taken over a task's slot or IP address."""
-    is_shutdown_near: Callable[[], bool]
-    """Returns whether this host is about to shut down, or is already stopping its tasks to do so.
-    """
-    is_shutting_down: Callable[[], bool]
+    contents: Contents
+    """The secrets and configs that managers have sent since the daemon started."""
+    save_error: str
+    """The error from the last attempt to write the state file, or an empty string."""
+    is_shutting_down: bool
     was_down_briefly: bool
     """Whether the agent was down for at most `DOWNTIME_S_MAX` before it started.
 
     Only then may it restart, without a manager, the tasks that exited while it was down.
     """
-    wait_until_committed: Callable[[TaskId], Awaitable[None]]
-    """Returns once the managers have committed a task's last report."""
     starts: asyncio.Semaphore
     """Limits the number of tasks that start concurrently."""
-    health: HealthChecks
-    node: Callable[[], NodeFacts]
-    """Returns the node's hostname, architecture and addresses."""
+    health_checks: HealthChecks
+    drains: DrainTracker
     now: Callable[[], float]
     """Returns the Unix time in seconds."""
-    changed: Callable[[TaskId], None]
-    """Notifies the task manager that a task's local state changed. Does not block."""
+    wait_until_committed: Callable[[TaskId], Awaitable[None]]
+    """Returns once the managers have committed a task's last report."""
     emit: Callable[[Task, str, Mapping[str, str]], None]
     """Reports one of Docker's container events: the task, the action and additional attributes."""
-    spawn: Callable[[Coroutine[None, None, None]], asyncio.Task[None]]
-    """Runs a coroutine in the task manager's task group."""
+
+    @property
+    def network(self) -> TaskNetwork:
+        """The state of the tasks' networking."""
+        ...
+
+    def node_facts(self) -> NodeFacts:
+        """Return the node's hostname, architecture and addresses."""
+        ...
+
+    def declared_ports(self, task: TaskId) -> AbstractSet[Port]:
+        """Return the ports that the task's service declares."""
+        ...
+
+    def stop_delay_s(self, service: ServiceId) -> float:
+        """Return the delay between draining a task of the service and sending its stop signal."""
+        ...
+
+    def is_saved(self, task: TaskId, run: int = 0) -> bool:
+        """Return whether the task is in the assignment on disk, with a status of run `run`.
+
+        Only such tasks may start (see `state_machine`).
+        """
+        ...
+
+    def may_overlap(self, task: Task) -> bool:
+        """Return whether a task must wait because a previous instance may still be running.
+
+        This applies only to tasks that must never have two instances running at once.
+        """
+        ...
+
+    def may_restart(self, task: Task) -> bool:
+        """Return whether a task may restart without a manager."""
+        ...
+
+    def is_superseded(self, task: Task) -> bool:
+        """Return whether a newer task on another node has taken a task's slot or IP address."""
+        ...
+
+    def is_shutdown_near(self) -> bool:
+        """Return whether this host is about to shut down, or is already stopping its tasks."""
+        ...
+
+    def changed(self, task_id: TaskId) -> None:
+        """Report that a task's local state changed. Does not block."""
+        ...
+
+    def spawn(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
+        """Run a coroutine in the task manager's task group."""
+        ...

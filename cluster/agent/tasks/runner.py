@@ -205,7 +205,7 @@ class TaskRunner:
             local.exit = Exit(_LOST, f"the task's process is gone: {reason}")
         else:
             local.is_started = False  # it was only prepared
-            local.interruption = NODE_SHUT_DOWN if self._context.is_shutting_down() else ""
+            local.interruption = NODE_SHUT_DOWN if self._context.is_shutting_down else ""
 
     def _view(self) -> machine.TaskView:
         local = self.local
@@ -224,12 +224,12 @@ class TaskRunner:
             has_names=local.is_on_host or self._context.network.has_names(local.task),
             may_restart=self._restart_delay_s() is not None
             and self._context.may_restart(local.task),
-            is_restart_due=self._is_restart_due and not self._context.is_shutting_down(),
+            is_restart_due=self._is_restart_due and not self._context.is_shutting_down,
             is_drained=local.is_drained,
-            is_remembered=self._context.memory.holds(local.task.id, local.status.run),
+            is_remembered=self._context.is_saved(local.task.id, local.status.run),
             may_overlap=not local.is_started and self._context.may_overlap(local.task),
             has_login=local.task.spec.registry_auth != WITHHELD_LOGIN,
-            has_files=has_contents(local.task.spec, self._context.contents()),
+            has_files=has_contents(local.task.spec, self._context.contents),
         )
 
     async def _perform(self, step: machine.Step) -> None:  # noqa: C901, PLR0912  (one per step)
@@ -279,7 +279,7 @@ class TaskRunner:
         if isinstance(step, machine.AwaitFiles):
             self._set_message(AWAITS_FILES)
             return
-        error = self._context.memory.last_error
+        error = self._context.save_error
         self._set_error(
             f"failed to save the task to the node's state file: {error}" if error else ""
         )
@@ -367,11 +367,11 @@ class TaskRunner:
         local = self.local
         async with self._context.starts:
             sandbox = self._context.network.sandbox(local.task.id)
-            if self._context.is_shutting_down() or (sandbox is None and not local.is_on_host):
+            if self._context.is_shutting_down or (sandbox is None and not local.is_on_host):
                 return
             local.is_launching = True
             try:
-                files = task_files(local.task, self._context.node(), self._context.contents())
+                files = task_files(local.task, self._context.node_facts(), self._context.contents)
                 pid = await self._context.runtime.start(
                     replace(self._run_spec(), files=files), sandbox
                 )
@@ -448,7 +448,7 @@ class TaskRunner:
             return
         logger.info("task restarted without a manager: task=%s cause=%s", local.task.id, cause.name)
         local.failure, local.is_draining, local.is_drained = "", False, False
-        if not context.is_shutting_down():
+        if not context.is_shutting_down:
             local.interruption = ""
         local.status = restarted(local.task, local.status, cause, context.now())
         if local.status.is_opening:
@@ -470,7 +470,7 @@ class TaskRunner:
         return await self._context.runtime.execute(self._run_spec(), spec)
 
     def _run_spec(self) -> RunSpec:
-        return build_run_spec(self.local.task, self._context.node())
+        return build_run_spec(self.local.task, self._context.node_facts())
 
     def _begin_checks(self, probe: Probe | None) -> None:
         if probe is not None:
@@ -479,7 +479,7 @@ class TaskRunner:
     async def _check(self, probe: Probe) -> None:
         """Run health checks until the task is unhealthy or its process exits."""
         local, is_endless = self.local, self._outlives_failed_checks
-        monitor = self._context.health.monitor
+        monitor = self._context.health_checks.monitor
         while is_endless or local.health.health is not Health.UNHEALTHY:
             try:
                 async for report in monitor(
@@ -517,7 +517,7 @@ class TaskRunner:
             await asyncio.sleep(pause_s_max)
         deadline = clock() + (OPENING_TIMEOUT_S if declared else UNDECLARED_S)
         while local.has_process and clock() < deadline:
-            found = await self._context.open_ports(local.task.id)
+            found = await self._context.network.open_ports(local.task.id)
             if found is None:
                 missing = set[tuple[str, int]]()
                 break
