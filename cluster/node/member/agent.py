@@ -43,8 +43,13 @@ from cluster.node.member.addresses import gossip_host, is_behind_nat
 from cluster.node.member.conditions import ConditionMonitor, ConditionStats
 from cluster.node.member.floating import FloatingAddresses, FloatingStats
 from cluster.node.member.gossip_peer import create_peer, probe_host
-from cluster.node.member.http_routing import HaproxyWatcher, RoutingStats, routing_stats
-from cluster.node.member.https_proxy import HttpsProxy, ProxyStats
+from cluster.node.member.https_proxy import (
+    HaproxyWatcher,
+    HttpsProxy,
+    ProxyStats,
+    RoutingStats,
+    routing_stats,
+)
 from cluster.node.member.manager_connections import ManagerConnections
 from cluster.node.member.readiness import Readiness
 from cluster.node.process.boot import boot_id

@@ -1,4 +1,4 @@
-"""Configures this node's HTTPS proxy and polls its statistics.
+"""Configures this node's HTTPS proxy and HAProxy, and polls their statistics.
 
 If the proxy cannot pass a request to any task of the service, it responds with 503. Only the client
 sees that response, so this module also logs a warning with the hostname for the operator.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -20,8 +20,12 @@ from cluster.acme.crypto import validity
 from cluster.agent.plan.https_routes import HttpsRoutes, credentials, secrets_named
 from cluster.agent.tasks.files import Contents
 from cluster.aio.task_group import TaskGroup
+from cluster.model.assignment import ClusterInfo
 from cluster.model.https import LABEL
-from dataplane.haproxy.controller import HaproxyController
+from cluster.model.ids import NodeId
+from cluster.model.node import NodeDescription
+from dataplane.haproxy.controller import HaproxyController, HaproxyStats
+from dataplane.haproxy.program import find_haproxy
 from dataplane.haproxy.traffic import ServiceTraffic
 from dataplane.ingress.controller import ProxyController
 from dataplane.ingress.messages import Failure, RouteStats
@@ -55,6 +59,9 @@ _WARNINGS = {
     Failure.CONNECTION_REFUSED: f"connection to task refused, check the label {LABEL}.port",
     Failure.CONNECTION_TIMEOUT: f"connection to task timed out, check the label {LABEL}.port",
 }
+
+HAPROXY_CHECK_S = 5.0
+"""Interval at which a node checks whether HAProxy was installed or removed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,3 +216,51 @@ def expiries(ports: tuple[ProxyPort, ...], found: Mapping[str, Credential]) -> d
             continue
     routes = (route for port in ports for route in port.routes)
     return {route.name: ends[route.credential] for route in routes if route.credential in ends}
+
+
+@dataclass(frozen=True, slots=True)
+class RoutingStats:
+    """Statistics of this node's HTTP routing."""
+
+    traffic: Mapping[str, ServiceTraffic] = field(default_factory=dict[str, ServiceTraffic])
+    """The counters by service name. The empty name has the requests that matched no service."""
+    haproxy: HaproxyStats = field(default_factory=HaproxyStats)
+    lacks_haproxy: Annotated[
+        bool,
+        "hivewire_haproxy_missing",
+        "1 if this node terminates TLS and a hostname uses HAProxy, but it is not installed.",
+    ] = False
+
+
+def routing_stats(
+    info: ClusterInfo, node: NodeId, traffic: Iterable[ServiceTraffic], haproxy: HaproxyStats
+) -> RoutingStats:
+    """Combine HAProxy's counters with the cluster info. Removed services are omitted (pure)."""
+    routed = [it.routing for it in info.https if it.routing is not None]
+    names = {"": ""} | {str(path.service): path.service_name for it in routed for path in it.paths}
+    lacks = any(it.id == node and it.terminates_tls and not it.has_haproxy for it in info.nodes)
+    by_name = {names[it.service]: it for it in traffic if it.service in names}
+    return RoutingStats(by_name, haproxy, lacks_haproxy=lacks and bool(routed))
+
+
+class HaproxyWatcher:
+    """Detects that HAProxy was installed or removed since the node last described itself."""
+
+    def __init__(self, describe: Callable[[], NodeDescription]) -> None:
+        self._describe = describe
+        self._has_haproxy: bool | None = None
+
+    def describe(self) -> NodeDescription:
+        """Return the node's description for a registration."""
+        description = self._describe()
+        self._has_haproxy = description.has_haproxy
+        return description
+
+    async def run(self, on_change: Callable[[], None]) -> None:
+        """Call `on_change` while the last description is outdated, until canceled."""
+        while True:
+            await asyncio.sleep(HAPROXY_CHECK_S)
+            is_installed = await asyncio.to_thread(find_haproxy) is not None
+            if self._has_haproxy not in (None, is_installed):
+                self._has_haproxy = None
+                on_change()

@@ -10,8 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
 from cluster.api.backend.exposition import Histogram, Metric, MetricKind, metrics_of
-from cluster.node.member.http_routing import RoutingStats
-from cluster.node.member.https_proxy import ProxyStats
+from cluster.node.member.https_proxy import ProxyStats, RoutingStats
 from dataplane.haproxy.traffic import LATENCY_BOUNDS_MS, ServiceTraffic
 from dataplane.ingress.messages import RouteStats
 

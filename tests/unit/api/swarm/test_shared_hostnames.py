@@ -17,7 +17,7 @@ from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import FileId
 from cluster.model.service import UpdateState, UpdateStatus
 from cluster.node.doctor.haproxy_checks import diagnose_haproxy
-from cluster.node.member.http_routing import routing_stats
+from cluster.node.member.https_proxy import routing_stats
 from cluster.state.changes import PutNode, PutService, RollBackService
 from cluster.state.snapshot import Snapshot
 from dataplane.haproxy.controller import HaproxyStats

@@ -32,8 +32,7 @@ from cluster.node.manager.runner import ManagerStats
 from cluster.node.member.agent import AgentStats
 from cluster.node.member.conditions import ConditionStats
 from cluster.node.member.floating import FloatingStats
-from cluster.node.member.http_routing import RoutingStats
-from cluster.node.member.https_proxy import ProxyStats
+from cluster.node.member.https_proxy import ProxyStats, RoutingStats
 from cluster.node.metrics.agent import NODES_MAX
 from cluster.node.metrics.catalog import CATALOG, families
 from cluster.node.metrics.https_proxy import HTTPS_PROXY, NAMES_MAX
