@@ -19,10 +19,8 @@ from pathlib import Path
 from random import Random
 
 from cluster.aio.local_events import LocalEvents
-from cluster.api.backend.agent_view import AgentView
 from cluster.api.backend.cluster_store import RaftView
 from cluster.api.backend.exposition import MetricFamily
-from cluster.api.backend.local_node import LocalGossip, LocalTasks, LocalTunnels
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
 from cluster.api.backend.node_context import EngineInfo, Membership
 from cluster.ca.tokens import new_token
@@ -40,7 +38,9 @@ from cluster.model.protocol_level import check_features
 from cluster.node.doctor.connectivity_checks import check_cluster
 from cluster.node.doctor.haproxy_checks import diagnose_haproxy
 from cluster.node.doctor.host_checks import check_before_joining, check_host
+from cluster.node.manager.runner import Manager
 from cluster.node.member import conditions, description
+from cluster.node.member.agent import Agent
 from cluster.node.member.cluster_member import ClusterMember
 from cluster.node.member.lifecycle import MembershipLifecycle
 from cluster.node.metrics.catalog import families
@@ -119,8 +119,7 @@ class Node:
 
     def snapshot(self) -> Snapshot:
         """Return the local, possibly stale cluster state, which is empty on a worker."""
-        member = self._member
-        return member.manager.replica.snapshot() if member and member.manager else Snapshot()
+        return Snapshot() if self._manager is None else self._manager.replica.snapshot()
 
     async def fresh_snapshot(self) -> Snapshot:
         """Return the cluster state with all committed changes, or an empty one on a worker.
@@ -128,9 +127,7 @@ class Node:
         Raises:
             UnavailableError: If there is no quorum.
         """
-        member = self._member
-        manager = None if member is None else member.manager
-        if manager is None:
+        if (manager := self._manager) is None:
             return Snapshot()
         await manager.raft.read_barrier()
         return manager.replica.snapshot()  # not `self.snapshot()`: the member may have restarted
@@ -158,10 +155,7 @@ class Node:
             UnavailableError: If this node is not a manager or there is no quorum.
             ConflictError: If an object's expected version is outdated.
         """
-        member = self._member
-        if member is None or member.manager is None:
-            raise UnavailableError("this node is not a swarm manager")
-        return await member.manager.proposer.propose(changes)
+        return await self._require_manager().proposer.propose(changes)
 
     @contextlib.asynccontextmanager
     async def ask_managers(self, path: str) -> AsyncGenerator[StreamedResponse]:
@@ -170,10 +164,9 @@ class Node:
         Raises:
             UnavailableError: If no manager is known or reachable.
         """
-        member = self._member
-        if member is None or member.agent is None:
+        if self._agent is None:
             raise UnavailableError("this node is not connected to a manager yet")
-        async with member.agent.managers.get(path) as reply:
+        async with self._agent.managers.get(path) as reply:
             yield reply
 
     async def connect_node(self, node: NodeId) -> socket.socket:
@@ -182,18 +175,12 @@ class Node:
         Raises:
             UnavailableError: If this node is not a manager or the other node is unreachable.
         """
-        member = self._member
-        if member is None or member.manager is None:
-            raise UnavailableError("this node is not a swarm manager")
-        return await member.manager.nodes.connect(node)
+        return await self._require_manager().nodes.connect(node)
 
-    def local_tasks(self) -> LocalTasks | None:
-        """Return an object for inspecting and running commands in this node's tasks.
-
-        Returns None if the agent is not running.
-        """
-        member = self._member
-        return None if member is None or member.agent is None else member.agent.local_tasks()
+    def agent(self) -> Agent | None:
+        """Return the agent, or None unless it is running and has the cluster information."""
+        agent = self._agent
+        return agent if agent is not None and agent.is_started else None
 
     async def change_container(self, request: StandaloneRequest) -> None:
         """Commit a change to a standalone container of this node, through a manager if necessary.
@@ -233,26 +220,7 @@ class Node:
 
     def raft_view(self) -> RaftView:
         """Return the Raft leader and each voter's reachability; empty on a worker."""
-        member = self._member
-        return member.manager.raft_view() if member and member.manager else RaftView()
-
-    def gossip(self) -> LocalGossip | None:
-        """Return this node's gossip instance and a map from node and network IDs to their names.
-
-        Returns None if gossip is not running.
-        """
-        member = self._member
-        return None if member is None or member.agent is None else member.agent.gossip()
-
-    def agent_view(self) -> AgentView | None:
-        """Return the agent's state for the dashboard, or None if the agent is not running."""
-        member = self._member
-        return None if member is None or member.agent is None else member.agent.view()
-
-    async def tunnels(self) -> LocalTunnels | None:
-        """Return the state of the WireGuard tunnels, or None if there are none."""
-        member = self._member
-        return None if member is None or member.agent is None else await member.agent.tunnels()
+        return RaftView() if self._manager is None else self._manager.raft_view()
 
     async def run_diagnostics(self) -> list[Finding]:
         """Run the checks of `hivewire doctor` and return their findings."""
@@ -270,8 +238,8 @@ class Node:
         if member is not None:
             nodes = self.snapshot().nodes.values()
             found += conditions.diagnose_nodes(it for it in nodes if it.id != member.record.node)
-            if (view := self.agent_view()) is not None:
-                found += diagnose_haproxy(view.info)
+            if (agent := self.agent()) is not None:
+                found += diagnose_haproxy(agent.info)
             device = member.record.data_device
             found += await check_cluster(
                 member, self._engine_info.hostname, device, self.now, self._config.node_namespace
@@ -294,12 +262,12 @@ class Node:
 
     async def metrics(self) -> list[MetricFamily]:
         """Return the current metrics of all running components."""
-        member = self._member
-        agent = None if member is None or member.agent is None else member.agent.stats()
-        manager = None if member is None or member.manager is None else member.manager.stats()
-        view = self.agent_view()
-        filtered = None if view is None else await view.meter.filtered()
-        return families(read_process(), agent, manager, await self.tunnels(), filtered)
+        agent = None if self._agent is None else self._agent.stats()
+        manager = None if self._manager is None else self._manager.stats()
+        running = self.agent()
+        filtered = None if running is None else await running.view().meter.filtered()
+        tunnels = None if self._agent is None else await self._agent.tunnels()
+        return families(read_process(), agent, manager, tunnels, filtered)
 
     async def swarm_init(self, request: InitRequest) -> NodeId:
         """Create a cluster with this node as its manager, and return the node ID."""
@@ -369,9 +337,22 @@ class Node:
         return self._lifecycle.member
 
     @property
+    def _agent(self) -> Agent | None:
+        """The agent, even if only its session runs so far."""
+        return None if self._member is None else self._member.agent
+
+    @property
+    def _manager(self) -> Manager | None:
+        return None if self._member is None else self._member.manager
+
+    def _require_manager(self) -> Manager:
+        if self._manager is None:
+            raise UnavailableError("this node is not a swarm manager")
+        return self._manager
+
+    @property
     def _conditions(self) -> frozenset[Condition]:
-        agent = None if self._member is None else self._member.agent
-        return frozenset() if agent is None else agent.monitor.stats.conditions
+        return frozenset() if self._agent is None else self._agent.monitor.stats.conditions
 
     def _new_member(
         self, record: MembershipRecord, keystore: KeyStore, restart_member: Callable[[], None]

@@ -13,7 +13,7 @@ import socket
 import tempfile
 import uuid
 from collections import deque
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Collection, Sequence
 from contextlib import AbstractContextManager, aclosing, asynccontextmanager
 from dataclasses import replace
 from functools import cache
@@ -26,10 +26,15 @@ from yarl import URL
 
 from cluster.agent.tasks.run_spec import NodeFacts, build_run_spec
 from cluster.aio.local_events import LocalEvents
-from cluster.api.backend.agent_view import AgentView
 from cluster.api.backend.cluster_store import RaftView, Reachability
 from cluster.api.backend.exposition import Metric, MetricFamily, MetricKind, collect
-from cluster.api.backend.local_node import LocalGossip, LocalTasks, LocalTunnels
+from cluster.api.backend.local_node import (
+    AgentView,
+    LocalAgent,
+    LocalGossip,
+    LocalTasks,
+    LocalTunnels,
+)
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
 from cluster.api.backend.node_context import EngineInfo, LocalState, ManagerPeer, Membership
 from cluster.control.guests import StandaloneRequest, decide
@@ -37,8 +42,8 @@ from cluster.control.ipam.ipv6 import allocate_subnet6
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.dispatch.http_client import StreamedResponse
 from cluster.images.store import ImageStore
-from cluster.model.assignment import Assignment, ServiceInfo
-from cluster.model.cluster import Cluster, JoinTokens
+from cluster.model.assignment import Assignment, ClusterInfo, ServiceInfo
+from cluster.model.cluster import Cluster, FloatingAddress, JoinTokens
 from cluster.model.errors import ForbiddenError, InvalidArgumentError, UnavailableError
 from cluster.model.ids import ClusterId, Meta, NetworkId, NodeId, TaskId, new_id
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
@@ -78,7 +83,11 @@ from cluster.state.snapshot import Snapshot
 from cluster.store.proposer import Proposer
 from cluster.store.replica import Replica
 from cluster.volumes.store import VolumeStore
+from dataplane.driver import Counters, FilteredPackets
+from dataplane.floating.driver import AddressStatus
+from dataplane.haproxy.traffic import AccessPage
 from tests.fakes.consensus import LocalConsensus
+from tests.fakes.gossip import NoGossip
 from tests.fakes.runtime import MemoryRuntime
 
 START = 1_700_000_000.0
@@ -138,8 +147,52 @@ class _Containers:
         return
 
 
+class _IdleDataPlane:
+    """A `Meter` and a `LocalFloating` of a node without traffic and without floating addresses."""
+
+    async def counters(self) -> Counters:
+        return Counters()
+
+    async def filtered(self) -> FilteredPackets:
+        return FilteredPackets()
+
+    async def backends(
+        self, targets: Collection[str], sandbox_id: str | None = None
+    ) -> dict[str, set[frozenset[str]]]:
+        del targets, sandbox_id
+        return {}
+
+    def statuses(self) -> dict[str, AddressStatus]:
+        return {}
+
+    async def check(self, spec: FloatingAddress) -> AddressStatus:
+        raise UnavailableError(f"this node cannot probe for {spec.address}")
+
+
+async def _no_counters() -> tuple[()]:
+    return ()
+
+
+async def _no_access_log(_service: str, after: int) -> AccessPage:
+    return AccessPage((), after)
+
+
+IDLE_VIEW = AgentView(
+    info=ClusterInfo(ClusterId("")),
+    disconnected_at=None,
+    endpoints=tuple,
+    meter=_IdleDataPlane(),
+    routes=_no_counters,
+    expiries={},
+    floating=_IdleDataPlane(),
+    readiness_problem=lambda _service, _is_local: "",
+    http_traffic=_no_counters,
+    access_log=_no_access_log,
+)
+
+
 class MemoryBackend:
-    """An in-memory implementation of `Backend`, which is inactive until `swarm_init`."""
+    """An in-memory `Backend` that is also its own agent. It is inactive until `swarm_init`."""
 
     def __init__(self, hostname: str = "n1") -> None:
         self.replica = Replica()
@@ -149,7 +202,7 @@ class MemoryBackend:
         self.concurrent_changes: Sequence[Change] = ()
         """Changes committed once, just before the next proposal, to simulate another client."""
         self.joined: list[JoinRequest] = []
-        self.local_gossip: LocalGossip | None = None
+        self.local_gossip = LocalGossip(NoGossip(), {})
         self.local_tunnels: LocalTunnels | None = None
         self.allows_ui_actions = False
         self.features = frozenset(Feature)
@@ -238,9 +291,10 @@ class MemoryBackend:
     async def connect_node(self, node: NodeId) -> socket.socket:
         raise UnavailableError(f"no manager reaches node {node}")
 
-    def local_tasks(self) -> LocalTasks | None:
-        if self._membership.node is None:
-            return None
+    def agent(self) -> LocalAgent | None:
+        return None if self._membership.node is None else self
+
+    def local_tasks(self) -> LocalTasks:
         state = self.snapshot()
         tasks = {t.id: t for t in state.tasks.values() if t.node == self._membership.node}
         services = {
@@ -283,11 +337,11 @@ class MemoryBackend:
         own = {self._membership.node: Reachability.REACHABLE}
         return RaftView(self._membership.node, own | self.other_managers)
 
-    def gossip(self) -> LocalGossip | None:
+    def gossip(self) -> LocalGossip:
         return self.local_gossip
 
-    def agent_view(self) -> AgentView | None:
-        return None
+    def view(self) -> AgentView:
+        return IDLE_VIEW
 
     async def tunnels(self) -> LocalTunnels | None:
         return self.local_tunnels

@@ -55,4 +55,12 @@ class FixedGossip:
         return CLOCK_TO_UNIX_S + at
 
 
+@dataclass(frozen=True, slots=True)
+class NoGossip(FixedGossip):
+    """A `GossipReader` that knows no members."""
+
+    def members(self) -> tuple[MemberView, ...]:
+        return ()
+
+
 LOCAL = LocalGossip(FixedGossip(), {"a": "m1", "b": "w1", "net1": "shop"})

@@ -17,6 +17,7 @@ from aiohttp import web
 
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.interfaces import StoreLocalAndRemote
+from cluster.api.backend.local_node import require_agent
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import (
@@ -35,7 +36,6 @@ from cluster.model.errors import (
     ConflictError,
     FailedPreconditionError,
     NotFoundError,
-    UnavailableError,
 )
 from cluster.model.ids import NodeId
 from cluster.model.node import Node, NodeState, node_name
@@ -143,12 +143,10 @@ async def check(backend: StoreLocalAndRemote, request: web.Request) -> web.Respo
 
 
 async def _local_states(backend: StoreLocalAndRemote, new: FloatingAddress | None) -> _States:
-    agent = backend.agent_view()
-    if agent is None:
-        raise UnavailableError("this node is not in a cluster, or is still starting")
+    floating = require_agent(backend).view().floating
     if new is None:
-        return agent.floating.statuses()
-    return {new.address: await agent.floating.check(new)}
+        return floating.statuses()
+    return {new.address: await floating.check(new)}
 
 
 async def _collect(

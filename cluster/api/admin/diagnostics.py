@@ -81,9 +81,8 @@ async def records(backend: LocalNode, request: web.Request) -> web.Response:
 
 
 def _local(backend: LocalNode) -> LocalGossip:
-    local = backend.gossip()
-    if local is not None:
-        return local
+    if (agent := backend.agent()) is not None:
+        return agent.gossip()
     if backend.membership().state is LocalState.INACTIVE:
         raise NodeRoleError(f"{NOT_PART_OF_SWARM}: {_REMEDY}")
     raise UnavailableError(

@@ -28,12 +28,12 @@ async def ready(backend: LocalNode, request: web.Request) -> web.Response:
 
     There is a route for each method that load balancers use by default.
     """
-    agent = backend.agent_view()
+    agent = backend.agent()
     is_local = "local" in request.query and is_true(request.query["local"] or "true")
     if agent is None:
         problem = "the node is not an active cluster member"
     else:
-        problem = agent.readiness_problem(request.match_info.get("service", ""), is_local)
+        problem = agent.view().readiness_problem(request.match_info.get("service", ""), is_local)
     return web.Response(
         text=f"{problem or 'ready'}\n",
         status=HTTPStatus.SERVICE_UNAVAILABLE if problem else HTTPStatus.OK,

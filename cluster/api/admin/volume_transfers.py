@@ -143,10 +143,10 @@ async def _obtain(backend: LocalNode, wanted: ImageRequest) -> None:
     if not wanted.is_local:
         await backend.images.ensure(wanted.image, wanted.auth, is_restart=True)
         return
-    local = backend.local_tasks()
-    if local is None or local.images is None:
+    agent = backend.agent()
+    if agent is None or (images := agent.local_tasks().images) is None:
         raise ImageError("this node is still starting")
-    await local.images.ensure(wanted.image, "", lambda _: None, is_local=True)
+    await images.ensure(wanted.image, "", lambda _: None, is_local=True)
 
 
 @routes.post(STAGING_PATH + "/{move}")

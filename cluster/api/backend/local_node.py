@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from ipaddress import IPv4Network
@@ -10,13 +10,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Protocol
 
 from cluster.aio.local_events import LocalEvents
-from cluster.api.backend.agent_view import AgentView
 from cluster.api.backend.exposition import MetricFamily
 from cluster.api.backend.node_context import NodeContext
 from cluster.control.guests import StandaloneRequest
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
 from cluster.images.store import ImageStore
-from cluster.model.assignment import Assignment
+from cluster.model.assignment import Assignment, ClusterInfo
+from cluster.model.cluster import FloatingAddress
+from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import Finding
 from cluster.model.standalone import ProcessHistory
@@ -24,11 +25,69 @@ from cluster.model.task import HealthReport, Task
 from cluster.runtime.base import Exec, ExecSpec, Runtime
 from cluster.runtime.container import ImageProvider
 from cluster.volumes.store import VolumeStore
-from dataplane.driver import Driver, GuestTunnel, Tunnel
+from dataplane.driver import Driver, GuestTunnel, Meter, Tunnel
+from dataplane.floating.driver import AddressStatus
 from dataplane.guests import GuestStatus
 
 if TYPE_CHECKING:
+    from cluster.allocation.records import EndpointRecord
+    from dataplane.haproxy.traffic import AccessPage, ServiceTraffic
+    from dataplane.ingress.messages import RouteStats
     from gossip.peer import LogView, MemberView, StoredView
+
+
+class LocalFloating(Protocol):
+    """This node's part in the floating addresses."""
+
+    def statuses(self) -> Mapping[str, AddressStatus]:
+        """Return the state of each floating address on this node."""
+        ...
+
+    async def check(self, spec: FloatingAddress) -> AddressStatus:
+        """Return the state that an address would have on this node if it were added."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class AgentView:
+    """The agent's local view of the cluster and the data plane.
+
+    An instance is cheap to create, because expensive values are computed by callables.
+    """
+
+    info: ClusterInfo
+    disconnected_at: float | None
+    """The Unix time at which this node was found to have no connection to a manager.
+
+    It is None while the node is connected.
+    """
+    endpoints: Callable[[], Iterable[tuple[str, NodeId, EndpointRecord]]]
+    """Returns the verified records in which other nodes announce the addresses of their tasks.
+
+    Each item is a tuple of the gossip scope (usually a network ID), the ID of the announcing node,
+    and the record.
+    """
+    meter: Meter
+    """Reads this node's traffic counters and load balancer backends.
+
+    The value compares equal to earlier values until the node's network configuration changes, so
+    callers can compare it to detect such a change.
+    """
+    routes: Callable[[], Awaitable[Sequence[RouteStats]]]
+    """Returns the current counters of the HTTPS proxy."""
+    expiries: Mapping[str, float]
+    """The expiry of each certificate that this node serves, as Unix time, by HTTPS hostname."""
+    floating: LocalFloating
+    readiness_problem: Callable[[str, bool], str]
+    """Returns why external load balancers should avoid this node, or "" if they should not.
+
+    The arguments are the name of a service that must be reachable, or "", and whether it must have
+    a replica on this node.
+    """
+    http_traffic: Callable[[], Awaitable[Sequence[ServiceTraffic]]]
+    """Returns the current counters of HAProxy."""
+    access_log: Callable[[str, int], Awaitable[AccessPage]]
+    """Returns the entries of a service's access log that follow a cursor, given its ID."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,6 +256,26 @@ class LocalTunnels:
         return TunnelState.OPEN if is_open else TunnelState.IDLE
 
 
+class LocalAgent(Protocol):
+    """The agent of a node that has received the cluster's configuration."""
+
+    def local_tasks(self) -> LocalTasks:
+        """Return the node's tasks."""
+        ...
+
+    def gossip(self) -> LocalGossip:
+        """Return the node's gossip state."""
+        ...
+
+    def view(self) -> AgentView:
+        """Return the agent's local view of the cluster."""
+        ...
+
+    async def tunnels(self) -> LocalTunnels | None:
+        """Return the status of the WireGuard tunnels, or None if they are unused or unreadable."""
+        ...
+
+
 class LocalNode(NodeContext, Protocol):
     """The tasks, images, volumes and diagnostics of this node, whether manager or worker."""
 
@@ -215,8 +294,11 @@ class LocalNode(NodeContext, Protocol):
         """The channel through which this node's components report to `docker events`."""
         ...
 
-    def local_tasks(self) -> LocalTasks | None:
-        """Return the node's tasks, or None if it is not in a cluster or is still starting."""
+    def agent(self) -> LocalAgent | None:
+        """Return the running agent, or None if the node is not in a cluster or is still starting.
+
+        Do not keep it across an `await`, because the node replaces its agent when it restarts.
+        """
         ...
 
     async def change_container(self, request: StandaloneRequest) -> None:
@@ -237,23 +319,6 @@ class LocalNode(NodeContext, Protocol):
         """
         ...
 
-    def gossip(self) -> LocalGossip | None:
-        """Return the node's gossip state.
-
-        Returns:
-            None if the node is not in a cluster or has not yet received the cluster's
-            configuration.
-        """
-        ...
-
-    def agent_view(self) -> AgentView | None:
-        """Return the agent's local view of the cluster, or None if the agent is not running."""
-        ...
-
-    async def tunnels(self) -> LocalTunnels | None:
-        """Return the status of the WireGuard tunnels, or None if they are unused or unreadable."""
-        ...
-
     async def warnings(self) -> Sequence[str]:
         """Return the warnings for `docker info`: the node's current problems and their remedies."""
         ...
@@ -265,3 +330,21 @@ class LocalNode(NodeContext, Protocol):
     async def metrics(self) -> Sequence[MetricFamily]:
         """Return the node's metrics, in any membership state and without contacting other nodes."""
         ...
+
+
+def require_agent(backend: LocalNode) -> LocalAgent:
+    """Return the node's running agent. See `LocalNode.agent`.
+
+    Raises:
+        UnavailableError: If the node is not in a cluster or is still starting.
+    """
+    agent = backend.agent()
+    if agent is None:
+        raise UnavailableError("this node is not in a cluster, or is still starting")
+    return agent
+
+
+def assigned_tasks(backend: LocalNode) -> Mapping[TaskId, Task]:
+    """Return the tasks of `LocalTasks.assignment`, or none if the agent is not running."""
+    agent = backend.agent()
+    return {} if agent is None else agent.local_tasks().assignment.tasks

@@ -66,10 +66,10 @@ async def watch_service(
         group.create_task(collector.run())
         while True:
             known.refresh()
-            snapshot, agent = known.snapshot, backend.agent_view()
+            snapshot, agent = known.snapshot, backend.agent()
             tasks = snapshot.tasks.by_service.get(service, NO_TASKS).values()
             rows = task_rows(tasks, snapshot.networks, known.lost, backend.now())
-            pool = GATEWAY_POOL if agent is None else IPv4Network(agent.info.gateway_pool)
+            pool = GATEWAY_POOL if agent is None else IPv4Network(agent.view().info.gateway_pool)
             tables = service_tables(service, rows, collector.reports, snapshot, pool)
             await send({**tables, "logs": logs})
             await asyncio.sleep(POLL_S)

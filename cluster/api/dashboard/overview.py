@@ -66,13 +66,16 @@ class ClusterView:
     def refresh(self) -> None:
         """Reload the cluster state, the node table and the set of down or unreachable nodes."""
         backend = self._backend
-        replica, agent = backend.snapshot(), backend.agent_view()
-        if replica.index or agent is None or (local := backend.local_tasks()) is None:
+        replica, agent = backend.snapshot(), backend.agent()
+        if replica.index or agent is None:
             self.snapshot, self._inputs = replica, None
-        elif (inputs := (agent.info, local.with_guests, list(agent.endpoints()))) != self._inputs:
-            self.snapshot, self._inputs = worker_snapshot(*inputs), inputs
-        gossip, leader = backend.gossip(), backend.raft_view().leader
-        members = () if gossip is None else gossip.peer.members()
+        else:
+            view = agent.view()
+            inputs = (view.info, agent.local_tasks().with_guests, list(view.endpoints()))
+            if inputs != self._inputs:
+                self.snapshot, self._inputs = worker_snapshot(*inputs), inputs
+        leader = backend.raft_view().leader
+        members = () if agent is None else agent.gossip().peer.members()
         gossip_states = {member.node_id: member.state.name.lower() for member in members}
         if (self.snapshot.nodes, leader, gossip_states) == self._node_inputs:
             return
@@ -177,9 +180,11 @@ class _Model:
             if row := timeline.event_row(event):
                 new_rows[str(number)] = row
         self._timeline = timeline.extended(self._timeline, new_rows)
-        agent = self._backend.agent_view()
+        agent = self._backend.agent()
         return {
-            **ingress_tables(agent.info if agent else None, known.nodes, self.collector.reports),
+            **ingress_tables(
+                agent.view().info if agent else None, known.nodes, self.collector.reports
+            ),
             "source": {"self": self._source(now)},
             "nodes": known.nodes,
             "networks": self._networks,
@@ -201,8 +206,8 @@ class _Model:
 
     def _source(self, now: float) -> Source:
         backend = self._backend
-        membership, agent, facts = backend.membership(), backend.agent_view(), backend.engine_info()
-        since = agent.disconnected_at if agent else None
+        membership, agent, facts = backend.membership(), backend.agent(), backend.engine_info()
+        since = agent.view().disconnected_at if agent else None
         if membership.state is not LocalState.ACTIVE:
             notice, since = _STATE_NOTICES.get(membership.state, membership.error), None
         elif not membership.is_manager:

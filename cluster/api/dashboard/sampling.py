@@ -16,8 +16,7 @@ from dataclasses import dataclass
 import psutil
 
 from cluster.aio.task_group import TaskGroup
-from cluster.api.backend.agent_view import AgentView
-from cluster.api.backend.local_node import LocalNode, LocalTasks
+from cluster.api.backend.local_node import AgentView, LocalNode, LocalTasks, require_agent
 from cluster.api.dashboard.merge import targets_of
 from cluster.api.dashboard.reports import (
     LINES_MAX,
@@ -31,7 +30,6 @@ from cluster.api.dashboard.reports import (
     Traffic,
 )
 from cluster.api.swarm.log_collector import has_output
-from cluster.model.errors import UnavailableError
 from cluster.model.ids import TaskId
 from cluster.runtime.base import TaskRuntimeError
 from dataplane.driver import NamespaceCounters, port_target, vip_target
@@ -245,10 +243,8 @@ def _pause_s(period_s: float, took_s: float) -> float:
 
 
 def _local(backend: LocalNode) -> tuple[AgentView, LocalTasks]:
-    agent, local = backend.agent_view(), backend.local_tasks()
-    if agent is None or local is None:
-        raise UnavailableError("this node is not in a cluster, or is still starting")
-    return agent, local
+    agent = require_agent(backend)
+    return agent.view(), agent.local_tasks()
 
 
 def _owners(agent: AgentView, local: LocalTasks) -> CounterOwners:
@@ -275,7 +271,7 @@ async def _totals(backend: LocalNode) -> Totals:
         totals |= _flattened(task, sandbox)
     totals |= {("denied", task, ""): n for task, n in (await agent.meter.filtered()).denied.items()}
     totals |= proxy_totals(await agent.routes()) | http_totals(await agent.http_traffic())
-    if (tunnels := await backend.tunnels()) is not None:
+    if (running := backend.agent()) and (tunnels := await running.tunnels()):
         totals |= {("encrypted", "", peer): t.sent_bytes for peer, t in tunnels.by_node.items()}
     return totals
 
@@ -345,7 +341,7 @@ def _load(found: Totals, traffic: Mapping[str, Traffic], held: list[str]) -> Loa
 
 
 def _links(backend: LocalNode, found: Totals) -> dict[str, Link]:
-    gossip = backend.gossip()
+    agent = backend.agent()
     return {
         member.node_id: Link(
             "relayed"
@@ -354,5 +350,5 @@ def _links(backend: LocalNode, found: Totals) -> dict[str, Link]:
             None if member.round_trip_s is None else round(member.round_trip_s * 1e3, 1),
             found.get(("encrypted", "", member.node_id)),
         )
-        for member in (() if gossip is None else gossip.peer.members()[1:])
+        for member in (() if agent is None else agent.gossip().peer.members()[1:])
     }

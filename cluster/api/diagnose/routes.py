@@ -95,10 +95,10 @@ async def probe(backend: StoreLocalAndRemote, request: web.Request) -> web.Respo
     """
     probes = await _read_untrusted(request, ProbeRequest)
     task = TaskId(request.match_info["task"])
-    local, view = backend.local_tasks(), backend.agent_view()
-    namespace = local.sandbox(task) if local else None
-    if namespace is None or view is None:
+    agent = backend.agent()
+    if agent is None or (namespace := agent.local_tasks().sandbox(task)) is None:
         raise NotFoundError(f"task {task} has no network namespace on this node")
+    view = agent.view()
     try:
         async with _PROBES.of(request):
             run = partial(run_probes, probes)

@@ -24,11 +24,11 @@ Announcement = tuple[str, NodeId, EndpointRecord]
 """A gossip scope, and a record that a node has published in it."""
 
 
-def known_networks(assignment: Assignment, info: ClusterInfo | None) -> dict[NetworkId, Network]:
+def known_networks(assignment: Assignment, info: ClusterInfo) -> dict[NetworkId, Network]:
     """Return the overlay networks that a worker shows: ingress, and those that its tasks use."""
     tasks = (task for task in assignment.tasks.values() if not is_ended(task.status.state))
     used = {attachment.network for task in tasks for attachment in task.attachments}
-    ingress = {} if info is None or info.ingress is None else {info.ingress.id: info.ingress}
+    ingress = {} if info.ingress is None else {info.ingress.id: info.ingress}
     return ingress | {key: it for key, it in assignment.networks.items() if key in used}
 
 

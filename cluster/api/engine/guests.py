@@ -101,10 +101,10 @@ async def detach(backend: StoreAndLocal, request: web.Request) -> web.Response:
 
 
 def _local(backend: StoreAndLocal) -> LocalGuests:
-    local = backend.local_tasks()
-    if local is None or local.guests is None:
+    agent = backend.agent()
+    if agent is None or (guests := agent.local_tasks().guests) is None:
         raise UnavailableError("this node is not in a cluster, or is still starting")
-    return local.guests
+    return guests
 
 
 def _own(backend: StoreAndLocal) -> list[Task]:
@@ -127,9 +127,10 @@ async def _find(backend: StoreAndLocal, name: str) -> Task:
 
 
 def _view(backend: StoreAndLocal, task: Task) -> Json:
-    local, snapshot = backend.local_tasks(), backend.snapshot()
-    if task.guest is None or local is None:
+    agent, snapshot = backend.agent(), backend.snapshot()
+    if task.guest is None or agent is None:
         raise UnavailableError("this node is leaving the cluster")
+    local = agent.local_tasks()
     node = None if task.node is None else snapshot.nodes.get(task.node)
     hostname = backend.engine_info().hostname if node is None else node.description.hostname
     networks = {**snapshot.networks, **local.assignment.networks}

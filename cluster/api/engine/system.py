@@ -9,7 +9,7 @@ from collections import Counter
 from aiohttp import web
 
 from cluster.api.backend.interfaces import StoreAndLocal
-from cluster.api.backend.local_node import LocalNode
+from cluster.api.backend.local_node import LocalNode, assigned_tasks
 from cluster.api.backend.node_context import LocalState
 from cluster.api.docker_json.cluster import cluster_view, membership_view
 from cluster.api.docker_json.container import ContainerState, container_state
@@ -151,9 +151,7 @@ async def get_info(backend: StoreAndLocal, _request: web.Request) -> web.Respons
 
 
 def _containers(backend: StoreAndLocal) -> Json:
-    local = backend.local_tasks()
-    tasks = () if local is None else local.assignment.tasks.values()
-    counts = Counter(map(container_state, tasks))
+    counts = Counter(map(container_state, assigned_tasks(backend).values()))
     running = counts[ContainerState.RUNNING]
     stopped = counts[ContainerState.CREATED] + counts[ContainerState.EXITED]
     return {

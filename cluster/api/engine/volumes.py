@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from aiohttp import web
 
-from cluster.api.backend.local_node import LocalNode
+from cluster.api.backend.local_node import LocalNode, assigned_tasks
 from cluster.api.backend.node_context import LocalState
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.formats import timestamp
@@ -162,9 +162,7 @@ async def _is_used(backend: LocalNode, volume: Volume) -> bool:
 
 def ended_tasks(backend: LocalNode) -> list[Task]:
     """Return this node's tasks and standalone containers that are in a terminal state."""
-    local = backend.local_tasks()
-    tasks = () if local is None else local.assignment.tasks.values()
-    return [task for task in tasks if is_ended(task.status.state)]
+    return [task for task in assigned_tasks(backend).values() if is_ended(task.status.state)]
 
 
 def volume_view(store: VolumeStore, volume: Volume) -> Json:

@@ -137,12 +137,13 @@ def validated_page(page: AccessPage) -> AccessPage:
 
 
 async def _read_local(backend: LocalNode, query: AccessQuery) -> AccessPage:
-    agent = backend.agent_view()
+    agent = backend.agent()
     if agent is None:
         raise UnavailableError("this node's agent is not running")
+    read_page = agent.view().access_log
     entries, cursor = deque[AccessEntry](maxlen=query.tail), query.after
     for _ in range(_PAGES_MAX):
-        page = await agent.access_log(query.service, cursor)
+        page = await read_page(query.service, cursor)
         if not page.entries:
             break
         entries += (entry for entry in page.entries if entry.time >= query.since)

@@ -329,8 +329,8 @@ def has_output(task: Task) -> bool:
 
 def unavailable_nodes(backend: StoreLocalAndRemote) -> dict[NodeId, str]:
     """Return the nodes whose logs cannot be fetched, each with a reason such as `w1 is down`."""
-    gossip = backend.gossip()
-    members = () if gossip is None else gossip.peer.members()
+    agent = backend.agent()
+    members = () if agent is None else agent.gossip().peer.members()
     dead = {member.node_id for member in members if member.state is MemberState.DEAD}
     found: dict[NodeId, str] = {}
     for node in backend.snapshot().nodes.values():

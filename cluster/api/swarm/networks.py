@@ -10,7 +10,7 @@ from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.api.backend.interfaces import StoreAndLocal
-from cluster.api.backend.local_node import LocalTunnels
+from cluster.api.backend.local_node import LocalTasks, LocalTunnels
 from cluster.api.docker_json.container import Container, container_of
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import read_until_filter_untrusted
@@ -99,10 +99,9 @@ async def _visible(backend: StoreAndLocal) -> Snapshot:
     """Return the cluster state or, on a worker, a snapshot with only the networks it knows."""
     if backend.membership().is_manager:
         return await fresh_snapshot(backend)
-    local, agent = backend.local_tasks(), backend.agent_view()
-    if local is None:
+    if (agent := backend.agent()) is None:
         return Snapshot()
-    return Snapshot(networks=known_networks(local.with_guests, agent.info if agent else None))
+    return Snapshot(networks=known_networks(agent.local_tasks().with_guests, agent.view().info))
 
 
 def _matches(
@@ -136,7 +135,8 @@ async def inspect(backend: StoreAndLocal, request: web.Request) -> web.Response:
     if request.query.get("scope", "swarm") not in ("", "swarm", "global"):
         raise NotFoundError(f"network {name} not found")
     verbose = query_flag(request, "verbose")
-    tunnels = await backend.tunnels() if verbose and network.spec.is_encrypted else None
+    agent = backend.agent() if verbose and network.spec.is_encrypted else None
+    tunnels = None if agent is None else await agent.tunnels()
     view = network_view(network, snapshot, detail=True, verbose=verbose, tunnels=tunnels)
     if not backend.membership().is_manager:
         view |= _gossiped(backend, network, tunnels, verbose=verbose)
@@ -150,7 +150,7 @@ async def inspect(backend: StoreAndLocal, request: web.Request) -> web.Response:
 
 def _guests(backend: StoreAndLocal, request: web.Request, network: Network) -> Sequence[Json]:
     """Return this node's guests on a network."""
-    local = backend.local_tasks() if request.app[SHOWS_CONTAINERS] else None
+    local = _shown_tasks(backend, request)
     tasks = () if local is None else local.with_guests.tasks.values()
     hostname = backend.engine_info().hostname
     return [
@@ -160,8 +160,13 @@ def _guests(backend: StoreAndLocal, request: web.Request, network: Network) -> S
     ]
 
 
+def _shown_tasks(backend: StoreAndLocal, request: web.Request) -> LocalTasks | None:
+    agent = backend.agent()
+    return agent.local_tasks() if agent and request.app[SHOWS_CONTAINERS] else None
+
+
 def _containers(backend: StoreAndLocal, request: web.Request) -> Iterable[Container]:
-    local = backend.local_tasks() if request.app[SHOWS_CONTAINERS] else None
+    local = _shown_tasks(backend, request)
     return [container_of(local, it) for it in local.assignment.tasks.values()] if local else ()
 
 
@@ -169,13 +174,13 @@ def _gossiped(
     backend: StoreAndLocal, network: Network, tunnels: LocalTunnels | None, *, verbose: bool
 ) -> Json:
     """Return the `Peers` and `Services` of a network as a worker knows them."""
-    local, agent = backend.local_tasks(), backend.agent_view()
-    if local is None or agent is None:
+    if (agent := backend.agent()) is None:
         return {}
-    announced = [*own_announcements(local.with_guests), *agent.endpoints()]
-    view: Json = {"Peers": peers_view(peer_nodes(network, agent.info, announced), tunnels)}
+    local, known = agent.local_tasks(), agent.view()
+    announced = [*own_announcements(local.with_guests), *known.endpoints()]
+    view: Json = {"Peers": peers_view(peer_nodes(network, known.info, announced), tunnels)}
     if verbose:
-        view["Services"] = services_view(network, local.assignment, agent.info, announced)
+        view["Services"] = services_view(network, local.assignment, known.info, announced)
     return view
 
 

@@ -233,10 +233,10 @@ def _check_status(status: int) -> None:
 
 
 def _runtime(backend: StoreLocalAndRemote) -> Runtime:
-    local = backend.local_tasks()
-    if local is None:
+    agent = backend.agent()
+    if agent is None:
         raise UnavailableError("failed to read task logs: this node's agent is not running")
-    return local.runtime
+    return agent.local_tasks().runtime
 
 
 def _now_ns(backend: StoreLocalAndRemote) -> int:

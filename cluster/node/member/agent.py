@@ -21,8 +21,13 @@ from cluster.agent.tasks.container_runner import start_stopped
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.aio.local_events import LocalEvents
 from cluster.aio.task_group import TaskGroup
-from cluster.api.backend.agent_view import AgentView
-from cluster.api.backend.local_node import LocalGossip, LocalGuests, LocalTasks, LocalTunnels
+from cluster.api.backend.local_node import (
+    AgentView,
+    LocalGossip,
+    LocalGuests,
+    LocalTasks,
+    LocalTunnels,
+)
 from cluster.api.docker_json.container import container_of
 from cluster.api.engine.containers.events import emit_container
 from cluster.ca.tls import TlsContexts
@@ -401,20 +406,13 @@ class Agent:
             found.dropped,
         )
 
-    def gossip(self) -> LocalGossip | None:
-        """Return this node's gossip instance and a map from node and network IDs to their names.
-
-        Returns None while the agent is starting.
-        """
-        if not self.is_started:
-            return None
+    def gossip(self) -> LocalGossip:
+        """Return this node's gossip instance, and the names of nodes and networks by ID."""
         names = self._network_names | {node.id: node.hostname for node in self.info.nodes}
         return LocalGossip(self.peer, names)
 
-    def view(self) -> AgentView | None:
-        """Return the agent's state for the dashboard, or None during startup."""
-        if not self.is_started:
-            return None
+    def view(self) -> AgentView:
+        """Return the agent's state for the dashboard."""
         config, network = self._config, self.tasks.network
         scopes = network.reading.endpoints
         return AgentView(
@@ -430,13 +428,8 @@ class Agent:
             self._proxy.haproxy.access_log,
         )
 
-    def local_tasks(self) -> LocalTasks | None:
-        """Return an object for inspecting and running commands in this node's tasks.
-
-        Returns None while the agent is starting.
-        """
-        if not self.is_started:
-            return None
+    def local_tasks(self) -> LocalTasks:
+        """Return an object for inspecting and running commands in this node's tasks."""
         tasks = self.tasks
         assignment = tasks.assignment()
         guests = {key: task for key, task in assignment.tasks.items() if task.guest is not None}
@@ -497,9 +490,8 @@ class Agent:
         return next((m.address for m in members if m.node_id == node and m.address), "")
 
     def _emit(self, task: Task, action: str, attributes: Mapping[str, str]) -> None:
-        if (local := self.local_tasks()) is not None:
-            with self._barrier(task.id):
-                emit_container(self._events, container_of(local, task), action, attributes)
+        with self._barrier(task.id):
+            emit_container(self._events, container_of(self.local_tasks(), task), action, attributes)
 
     def _proxy_ports(self) -> frozenset[tuple[str, int, int]]:
         """Return the ports of an HTTPS proxy that outlived the previous daemon, if it responds."""

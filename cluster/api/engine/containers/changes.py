@@ -130,8 +130,8 @@ async def _start(backend: LocalNode, task: Task) -> None:
     if container_state(task) is ContainerState.CREATED and not claims_at_start(task):
         await backend.change_container(StartContainer(task.id))
     elif is_idle(task):
-        if (local := backend.local_tasks()) is not None:
-            await local.containers.wait_for_managers()
+        if (agent := backend.agent()) is not None:
+            await agent.local_tasks().containers.wait_for_managers()
         await backend.change_container(RunContainer(task.id, run))
         run += 1
     latest: Task | None = task

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from aiohttp import web
 
-from cluster.api.backend.local_node import LocalNode
+from cluster.api.backend.local_node import LocalNode, assigned_tasks
 from cluster.api.docker_json.container import container_state
 from cluster.api.docker_json.fields import Fields
 from cluster.api.docker_json.formats import check_dns_name, read_until_filter_untrusted
@@ -97,11 +97,9 @@ async def prune(backend: LocalNode, request: web.Request) -> web.Response:
     filters = read_filters_untrusted(request.query.get("filters", ""), _PRUNE_FILTERS)
     now = backend.now()
     before = [read_until_filter_untrusted(text, now) for text in filters.values("until")]
-    local = backend.local_tasks()
-    tasks = [] if local is None else list(local.assignment.tasks.values())
     ended = [
         task
-        for task in tasks
+        for task in assigned_tasks(backend).values()
         if is_standalone(task)
         and is_idle(task)
         and container_state(task) is not None

@@ -20,8 +20,9 @@ _NODE_DRIVERS = {"bridge": "bridge", "host": "host", "none": "null"}
 
 def emit(backend: LocalNode, task: Task, action: str, **attributes: str) -> None:
     """Report that a client has performed `action` on a container, with additional attributes."""
-    if (local := backend.local_tasks()) is not None:
-        emit_container(backend.local_events, container_of(local, task), action, attributes)
+    if (agent := backend.agent()) is not None:
+        container = container_of(agent.local_tasks(), task)
+        emit_container(backend.local_events, container, action, attributes)
 
 
 def emit_container(

@@ -85,7 +85,8 @@ async def disconnect(backend: StoreAndLocal, request: web.Request) -> web.Respon
 
 def _endpoints(backend: StoreAndLocal, task_id: TaskId) -> set[tuple[str, str]]:
     """Return the (ID, name) pairs of a container's networks."""
-    local = backend.local_tasks()
+    agent = backend.agent()
+    local = None if agent is None else agent.local_tasks()
     if local is None or (task := local.assignment.tasks.get(task_id)) is None:
         return set()
     endpoints = endpoints_of(container_of(local, task))
@@ -143,9 +144,9 @@ async def _wait(
 def _is_applied(
     backend: StoreAndLocal, task_id: TaskId, network: str, *, is_connected: bool
 ) -> bool:
-    local = backend.local_tasks()
-    task = None if local is None else local.assignment.tasks.get(task_id)
-    if local is None or task is None:
+    agent = backend.agent()
+    local = None if agent is None else agent.local_tasks()
+    if local is None or (task := local.assignment.tasks.get(task_id)) is None:
         return True  # it was removed in the meantime
     # These networks get their address when the container starts.
     deferred = [it.target for it in task.spec.networks if it.address and is_idle(task)]

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 import msgspec
 from aiohttp import web
 
-from cluster.api.backend.local_node import LocalNode, LocalTasks
+from cluster.api.backend.local_node import LocalNode, LocalTasks, assigned_tasks
 from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.docker_json.container import (
     ContainerState,
@@ -58,9 +58,9 @@ async def list_containers(backend: LocalNode, request: web.Request) -> web.Respo
     filters = read_filters_untrusted(request.query.get("filters", ""), FILTERS)
     selection = ContainerFilter(filters, lambda text: find_container(backend, text)[1])
     limit = query_integer(request, "limit")
-    local = backend.local_tasks()
-    if local is None:
+    if (agent := backend.agent()) is None:
         return json_response([])
+    local = agent.local_tasks()
     is_all = query_flag(request, "all") or limit > 0 or bool(filters.values("status"))
     tasks = [task for task in local.assignment.tasks.values() if _is_listed(task, is_all=is_all)]
     tasks.sort(key=lambda task: task.meta.created_at, reverse=True)
@@ -262,9 +262,9 @@ def find_container(backend: LocalNode, text: str) -> tuple[LocalTasks, Task]:
         NotFoundError: If no container matches.
         InvalidArgumentError: If several containers match.
     """
-    local = backend.local_tasks()
-    if local is None:
+    if (agent := backend.agent()) is None:
         raise NotFoundError(f"No such container: {text}")
+    local = agent.local_tasks()
     tasks = [task for task in local.assignment.tasks.values() if container_state(task)]
     running = [task for task in tasks if container_state(task) is ContainerState.RUNNING]
     name = text.removeprefix("/")
@@ -320,8 +320,7 @@ async def wait_until_removed(backend: LocalNode, task_id: TaskId) -> None:
 
 def local_task(backend: LocalNode, task_id: TaskId) -> Task | None:
     """Return the current state of a task on this node, or None if it is not assigned here."""
-    local = backend.local_tasks()
-    return None if local is None else local.assignment.tasks.get(task_id)
+    return assigned_tasks(backend).get(task_id)
 
 
 def _is_listed(task: Task, *, is_all: bool) -> bool:

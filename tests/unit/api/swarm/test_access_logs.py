@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from types import SimpleNamespace
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
@@ -17,7 +17,7 @@ from cluster.model.ids import NodeId
 from cluster.model.node import Role
 from cluster.state.changes import ABSENT, PutNode
 from dataplane.haproxy.traffic import AccessEntry, AccessPage
-from tests.fakes.backend import MemoryBackend, make_node
+from tests.fakes.backend import IDLE_VIEW, MemoryBackend, make_node
 from tests.unit.api.caller import Caller
 from tests.unit.api.swarm.test_hostnames import secret, web
 
@@ -41,7 +41,7 @@ async def read(api: Caller, query: str = "") -> list[JsonObject]:
 async def test_entries_are_ordered_and_filtered_and_missing_nodes_are_named(
     api: Caller, backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backend, "agent_view", lambda: SimpleNamespace(access_log=access_log))
+    monkeypatch.setattr(backend, "view", lambda: replace(IDLE_VIEW, access_log=access_log))
     await api.post("/secrets/create", secret("a.test"), 201)
     await api.post("/services/create", web(log="true"), 201)
     for query, paths in (("", "/1/2/3/4"), ("since=3", "/3/4"), ("tail=1", "/4"), ("tail=0", "")):

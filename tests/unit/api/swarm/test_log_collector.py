@@ -160,12 +160,12 @@ async def cluster(
 ) -> AsyncGenerator[Cluster]:
     made, worker = Cluster(api, backend, tmp_path), MemoryBackend()
     local = backend.local_tasks()
-    assert local is not None
 
     def local_tasks() -> LocalTasks:
         tasks = dict(backend.snapshot().tasks)
         return replace(local, assignment=Assignment(tasks=tasks), runtime=worker.runtime)
 
+    monkeypatch.setattr(worker, "agent", lambda: worker)
     monkeypatch.setattr(worker, "local_tasks", local_tasks)
     monkeypatch.setattr(worker, "now", backend.now)
     monkeypatch.setattr(worker.runtime, "logs", made.logs)
@@ -239,7 +239,6 @@ async def test_slow_client_loses_no_local_line_when_a_task_is_added(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     local = cluster.manager.local_tasks()
-    assert local is not None
     monkeypatch.setattr(local.runtime, "logs", cluster.logs)
     node = cluster.manager.membership().node
     *tasks, added = [replace(task, node=node) for task in await cluster.deploy(2)]

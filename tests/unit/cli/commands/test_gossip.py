@@ -7,6 +7,8 @@ import re
 
 import pytest
 
+from cluster.api.backend.node_context import LocalState, Membership
+from cluster.model.ids import NodeId
 from tests.fakes.gossip import LOCAL
 from tests.unit.cli.conftest import Shell
 
@@ -14,6 +16,7 @@ from tests.unit.cli.conftest import Shell
 @pytest.fixture
 def node(outside: Shell) -> Shell:
     """Return a shell for a node that has gossip state but no manager."""
+    outside.backend.set_membership(Membership(LocalState.ACTIVE, NodeId("a")))
     outside.backend.local_gossip = LOCAL
     return outside
 
