@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from cluster.agent.endpoints.gossip_view import GossipView, RawRecord
 from cluster.agent.state_file import StateFile, WorkerState, check_level
+from cluster.linux.state_version import text_header
 from cluster.model.assignment import ClusterInfo
 from cluster.model.ids import ClusterId
 from cluster.model.protocol_level import LEVEL, NewerStateError
@@ -71,7 +72,7 @@ def test_corruption_is_detected(
     assert (tmp_path / "state.corrupt").exists()
 
 
-@pytest.mark.parametrize("data", [b"", b"hivewire task_manager 1\n", b"\x80" * 100])
+@pytest.mark.parametrize("data", [b"", text_header("worker"), b"\x80" * 100])
 def test_invalid_state_file_is_set_aside(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "state").write_bytes(data)
     assert StateFile(tmp_path).load() == WorkerState()

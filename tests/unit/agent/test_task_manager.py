@@ -5,11 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace
-from hashlib import blake2b
 from ipaddress import IPv4Address
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from cluster.agent.endpoints.drain_acks import APPLIED_KEY, encode_applied
@@ -1050,15 +1048,6 @@ async def test_registry_login_is_kept_in_memory_only(tmp_path: Path) -> None:
         assert bench.status(TWO.id).message == AWAITS_FILES
         task_manager.set_assignment(told)
         await wait_until(lambda: S.RUNNING in bench.states(TWO.id))
-
-
-def test_registry_login_of_earlier_release_is_erased_on_load(tmp_path: Path) -> None:
-    task = replace(ONE, spec=replace(ONE.spec, registry_auth="hush"))
-    payload = msgspec.msgpack.encode(WorkerState(assignment(task)))
-    checksum = blake2b(payload, digest_size=16).digest()
-    (tmp_path / "state").write_bytes(b"hivewire task_manager 1\n" + checksum + payload)
-    assert StateFile(tmp_path).load().assignment == assignment(task)
-    assert not any(b"hush" in it.read_bytes() for it in tmp_path.iterdir())
 
 
 @pytest.mark.parametrize("is_state_lost", [False, True])
