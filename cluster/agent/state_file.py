@@ -54,7 +54,7 @@ _UPTIME_FILE = "last-alive"
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerState:
+class AgentState:
     """The agent state that is saved to disk and survives a daemon restart."""
 
     assignment: Assignment | None = None
@@ -85,7 +85,7 @@ class _Level(msgspec.Struct):
 
 
 class _LevelOnly(msgspec.Struct):
-    """The part of `WorkerState` that can be decoded whatever a newer release has added."""
+    """The part of `AgentState` that can be decoded whatever a newer release has added."""
 
     info: _Level | None = None
 
@@ -111,14 +111,14 @@ class StateFile:
         self._lock = threading.Lock()
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
 
-    def load(self) -> WorkerState:
+    def load(self) -> AgentState:
         """Return the last saved state, or an empty state if the file is missing or corrupt."""
         try:
             data = self._path.read_bytes()
         except FileNotFoundError:
-            return WorkerState()
+            return AgentState()
         try:
-            state = _parse(data, WorkerState)
+            state = _parse(data, AgentState)
         except ValueError as error:
             aside = self._path.with_suffix(".corrupt")
             self._path.replace(aside)
@@ -128,10 +128,10 @@ class StateFile:
                 aside,
                 error,
             )
-            return WorkerState()
+            return AgentState()
         return state
 
-    def save(self, state: WorkerState) -> None:
+    def save(self, state: AgentState) -> None:
         """Write `state` to disk atomically, and sync it.
 
         This is thread-safe. Call it from a thread, because a slow disk would block the event loop.
@@ -144,12 +144,12 @@ class StateFile:
             write_private(self._path, _HEADER + _digest(payload) + payload)
 
 
-def _tasks_with_logins(state: WorkerState) -> list[Task]:
+def _tasks_with_logins(state: AgentState) -> list[Task]:
     tasks = () if state.assignment is None else state.assignment.tasks.values()
     return [task for task in tasks if task.spec.registry_auth not in ("", WITHHELD_LOGIN)]
 
 
-def _without_logins(state: WorkerState) -> WorkerState:
+def _without_logins(state: AgentState) -> AgentState:
     if state.assignment is None:
         return state
     tasks = dict(state.assignment.tasks)

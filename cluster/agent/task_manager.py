@@ -27,7 +27,7 @@ from cluster.agent.plan.access_plan import policies, with_retained_policies
 from cluster.agent.plan.https_routes import HttpsRoutes
 from cluster.agent.plan.plan_loop import ApplyNames, LocalState, PlanLoop, PlanStats
 from cluster.agent.plan.port_conflicts import ProxySocket
-from cluster.agent.state_file import StateFile, WorkerState, record_uptime, was_down_briefly
+from cluster.agent.state_file import AgentState, StateFile, record_uptime, was_down_briefly
 from cluster.agent.tasks import local_restart
 from cluster.agent.tasks.container_runner import ContainerRunner, LocalContainers
 from cluster.agent.tasks.files import Contents
@@ -530,7 +530,7 @@ class TaskManager:
                 async with asyncio.timeout(SAVE_AFTER_S):
                     await self._awaited.wait()
 
-    async def _save(self, state: WorkerState) -> None:
+    async def _save(self, state: AgentState) -> None:
         try:
             await asyncio.to_thread(self._file.save, state)
         except OSError as error:
@@ -543,11 +543,11 @@ class TaskManager:
             for runner in self._tasks.runners.values():
                 runner.wake()
 
-    def _unsaved_state(self) -> WorkerState | None:
+    def _unsaved_state(self) -> AgentState | None:
         """Return the state to save, or None if the file is up to date."""
         if not self._has_begun:
             return None
-        state = WorkerState(
+        state = AgentState(
             self._received or self.saved.assignment,
             self._info,
             self._tasks.statuses(),

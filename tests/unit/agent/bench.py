@@ -1,4 +1,4 @@
-"""A test harness that runs a worker with an in-memory runtime, driver and gossip."""
+"""A test harness that runs a task manager with an in-memory runtime, driver and gossip."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _: type[Driver] = FlakyDriver
 
 
 class Bench:
-    """A simulated host. Its processes and kernel state survive a worker restart."""
+    """A simulated host. Its processes and kernel state survive a daemon restart."""
 
     def __init__(self, directory: Path, *others: NodeId, node: NodeId = A) -> None:
         self.node = node
@@ -85,7 +85,7 @@ class Bench:
 
     @asynccontextmanager
     async def task_manager(self) -> AsyncGenerator[TaskManager]:
-        """Run a worker, and simulate a daemon crash on exit."""
+        """Run a task manager, and simulate a daemon crash on exit."""
         self.peer = EtherPeer(self.ether, self.node)
 
         async def apply_names(plan: NodePlan, *, is_early: bool) -> None:  # noqa: ARG001

@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from cluster.agent.endpoints.gossip_view import GossipView, RawRecord
-from cluster.agent.state_file import StateFile, WorkerState, check_level
+from cluster.agent.state_file import AgentState, StateFile, check_level
 from cluster.linux.state_version import text_header
 from cluster.model.assignment import ClusterInfo
 from cluster.model.ids import ClusterId
@@ -19,7 +19,7 @@ from cluster.model.service import EndpointMode
 from cluster.model.task import TaskState, TaskStatus
 from tests.unit.agent.objects import NET, B, assignment, info, published, service, task
 
-STATE = WorkerState(
+STATE = AgentState(
     assignment=assignment(
         task(1, aliases=("x",)), task(2), services=(service(EndpointMode.VIP, published()),)
     ),
@@ -31,7 +31,7 @@ STATE = WorkerState(
 
 def test_round_trip(tmp_path: Path) -> None:
     file = StateFile(tmp_path / "worker")
-    assert file.load() == WorkerState()
+    assert file.load() == AgentState()
     file.save(STATE)
     assert StateFile(tmp_path / "worker").load() == STATE
 
@@ -49,8 +49,8 @@ def test_temporary_file_from_a_crash_is_ignored(tmp_path: Path) -> None:
     file.save(STATE)
     (tmp_path / "state.next").write_bytes(b"half")
     assert file.load() == STATE
-    file.save(WorkerState())
-    assert file.load() == WorkerState()
+    file.save(AgentState())
+    assert file.load() == AgentState()
 
 
 @settings(
@@ -67,7 +67,7 @@ def test_corruption_is_detected(
     data[position % len(data)] ^= value
     (tmp_path / "state").write_bytes(data)
     with caplog.at_level(logging.WARNING):
-        assert file.load() == WorkerState()
+        assert file.load() == AgentState()
     assert "corrupt" in caplog.text
     assert (tmp_path / "state.corrupt").exists()
 
@@ -75,14 +75,14 @@ def test_corruption_is_detected(
 @pytest.mark.parametrize("data", [b"", text_header("worker"), b"\x80" * 100])
 def test_invalid_state_file_is_set_aside(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "state").write_bytes(data)
-    assert StateFile(tmp_path).load() == WorkerState()
+    assert StateFile(tmp_path).load() == AgentState()
     assert not (tmp_path / "state").exists()
 
 
 def test_state_above_the_protocol_level_is_refused(tmp_path: Path) -> None:
     check_level(tmp_path)
-    StateFile(tmp_path).save(WorkerState(info=ClusterInfo(ClusterId("c"), level=LEVEL)))
+    StateFile(tmp_path).save(AgentState(info=ClusterInfo(ClusterId("c"), level=LEVEL)))
     check_level(tmp_path)
-    StateFile(tmp_path).save(WorkerState(info=ClusterInfo(ClusterId("c"), level=LEVEL + 1)))
+    StateFile(tmp_path).save(AgentState(info=ClusterInfo(ClusterId("c"), level=LEVEL + 1)))
     with pytest.raises(NewerStateError):
         check_level(tmp_path)

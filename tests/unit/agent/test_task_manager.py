@@ -13,7 +13,7 @@ import pytest
 from cluster.agent.endpoints.drain_acks import APPLIED_KEY, encode_applied
 from cluster.agent.endpoints.gossip_watcher import JOIN_S
 from cluster.agent.plan.port_conflicts import FREE_AFTER_S, POLL_INTERVAL_S
-from cluster.agent.state_file import StateFile, WorkerState
+from cluster.agent.state_file import AgentState, StateFile
 from cluster.agent.tasks.runner import AWAITS_FILES
 from cluster.allocation.records import INGRESS_SCOPE, Phase, decode_untrusted
 from cluster.linux.atomic_file import next_of
@@ -1094,7 +1094,7 @@ async def test_orphaned_task_is_reported_to_managers_restored_from_a_backup(tmp_
 async def test_saved_at_most_one_task_starts_only_with_a_manager(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     told = assignment(ONE, replace(TWO, service_settings=ServiceSettings(at_most_one=True)))
-    StateFile(tmp_path / "worker").save(WorkerState(told, info()))
+    StateFile(tmp_path / "worker").save(AgentState(told, info()))
     async with bench.task_manager() as task_manager:
         await asyncio.sleep(60)
         assert bench.runtime.pid(ONE.id)
