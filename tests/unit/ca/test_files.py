@@ -13,6 +13,7 @@ from cluster.ca.files import CertificateDirectory, Credentials
 from cluster.model.cluster import RootCa
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import Role
+from tests.unit.power_loss import SyncedFiles
 
 NOW = 1_800_000_000.0
 NODE = NodeId("n" * 25)
@@ -112,3 +113,22 @@ def test_remove_deletes_credentials_and_is_idempotent(directory: CertificateDire
     with pytest.raises(CertificateError, match=r"failed to read .*ca\.crt: No such file"):
         directory.load(NOW)
     directory.remove()
+
+
+def test_key_is_replaced_only_when_its_certificate_would_survive_power_loss(
+    directory: CertificateDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced, rename = SyncedFiles(monkeypatch), Path.replace
+    staged: list[bytes | None] = []
+
+    def observe(source: Path, target: Path) -> Path:
+        if target == directory.key_path:
+            staged.append(synced.content(directory.path / "node.crt.next"))
+        return rename(source, target)
+
+    monkeypatch.setattr(Path, "replace", observe)
+    directory.save(NEW)
+
+    assert staged == [NEW.certificate]
+    assert synced.content(directory.certificate_path) == NEW.certificate
+    assert synced.content(directory.key_path) == NEW.key

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cluster.consensus.config import RaftConfig
-from cluster.consensus.errors import SafetyViolationError
+from cluster.consensus.errors import SafetyViolationError, StorageError
 from cluster.consensus.interfaces import SubmitResult
 from cluster.consensus.members import NO_OP, OPEN_SESSION, Member, MemberChange, encode_change
 from cluster.consensus.messages import (
@@ -24,7 +24,7 @@ from cluster.consensus.messages import (
 )
 from cluster.consensus.raft import majority_index
 from cluster.consensus.sessions import ApplyResult, Sessions
-from cluster.consensus.storage.snapshots import Snapshot, encode_image
+from cluster.consensus.storage.snapshots import Snapshot, encode_image, remove_all
 from tests.unit.consensus.lone_core import MEMBERS, Echo, LoneCore, no_ops
 
 N3 = Member("n3", "host3", 2377, "disk3")
@@ -622,3 +622,116 @@ def test_new_leader_replicates_pending_address_changes(
 
     assert lone.core.voters.members["n2"].address == ("elsewhere", 1234)
     assert lone.core.voters.moved == ()
+
+
+def test_entry_of_an_earlier_term_is_not_committed_by_counting(lone: LoneCore) -> None:
+    """See figure 8 of the Raft paper: another leader could still replace entry 3."""
+    lone.append(5, (2, 0), *no_ops(3, 1, 5))
+    term = lone.lead()
+
+    lone.deliver("n1", AppendReply(term, 4, reset=False, success=True))  # has 3, lacks the no-op
+    assert lone.wal.commit_index == 2
+    lone.acknowledge("n1")
+
+    assert lone.wal.commit_index == 4
+
+
+@pytest.mark.parametrize(
+    ("last_index", "last_term", "is_granted"),
+    [(4, 5, True), (3, 6, True), (3, 5, False), (9, 4, False)],
+)
+def test_vote_and_prevote_need_an_up_to_date_log(
+    lone: LoneCore, last_index: int, last_term: int, *, is_granted: bool
+) -> None:
+    lone.append(5, (2, 0), *no_ops(3, 2, 5))
+    lone.now += 10
+
+    lone.deliver("n2", PreVoteRequest(6, 7, last_index, last_term))
+    assert bool(lone.take(PreVoteGranted)) == is_granted
+    lone.deliver("n2", VoteRequest(7, last_index, last_term, is_transfer=False))
+    assert bool(lone.take(VoteGranted)) == is_granted
+
+
+def test_vote_is_remembered_after_repeated_restarts(lone: LoneCore) -> None:
+    lone.deliver("n1", VoteRequest(5, 2, 0, is_transfer=False))
+    for _ in range(2):  # each start rewrites the log
+        lone.disk.restart(power_loss=True)
+        lone.boot()
+
+    lone.deliver("n2", VoteRequest(5, 9, 4, is_transfer=False))
+
+    assert not lone.take(VoteGranted, "n2")
+
+
+def test_leader_steps_down_when_it_learns_of_a_newer_term(lone: LoneCore) -> None:
+    term = lone.lead()
+
+    lone.deliver("n2", NewerTerm(term + 1))
+
+    assert (lone.core.is_leader, lone.core.term) == (False, term + 1)
+
+
+def test_deposed_leader_gets_no_read_confirmation(lone: LoneCore) -> None:
+    lone.append(5, (2, 0))
+    lone.deliver("n2", AppendEntries(6, 0, 2, 0, ()))
+    lone.sent.clear()
+
+    lone.deliver("n1", ReadProbe(5, 1))
+
+    assert lone.sent == [("n1", NewerTerm(6))]
+
+
+def test_member_with_a_new_disk_counts_toward_no_quorum(lone: LoneCore) -> None:
+    lone.now += 10
+    lone.tick()
+    term = lone.take(PreVoteRequest)[0].proposed_term
+    lone.deliver("n1", LeaderHint(0, Member("n2", "host2", 2377, "a new disk")))
+    lone.deliver("n1", PreVoteGranted(0, term))
+
+    lone.deliver("n2", VoteGranted(term))
+    assert lone.core.leader_id is None
+    lone.deliver("n1", VoteGranted(term))
+
+    lone.acknowledge("n2")
+    assert lone.wal.commit_index == 2
+    lone.acknowledge("n1")
+
+    reads: list[int | None] = []
+    lone.core.request_read_index(reads.append)
+    lone.tick()
+    reply = ReadProbeReply(term, lone.take(ReadProbe)[0].round)
+    lone.deliver("n2", reply)
+    assert reads == []
+    lone.deliver("n1", reply)
+    assert reads == [3]
+
+
+def test_snapshot_keeps_committed_and_uncommitted_membership_apart(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    lone = LoneCore(monkeypatch, config=RaftConfig(snapshot_entries=10))
+    removal = (encode_change(MemberChange("rem", MEMBERS[2])), 3, 5)
+    addition = (encode_change(MemberChange("add", N3)), 21, 5)
+    lone.append(5, (2, 0), removal, *no_ops(4, 17, 5), addition, commit=20)
+    lone.jobs.pop()()
+
+    lone.disk.restart(power_loss=True)
+    lone.boot()
+
+    assert set(lone.core.voters.applied) == {"n0", "n1"}
+    assert set(lone.core.voters.members) == {"n0", "n1", "n3"}
+    assert lone.core.voters.was_removed("disk2")
+
+
+def test_start_fails_when_the_snapshot_is_missing(lone: LoneCore) -> None:
+    remove_all(lone.disk)
+
+    with pytest.raises(StorageError, match="no snapshot"):
+        lone.boot()
+
+
+def test_start_fails_when_entries_after_the_snapshot_are_missing(lone: LoneCore) -> None:
+    lone.wal.reset(list(no_ops(7, 2, 5)))
+
+    with pytest.raises(StorageError, match="missing entries"):
+        lone.boot()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from random import Random
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -83,3 +84,20 @@ async def test_retried_change_succeeds_only_after_commit(
     lone.acknowledge("n1", "n2")
 
     assert await response_status(lone, kind, payload) is ResponseStatus.DONE
+
+
+async def test_removed_manager_cannot_rejoin_with_its_old_disk(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    lone, removed = LoneCore(monkeypatch), Member("n2", "host2", 2377, "disk2")
+    lone.lead()
+    lone.acknowledge("n1", "n2")
+    lone.submit(encode_change(MemberChange("rem", removed)))
+    lone.acknowledge("n1")
+    monkeypatch.setattr(Mesh, "add_candidate", Mock())
+    monkeypatch.setattr(Mesh, "disk_of", Mock(return_value=removed.disk_id))
+    monkeypatch.setattr(Driver, "guard", Mock(side_effect=AssertionError("change was proposed")))
+
+    status = await response_status(lone, RequestKind.ADD_MEMBER, msgspec.msgpack.encode(removed))
+
+    assert status is ResponseStatus.DENIED

@@ -85,3 +85,14 @@ def test_read_waits_for_first_commit_of_term() -> None:
 
     assert reads.step(view(committed=False, others=frozenset()), now=0.0) == (0, frozenset())
     assert answers == []
+
+
+def test_confirmation_of_a_removed_member_does_not_count() -> None:
+    reads, answers = ReadRounds(repeat_s=0.1), list[int | None]()
+    reads.enqueue(answers.append)
+    number, _ = reads.step(view(), now=0.0)
+    reads.confirm("n2", number=number, term=3)
+
+    reads.step(view(others=frozenset({"n1"})), now=0.01)
+
+    assert answers == []

@@ -116,3 +116,14 @@ def test_undecodable_state_raises_storage_error() -> None:
 
     with pytest.raises(StorageError):
         sessions.restore(b"\xc1")
+
+
+def test_pending_command_is_not_repeated_after_many_later_ones() -> None:
+    sessions, machine = table()
+    sessions.open(3)
+    for sequence in range(1, 2000):
+        sessions.apply(4, CommandEntry(3, sequence, 1, b"%d" % sequence))
+
+    sessions.apply(5, CommandEntry(3, 1, 1, b"1"))
+
+    assert machine.applied.count(b"1") == 1

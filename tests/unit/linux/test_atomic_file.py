@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from cluster.linux.atomic_file import next_of, write_next, write_private
+from tests.unit.power_loss import SyncedFiles
 
 
 def test_write_replaces_readable_file_with_private_one(tmp_path: Path) -> None:
@@ -51,3 +52,10 @@ def test_old_content_remains_until_rename(tmp_path: Path) -> None:
 
 def test_temporary_paths_differ_when_suffixes_differ(tmp_path: Path) -> None:
     assert next_of(tmp_path / "node.crt") != next_of(tmp_path / "node.key")
+
+
+def test_written_file_survives_power_loss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    synced, path = SyncedFiles(monkeypatch), tmp_path / "key"
+    for content in (b"old", b"new"):
+        write_private(path, content)
+        assert synced.content(path) == content

@@ -123,6 +123,7 @@ async def test_connection_is_closed_for_wrong_role_or_cluster(
         caller = await call(cluster, certificate=wrong)
         caller.send(hello(cluster))
 
+        assert await caller.answer() is None
         assert await caller.is_closed()
         assert Counter(node(cluster).stats().mesh.refused) - before == {"CERTIFICATE": 1}
         await caller.close()
