@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -124,3 +125,30 @@ async def test_not_yet_valid_certificate_is_renewed(tmp_path: Path) -> None:
         await asyncio.sleep(10)
         loop.cancel()
     assert renewed == [replace(FRESH, role=role)]
+
+
+@virtual
+async def test_certificate_of_another_node_is_not_saved(tmp_path: Path) -> None:
+    root, directory, first = new_root_ca(NOW), CertificateDirectory(tmp_path), new_request()
+
+    async def renew(csr: bytes) -> bytes:
+        node = NODE if csr == first.csr else NodeId("o" * 25)
+        return issue(
+            root, csr, node=node, role=Role.WORKER, cluster=CLUSTER, now=NOW, validity_s=LIFETIME_S
+        )
+
+    directory.save(Credentials(root.certificate, await renew(first.csr), first.key))
+    with suppress(TimeoutError):
+        async with asyncio.timeout(2):
+            await keep_renewed(
+                directory,
+                desired_role=lambda: Role.MANAGER,
+                is_issuer_current=lambda: True,
+                changed=asyncio.Event(),
+                renew=renew,
+                on_renewed=lambda _: None,
+                clock=lambda: NOW,
+                rng=Random(1),
+            )
+
+    assert directory.load(NOW)[1].node == NODE

@@ -10,7 +10,7 @@ import pytest
 from cluster.control import standalone
 from cluster.control.batch import decide_all
 from cluster.control.standalone import CreateContainer, RemoveContainer, StartContainer, decide
-from cluster.model.container import FileReference
+from cluster.model.container import FileReference, Mount, MountKind
 from cluster.model.errors import (
     ClusterError,
     ConflictError,
@@ -21,8 +21,9 @@ from cluster.model.errors import (
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.service import NetworkAttachmentSpec, TaskSpec
 from cluster.model.task import TaskState, TaskStatus
+from cluster.model.volume import VolumeMove
 from cluster.state.apply import apply
-from cluster.state.changes import Change, DeleteNode, PutNetwork, ReportStatus
+from cluster.state.changes import BeginMove, Change, DeleteNode, PutNetwork, ReportStatus
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of
 from tests.unit.control.world import World
@@ -128,3 +129,20 @@ def test_containers_per_node_are_limited(snapshot: Snapshot) -> None:
     with pytest.raises(FailedPreconditionError, match="remove some"):
         decide(snapshot, ME, make(999, "more"), 9.0)
     assert decide(snapshot, OTHER, make(999, "more"), 9.0)
+
+
+def test_container_cannot_mount_a_volume_that_is_being_moved(snapshot: Snapshot) -> None:
+    moving = after(snapshot, BeginMove(VolumeMove("move", ("data",), ME, OTHER, "n2")))
+    request = make(mounts=(Mount(MountKind.VOLUME, "/data", "data"),))
+    with pytest.raises(ConflictError, match="being moved"):
+        decide(moving, ME, request, 9.0)
+
+
+def test_task_of_a_service_cannot_be_removed_as_a_container() -> None:
+    world = World()
+    world.handle("cluster\nnode n1\nservice web")
+    snapshot = settled(world.snapshot)
+    (task,) = snapshot.tasks.values()
+    assert task.node == ME
+    with pytest.raises(NotFoundError):
+        decide(snapshot, ME, RemoveContainer(task.id), 9.0)

@@ -13,7 +13,7 @@ from cluster.control.volume_removal import VolumeRemoval, decide_removal
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
 from cluster.model.volume import VolumeMove
-from cluster.state.changes import AdvanceMove, BeginMove, MoveStep, ReleaseVolume
+from cluster.state.changes import AdvanceMove, BeginMove, DeleteNode, MoveStep, ReleaseVolume
 from cluster.state.codec import decode_snapshot, encode_snapshot
 from cluster.state.volumes import may_be_running
 from tests.unit.control.test_stateful import DB, run
@@ -204,3 +204,65 @@ def test_task_runs_only_with_current_data_under_random_steps(world: World, seed:
         assert sum(not task.standby_for for task in assigned) <= 1
         assert not (nodes and any(it.is_stopped for it in world.snapshot.moves.values()))
     assert decode_snapshot(encode_snapshot(world.snapshot)) == world.snapshot
+
+
+@pytest.mark.parametrize("node", [A, B])
+def test_volume_is_not_removable_during_its_move(world: World, node: NodeId) -> None:
+    begin(world)
+    with pytest.raises(ConflictError, match="being moved"):
+        decide_removal(world.snapshot, node, VolumeRemoval("data"))
+    advance(world, MoveStep.ABORT)
+    decide_removal(world.snapshot, node, VolumeRemoval("data"))
+
+
+def test_volume_is_not_removable_while_a_renamed_service_mounts_it(world: World) -> None:
+    run(world, DB, "delete service db", "service heir replicas=0 volumes=data")
+    with pytest.raises(ConflictError, match="service heir"):
+        decide_removal(world.snapshot, A, VolumeRemoval("data"))
+
+
+def test_stale_copy_is_remembered_until_its_removal_is_done(world: World) -> None:
+    run(world, DB)
+    begin(world)
+    advance(world, MoveStep.COMPLETE)
+    permit, changes = decide_removal(world.snapshot, A, VolumeRemoval("data"))
+    assert (permit.is_stale, changes) == (True, [])
+
+
+def test_move_completes_only_after_the_leader_has_confirmed_the_stop(world: World) -> None:
+    world.apply([BeginMove(MOVE)])
+    with pytest.raises(ConflictError, match="still using"):
+        advance(world, MoveStep.COMPLETE)
+
+
+@pytest.mark.parametrize("step", [MoveStep.INSTALL, MoveStep.COMPLETE])
+def test_move_does_not_trust_an_outdated_confirmation(world: World, step: MoveStep) -> None:
+    run(world, DB)
+    world.apply([BeginMove(MOVE), AdvanceMove(MOVE.id, MoveStep.CONFIRM_STOP)])
+    with pytest.raises(ConflictError, match="still using"):
+        advance(world, step)
+
+
+def test_move_fails_when_its_target_was_removed(world: World) -> None:
+    run(world, DB)
+    begin(world)
+    world.apply([DeleteNode(B)])
+    with pytest.raises(ConflictError, match="was removed"):
+        advance(world, MoveStep.COMPLETE)
+
+
+def test_volume_has_one_move_at_a_time_and_none_from_a_stale_copy(world: World) -> None:
+    second = BeginMove(VolumeMove("second", ("data",), A, NodeId("c"), "c"))
+    run(world, DB, "node c")
+    begin(world)
+    with pytest.raises(ConflictError, match="already being moved"):
+        world.apply([second])
+    advance(world, MoveStep.COMPLETE)
+    with pytest.raises(ConflictError, match="only a stale copy"):
+        world.apply([second])
+
+
+def test_move_is_rejected_if_another_replica_has_its_data_on_the_target(world: World) -> None:
+    assert run(world, f"{DB} replicas=2") == {"db.1": "a", "db.2": "b"}
+    with pytest.raises(ConflictError, match="already has a different volume"):
+        check_move(world.snapshot, MOVE, 0)

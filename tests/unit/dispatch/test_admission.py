@@ -286,3 +286,13 @@ async def test_join_is_rejected_below_the_protocol_level(
     await rivalry.world.propose(PutNode(replace(node, description=description)))
     with pytest.raises(FailedPreconditionError, match="upgrade the node"):
         await rivalry.join()
+
+
+async def test_join_is_rejected_from_a_host_that_uses_the_gateway_pool(tmp_path: Path) -> None:
+    rivalry = Rivalry(tmp_path, defeats=0)
+    cluster = rivalry.world.cluster
+    await rivalry.world.propose(PutCluster(cluster))
+    registration = Registration(NodeDescription("h", networks=(cluster.gateway_pool,)))
+    request = JoinRequest(cluster.join_tokens.worker, new_request().csr, registration)
+    with pytest.raises(FailedPreconditionError, match="gateway address pool"):
+        await rivalry.admission.join(request, "192.0.2.9")

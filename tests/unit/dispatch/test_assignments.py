@@ -17,6 +17,7 @@ from cluster.dispatch.assignments import (
     SnapshotView,
     affected_nodes,
     assignment_of,
+    cluster_info,
     diff_pages,
     difference,
     full_pages,
@@ -47,7 +48,7 @@ from cluster.model.container import FileReference
 from cluster.model.https import Https
 from cluster.model.ids import ClusterId, FileId, Meta, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec
-from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
+from cluster.model.node import Availability, Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import (
     Endpoint,
@@ -62,6 +63,7 @@ from cluster.state.apply import apply
 from cluster.state.changes import ReportStatus
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of
+from tests.fakes.backend import make_node
 from tests.fakes.specs import with_labels
 
 N1, N2 = NodeId("n1"), NodeId("n2")
@@ -438,3 +440,12 @@ def test_manager_does_not_keep_the_allocations_of_deleted_tasks() -> None:
     after = allocations(deleted)
     assert after[permanent.id] is before[permanent.id]
     assert after[deleted.id] is not before[deleted.id]
+
+
+def test_drained_and_excluded_nodes_do_not_terminate_tls() -> None:
+    nodes = [make_node(NodeId(f"n{i}"), f"n{i}", Role.WORKER, i) for i in (1, 2, 3)]
+    nodes[1] = replace(nodes[1], spec=NodeSpec(Role.WORKER, availability=Availability.DRAIN))
+    spec = ClusterSpec(tls_constraints=("node.id!=n3",))
+    cluster = Cluster(ClusterId("c"), spec, b"", b"", JoinTokens("", ""))
+    info = cluster_info(Snapshot(cluster=cluster, nodes={it.id: it for it in nodes}))
+    assert [it.terminates_tls for it in info.nodes] == [True, False, False]

@@ -452,3 +452,16 @@ async def test_node_of_a_release_without_a_level_is_rejected(world: World) -> No
         for path in ("/v1/ca", "/v1/session"):
             with pytest.raises(FailedPreconditionError, match=r"release before 0\.4"):
                 await call(http, manager.address, path, context=pinning_context())
+
+
+async def test_socket_mount_on_another_node_grants_no_api_access(world: World) -> None:
+    manager, worker = Manager(world), world.certify(Role.WORKER)
+    spec = TaskSpec("host", mounts=(Mount(MountKind.BIND, "/s", ENGINE_SOCKETS[0]),))
+    async with running(manager), worker.peers() as peers:
+        await world.add_node(worker, Role.WORKER)
+        await world.propose(
+            PutTask(Task(TaskId("t"), ServiceId("s"), "proxy", spec, node=manager.node))
+        )
+        with pytest.raises(ForbiddenError, match="engine's socket"):
+            async with peers.reading([manager.at], "/services"):
+                pass

@@ -6,6 +6,7 @@ docs/security/image-advisories.md maps published advisories to these tests.
 from __future__ import annotations
 
 import encodings
+import errno
 import gzip
 import hashlib
 import os
@@ -14,6 +15,7 @@ import traceback
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -257,3 +259,11 @@ async def test_hostile_descriptor_is_rejected(
     with pytest.raises(ImageError):
         await image_store.ensure("hostile/descriptor:1")
     assert not [it for it in registry.requests if "foreign" in it]
+
+
+async def test_layer_is_not_used_unless_it_reaches_the_disk(
+    pull: Pull, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(syscalls, "sync_file_system", Mock(side_effect=OSError(errno.EIO, "sync")))
+    with pytest.raises(ImageError):
+        await pull(compressed(HONEST))

@@ -47,3 +47,12 @@ async def test_only_explicit_exec_user_is_resolved_in_current_files(harness: Har
     show = "echo $(stat -c %u /proc/self/) $HOME $(grep Groups /proc/self/status)"
     assert await harness.execute(task, show) == "1000 /app Groups: 7 1000\n"
     assert await harness.execute(task, show, user="app") == "0 /new Groups: 0 7\n"
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_task_has_default_capabilities_and_a_seccomp_filter(
+    harness: Harness, kind: str
+) -> None:
+    status = await harness.run(kind, "grep -E '^(CapEff|CapBnd|Seccomp):' /proc/self/status")
+    default = "00000000a00405fb"  # Docker's, without CAP_MKNOD and CAP_NET_RAW
+    assert status == f"CapEff:\t{default}\nCapBnd:\t{default}\nSeccomp:\t2\n"

@@ -6,6 +6,7 @@ import os
 import stat
 import struct
 import subprocess
+import sys
 from pathlib import Path
 from random import Random
 
@@ -121,3 +122,24 @@ def test_randomly_damaged_stream_stays_inside_the_volume(source: Path) -> None:
         damaged[rng.randrange(len(damaged))] = rng.choice(b'0179-/."\xff')
         done = helper("unpack", source.with_name(str(attempt)), bytes(damaged))
         assert done.stderr.count(b"\n") == done.returncode <= 1
+
+
+UNPACK_WITH_FAILING_SYNC = """
+import sys
+from cluster.linux import syscalls
+from cluster.volumes import archive
+syscalls.sync_file_system = lambda _: sys.exit("failed to sync")
+archive.main("unpack", sys.argv[1])
+"""
+
+
+def test_copy_fails_unless_it_reaches_the_disk(source: Path, tmp_path: Path) -> None:
+    (tmp_path / "copy").mkdir()
+    result = subprocess.run(
+        [sys.executable, "-S", "-X", "utf8", "-c", UNPACK_WITH_FAILING_SYNC, tmp_path / "copy"],
+        input=helper("pack", source).stdout,
+        env={"PYTHONPATH": str(Path(__file__).parents[3])},
+        capture_output=True,
+        check=False,
+    )
+    assert (result.returncode, result.stderr) == (1, b"failed to sync\n")

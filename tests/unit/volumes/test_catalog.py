@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from cluster.model.errors import ConflictError, NotFoundError
-from cluster.volumes.catalog import ANONYMOUS, Catalog, VolumeRequest
+from cluster.volumes.catalog import ANONYMOUS, Catalog, Volume, VolumeRequest
+from tests.unit.power_loss import SyncedFiles
 
 CHURN = """
 import sys
@@ -95,3 +96,27 @@ def test_completed_operations_survive_kill(tmp_path: Path) -> None:
     for number, volume in found.items():
         if number in made:
             assert (catalog.data(volume.name) / "file").read_text() == number
+
+
+def test_installed_volume_survives_power_loss(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced, catalog = SyncedFiles(monkeypatch), open_catalog(tmp_path)
+    catalog.open_staging("move", 0)
+    catalog.staged("move", "db").mkdir(parents=True)
+
+    catalog.install("move", Volume("db", 1.0))
+
+    assert synced.exists(catalog.data("db").parent)
+
+
+def test_install_never_replaces_a_volume(tmp_path: Path) -> None:
+    catalog = open_catalog(tmp_path)
+    catalog.open_staging("move", 0)
+    catalog.staged("move", "db").mkdir(parents=True)
+    existing = catalog.create("db", {"owner": "first"}, {})
+
+    with pytest.raises(ConflictError, match="already exists"):
+        catalog.install("move", Volume("db", 2.0))
+
+    assert open_catalog(tmp_path).find("db") == existing

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import socket
 from collections.abc import AsyncGenerator
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -21,7 +22,10 @@ from cluster.ca.certificates import issue_for_api, new_request, new_root_ca
 from cluster.client.api import Client
 from cluster.client.errors import ApiError, DaemonUnreachableError
 from cluster.dispatch.connections import NODE_DIAL_BACKS_MAX
-from tests.fakes.backend import MemoryBackend
+from cluster.model.ids import NodeId
+from cluster.model.node import Role
+from cluster.state.changes import PutNode
+from tests.fakes.backend import MemoryBackend, make_node
 from tests.unit.cli.conftest import Shell
 from tests.unit.free_port import free_port
 
@@ -161,3 +165,26 @@ async def test_read_only_users_cannot_exhaust_admin_connections(site: Site) -> N
 
 async def test_long_query_is_accepted_over_tcp(site: Site) -> None:
     assert "ApiVersion" in await site.get("rob", f"/version?x={'x' * 60_000}")
+
+
+async def test_read_only_role_applies_on_another_node(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def connect(_node: NodeId) -> socket.socket:
+        connection = socket.socket(socket.AF_UNIX)
+        connection.connect(str(site.shell.socket))
+        return connection
+
+    await site.backend.commit([PutNode(make_node(NodeId("w" * 25), "w1", Role.WORKER, 2))])
+    monkeypatch.setattr(site.backend, "connect_node", connect)
+
+    assert "SWMTKN" in await site.get("ann", "/hivewire/nodes/w1/swarm")
+    with pytest.raises(ApiError, match="requires the admin role"):
+        await site.get("rob", "/hivewire/nodes/w1/swarm")
+
+    def upgrade() -> None:  # the bytes that follow would be requests without a role
+        headers = {"Connection": "Upgrade", "Upgrade": "tcp"}
+        site.client("rob").get("/hivewire/nodes/w1/version", headers=headers)
+
+    with pytest.raises(ApiError, match="must not have a body or upgrade"):
+        await asyncio.to_thread(upgrade)

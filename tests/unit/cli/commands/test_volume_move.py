@@ -166,3 +166,19 @@ async def test_any_response_of_a_node_is_decoded_or_rejected(start: bytes, rest:
 
     with suppress(UnavailableError):
         await NodeApi(MemoryBackend(), WORKER).decode_untrusted(body(), Volume)
+
+
+@requires(NAMESPACES)
+async def test_source_node_cannot_give_the_copy_driver_options(
+    shell: Shell, target: VolumeStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    get = NodeApi.get
+
+    async def claim_bind_mount(peer: NodeApi, path: str, kind: type[object]) -> object:
+        if kind is Volume:
+            return Volume("data", 0, options={"type": "none", "o": "bind", "device": "/etc"})
+        return await get(peer, path, kind)
+
+    monkeypatch.setattr(NodeApi, "get", claim_bind_mount)
+    await shell.run("volume", "move", "data", "w1")
+    assert (await target.find("data")).options == {}

@@ -9,16 +9,28 @@ import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dataplane.access import Access
 from dataplane.affinity import Balancing
-from dataplane.kernel.rules import ingress_rules, nft, vip_rules
-from dataplane.kernel.rules.family import IPV4
+from dataplane.guests import Guest, GuestState, TapDevice
+from dataplane.kernel.guests import rules as guest_rules
+from dataplane.kernel.rules import (
+    access_rules,
+    encryption_rules,
+    ingress_rules,
+    nft,
+    policy_rules,
+    vip_rules,
+)
+from dataplane.kernel.rules.family import IPV4, IPV6
 from dataplane.kernel.rules.ingress_rules import MINIMAL_FEATURES, KernelFeatures
-from dataplane.state import desired_state
+from dataplane.policy import BridgePort, Callers, Policy, SourceCheck, SourceFilter
+from dataplane.state import EncryptionState, desired_state
 from tests.netns.world import VIP, Replica, World
 
 TESTDATA = Path(__file__).parent / "testdata"
@@ -212,3 +224,30 @@ def test_vip_without_backends_is_in_reject_set() -> None:
     text = vip_rules.full(services(replace(WORLD, backends=())), 0)
 
     assert f"elements = {{ {VIP} }}" in text
+
+
+ONE, TWO = IPv4Address("10.0.1.1"), IPv4Address("10.0.1.2")
+
+
+def test_encryption_table_matches_golden_file() -> None:
+    state = EncryptionState(ONE, 51900, 1400, 4789, frozenset(), frozenset({(TWO, 4097)}))
+    check_golden("encryption.nft", encryption_rules.full(state))
+
+
+def test_policy_tables_match_golden_files() -> None:
+    policy = Policy((Callers(frozenset({ONE}), frozenset({TWO})),), frozenset({("tcp", 80)}))
+    port = BridgePort("task", 0, "02:00:0a:00:01:01", (ONE,), SourceCheck.REQUIRED)
+    check_golden("policy.nft", policy_rules.policy_table(policy).full())
+    check_golden("sources.nft", policy_rules.source_table(SourceFilter(frozenset({port}))).full())
+
+
+def test_guest_tables_match_golden_files() -> None:
+    state = GuestState(Guest(TapDevice()), TWO, IPv4Network("10.0.1.0/24"), ONE, 1400, "shop")
+    check_golden("guest.nft", guest_rules.sandbox_table(state).commands)
+    check_golden("guest_host.nft", guest_rules.host_table(state, "hwg-shop").commands)
+
+
+def test_restricted_port_denies_other_sources_in_both_address_families() -> None:
+    access = Access(sources=("192.0.2.0/24",))
+    assert access_rules.guard(access, IPV4) == ("ip saddr != { 192.0.2.0/24 } goto denied",)
+    assert access_rules.guard(access, IPV6) == ("goto denied",)

@@ -12,7 +12,7 @@ from dataplane.wireguard.macs import HANDSHAKES_PER_S
 from dataplane.wireguard.messages import WireGuardPeer
 from dataplane.wireguard.noise import INITIATION, RESPONSE
 from dataplane.wireguard.peer import QUEUED_MAX
-from dataplane.wireguard.session import TRANSPORT
+from dataplane.wireguard.session import REJECT_AFTER_S, TRANSPORT
 from tests.unit.dataplane.wireguard.link import DELAY_S, End, Link, inner, packet
 
 
@@ -306,3 +306,19 @@ def test_malformed_datagram_is_counted_and_ignored(size: int) -> None:
     link.send(one, two, b"still here")
     link.run(1)
     assert two.received == [b"still here"]
+
+
+@pytest.mark.parametrize("is_removed", [True, False])
+def test_delayed_datagram_is_dropped_after_peer_removal_or_expiry(*, is_removed: bool) -> None:
+    link, one, two = connected()
+    link.is_cut = True
+    link.send(one, two, b"late")
+    _, _, datagram = link.sent[-1]
+
+    if is_removed:
+        two.device.set_peers([], link.now)
+    else:
+        link.run(REJECT_AFTER_S)
+    link.inject(two, datagram, one.address)
+
+    assert two.received == []

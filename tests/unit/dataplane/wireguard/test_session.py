@@ -83,3 +83,9 @@ def test_session_is_rekeyed_and_expires_at_its_limits() -> None:
     assert receiver.needs_rekey(0)
     receiver.sent = REJECT_AFTER_MESSAGES
     assert not receiver.is_usable(0)
+
+
+def test_nonce_is_not_reused_after_a_batch() -> None:
+    sender, _ = pair()
+    datagrams = [it for size in (3, 1, 2) for it in sender.encrypt([b"packet"] * size, 16)]
+    assert [int.from_bytes(it[8:16], "little") for it in datagrams] == list(range(6))
