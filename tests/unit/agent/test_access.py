@@ -165,3 +165,11 @@ async def test_policy_outlasts_its_service_and_a_daemon_restart(tmp_path: Path) 
         told(task_manager, replace(RESTRICTED, services={}))
         await asyncio.sleep(10)
         assert allowed(bench) == addresses(1)
+
+
+def test_reused_address_is_denied_despite_the_record_of_a_lost_node() -> None:
+    old, new = caller(2, "api", owner=C), caller(3, "other")
+    new = replace(new, record=replace(new.record, address=old.record.address))
+    found = sandbox(RESTRICTED, new, stranded=(old,))
+    assert found.policy is not None
+    assert found.policy.callers == (Callers(addresses(1), addresses(2)),)

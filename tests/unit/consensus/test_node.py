@@ -11,6 +11,7 @@ import pytest
 
 from cluster.consensus.bootstrap import Bootstrap, Join
 from cluster.consensus.config import COMMAND_BYTES_MAX, RaftConfig
+from cluster.consensus.core import RaftCore
 from cluster.consensus.errors import StorageError
 from cluster.consensus.messages import RefusalReason
 from cluster.consensus.storage.files import AppendFile, DiskDirectory
@@ -460,3 +461,18 @@ async def test_start_fails_when_directory_does_not_match_mode(tmp_path: Path) ->
             await cluster.start(group, "n1", None)
         with pytest.raises(StorageError, match="expected node n1"):
             await cluster.start(group, "n1", None, directory=tmp_path / "n0")
+
+
+async def test_read_on_a_follower_waits_until_it_has_applied_the_read_index(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(tmp_path, 2) as (cluster, _):
+        leader = await one_leader(cluster)
+        follower = cluster.running[names(cluster, leader=False)[0]]
+        monkeypatch.setattr(RaftCore, "expedite_commit_notice", lambda _: None)
+        for command in (b"1", b"2", b"3"):
+            await leader.node.propose(command)
+
+            await follower.node.read_barrier()
+
+            assert command in follower.machine.applied

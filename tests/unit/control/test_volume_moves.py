@@ -266,3 +266,11 @@ def test_move_is_rejected_if_another_replica_has_its_data_on_the_target(world: W
     assert run(world, f"{DB} replicas=2") == {"db.1": "a", "db.2": "b"}
     with pytest.raises(ConflictError, match="already has a different volume"):
         check_move(world.snapshot, MOVE, 0)
+
+
+def test_move_keeps_the_bindings_of_other_nodes(world: World) -> None:
+    run(world, "node c", "node b availability=pause", f"{DB} replicas=2", f"{DB} replicas=0")
+    begin(world)
+    advance(world, MoveStep.COMPLETE)
+    bindings = world.snapshot.volumes["data"].values()
+    assert {it.owner: it.node for it in bindings} == {"db.1": "b", "db.2": "c"}

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
+
 import pytest
 
 from cluster.model.container import ContainerOptions, Ulimit
-from tests.prerequisites import OTHER_USERS, requires
+from cluster.runtime.base import RunSpec
+from cluster.runtime.supervised import SupervisedRuntime
+from tests.images import DirectoryImages
+from tests.prerequisites import NAMESPACES, OTHER_USERS, requires
 from tests.unit.runtime.harness import KINDS, Harness
 
 pytestmark = requires(OTHER_USERS)
@@ -56,3 +62,20 @@ async def test_task_has_default_capabilities_and_a_seccomp_filter(
     status = await harness.run(kind, "grep -E '^(CapEff|CapBnd|Seccomp):' /proc/self/status")
     default = "00000000a00405fb"  # Docker's, without CAP_MKNOD and CAP_NET_RAW
     assert status == f"CapEff:\t{default}\nCapBnd:\t{default}\nSeccomp:\t2\n"
+
+
+@requires(NAMESPACES)
+@pytest.mark.parametrize("path", ["/etc/shadow", "/etc/group"])
+async def test_host_task_cannot_read_password_hashes_or_hidden_files(
+    tmp_path: Path, path: str
+) -> None:
+    runtime = SupervisedRuntime(tmp_path, images=DirectoryImages(), hidden=[Path("/etc/group")])
+    script = f"test -s /etc/passwd && ! test -s {path}"
+    task = RunSpec(f"hidden{os.getpid()}", "web.1", "host", ("sh", "-c", script), user="0")
+    try:
+        await runtime.prepare(task)
+        await runtime.start(task, None)
+        assert (await runtime.wait(task.task_id)).code == 0
+    finally:
+        await runtime.remove(task.task_id)
+        await runtime.close()

@@ -117,3 +117,20 @@ async def test_worker_asks_no_manager_for_local_events(
 
 def test_forwarded_requests_stay_below_connection_limit() -> None:
     assert FORWARDED_REQUESTS_MAX + 1 <= API_CONNECTIONS_MAX
+
+
+@pytest.mark.usefixtures("worker")
+async def test_manager_serves_only_reads_to_a_compromised_worker(
+    api: Caller, worker_backend: MemoryBackend
+) -> None:
+    await api.post("/services/create", service_spec("web"), 201)
+    managers = worker_backend.managers
+    assert managers is not None
+    for method, path in (
+        ("DELETE", "/services/web"),
+        ("POST", "/secrets/create"),
+        ("GET", "/swarm"),
+    ):
+        async with managers.request(method, path) as response:
+            assert response.status in (404, 405, 501), (method, path)
+    assert await api.get("/services")

@@ -9,6 +9,8 @@ import pytest
 from cluster.consensus.errors import StorageError
 from cluster.consensus.members import NO_OP, Member
 from cluster.consensus.messages import SnapshotChunk
+from cluster.consensus.storage.encrypted_files import encrypt_file
+from cluster.consensus.storage.headers import HEADER_BYTES, FileKind
 from cluster.consensus.storage.snapshots import (
     Snapshot,
     SnapshotStore,
@@ -171,3 +173,8 @@ def test_truncated_image_decodes_to_none() -> None:
     assert decode_image_untrusted(image) == snapshot(5)
     for length in (0, 10, 32, 40, len(image) - 1):
         assert decode_image_untrusted(image[:length]) is None
+
+
+def test_files_with_the_same_content_and_key_have_different_ciphertext() -> None:
+    first, second = (encrypt_file(FileKind.SNAPSHOT, bytes(32), b"state") for _ in range(2))
+    assert first[HEADER_BYTES:] != second[HEADER_BYTES:]

@@ -11,6 +11,7 @@ from cluster.consensus.errors import SafetyViolationError, StorageError
 from cluster.consensus.members import Member
 from cluster.consensus.storage import wal as wal_module
 from cluster.consensus.storage.files import Directory, DiskDirectory
+from cluster.consensus.storage.headers import HEADER_BYTES
 from cluster.consensus.storage.wal import BOOTSTRAP_LOG, FILE_NAME, JOINER_LOG, Identity, Wal
 from tests.sim.raft_disk import PowerCut, SimDirectory
 
@@ -236,3 +237,11 @@ def test_contacts_of_joining_manager_are_persisted(disk: SimDirectory) -> None:
     )
 
     assert Wal(disk, data_key=KEY).identity.contacts == (contact,)
+
+
+def test_logs_with_the_same_content_and_key_have_different_ciphertext() -> None:
+    """Frame numbers are the nonces, so equal ciphertext would mean that a nonce is reused."""
+    first, second = SimDirectory(Random(0)), SimDirectory(Random(0))
+    new_log(first)
+    new_log(second)
+    assert first.read(FILE_NAME)[HEADER_BYTES:] != second.read(FILE_NAME)[HEADER_BYTES:]

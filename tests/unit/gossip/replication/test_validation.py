@@ -257,3 +257,12 @@ def test_heads_are_signed_at_most_once_per_second_and_never_when_idle() -> None:
         a.handle_timer(now=4.0 + tick)
 
     assert a.counters.signed == signed
+
+
+def test_genuine_head_does_not_vouch_for_later_versions(a: SimProtocol, z: _Owner) -> None:
+    """A relay could otherwise suppress the owner's next records."""
+    z.send(a, replace(z.delta(z.write("k", 1)), end=9))
+
+    z.send(a, z.write("l", 2))
+
+    assert _seen(a) == {"k": b"v", "l": b"v"}
