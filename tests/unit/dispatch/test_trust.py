@@ -527,3 +527,18 @@ async def test_tls_1_2_is_rejected(manager: Manager) -> None:
     host, _, port = manager.address.rpartition(":")
     with pytest.raises((ssl.SSLError, ConnectionResetError)):
         await asyncio.open_connection(host, int(port), ssl=old)
+
+
+async def test_demoted_manager_renews_only_after_it_has_lost_its_vote(
+    world: World, manager: Manager
+) -> None:
+    """With a worker's certificate, it could not vote on its own removal."""
+    demoted = world.certify(Role.MANAGER)
+    await world.add_node(demoted, Role.WORKER)
+    manager.voters.add(demoted.node)
+    async with demoted.peers() as peers:
+        with pytest.raises(UnavailableError, match="still being removed"):
+            await peers.renew([manager.at], new_request().csr)
+        manager.voters.clear()
+        renewed = await peers.renew([manager.at], new_request().csr)
+    assert read_identity_untrusted(renewed).role is Role.WORKER

@@ -15,7 +15,6 @@ import traceback
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -261,9 +260,14 @@ async def test_hostile_descriptor_is_rejected(
     assert not [it for it in registry.requests if "foreign" in it]
 
 
-async def test_layer_is_not_used_unless_it_reaches_the_disk(
-    pull: Pull, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_layer", [True, False])
+async def test_image_is_not_used_unless_it_reaches_the_disk(
+    pull: Pull, monkeypatch: pytest.MonkeyPatch, *, is_layer: bool
 ) -> None:
-    monkeypatch.setattr(syscalls, "sync_file_system", Mock(side_effect=OSError(errno.EIO, "sync")))
-    with pytest.raises(ImageError):
+    def sync(directory: str) -> None:
+        if directory.endswith(".new") == is_layer:
+            raise OSError(errno.EIO, "failed to sync")
+
+    monkeypatch.setattr(syscalls, "sync_file_system", sync)
+    with pytest.raises(ImageError, match="failed to sync"):
         await pull(compressed(HONEST))
