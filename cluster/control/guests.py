@@ -26,6 +26,7 @@ from cluster.control.standalone import (
     resolve_networks,
 )
 from cluster.control.standalone import decide as decide_container
+from cluster.model.access import with_access
 from cluster.model.container import HOST_IMAGE
 from cluster.model.errors import (
     ConflictError,
@@ -36,7 +37,6 @@ from cluster.model.errors import (
 from cluster.model.ids import NetworkId, NodeId, TaskId, is_same_name
 from cluster.model.labels import PUBLISH_LABEL, reject_service_labels
 from cluster.model.network import Network
-from cluster.model.port_access import with_access
 from cluster.model.port_labels import split_port_label
 from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode, TaskSpec
 from cluster.model.standalone import GuestKind, GuestSpec, check_guest

@@ -38,9 +38,9 @@ from cluster.control.slots import (
     stop,
 )
 from cluster.control.stateful import takes_bound_tasks
+from cluster.model.access import loosened
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.node import Availability, Node, NodeState, can_start_tasks
-from cluster.model.port_access import loosened
 from cluster.model.service import Service
 from cluster.model.task import Task, TaskState, is_standalone
 from cluster.model.volume import is_at_most_one, is_node_bound

@@ -377,7 +377,7 @@ _COMPOUND_LABELS = (
 )
 """The labels that depend on each other or on the service's ports, and so are parsed together.
 
-See `cluster.model.https` and `cluster.model.port_access`.
+See `cluster.model.https` and `cluster.model.access`.
 """
 _SETTINGS_LABELS = (
     *declared_labels(TrafficSettings).values(),

@@ -1,7 +1,7 @@
 """Names the `hivewire.port.*` labels, and derives them from host addresses (pure).
 
 The Engine API's port object has no address field, so the CLI and Compose store the address of
-`-p 10.0.0.5:8080:80` in a label. The daemon parses the labels in `port_access`.
+`-p 10.0.0.5:8080:80` in a label. The daemon parses the labels in `access`.
 """
 
 from __future__ import annotations

@@ -18,6 +18,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Protocol, TypeVar, assert_never
 
+from cluster.model.access import with_access_of
 from cluster.model.cluster import NODE_CERTIFICATE_VALIDITY_S, Cluster
 from cluster.model.errors import (
     ClusterError,
@@ -29,7 +30,6 @@ from cluster.model.errors import (
 )
 from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId, is_same_name
 from cluster.model.node import REMOVED_NODES_MAX, Node, NodeDescription, RemovedNode, with_status
-from cluster.model.port_access import with_access_of
 from cluster.model.protocol_level import check_node_level
 from cluster.model.service import PublishMode, Service, host_ports
 from cluster.model.task import Task, TaskState, TaskStatus

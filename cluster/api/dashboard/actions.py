@@ -18,6 +18,7 @@ from cluster.api.http.lookup import find_node, find_service
 from cluster.api.http.request import fresh_snapshot
 from cluster.api.swarm.https_commit import commit_service
 from cluster.api.swarm.services import update_change
+from cluster.model.access import loosened
 from cluster.model.errors import (
     ConflictError,
     FailedPreconditionError,
@@ -25,7 +26,6 @@ from cluster.model.errors import (
     InvalidArgumentError,
 )
 from cluster.model.node import Availability
-from cluster.model.port_access import loosened
 from cluster.model.service import Service, ServiceMode
 from cluster.state.changes import Change, PutNode, PutService
 from cluster.state.snapshot import Snapshot

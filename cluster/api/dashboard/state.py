@@ -26,10 +26,10 @@ from cluster.api.dashboard.timeline import failures, has_failed, replica_name
 from cluster.control.ipam.addresses import capacity
 from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import SlotKey, slot_key
+from cluster.model.access import describe_access
 from cluster.model.ids import NetworkId, NodeId, ServiceId
 from cluster.model.network import Network
 from cluster.model.node import Node, NodeState, describe_conditions, node_name
-from cluster.model.port_access import describe_access
 from cluster.model.service import (
     Endpoint,
     PortSpec,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from cluster.control.constraints import meets
 from cluster.model import https
+from cluster.model.access import loosened
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.labels import HTTPS_LABEL
 from cluster.model.node import SCTP_NEEDS, Node, node_name
-from cluster.model.port_access import loosened
 from cluster.model.port_labels import FROM
 from cluster.model.service import ServiceSpec, publishes_sctp
 from cluster.state.guests import displaced_ports, occupied_ports
