@@ -137,7 +137,7 @@ async def test_plan_changes_apply_while_a_sandbox_is_broken(subject: Subject) ->
 async def test_unreadable_sandbox_is_kept_until_removed_from_plan(three: Lab) -> None:
     node = three.nodes[1]
     place = node.directory / "netns" / "t-a"
-    place.parent.mkdir(parents=True)
+    place.parent.mkdir(parents=True, exist_ok=True)  # the driver creates it too
     place.touch()
     # Pin a namespace of the wrong type, so that setns fails.
     await asyncio.to_thread(mount_bind, "/proc/self/ns/uts", place)
