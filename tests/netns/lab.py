@@ -18,9 +18,10 @@ import socket
 import struct
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
+from multiprocessing.context import ForkServerProcess, SpawnProcess
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import Literal, cast
+from typing import cast
 
 import msgspec
 
@@ -49,7 +50,7 @@ class Node:
     options: tuple[str, ...] = ()
     operations: int = 0
     tunnel_key: bytes = b""
-    _start_method: Literal["forkserver", "spawn"] = "forkserver"
+    _is_restart: bool = False
     _running: tuple[BaseProcess, asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
     async def start(self) -> None:
@@ -58,16 +59,16 @@ class Node:
         The first one is forked from a server that has already imported the driver, which is much
         faster. A restart uses a new interpreter, so that sets have another order, as in production.
         """
-        context = multiprocessing.get_context(self._start_method)
-        context.set_forkserver_preload([run_node.__module__])
+        multiprocessing.set_forkserver_preload([run_node.__module__])
+        kind = SpawnProcess if self._is_restart else ForkServerProcess
         ours, theirs = socket.socketpair()
         with theirs:
-            process = context.Process(
+            process = kind(
                 target=run_node, args=(theirs, self.namespace, self.directory, self.options)
             )
             process.start()
         self._running = process, *await asyncio.open_unix_connection(sock=ours)
-        self._start_method, self.operations = "spawn", 0
+        self._is_restart, self.operations = True, 0
 
     async def request(self, line: bytes) -> NodeReply:
         assert self._running is not None
