@@ -120,7 +120,7 @@ def test_preflight_passes_on_this_host() -> None:
 def test_preflight_only_warns_about_a_kernel_without_hashes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Release 0.2 did not need nft_hash, so its absence must not stop an upgraded node."""
+    """Only one balancing method needs nft_hash, so its absence must not stop a node."""
     real = find_nft()
 
     class WithoutHashes:

@@ -198,7 +198,7 @@ def container_view(container: Container, pid: int) -> Json:
 
 def _state(container: Container, pid: int) -> Json:
     state, status, history = container.state, container.task.status, container.history
-    # A task that release 0.2 started has no history.
+    # Without a history, the time of the status is the best estimate.
     started_at = history.started_at or (status.timestamp if is_active(container.task) else 0)
     finished_at = history.finished_at or (status.timestamp if state is ContainerState.EXITED else 0)
     view: Json = {

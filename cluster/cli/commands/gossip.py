@@ -100,7 +100,6 @@ def _member(item: JsonObject) -> dict[str, str]:
         "DataAddress": item.text("DataAddress"),
         "RoundTrip": _round_trip(item),
         "Incarnation": item.text("Incarnation"),
-        "Life": item.text("Incarnation"),  # deprecated alias
         "Self": str(item.flag("Self")).lower(),
         "RelayOnly": str(item.flag("RelayOnly")).lower(),
     }
@@ -137,7 +136,6 @@ def _log(item: JsonObject) -> dict[str, str]:
         "Visible": "Yes" if item.flag("Visible") else "No",
         **time_fields("Written", item.text("Written") if item.number("Records") else ""),
         "Incarnation": item.text("Incarnation"),
-        "Life": item.text("Incarnation"),  # deprecated alias
         "Subscription": str(item.number("Subscription")),
     }
 
