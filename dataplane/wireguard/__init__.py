@@ -6,7 +6,7 @@ standard protocol and interoperates with kernel WireGuard.
 
     daemon: client ──► Unix socket ──► process ── device ── peer ── session, noise, macs, timers
 
-Each WireGuard guest has a process of its own (see `dataplane.kernel.guest_tunnels`).
+Each WireGuard guest has a process of its own (see `dataplane.kernel.guests.tunnels`).
 
 Invariants: the node's private key is generated in the process and never leaves it. An upgrade
 therefore does not replace the process, because the new key would interrupt traffic. All modules
