@@ -18,7 +18,7 @@ STAGES ?=
 .PHONY: help setup demo test test-host check format lint types unit sim netns e2e coverage docs reference fresh
 .PHONY: applications guests examples tutorial postgres smoke machines machines-all release-check
 .PHONY: vm vm-quick vm-clusters vm-rules chaos chaos-seeds chaos-examples chaos-daemons
-.PHONY: fuzz bench ui browser package lock clean
+.PHONY: fuzz mutations bench ui browser package lock clean
 
 help:
 	@echo "make demo          Run a five-node cluster on this host, send traffic and kill nodes"
@@ -41,6 +41,7 @@ help:
 	@echo "make ui            Build the dashboard; make browser tests it in Chromium"
 	@echo "make chaos         Run long simulations, and MINUTES (30) of random faults on real daemons"
 	@echo "make fuzz          Fuzz each decoder for SECONDS (600) (one of them: NAME=gossip_body|...)"
+	@echo "make mutations     Check that the tests catch a list of small faults (root; some: NAME=raft/)"
 	@echo "make release-check Run every suite and record the results (root; some: STAGES='fuzz guests')"
 
 # setup-GROUP also installs the system packages of a group in deploy/setup.
@@ -173,6 +174,9 @@ fuzz: setup
 
 release-check: setup
 	@$(BIN)/python -m tests.release_check $(STAGES)
+
+mutations: setup-test
+	@$(BIN)/python -m tests.mutations $(NAME)
 
 bench: setup-bench
 	@$(BIN)/python -m bench $(NAME)

@@ -27,7 +27,7 @@ from cluster.images.manifest import IMAGE_TYPE, MANIFEST_BYTES_MAX
 from cluster.images.store import ImageStore
 from cluster.images.transfer import archive as reader
 from cluster.images.transfer import extractor, sandbox, tar_file
-from cluster.images.transfer.layout import blob_name
+from cluster.images.transfer.layout import blob_name, read_names_untrusted
 from cluster.linux.confinement import helper_command
 from deploy.demo.registry.packing import Blob, Entry, archive, symlink
 from tests.image_archives import config_of, docker_entries, json_entry, oci_entries, text_layer
@@ -206,3 +206,10 @@ def test_damaged_archive_raises_only_documented_errors(
         content[start : start + len(change)] = change
     with contextlib.suppress(ImageError):
         images_of(bytes(content))
+
+
+@pytest.mark.parametrize("name", ["web", "web:1"])
+def test_archive_cannot_name_its_image_by_digest(name: str) -> None:
+    """Its content would be run by the services that are pinned to that digest."""
+    with pytest.raises(ImageError, match="expected a tag, not a digest"):
+        read_names_untrusted([f"{name}@sha256:{'a' * 64}"])

@@ -1,0 +1,87 @@
+"""The list of mutations matches the code, and `make mutations` counts only real catches."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from pathlib import Path
+
+from tests.mutations.catalog import DIRECTORY, ROOT, Mutation, load_mutations
+from tests.mutations.workspace import Outcome, Workspace
+
+MUTATIONS = load_mutations()
+
+
+def test_every_mutation_still_applies() -> None:
+    """If this fails, adapt the entry in tests/mutations, and run `make mutations NAME=...`."""
+    problems: list[str] = []
+    for mutation in MUTATIONS:
+        try:
+            mutation.apply(ROOT)
+        except ValueError as error:
+            problems.append(f"{mutation.name}: {error}")
+    assert not problems, "\n".join(problems)
+
+
+def test_every_mutation_names_existing_tests() -> None:
+    def exists(test: str) -> bool:
+        file, _, name = test.partition("[")[0].partition("::")
+        return (ROOT / file).is_file() and f"def {name}(" in (ROOT / file).read_text()
+
+    assert [it.name for it in MUTATIONS if not it.tests or not all(map(exists, it.tests))] == []
+
+
+def test_every_section_of_the_guarantees_has_a_mutation() -> None:
+    page = (ROOT / "docs/reference/guarantees.md").read_text()
+    assert {it.guarantee for it in MUTATIONS} == set(re.findall(r"(?m)^###? (.+)$", page))
+
+
+SAMPLE_TESTS = """
+import subprocess, sys
+import pytest
+import cluster
+
+def test_subprocess():
+    program = "import cluster; assert cluster.is_safe()"
+    subprocess.run([sys.executable, "-I", "-c", program], check=True)
+
+def test_unrelated():
+    pass
+
+def test_skip():
+    if not cluster.is_safe():
+        pytest.skip()
+
+def test_import():
+    if not cluster.is_safe():
+        import missing
+
+@pytest.fixture
+def safe():
+    assert cluster.is_safe()
+
+def test_fixture(safe):
+    pass
+"""
+
+
+def test_only_a_failure_caused_by_the_mutated_copy_is_a_catch(tmp_path: Path) -> None:
+    source, code = tmp_path / "source", "def is_safe(): return 1\n"
+    shutil.copytree(DIRECTORY, source / "tests/mutations")
+    (source / "cluster.py").write_text(code)  # the checkout has a package of this name
+    (source / "test_sample.py").write_text(SAMPLE_TESTS)
+    workspace = Workspace(source, tmp_path / "copy")
+    mutation = Mutation("sample", "", "cluster.py", "1", "0", ("test_sample.py",))
+
+    before, mutated = workspace.run(mutation.tests), workspace.run_mutated(mutation)
+
+    assert list(before.outcomes.values()) == [Outcome.PASSED] * 5
+    assert {name.partition("::")[2]: it for name, it in mutated.outcomes.items()} == {
+        "test_subprocess": Outcome.FAILED,
+        "test_unrelated": Outcome.PASSED,
+        "test_skip": Outcome.SKIPPED,
+        "test_import": Outcome.ERROR,
+        "test_fixture": Outcome.ERROR,
+    }
+    assert mutated.outcome("test_sample.py::test_absent") is Outcome.MISSING
+    assert (source / "cluster.py").read_text() == (tmp_path / "copy/cluster.py").read_text() == code
