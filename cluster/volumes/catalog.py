@@ -115,6 +115,8 @@ class Catalog:
         self._uses: dict[str, list[VolumeRef]] = {}
         self._is_loaded = False
         self._loading = threading.Lock()
+        with suppress(OSError):  # a user may have created it; `save` reports a failure
+            self.docker_root.chmod(_ROOT_MODE)
 
     def data(self, name: str) -> Path:
         """Return the directory that holds the files of the volume `name`."""

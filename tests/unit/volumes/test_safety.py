@@ -39,6 +39,12 @@ def test_volumes_are_closed_to_other_users_when_data_root_is_open(tmp_path: Path
     assert catalog.docker_root.stat().st_mode & 0o077 == 0
 
 
+def test_volumes_that_a_user_copied_in_are_closed_before_the_first_write(tmp_path: Path) -> None:
+    (tmp_path / "docker/volumes/db/_data").mkdir(parents=True)
+    (tmp_path / "docker").chmod(0o755)
+    assert Catalog(tmp_path, lambda: 1.0).docker_root.stat().st_mode & 0o077 == 0
+
+
 @requires(USER_NAMESPACES, OTHER_USERS)
 def test_rootless_copy_keeps_mapped_owners(tmp_path: Path, layer: Path) -> None:
     volume = tmp_path / "volume"
