@@ -52,7 +52,7 @@ from cluster.dispatch.sessions.write_budget import WriteBudget
 from cluster.model.errors import FailedPreconditionError, NotFoundError
 from cluster.model.ids import NodeId, new_id
 from cluster.model.node import NodeDescription
-from cluster.model.protocol_level import check_node_level, without_newer_fields
+from cluster.model.protocol_level import check_features, check_node_level, without_newer_fields
 from cluster.model.text import loggable
 from cluster.state.tasks import NO_TASKS
 from cluster.store.replica import Replica
@@ -418,6 +418,10 @@ class SessionServer:
             for it in batch.statuses
             if it.task in assigned or it.task not in tasks
         ]
+        try:  # the proposer would reject the statuses of all nodes in the same transaction
+            check_features(reports, self._replica.level)
+        except FailedPreconditionError as error:
+            raise MalformedMessageError(f"invalid task status: {error}") from error
         if reports:
             await self._statuses.submit(session.node, reports)
         await session.send(StatusAck(batch.number))

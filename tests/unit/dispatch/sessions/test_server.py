@@ -534,6 +534,22 @@ async def test_session_is_refused_below_the_protocol_level(
     assert "upgrade the node" in str(closed)
 
 
+async def test_status_above_the_protocol_level_does_not_affect_other_nodes(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(protocol_level, "LEVEL", 2)
+    monkeypatch.setattr(TaskState.FAILED, "since", Since(2, "a new state"), raising=False)
+    nodes = [await served.new_node() for _ in range(2)]
+    await served.world.propose(*(PutTask(task_on(it, n)) for n, it in enumerate(nodes)))
+    liar, honest = [await served.session(node) for node in nodes]
+    for end, task, state in ((liar, "t0", TaskState.FAILED), (honest, "t1", TaskState.RUNNING)):
+        await end.send(StatusBatch(1, (StatusReport(TaskId(task), TaskStatus(state, NOW)),)))
+    await honest.expect(StatusAck)
+    assert served.world.snapshot().tasks[TaskId("t1")].status.state is TaskState.RUNNING
+    assert (await liar.ended()).code == CloseCode.MALFORMED
+    await honest.channel.close(CloseCode.NORMAL, "")
+
+
 @dataclass(frozen=True, slots=True)
 class NewDescription(NodeDescription):
     is_new: Annotated[bool, Since(2, "a new field")] = False
