@@ -218,7 +218,7 @@ class Task:
     interfaces: tuple[str, ...] = ()
     """The result of `interface_layout`, once a container's networks have changed."""
     container: ContainerSettings | None = None
-    """The options of `docker run`. None for other tasks, and if a node ran 0.2 at its creation."""
+    """The options of `docker run`. None for other tasks."""
     is_run_requested: bool = False
     """Whether a standalone container waits for the addresses and ports of its next run."""
     generic_resources: tuple[GenericResource, ...] = ()
