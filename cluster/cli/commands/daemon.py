@@ -371,19 +371,14 @@ def daemon(
     with memory_tuning.without_system_ca_bundle():
         # Slow to import; `--help` and the first stage of a rootless daemon do not need it.
         from cluster.node.daemon import run_daemon  # noqa: PLC0415
+    _check_level(config)
     run_daemon(config)
 
 
 def _check_state(config: NodeConfig) -> None:
     """Exit with EX_DATAERR, after which systemd does not retry, if the state has another format."""
-    from cluster.agent.state_file import check_level  # noqa: PLC0415  (slow to import)
-
     try:
         directories.check(config.data_root, config.run_root, config.image_root)
-        check_level(config.data_root / "worker")
-    except NewerStateError as error:
-        logger.critical("refusing to start: %s", error)
-        sys.exit(os.EX_DATAERR)
     except StateVersionError as error:
         remedy = "" if error.is_newer else _NEW_CLUSTER
         logger.critical(
@@ -396,6 +391,17 @@ def _check_state(config: NodeConfig) -> None:
     except OSError as error:
         logger.critical("failed to start the daemon: error=%s", error)
         sys.exit(os.EX_CONFIG)
+
+
+def _check_level(config: NodeConfig) -> None:
+    """Exit with EX_DATAERR if the saved tasks have a higher protocol level than this release."""
+    from cluster.agent.state_file import check_level  # noqa: PLC0415  (slow to import)
+
+    try:
+        check_level(config.data_root / "worker")
+    except NewerStateError as error:
+        logger.critical("refusing to start: %s", error)
+        sys.exit(os.EX_DATAERR)
 
 
 def _enter_namespaces(

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
+from pathlib import Path
 
 import click
 import pytest
@@ -32,6 +34,25 @@ def test_command_module_avoids_slow_imports(module: str, unneeded: tuple[str, ..
         [sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60
     )
     assert result.stdout.strip() == "[]"
+
+
+@pytest.mark.parametrize(
+    ("is_root", "stop"), [(False, "rootless.enter"), (True, "memory_tuning.before_imports")]
+)
+def test_daemon_defers_slow_imports(tmp_path: Path, stop: str, *, is_root: bool) -> None:
+    arguments = ["daemon", "--config", os.devnull, "--data-root", str(tmp_path)]
+    arguments += ["--run-root", str(tmp_path)]
+    program = (
+        "import sys; from cluster.cli.main import main;"
+        "from cluster.node.process import memory_tuning, rootless;"
+        f"rootless.has_capabilities = lambda: {is_root};"
+        f"{stop} = lambda *_: sys.exit(print('cryptography' in sys.modules));"
+        f"main({arguments!r})"
+    )
+    result = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60
+    )
+    assert result.stdout.strip() == "False"
 
 
 @pytest.mark.parametrize("name", main.list_commands(click.Context(main)))
