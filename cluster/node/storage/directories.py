@@ -34,6 +34,8 @@ def check(data_root: Path, run_root: Path, image_root: Path) -> None:
     paths = [path for pattern in VERSIONED_FILES for path in data_root.glob(pattern)]
     for path in (*paths, *image_root.glob("names/*.json"), run_root / VERSION_FILE):
         state_version.check(path)
+    if (data_root / VERSION_FILE).exists():
+        return  # the run root is temporary, so a cleanup job may have deleted its version file
     # Network namespaces mean that old tasks may still be running, and writing to the volumes.
     for root, used in ((data_root, "certificates"), (data_root, "tasks"), (run_root, "netns")):
         if not (root / VERSION_FILE).exists() and any(root.glob(f"{used}/*")):

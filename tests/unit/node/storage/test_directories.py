@@ -12,8 +12,12 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from cluster.agent.state_file import AgentState, StateFile
 from cluster.cli.main import main
 from cluster.linux.state_version import FORMAT, StateVersionError
+from cluster.model.assignment import ClusterInfo
+from cluster.model.ids import ClusterId
+from cluster.model.protocol_level import LEVEL
 from cluster.node import cleanup
 from cluster.node.storage import directories
 from cluster.node.storage.config import NodeConfig
@@ -118,6 +122,12 @@ def test_used_directory_without_a_version_is_old(tmp_path: Path, name: str) -> N
     check(tmp_path)
 
 
+def test_run_root_that_lost_its_version_belongs_to_the_current_data_root(tmp_path: Path) -> None:
+    directories.write_versions(tmp_path)
+    write(tmp_path, "run/netns/t-a")
+    check(tmp_path)
+
+
 def test_new_directory_is_accepted_even_with_copied_volumes(tmp_path: Path) -> None:
     check(tmp_path / "missing")
     write(tmp_path, "docker/volumes/db/_data/rows")
@@ -135,6 +145,22 @@ def test_daemon_refuses_old_state_and_changes_nothing(old_root: Path) -> None:
     assert f"\nRestartPreventExitStatus={done.returncode}\n" in unit
     (section,) = re.findall(r'"(.*)" in the changelog', done.stderr)
     assert f"\n### {section}\n" in (CHECKOUT / "CHANGELOG.md").read_text()
+
+
+def test_daemon_refuses_tasks_above_its_protocol_level(tmp_path: Path) -> None:
+    info = ClusterInfo(ClusterId("c"), level=LEVEL + 1)
+    StateFile(tmp_path / "worker").save(AgentState(info=info))
+    arguments = ["daemon", "--config", os.devnull, "--data-root", str(tmp_path)]
+    arguments += ["--run-root", str(tmp_path)]
+    program = (
+        "import cluster.node.daemon as daemon; from cluster.node.process import rootless;"
+        "daemon.run_daemon = print; rootless.has_capabilities = lambda: True;"
+        f"from cluster.cli.main import main; main({arguments!r})"
+    )
+    command = [sys.executable, "-c", program]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == os.EX_DATAERR
+    assert f"protocol level {LEVEL + 1}" in done.stderr
 
 
 def test_package_removal_leaves_old_state_alone(
